@@ -15,6 +15,7 @@ mod rebuild;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use raft::clock::{Clock, RealClock};
 use raft::core::{LogId, NodeId, Reason, RequestError};
 use raft::node::{self, Environment, NodeOptions, StartError};
 
-use harness::{Cluster, ListMachine};
+use harness::{Cluster, ListMachine, NEVER};
 
 #[tokio::test]
 async fn three_nodes_form_elect_replicate_and_survive_the_loss_of_the_leader() {
@@ -38,6 +39,23 @@ async fn three_nodes_form_elect_replicate_and_survive_the_loss_of_the_leader() {
     }
     cluster.start(&[leader.0]).await;
     cluster.converge().await;
+}
+
+#[tokio::test]
+async fn followers_apply_an_entry_without_waiting_for_a_tick() {
+    let mut cluster = Cluster::new(3);
+    cluster.election_timeout_ticks = NEVER;
+    cluster.start(&[1, 2, 3]).await;
+    cluster.propose("first").await;
+    cluster.converge().await;
+    cluster.clock.has_no_timers.store(true, Ordering::Relaxed);
+    // Each node may still tick once.
+    for _ in 0..3 {
+        let items = cluster.propose("next").await;
+        for (&id, store) in &cluster.stores {
+            cluster.status(id, "the entry is applied", |_| store.len() == items).await;
+        }
+    }
 }
 
 #[tokio::test]

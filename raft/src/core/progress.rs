@@ -189,9 +189,13 @@ impl Progress {
     /// index.
     pub(super) fn tick(&mut self, commit: Index) {
         self.silent_ticks = self.silent_ticks.saturating_add(1);
-        if self.state == ProgressState::Replicate && self.sent_commit < commit.min(self.matched) {
-            self.append_due = true;
-        }
+        self.announce_commit(commit);
+    }
+
+    /// Makes an append due if the follower could commit more than it was told.
+    pub(super) fn announce_commit(&mut self, commit: Index) {
+        self.append_due |=
+            self.state == ProgressState::Replicate && self.sent_commit < commit.min(self.matched);
     }
 
     /// The follower answered.

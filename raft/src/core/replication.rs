@@ -89,6 +89,19 @@ impl Raft {
         Ok(id)
     }
 
+    /// Sends the commit index to the followers with the next Ready, if the whole log is committed. Call this after all
+    /// waiting proposals were made.
+    ///
+    /// Otherwise followers learn it with the next entries, or at the next tick. That saves messages, but the clients of a
+    /// follower see a change only when the follower has applied it.
+    pub fn announce_commit(&mut self) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let commit = self.shared.commit;
+        if commit == self.shared.log.last_index() {
+            leader.progress.values_mut().for_each(|progress| progress.announce_commit(commit));
+        }
+    }
+
     /// Whether there is anything to send to a follower.
     pub(super) fn wants_flush(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };

@@ -164,6 +164,7 @@ impl<S: StateMachine> EventLoop<S> {
             *timer = self.clock.sleep_until(*next_tick);
         }
         self.begin_reads(reads);
+        self.raft.announce_commit();
         while self.raft.has_ready() {
             let ready = self.raft.ready();
             self.carry_out(ready);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io::{Read, Write};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -194,6 +194,8 @@ pub(crate) async fn within<F: Future>(what: &str, future: F) -> F::Output {
 /// The real clock, which can jump forward as after a suspend. Waits do not become shorter by that.
 #[derive(Clone, Default)]
 pub(crate) struct JumpingClock {
+    /// Waits that begin from now on never end, so nodes stop ticking.
+    pub(crate) has_no_timers: Arc<AtomicBool>,
     ahead_ns: Arc<AtomicU64>,
 }
 
@@ -213,6 +215,9 @@ impl Clock for JumpingClock {
     }
 
     fn sleep_until(&self, deadline: Monotonic) -> BoxFuture<'static, ()> {
+        if self.has_no_timers.load(Ordering::Relaxed) {
+            return Box::pin(std::future::pending());
+        }
         RealClock.sleep_until(deadline - self.ahead())
     }
 }
