@@ -25,8 +25,11 @@ use super::{WalError, WalIdentity, WalOptions};
 const SEGMENT_SUFFIX: &str = ".wal";
 const SPARE_SUFFIX: &str = ".spare";
 const NEXT_NAME: &str = "next.tmp";
-/// `next.tmp` grows by this fraction of a segment at a time.
-const STRIDES: u64 = 256;
+/// `next.tmp` grows by this fraction of a segment at a time, within these limits. Each step delays a write to the log by
+/// an fsync that changes metadata, so steps must be rare, but also short.
+const STRIDES: u64 = 16;
+const STRIDE_BYTES_MIN: u64 = 4 << 10;
+const STRIDE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) struct Folder {
     pub(super) disk: SharedDisk,
@@ -279,7 +282,7 @@ impl Folder {
             return Ok(());
         }
         let full = self.options.segment_bytes;
-        let stride = (full / STRIDES).max(4096);
+        let stride = (full / STRIDES).clamp(STRIDE_BYTES_MIN, STRIDE_BYTES_MAX);
         let wanted = (position / stride + 1).saturating_mul(stride).min(full);
         if self.next.as_ref().is_some_and(|next| next.bytes >= wanted) {
             return Ok(());

@@ -296,13 +296,13 @@ impl Salt {
     }
 
     fn check(self, marker: SyncMarker, offset: u64) -> u32 {
-        let crc = crc32c_append(self.crc, &offset.to_le_bytes());
-        let crc = crc32c_append(crc, &marker.synced.to_le_bytes());
-        let crc = crc32c_append(crc, &marker.openings.to_le_bytes());
-        let mut rest = Vec::with_capacity(16 + LOG_STATE_BYTES);
-        put_log_id(&mut rest, marker.log_state.last);
-        put_log_state(&mut rest, marker.log_state);
-        crc32c_append(crc, &rest)
+        let mut bytes = Vec::with_capacity(8 + 8 + 4 + 16 + LOG_STATE_BYTES);
+        put_u64(&mut bytes, offset);
+        put_u64(&mut bytes, marker.synced);
+        put_u32(&mut bytes, marker.openings);
+        put_log_id(&mut bytes, marker.log_state.last);
+        put_log_state(&mut bytes, marker.log_state);
+        crc32c_append(self.crc, &bytes)
     }
 }
 
