@@ -138,6 +138,15 @@ pub trait Disk: Send + Sync + 'static {
     /// As the operating system reports them.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
+    /// Like [`remove_file`](Self::remove_file), but takes care not to delay other files, and may take longer. Nobody must
+    /// have the file open.
+    ///
+    /// # Errors
+    /// As the operating system reports them.
+    fn remove_large_file(&self, path: &Path) -> io::Result<()> {
+        self.remove_file(path)
+    }
+
     /// Makes the names in a directory durable.
     ///
     /// # Errors

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::Path;
 
 use rustix::fs::FallocateFlags;
@@ -12,7 +12,9 @@ use rustix::fs::FallocateFlags;
 use super::{DirLock, Disk, File, LOCK_FILE, OpenMode};
 
 /// Zeros are written in pieces of this size.
-const ZEROS_BYTES: usize = 1 << 20;
+static ZEROS: [u8; 64 << 10] = [0; _];
+/// How much of a large file is freed at a time.
+const FREED_BYTES_MAX: u64 = 4 << 20;
 
 /// The disk of the machine this process runs on.
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,10 +65,9 @@ impl File for RealFile {
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {}
             Err(error) => return Err(error.into()),
         }
-        let zeros = vec![0; ZEROS_BYTES];
         while at < len {
-            let piece = (len - at).min(ZEROS_BYTES as u64);
-            let piece = zeros.get(..piece as usize).unwrap_or(&zeros);
+            let piece = (len - at).min(ZEROS.len() as u64);
+            let piece = ZEROS.get(..piece as usize).unwrap_or(&ZEROS);
             self.file.write_all_at(piece, at)?;
             at += piece.len() as u64;
         }
@@ -127,6 +128,22 @@ impl Disk for RealDisk {
         fs::remove_file(path)
     }
 
+    /// Frees the file in parts. While a file system frees much space at once, every sync waits, also that of the log.
+    fn remove_large_file(&self, path: &Path) -> io::Result<()> {
+        let file = fs::OpenOptions::new().write(true).open(path);
+        fs::remove_file(path)?;
+        // If this fails, closing the file frees the rest.
+        let _ = file.and_then(|file| {
+            let found = file.metadata()?;
+            // Another name of the file may be somebody's backup.
+            let parts = if found.nlink() == 0 { found.len() / FREED_BYTES_MAX } else { 0 };
+            (1..=parts)
+                .rev()
+                .try_for_each(|left| file.set_len(left * FREED_BYTES_MAX).and_then(|()| file.sync_all()))
+        });
+        Ok(())
+    }
+
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         // The parent of a relative path with a single component is the empty path.
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
@@ -158,6 +175,20 @@ mod tests {
 
     fn disk() -> (tempfile::TempDir, RealDisk) {
         (tempfile::tempdir().unwrap(), RealDisk)
+    }
+
+    #[test]
+    fn a_large_file_is_freed_in_parts_unless_it_has_another_name() {
+        let (dir, disk) = disk();
+        let (path, backup) = (dir.path().join("large"), dir.path().join("backup"));
+        let file = disk.open(&path, OpenMode::CreateNew).unwrap();
+        file.set_len(3 * FREED_BYTES_MAX).unwrap();
+        fs::hard_link(&path, &backup).unwrap();
+        disk.remove_large_file(&path).unwrap();
+        assert_eq!(file.len().unwrap(), 3 * FREED_BYTES_MAX);
+        disk.remove_large_file(&backup).unwrap();
+        assert_eq!(file.len().unwrap(), FREED_BYTES_MAX);
+        assert!(disk.list(dir.path()).unwrap().is_empty());
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub fn open_backup(disk: &SharedDisk, path: &Path) -> Result<(SnapshotLabel, Sna
     let Some(cluster) = head.get(..read).and_then(peek_cluster) else {
         return Err(SnapshotError::in_file(Fault::Damaged("this is not a snapshot"), path, 0, 0));
     };
-    let mut chunks = ChunkReader::new(file, path.to_owned(), cluster);
+    let mut chunks = ChunkReader::new(file, path.into(), cluster);
     let meta = chunks.header()?;
     Ok((SnapshotLabel { cluster, meta, bytes }, SnapshotReader::new(chunks)))
 }

@@ -10,8 +10,8 @@
 //!   directory is synced. Only then are older ones removed. Temporary files that remain after a crash are removed at
 //!   the next start.
 //! - Committing a snapshot that is not newer than the newest one changes nothing.
-//! - A file is kept as long as anyone holds its [`SnapshotFile`]. If it is not the newest any more, the next commit
-//!   after that removes it.
+//! - A file is kept as long as anyone holds its [`SnapshotFile`] or reads it. If it is not the newest any more, the
+//!   next commit after that removes it.
 //! - A chunk is used only after its checksum has been verified. A reader reports the end of the state only after the
 //!   footer has confirmed the length and checksum of all of it.
 //! - Chunks of different snapshots or transfers never mix, because every checksum depends on the header and the chunk's
@@ -289,14 +289,14 @@ impl Folder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn chunks(&self, path: &Path) -> Result<ChunkReader, SnapshotError> {
+    fn chunks(&self, path: &Arc<Path>) -> Result<ChunkReader, SnapshotError> {
         let file = self.disk.open(path, OpenMode::Read).during("open", path)?;
-        Ok(ChunkReader::new(file, path.to_owned(), self.cluster))
+        Ok(ChunkReader::new(file, Arc::clone(path), self.cluster))
     }
 
     /// Verifies the header, footer and length of a snapshot.
     fn inspect(&self, path: PathBuf, last: LogId) -> Result<SnapshotFile, SnapshotError> {
-        let meta = self.chunks(&path)?.header()?;
+        let meta = self.chunks(&path.as_path().into())?.header()?;
         let corrupt = |offset, reason: &str| {
             Err(SnapshotError::Corrupt { path: path.clone(), offset, reason: reason.to_owned() })
         };
@@ -353,7 +353,7 @@ impl Folder {
         drop(old);
         for path in folder.replace_newest(file.clone()) {
             // Needs no sync: if the name reappears after a crash, the next start removes it.
-            folder.disk.remove_file(&path).during("remove", &path)?;
+            folder.disk.remove_large_file(&path).during("remove", &path)?;
         }
         Ok(file)
     }

@@ -1,7 +1,8 @@
 //! Reads a snapshot, as state or frame by frame for a transfer.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
@@ -16,14 +17,15 @@ use crate::disk::File;
 /// The file stays readable even if a newer snapshot replaces it.
 pub struct ChunkReader {
     file: Box<dyn File>,
-    path: PathBuf,
+    /// Shared with the [`SnapshotFile`](super::SnapshotFile), which keeps the file.
+    path: Arc<Path>,
     cluster: u128,
     at: u64,
     sequence: Sequence,
 }
 
 impl ChunkReader {
-    pub(super) fn new(file: Box<dyn File>, path: PathBuf, cluster: u128) -> Self {
+    pub(super) fn new(file: Box<dyn File>, path: Arc<Path>, cluster: u128) -> Self {
         Self { file, path, cluster, at: 0, sequence: Sequence::new(cluster) }
     }
 

@@ -77,6 +77,18 @@ fn a_newer_snapshot_replaces_an_older_one() {
 }
 
 #[test]
+fn a_large_snapshot_stays_whole_while_it_is_read() {
+    let root = tempfile::tempdir().unwrap();
+    let snapshots = open(root.path()).unwrap();
+    let large = state(10 << 20);
+    let mut reader = snapshots.reader(&write(&snapshots, 10, &large)).unwrap();
+    write(&snapshots, 20, b"twenty");
+    let mut found = Vec::new();
+    reader.read_to_end(&mut found).unwrap();
+    assert!(found == large);
+}
+
+#[test]
 fn no_snapshot_of_a_wrong_state_remains() {
     let root = tempfile::tempdir().unwrap();
     let snapshots = open(root.path()).unwrap();

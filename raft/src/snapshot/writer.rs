@@ -13,7 +13,7 @@ use crate::core::SnapshotMeta;
 use crate::disk::File;
 
 /// A snapshot is synced as it grows. A single large sync at the end would delay all other writes to the disk.
-const SYNC_EVERY: u64 = 8 << 20;
+const SYNC_EVERY: u64 = 2 << 20;
 
 /// A temporary file, removed when dropped unless it was committed.
 pub(super) struct Staged {
