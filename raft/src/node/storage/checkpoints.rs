@@ -190,11 +190,6 @@ impl Checkpoints {
         };
     }
 
-    /// Whether the cleanup has been going on since before the last checkpoint.
-    pub(crate) fn is_cleaning(&self) -> bool {
-        self.cleanup.follows
-    }
-
     /// Whether the next group must wait until another one is applied or written.
     pub(crate) fn applying_must_wait(&self) -> bool {
         let waiting = self.unsaved_bytes + self.given_bytes + self.work_bytes();

@@ -252,7 +252,6 @@ impl<S: StateMachine> Storage<S> {
 
     fn holds(&mut self, last: LogId) {
         self.applied = last;
-        self.snapshots.set_cleaning(self.checkpoints.is_cleaning());
         if self.snapshots.is_due(last.index, &self.space) {
             self.machine.snapshot();
         }

@@ -12,6 +12,9 @@ use super::space::SpaceWatch;
 
 /// The number of positions in [`RecentLog`].
 const POSITIONS: u64 = 16;
+/// How much larger than the last snapshot the log may become while the state keeps growing. A snapshot of such a state frees
+/// no disk space, so it is better to wait for a compaction. But a start reads the whole log.
+const GROWTH_MAX: u64 = 4;
 
 /// A client that waits for a snapshot file.
 pub(crate) type SnapshotWaiter = oneshot::Sender<Result<SnapshotFile, Reason>>;
@@ -100,8 +103,6 @@ pub(crate) struct Snapshots {
     needed_elsewhere: Index,
     /// Whether the state is about to be replaced by a snapshot. If so, no snapshot is started.
     loading: bool,
-    /// Whether the state machine's store is being cleaned up, which can take as much space as a snapshot.
-    cleaning: bool,
     /// Members that lost their state and are being sent a snapshot, until the transfer has ended.
     helped: BTreeSet<NodeId>,
     /// Clients that wait for a file that reaches at least to this index.
@@ -136,7 +137,6 @@ impl Snapshots {
             recent_log: RecentLog::new(keep_log_bytes),
             needed_elsewhere: Index::ZERO,
             loading: false,
-            cleaning: false,
             helped: BTreeSet::new(),
             wanted: Vec::new(),
             frees_space: false,
@@ -226,16 +226,16 @@ impl Snapshots {
     ///
     /// Waiting until the log since the last snapshot is as large as the next file limits the cost of writing snapshots.
     /// If the state contains much history, the next file is smaller after a compaction. But a state that only grows
-    /// must not wait forever, so the log is never much larger than twice the last file. While the store is cleaned up, a
-    /// snapshot waits until the log is twice as large, so that both rarely take space at the same time. No snapshot is due
+    /// must not wait forever, so the log is never much larger than [`GROWTH_MAX`] times the last file. No snapshot is due
     /// if it would not fit on the disk.
     pub(crate) fn is_due(&mut self, applied: Index, space: &SpaceWatch) -> bool {
         let (index, file_bytes) = self.newest().map_or((0, 0), |file| (file.meta.last.index.0, file.bytes));
-        let next_bytes =
-            self.next_bytes.unwrap_or(file_bytes).min(file_bytes.max(self.log_bytes_min).saturating_mul(2));
-        let log_bytes = if self.cleaning { self.log_bytes / 2 } else { self.log_bytes };
+        let next_bytes = self
+            .next_bytes
+            .unwrap_or(file_bytes)
+            .min(file_bytes.max(self.log_bytes_min).saturating_mul(GROWTH_MAX));
         applied.0 >= index + self.entries_min
-            && (self.log_bytes_min == 0 || log_bytes >= self.log_bytes_min.max(next_bytes))
+            && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes))
             && self.begin(space)
     }
 
@@ -247,11 +247,6 @@ impl Snapshots {
     /// Sets whether the state is about to be replaced.
     pub(crate) fn set_loading(&mut self, loading: bool) {
         self.loading = loading;
-    }
-
-    /// Sets whether the state machine's store is being cleaned up.
-    pub(crate) fn set_cleaning(&mut self, cleaning: bool) {
-        self.cleaning = cleaning;
     }
 
     /// The size that a file would have now. If the state machine does not know the size of its state, that is at most the

@@ -40,23 +40,6 @@ fn a_snapshot_is_due_after_enough_entries_and_bytes_and_one_at_a_time() {
 }
 
 #[test]
-fn a_snapshot_waits_for_the_cleanup_but_not_for_ever() {
-    let at = tempfile::tempdir().unwrap();
-    let entry_bytes = entries(1).iter().map(Entry::size_bytes).sum::<u64>();
-    let mut snapshots = Snapshots::new(dir(&at), 1, 10 * entry_bytes, 0);
-    let ample = SpaceWatch::having(None, 0);
-    snapshots.set_cleaning(true);
-    snapshots.applying(&entries(19));
-    assert!(!snapshots.is_due(Index(19), &ample));
-    snapshots.set_cleaning(false);
-    assert!(snapshots.is_due(Index(19), &ample), "the cleanup has ended");
-    snapshots.taken(&write(&snapshots.dir, 19, 1));
-    snapshots.set_cleaning(true);
-    snapshots.applying(&entries(20));
-    assert!(snapshots.is_due(Index(39), &ample), "the log is twice as long as usual");
-}
-
-#[test]
 fn a_snapshot_that_was_given_up_is_written_again() {
     let at = tempfile::tempdir().unwrap();
     let mut snapshots = Snapshots::new(dir(&at), 10, 100, 0);
@@ -111,7 +94,7 @@ fn a_snapshot_waits_until_it_is_no_larger_than_the_log_but_not_forever() {
     within(apply_until_due(&mut snapshots, 300), 300);
     snapshots.taken(&write(&dir, 2, 1_000));
     let file_bytes = dir.newest().unwrap().bytes;
-    within(apply_until_due(&mut snapshots, 1 << 20), 2 * file_bytes);
+    within(apply_until_due(&mut snapshots, 1 << 20), GROWTH_MAX * file_bytes);
 }
 
 #[test]
