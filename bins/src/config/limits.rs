@@ -105,7 +105,7 @@ impl Default for Limits {
             proposal_bytes: 64 * MIB,
             uncommitted_bytes: 64 * MIB,
             unapplied_bytes: 64 * MIB,
-            retain_log_bytes: 16 * MIB,
+            retain_log_bytes: 4 * MIB,
             checkpoint_bytes: None,
             snapshot_log_bytes: None,
             snapshot_entries: None,
