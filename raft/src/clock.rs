@@ -2,8 +2,9 @@
 
 use std::future::Future;
 use std::ops::{Add, Sub};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// A boxed future, as these traits return them.
@@ -59,36 +60,53 @@ pub async fn sleep(clock: &dyn Clock, duration: Duration) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Elapsed;
 
-/// Runs `future` until `deadline` at the latest, then drops it.
+pin_project_lite::pin_project! {
+    /// The future of [`timeout_at`]. An `async fn` would hold the inner future twice, and each request has several timeouts.
+    struct Timeout<'a, F> {
+        #[pin]
+        future: F,
+        clock: &'a dyn Clock,
+        deadline: Monotonic,
+        // Set when the future has to wait.
+        expired: Option<BoxFuture<'static, ()>>,
+    }
+}
+
+impl<F: Future> Future for Timeout<'_, F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        if let Poll::Ready(output) = this.future.poll(cx) {
+            return Poll::Ready(Ok(output));
+        }
+        let expired = this.expired.get_or_insert_with(|| this.clock.sleep_until(*this.deadline));
+        expired.as_mut().poll(cx).map(|()| Err(Elapsed))
+    }
+}
+
+/// Runs `future` until `deadline` at the latest.
 ///
 /// # Errors
 /// [`Elapsed`] if the deadline came first. A future that is ready at the deadline wins.
-pub async fn timeout_at<F: Future>(
+pub fn timeout_at<F: Future>(
     clock: &dyn Clock,
     deadline: Monotonic,
     future: F,
-) -> Result<F::Output, Elapsed> {
-    let mut future = pin!(future);
-    let mut expired = clock.sleep_until(deadline);
-    std::future::poll_fn(|cx| {
-        if let std::task::Poll::Ready(out) = future.as_mut().poll(cx) {
-            return std::task::Poll::Ready(Ok(out));
-        }
-        expired.as_mut().poll(cx).map(|()| Err(Elapsed))
-    })
-    .await
+) -> impl Future<Output = Result<F::Output, Elapsed>> {
+    Timeout { future, clock, deadline, expired: None }
 }
 
-/// Like [`timeout_at`], counted from now.
+/// Like [`timeout_at`], counted from this call.
 ///
 /// # Errors
 /// [`Elapsed`] if `duration` passed first.
-pub async fn timeout<F: Future>(
+pub fn timeout<F: Future>(
     clock: &dyn Clock,
     duration: Duration,
     future: F,
-) -> Result<F::Output, Elapsed> {
-    timeout_at(clock, clock.now() + duration, future).await
+) -> impl Future<Output = Result<F::Output, Elapsed>> {
+    timeout_at(clock, clock.now() + duration, future)
 }
 
 /// The real clock: `CLOCK_BOOTTIME`, which continues while the machine is suspended (rule 13).

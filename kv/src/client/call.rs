@@ -467,11 +467,16 @@ impl Inner {
         let slot = self.directory().slot(address);
         let connection = match self.open_connection(&slot) {
             Some(connection) => connection,
-            None => match clock::timeout_at(&*self.clock, deadline, self.connection(&slot, address)).await {
-                Ok(Ok(connection)) => connection,
-                Ok(Err(error)) => return Attempt::NotSent(error),
-                Err(clock::Elapsed) => return not_sent("no connection in time".into()),
-            },
+            // Boxed, because few requests need space for this.
+            None => {
+                match clock::timeout_at(&*self.clock, deadline, Box::pin(self.connection(&slot, address)))
+                    .await
+                {
+                    Ok(Ok(connection)) => connection,
+                    Ok(Err(error)) => return Attempt::NotSent(error),
+                    Err(clock::Elapsed) => return not_sent("no connection in time".into()),
+                }
+            }
         };
         let token = self.own_server.as_ref().map_or_else(|| self.options.token.clone(), |own| (own.token)());
         let answers = connection.answers();

@@ -194,7 +194,7 @@ impl Session {
                 }
             };
             maybe_done |= called.maybe_done_before;
-            let endpoint = called.endpoint.to_string();
+            let endpoint = called.endpoint;
             let response = match called.reply {
                 Reply::Command(response) => response,
                 _ => return Err(wrong_answer(&endpoint)),
@@ -207,7 +207,9 @@ impl Session {
                 }
                 // An earlier attempt was applied.
                 Response::Refused(Refusal::ResponseForgotten { .. }) => {
-                    return Err(ClientError::Unknown(ClientReason::AnswerNotKept { endpoint }));
+                    return Err(ClientError::Unknown(ClientReason::AnswerNotKept {
+                        endpoint: endpoint.to_string(),
+                    }));
                 }
                 // These refusals concern the session, not the request: an earlier attempt may have been applied.
                 Response::Refused(

@@ -422,7 +422,8 @@ impl Api {
             return Ok(Arc::clone(session));
         }
         // While there is no leader, requests wait for one another here. All together must not take longer than one.
-        let opened = clock::timeout(&*self.shared.service.clock, REQUEST_TIMEOUT, self.open_session()).await;
+        let opening = Box::pin(self.open_session());
+        let opened = clock::timeout(&*self.shared.service.clock, REQUEST_TIMEOUT, opening).await;
         opened.unwrap_or_else(|clock::Elapsed| {
             let after_ms = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
             Err(ClientReason::TimedOut { after_ms, last: None }.into())
