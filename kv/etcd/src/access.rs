@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use http::{Extensions, HeaderMap, header};
+use http::{Extensions, HeaderMap, HeaderValue, Request, header};
 use kv::command::Caller;
 use kv::server::Api;
 use tonic::Status;
@@ -14,6 +14,17 @@ use crate::error::{Error, status};
 /// The name of a token in gRPC's metadata. JSON requests have it in the header `Authorization`.
 const TOKEN: &str = "token";
 
+fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get(TOKEN).or_else(|| headers.get(header::AUTHORIZATION))
+}
+
+/// Whether the [`caller`] is anonymous and [`check`] would let the request pass. The store may still refuse it.
+pub(crate) fn needs_no_check<B>(request: &Request<B>) -> bool {
+    token(request.headers()).is_none()
+        && request.extensions().get::<CertificateName>().is_none()
+        && needs(request.uri().path()) == Needs::Nothing
+}
+
 /// Finds the user that sent a request. This is the only place that decides it.
 ///
 /// A client without a token is the user whose name is in its certificate.
@@ -22,7 +33,7 @@ pub(crate) async fn caller(
     headers: &HeaderMap,
     extensions: &Extensions,
 ) -> Result<Caller, Status> {
-    Ok(match headers.get(TOKEN).or_else(|| headers.get(header::AUTHORIZATION)) {
+    Ok(match token(headers) {
         Some(token) => {
             // Some programs send it as most HTTP services want it.
             let token = token.as_bytes();

@@ -5,7 +5,7 @@
 //! | module | content |
 //! |---|---|
 //! | `server`, `authority`, `arriving`, `unread`, `joined_writes` | HTTP connections |
-//! | `services`, `codec` | finds the service of a gRPC request, and decodes it |
+//! | `services`, `codec`, `unary` | finds the service of a gRPC request, and decodes it |
 //! | `access` | finds the user that sent a request |
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` | the services |
 //! | `health` | the health check that all gRPC services share |
@@ -43,6 +43,7 @@ mod queue;
 mod server;
 mod services;
 mod stream;
+mod unary;
 mod unread;
 mod watch;
 mod websocket;

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use http::{Request, Response, Version, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -15,7 +16,7 @@ use raft::clock::BoxFuture;
 use raft::net::{BoxStream, Remote};
 use tonic::body::Body;
 
-use crate::arriving::Arrivals;
+use crate::arriving::{Arrivals, Arriving};
 use crate::authority::repaired;
 use crate::gateway::Gateway;
 use crate::joined_writes::JoinedWrites;
@@ -65,7 +66,13 @@ impl Server {
 }
 
 impl Shared {
-    async fn answer(&self, request: Request<Incoming>, client: Option<CertificateName>) -> Response<Body> {
+    /// The returned future is small, because the HTTP library moves it several times for each request.
+    fn answer(
+        self: &Arc<Self>,
+        request: Request<Incoming>,
+        port: Port,
+        client: Option<CertificateName>,
+    ) -> impl Future<Output = Response<Body>> + use<> {
         let (parts, body) = request.into_parts();
         let body = self.arrivals.receive(parts.uri.path(), body);
         let mut request = Request::from_parts(parts, body);
@@ -73,19 +80,24 @@ impl Shared {
             request.extensions_mut().insert(client);
         }
         let content = request.headers().get(header::CONTENT_TYPE);
-        if content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc")) {
+        let is_grpc = content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc"));
+        if is_grpc && port == Port::Clients {
             let call = self.metrics.begin(request.uri().path());
             let request = request.map(|body| self.metrics.receive(body));
-            return call.answer(self.services.call(request).await);
+            return self.services.call(request).map(|response| call.answer(response)).left_future();
         }
-        match self.gateway.answer(request).await {
-            Ok(response) => open_to_all(response),
-            Err(request) => self.page(&request.map(drop)).await,
-        }
+        Arc::clone(self).answer_http(request, port).boxed().right_future()
     }
 
-    async fn page<B>(&self, request: &Request<B>) -> Response<Body> {
-        open_to_all(self.pages.answer(request).await)
+    async fn answer_http(self: Arc<Self>, request: Request<Arriving>, port: Port) -> Response<Body> {
+        let answer = match port {
+            Port::Clients => self.gateway.answer(request).await,
+            Port::Pages => Err(request),
+        };
+        open_to_all(match answer {
+            Ok(response) => response,
+            Err(request) => self.pages.answer(&request.map(drop)).await,
+        })
     }
 }
 
@@ -120,14 +132,9 @@ impl FrontEnd for Server {
                 if request.version() < Version::HTTP_2 {
                     request.extensions_mut().insert(after.clone());
                 }
-                let (shared, client, answers) = (Arc::clone(&shared), client.clone(), answers.clone());
-                async move {
-                    let response = match port {
-                        Port::Clients => shared.answer(request, client).await,
-                        Port::Pages => shared.page(&request).await,
-                    };
-                    Ok::<_, Infallible>(answers.send(response))
-                }
+                let answers = answers.clone();
+                let response = shared.answer(request, port, client.clone());
+                response.map(move |response| Ok::<_, Infallible>(answers.send(response)))
             });
             let mut builder = auto::Builder::new(TokioExecutor::new());
             // Programs keep idle connections open.
@@ -135,6 +142,7 @@ impl FrontEnd for Server {
             builder
                 .http2()
                 .timer(TokioTimer::new())
+                .auto_date_header(false)
                 .max_concurrent_streams(STREAMS_MAX)
                 // Programs may cancel all their requests at once.
                 .max_pending_accept_reset_streams(STREAMS_MAX as usize)

@@ -1,5 +1,8 @@
 //! Finds the service of a gRPC request.
 
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use kv::command::Caller;
 use kv::server::Api;
@@ -11,7 +14,6 @@ use tonic::codegen::{Service, StdError};
 use crate::Options;
 use crate::access;
 use crate::auth::Auth;
-use crate::background;
 use crate::cluster::Cluster;
 use crate::election::Election;
 use crate::error::Error;
@@ -22,12 +24,12 @@ use crate::lock::Lock;
 use crate::maintenance::Maintenance;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
-use crate::proto::etcdserverpb::kv_server::KvServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
+use crate::unary;
 use crate::watch::Watch;
 
 /// The maximum size of a message. It may be larger than the limit on keys and values.
@@ -44,41 +46,63 @@ pub(crate) struct Services {
 
 impl Services {
     pub(crate) fn new(api: &Api, options: Options) -> Self {
-        Self { api: api.clone(), options }
+        Self { api: api.for_caller(Caller::Anonymous), options }
     }
 
     /// Answers a request. Its path names the service and the method.
-    pub(crate) async fn call<B>(&self, request: Request<B>) -> Response<Body>
+    pub(crate) fn call<B>(&self, request: Request<B>) -> impl Future<Output = Response<Body>> + use<B>
     where
-        B: http_body::Body + Send + 'static,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError> + Send + 'static,
     {
-        let (api, options) = (&self.api, self.options);
+        let (api, options) = (self.api.clone(), self.options);
         let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
-        if needs_leader && api.member_state().leader.is_none() {
-            return Status::from(Error::NO_LEADER).into_http();
-        }
-        let (parts, body) = request.into_parts();
-        let allowed = async {
-            let api = api.for_caller(access::caller(api, &parts.headers, &parts.extensions).await?);
-            access::check(&api, parts.uri.path()).await.map(|()| api)
+        let answer = if needs_leader && api.member_state().leader.is_none() {
+            std::future::ready(Err(Error::NO_LEADER.into())).boxed()
+        } else if access::needs_no_check(&request) {
+            dispatch(api, options, request)
+        } else {
+            Box::pin(async move {
+                let (parts, body) = request.into_parts();
+                let allowed = async {
+                    let api = api.for_caller(access::caller(&api, &parts.headers, &parts.extensions).await?);
+                    access::check(&api, parts.uri.path()).await.map(|()| api)
+                };
+                let api = tokio::select! {
+                    biased;
+                    allowed = allowed => allowed?,
+                    () = api.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
+                };
+                dispatch(api, options, Request::from_parts(parts, body)).await
+            })
         };
-        let allowed = tokio::select! {
-            biased;
-            allowed = allowed => allowed,
-            () = api.without_leader(), if needs_leader => Err(Error::NO_LEADER.into()),
-        };
-        match allowed {
-            Ok(api) => {
-                background::encode(dispatch(api, options, Request::from_parts(parts, body)).await).await
-            }
-            Err(status) => status.into_http(),
-        }
+        answer.map(|answer| answer.unwrap_or_else(Status::into_http))
     }
 }
 
 /// Passes a request to its service, which acts for the caller of `api`.
-async fn dispatch<B>(api: Api, options: Options, request: Request<B>) -> Response<Body>
+fn dispatch<B>(
+    api: Api,
+    options: Options,
+    request: Request<B>,
+) -> BoxFuture<'static, Result<Response<Body>, Status>>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send + 'static,
+{
+    let bytes_max = message_bytes_max(&api);
+    match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
+        Some("Range") => unary::call(request, bytes_max, |range| Kv(api).range(range)),
+        Some("Put") => unary::call(request, bytes_max, |put| Kv(api).put(put)),
+        Some("DeleteRange") => unary::call(request, bytes_max, |delete| Kv(api).delete_range(delete)),
+        Some("Txn") => unary::call(request, bytes_max, |txn| Kv(api).txn(txn)),
+        Some("Compact") => unary::call(request, bytes_max, |compact| Kv(api).compact(compact)),
+        _ => Box::pin(dispatch_others(api, options, request).map(Ok)),
+    }
+}
+
+/// Like [`dispatch`], for all services but KV.
+async fn dispatch_others<B>(api: Api, options: Options, request: Request<B>) -> Response<Body>
 where
     B: http_body::Body + Send + 'static,
     B::Error: Into<StdError> + Send + 'static,
@@ -90,10 +114,6 @@ where
         }};
     }
     match request.uri().path().split('/').nth(1) {
-        Some("etcdserverpb.KV") => {
-            let bytes_max = message_bytes_max(&api);
-            call!(KvServer::new(Kv(api)).max_decoding_message_size(bytes_max))
-        }
         Some("etcdserverpb.Lease") => call!(LeaseServer::new(Lease(api))),
         Some("etcdserverpb.Cluster") => call!(ClusterServer::new(Cluster { api, options })),
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api))),
@@ -106,6 +126,6 @@ where
         Some("grpc.health.v1.Health") => {
             call!(HealthServer::new(Health(api.for_caller(Caller::Cluster))))
         }
-        _ => Status::unimplemented("unknown service").into_http(),
+        _ => Status::unimplemented("unknown service or method").into_http(),
     }
 }

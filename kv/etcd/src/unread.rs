@@ -18,7 +18,7 @@ use kv::server::{Unread, UnreadAnswer};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::background::Large;
+use crate::unary::Large;
 
 /// Larger answers are counted, and sent in pieces of this size.
 const PIECE_BYTES: usize = 64 << 10;
