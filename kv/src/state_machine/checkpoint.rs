@@ -31,9 +31,6 @@ use crate::store::row::Position;
 use crate::store::rows;
 use crate::store::{RowChange, Store, StoreError};
 
-/// The number of rows that are taken from the table at a time.
-const ROWS: usize = 256;
-
 /// The state at one log entry, to be made durable.
 pub(crate) struct Checkpoint {
     pub(crate) store_dir: Arc<StoreDir>,
@@ -121,20 +118,12 @@ impl Checkpoint {
 
 /// Fills blocks with the next rows of `table` after `at`. Returns whether there is something to write.
 fn fill(writer: &mut BlockWriter, at: &mut Position, table: &Recent) -> bool {
-    while !writer.is_full() {
-        let rows = table.after(*at, ROWS);
-        if rows.is_empty() {
-            return writer.end();
-        }
-        for row in &rows {
-            if writer.is_full() {
-                break;
-            }
-            *at = row.stamp.position();
-            writer.push(row.into());
-        }
-    }
-    true
+    let visited = table.visit_after(*at, |row| {
+        *at = row.stamp.position();
+        writer.push(row.into());
+        if writer.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    visited.is_break() || writer.end()
 }
 
 /// Adds a session's rows to a batch, and removes surplus rows of an earlier, longer version. `None` removes the

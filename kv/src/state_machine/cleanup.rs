@@ -30,6 +30,9 @@ use crate::store::{Store, StoreError, rows};
 
 /// The index is locked this many times in one step of trimming, each time for a short moment.
 const TRIMS_PER_STEP: usize = 16;
+/// Skipping a dead row is about this many times faster than copying a live one. The pace of a copy counts it so. A slower
+/// copy would have more new rows to copy, and both stores would take space for longer.
+const SKIPS_PER_COPY: u64 = 4;
 
 /// The cleanup of a state machine.
 pub(crate) struct StoreCleanup {
@@ -148,7 +151,7 @@ impl StoreCleanup {
         }
     }
 
-    /// Begins to copy the store, or continues. Returns how much was read.
+    /// Begins to copy the store, or continues. Returns the work done, in copied bytes.
     fn copy(&self, progress: &mut Progress, versions: &Versions) -> Result<u64, StoreError> {
         let copy = match &mut progress.copy {
             Some(copy) => copy,
@@ -252,18 +255,24 @@ impl Copying {
         live_bytes + dead_bytes
     }
 
-    /// Reads about `bytes_max` and copies the live rows. Returns how much was read, and whether that was the rest.
+    /// Copies live rows, about `bytes_max`. Returns the work done, in copied bytes, and whether that was the rest.
     fn step(&mut self, versions: &Versions, bytes_max: u64) -> Result<(u64, bool), StoreError> {
         let mut bytes = 0;
         while bytes < bytes_max {
             let Some(block) = versions.blocks.after(self.at)? else { return Ok((bytes, true)) };
             let malformed = || StoreError::corrupt("copy a store", format!("{:?} is malformed", block.first));
+            let mut copied = 0;
             for row in block.rows().ok_or_else(malformed)? {
-                if versions.index.contains(row.key, row.stamp.position()) {
+                // Only versions below the floor can have been trimmed.
+                if row.stamp.revision >= versions.saved_floor
+                    || versions.index.contains(row.key, row.stamp.position())
+                {
                     self.writer.push(row);
+                    copied += (row.key.len() + row.value.len()) as u64;
                 }
             }
-            (self.at, bytes) = (block.last, bytes + block.bytes.len() as u64);
+            self.at = block.last;
+            bytes += copied + (block.bytes.len() as u64 - copied) / SKIPS_PER_COPY;
         }
         if self.writer.is_full() {
             self.writer.write_run()?;

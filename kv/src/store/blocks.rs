@@ -197,12 +197,6 @@ impl Blocks {
         self.write().dead_bytes += bytes;
     }
 
-    /// The rows in which a block is stored.
-    fn stored(&self, block: &Block) -> impl Iterator<Item = RowChange> {
-        let parts = (0..).zip(block.bytes.chunks(self.bytes_max));
-        parts.map(|(part, bytes)| (rows::block_key(block.first, part), Some(bytes.to_vec())))
-    }
-
     /// The number of rows in which a block is stored.
     const fn parts(&self, place: Place) -> u32 {
         (place.bytes as usize).div_ceil(self.bytes_max) as u32
@@ -317,18 +311,25 @@ impl BlockWriter {
     /// Adds the next row.
     pub(crate) fn push(&mut self, row: RowRef<'_>) {
         if let Some(full) = self.builder.push(row) {
-            self.add(&full);
+            self.add(full);
         }
         self.run_bytes += row.key.len() + row.value.len();
     }
 
-    fn add(&mut self, block: &Block) {
+    fn add(&mut self, block: Block) {
         if raft::mutant!("block-early") {
-            self.blocks.write().add(Place::of(block));
+            self.blocks.write().add(Place::of(&block));
         } else {
-            self.run.push(Place::of(block));
+            self.run.push(Place::of(&block));
         }
-        self.run_rows.extend(self.blocks.stored(block));
+        let row = |part, bytes| (rows::block_key(block.first, part), Some(bytes));
+        if block.bytes.len() <= self.blocks.bytes_max {
+            // This takes over the block's memory.
+            self.run_rows.push(row(0, block.bytes.into()));
+        } else {
+            let parts = (0..).zip(block.bytes.chunks(self.blocks.bytes_max));
+            self.run_rows.extend(parts.map(|(part, bytes)| row(part, bytes.to_vec())));
+        }
     }
 
     /// Whether it is time to write the run.
@@ -339,7 +340,7 @@ impl BlockWriter {
     /// Ends the last block, after all rows. Returns whether there was one. It is written with the next run.
     pub(crate) fn end(&mut self) -> bool {
         let last = self.builder.finish();
-        last.inspect(|last| self.add(last)).is_some()
+        last.map(|last| self.add(last)).is_some()
     }
 
     /// Writes the complete blocks. Returns their size.

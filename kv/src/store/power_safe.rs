@@ -34,7 +34,7 @@ static BUFFERS: AtomicU64 = AtomicU64::new(0);
 /// The files of stores that are being filled, by device and inode.
 static INCOMPLETE: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 /// One of this many buffers of an incomplete store is synced, so that the last sync has little left to write.
-const BUFFERS_PER_SYNC: u64 = 16;
+const BUFFERS_PER_SYNC: u64 = 8;
 
 /// How many buffers sled has written and asked to sync.
 pub(crate) fn buffers() -> u64 {

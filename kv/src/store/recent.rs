@@ -2,6 +2,7 @@
 //!
 //! The apply worker is the only writer; there can be any number of readers.
 
+use std::ops::ControlFlow;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
@@ -62,6 +63,20 @@ impl Recent {
 
     /// The next rows after `position`, at most `max` of them.
     pub(crate) fn after(&self, position: Position, max: usize) -> Vec<Row> {
+        let mut rows = Vec::new();
+        let _ = self.visit_after(position, |row| {
+            rows.push(row.clone());
+            if rows.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        rows
+    }
+
+    /// Passes the rows after `position` to `visit`, until it breaks. No rows can be added meanwhile.
+    pub(crate) fn visit_after(
+        &self,
+        position: Position,
+        visit: impl FnMut(&Row) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
         let lists = self.read();
         let is_before = |row: &Row| row.stamp.position() <= position;
         let skipped = lists.partition_point(|rows| rows.last().is_some_and(is_before));
@@ -69,7 +84,7 @@ impl Recent {
         let first = lists
             .next()
             .map_or(&[][..], |rows| rows.get(rows.partition_point(is_before)..).unwrap_or_default());
-        first.iter().chain(lists.flatten()).take(max).cloned().collect()
+        first.iter().chain(lists.flatten()).try_for_each(visit)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Integers of variable length, as in LEB128: seven bits per byte, least significant first.
 
 /// Appends a number: one byte below 128, at most ten.
+#[inline]
 pub(crate) fn push(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -46,11 +47,13 @@ fn take_long(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Removes a number that must fit into 32 bits.
+#[inline]
 pub(crate) fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
     u32::try_from(take(bytes)?).ok()
 }
 
 /// Removes a length and that many bytes.
+#[inline]
 pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take(bytes)?).ok()?;
     let (taken, rest) = bytes.split_at_checked(length)?;

@@ -28,6 +28,7 @@ use std::ops::Bound;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::row::{Position, Stamp};
 use super::varint;
@@ -73,16 +74,19 @@ pub(crate) struct Index {
     pages: RwLock<Pages>,
 }
 
+/// The low key of a page. Most are stored in the nodes of the tree, so that a search reads little other memory.
+type LowKey = SmallVec<[u8; 32]>;
+
 struct Pages {
     /// By low key. The first page's low key is empty.
-    pages: BTreeMap<Box<[u8]>, Page>,
+    pages: BTreeMap<LowKey, Page>,
     /// The older versions of keys that have many, from oldest to newest.
     history: BTreeMap<Box<[u8]>, VecDeque<Stamp>>,
 }
 
 impl Default for Index {
     fn default() -> Self {
-        let pages = BTreeMap::from([(Box::default(), Page::default())]);
+        let pages = BTreeMap::from([(LowKey::new(), Page::default())]);
         Self { pages: RwLock::new(Pages { pages, history: BTreeMap::new() }) }
     }
 }
@@ -116,22 +120,24 @@ impl Pages {
     fn insert(&mut self, key: &[u8], stamp: Stamp) -> Option<LeaseId> {
         let (low, page) = self.page_mut(key);
         let (mut older, mut lease) = (Vec::new(), None);
-        match page.find(low, key).map(|(entry, place)| (Entry::decode(entry), place)) {
+        match page.find(low, key) {
             None => page.insert(low, key, &Entry { stamps: vec![stamp], ..Entry::default() }),
-            Some((mut entry, place)) => {
-                lease = entry.stamps.first().and_then(|before| before.lease);
-                let (before, position) = (entry.stamps.first().map(Stamp::position), stamp.position());
+            Some((entry, place)) => {
+                let before = Entry::stamps(entry).next();
+                lease = before.and_then(|before| before.lease);
+                let (before, position) = (before.as_ref().map(Stamp::position), stamp.position());
                 assert!(before < Some(position), "{position:?} of a key was applied after {before:?}");
-                if entry.stamps.len() == ON_PAGE_MAX {
-                    older = std::mem::take(&mut entry.stamps);
-                    entry.has_history = true;
-                }
-                entry.stamps.insert(0, stamp);
+                let entry = if Entry::stamps(entry).count() < ON_PAGE_MAX {
+                    Entry::with_newest(entry, stamp)
+                } else {
+                    older = Entry::decode(entry).stamps;
+                    Entry { has_history: true, stamps: vec![stamp] }.encode()
+                };
                 page.replace(place, &entry);
             }
         }
         if let Some((low, second)) = page.split(low) {
-            self.pages.insert(low.into(), second);
+            self.pages.insert(LowKey::from_slice(&low), second);
         }
         if !older.is_empty() {
             self.history.entry(key.into()).or_default().extend(older.into_iter().rev());
@@ -434,12 +440,12 @@ impl IndexBuilder {
             }
             if page.is_full() {
                 let (low, full) = std::mem::replace(&mut page, PageBuilder::new(key)).finish();
-                pages.pages.insert(low.into(), full);
+                pages.pages.insert(LowKey::from_slice(&low), full);
             }
             page.push(key, &entry);
         }
         let (low, last) = page.finish();
-        pages.pages.insert(low.into(), last);
+        pages.pages.insert(LowKey::from_slice(&low), last);
         drop(pages);
         (index, all)
     }

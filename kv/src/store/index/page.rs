@@ -46,23 +46,28 @@ impl Entry {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Self {
-        let (has_history, mut rest) = split(bytes);
-        let mut stamps = Vec::new();
-        while let Some(stamp) = Stamp::decode(0, &mut rest) {
-            stamps.push(stamp);
-        }
-        Self { has_history, stamps }
+        Self { has_history: split(bytes).0, stamps: Self::stamps(bytes).collect() }
+    }
+
+    /// The stamps of an encoded entry, from newest to oldest.
+    pub(super) fn stamps(bytes: &[u8]) -> impl Iterator<Item = Stamp> {
+        let (_, mut rest) = split(bytes);
+        std::iter::from_fn(move || Stamp::decode(0, &mut rest))
+    }
+
+    /// An encoded entry with a newer version.
+    pub(super) fn with_newest(bytes: &[u8], stamp: Stamp) -> Vec<u8> {
+        let (has_history, older) = split(bytes);
+        let mut out = Vec::with_capacity(bytes.len() + 32);
+        out.push(u8::from(has_history));
+        stamp.encode(0, &mut out);
+        out.extend_from_slice(older);
+        out
     }
 
     /// The newest version up to `ceiling`. Otherwise, whether to look for it in the history.
     pub(super) fn find(bytes: &[u8], ceiling: Revision) -> Result<Stamp, bool> {
-        let (has_history, mut rest) = split(bytes);
-        while let Some(stamp) = Stamp::decode(0, &mut rest) {
-            if stamp.revision <= ceiling {
-                return Ok(stamp);
-            }
-        }
-        Err(has_history)
+        Self::stamps(bytes).find(|stamp| stamp.revision <= ceiling).ok_or(split(bytes).0)
     }
 }
 
@@ -95,6 +100,7 @@ struct EncodedKey<'a> {
 impl<'a> Iterator for Encoded<'a> {
     type Item = EncodedKey<'a>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<EncodedKey<'a>> {
         let mut rest = self.bytes.get(self.at..).filter(|rest| !rest.is_empty())?;
         let mut fields = || {
@@ -165,10 +171,9 @@ impl Page {
     }
 
     /// Replaces the entry at a place that [`find`](Self::find) returned.
-    pub(super) fn replace(&mut self, place: Range<usize>, entry: &Entry) {
-        let encoded = entry.encode();
+    pub(super) fn replace(&mut self, place: Range<usize>, encoded: &[u8]) {
         let mut new = Vec::with_capacity(encoded.len() + 2);
-        varint::push_bytes(&mut new, &encoded);
+        varint::push_bytes(&mut new, encoded);
         self.splice(place, new);
     }
 
@@ -176,7 +181,7 @@ impl Page {
         let more = new.len().saturating_sub(place.len());
         if self.bytes.capacity() - self.bytes.len() < more {
             // Doubling, as `Vec` does by itself, would waste a quarter of the index.
-            self.bytes.reserve_exact(more + 64);
+            self.bytes.reserve_exact(more + (self.bytes.len() / 8).max(64));
         }
         self.bytes.splice(place, new);
     }
@@ -240,7 +245,7 @@ impl PageBuilder {
         let out = &mut self.page.bytes;
         varint::push(out, shared as u64);
         varint::push(out, (key.len() - shared) as u64);
-        out.extend(key.iter().skip(shared));
+        out.extend(key.get(shared..).unwrap_or_default());
         varint::push_bytes(out, entry);
         self.page.keys += 1;
         self.last.clear();
