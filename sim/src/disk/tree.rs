@@ -336,9 +336,10 @@ fn set(names: &mut Names, name: &str, node: Option<&Node>) {
 /// The names in a path. `Path::components` would take several times longer.
 fn parts(path: &Path) -> io::Result<impl Iterator<Item = &str>> {
     let text = path.to_str().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut names = text.split('/');
-    if names.any(|name| name == "..") {
+    // Names are short, so comparing each character is faster than a search for one.
+    let names = text.split(['/']).filter(|name| !matches!(*name, "" | "."));
+    if text.contains("..") && names.clone().any(|name| name == "..") {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    Ok(text.split('/').filter(|name| !matches!(*name, "" | ".")))
+    Ok(names)
 }

@@ -12,9 +12,10 @@ mod message;
 mod record;
 mod status;
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
+use foldhash::quality::FixedState;
 use parking_lot::Mutex;
 
 pub use event::{Event, Source, StopKind, TransferStage};
@@ -32,7 +33,7 @@ pub struct Trace {
 #[derive(Default)]
 struct State {
     events: u64,
-    hasher: DefaultHasher,
+    hash: u64,
 }
 
 /// Which events to print.
@@ -65,7 +66,7 @@ impl Trace {
     pub fn record(&self, at_ns: u64, source: Source, event: &Event<'_>) {
         let mut state = self.state.lock();
         state.events += 1;
-        (at_ns, source, event).hash(&mut state.hasher);
+        state.hash = hash(&(state.hash, at_ns, source, event));
         if self.print == Print::Nothing {
             return;
         }
@@ -78,11 +79,11 @@ impl Trace {
     /// The number of events, and their hash.
     pub fn digest(&self) -> (u64, u64) {
         let state = self.state.lock();
-        (state.events, state.hasher.finish())
+        (state.events, state.hash)
     }
 }
 
 /// A hash that is equal in every process of the same build.
 pub fn hash(value: &(impl Hash + ?Sized)) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+    FixedState::default().hash_one(value)
 }

@@ -7,9 +7,7 @@
 //! The other nodes take turns in showing their keys, which must be those that the ledger read at the same revision.
 //! So a store that lost data in a crash is noticed even if no client reads from it.
 
-use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, VecDeque};
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,6 +22,7 @@ use super::writer_of;
 use crate::app::Views;
 use crate::random::Random;
 use crate::report::{Failure, Witness};
+use crate::trace;
 
 /// How many of the last revisions nodes are asked about.
 const RECENT: usize = 32;
@@ -148,9 +147,7 @@ impl Ledger {
 
 /// A hash of these keys with their states and values.
 fn hash(pairs: &[KeyValue]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    pairs.iter().for_each(|pair| (&pair.key, &pair.value, KeyState::of(pair)).hash(&mut hasher));
-    hasher.finish()
+    pairs.iter().fold(0, |before, pair| trace::hash(&(before, &pair.key, &pair.value, KeyState::of(pair))))
 }
 
 impl State {
