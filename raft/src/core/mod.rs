@@ -108,6 +108,7 @@
 //!   durable.
 //! - No timer per message: the answers to the next heartbeat reveal lost messages.
 //! - No message only for a new commit index: it travels with the next append or heartbeat, or at the next tick.
+//!   [`Raft::announce_commit`] sends it earlier.
 //! - The commit index is not persisted. After a restart, the leader sends it again, and the state machine knows what it
 //!   has applied.
 
