@@ -105,7 +105,7 @@ pub(crate) fn execute(
             Err(Refusal::LeaseExists { lease: id }.into())
         }
         Operation::GrantLease { lease: id, ttl_ms } => {
-            let id = id.unwrap_or_else(|| shared.leases().unused(meta.chain.0));
+            let id = id.unwrap_or_else(|| shared.leases().unused(meta.lease_seed()));
             lease = Some(LeaseChange::Grant { lease: id, ttl_ms });
             Ok(OperationResult::LeaseGranted { lease: id })
         }

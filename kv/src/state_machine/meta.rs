@@ -46,6 +46,14 @@ impl Default for Meta {
 }
 
 impl Meta {
+    /// The number from which the next entry chooses the id of a lease. As in etcd, ids are large and grow, which a
+    /// transaction can observe by comparing them. They start again after 2^36 entries. The lowest bits come from the hash,
+    /// so that a client's id from another cluster is unlikely to name a lease here.
+    pub(crate) const fn lease_seed(&self) -> u64 {
+        const HASH_BITS: u32 = 27;
+        (1 << 63) | (self.applied.index.0 << HASH_BITS) | (self.chain.0 >> (u64::BITS - HASH_BITS))
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         match postcard::to_extend(self, vec![FORMAT]) {
             Ok(bytes) => bytes,

@@ -8,6 +8,20 @@ use tonic::Code;
 use super::cluster::{Cluster, run};
 
 #[test]
+fn later_leases_have_greater_ids() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let (mut client, mut before) = (LeaseClient::new(cluster.channel(1)), 0);
+        for _ in 0..20 {
+            let granted = client.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap();
+            let id = granted.into_inner().id;
+            assert!(id > before, "{id:x} after {before:x}");
+            before = id;
+        }
+    });
+}
+
+#[test]
 fn leases_answer_as_in_etcd_on_any_member() {
     run(async {
         let cluster = Cluster::start(3).await;
