@@ -12,7 +12,7 @@ const BUFFER_BYTES: usize = 512;
 /// A stream of messages is sent in parts of about this size.
 const PART_BYTES: usize = 32 << 10;
 
-/// The codec of all services.
+/// The codec of the generated services and clients.
 pub(crate) struct MessageCodec<Encoded, Decoded>(PhantomData<(Encoded, Decoded)>);
 
 impl<Encoded, Decoded> Default for MessageCodec<Encoded, Decoded> {

@@ -30,8 +30,8 @@ use crate::store::{Store, StoreError, rows};
 
 /// The index is locked this many times in one step of trimming, each time for a short moment.
 const TRIMS_PER_STEP: usize = 16;
-/// Skipping a dead row is about this many times faster than copying a live one. The pace of a copy counts it so. A slower
-/// copy would have more new rows to copy, and both stores would take space for longer.
+/// For the pace of a copy, this many skipped bytes count as one copied byte, because skipping is less work. A slower copy
+/// would have more new rows to copy, and both stores would take space for longer.
 const SKIPS_PER_COPY: u64 = 4;
 
 /// The cleanup of a state machine.

@@ -61,7 +61,7 @@ impl Recent {
         until(to) - until(from)
     }
 
-    /// The next rows after `position`, at most `max` of them.
+    /// The next rows after `position`, at most `max` of them. `max` must not be 0.
     pub(crate) fn after(&self, position: Position, max: usize) -> Vec<Row> {
         let mut rows = Vec::new();
         let _ = self.visit_after(position, |row| {
