@@ -281,7 +281,7 @@ impl<R: Read> Iterator for Versions<R> {
             if let Some(version) = self.block.next() {
                 return Some(Ok(version));
             }
-            match self.input.next_block(&mut self.from) {
+            match self.input.next_block(&mut self.from, |_| {}) {
                 Ok(Some(block)) => self.block = versions(&block).into_iter(),
                 Ok(None) => self.has_ended = true,
                 Err(error) => {

@@ -117,15 +117,11 @@ impl Filling {
     /// Reads and writes more rows. Returns false when all are written.
     fn fill(&mut self, state: &mut dyn Read) -> Result<bool, StoreError> {
         while !self.writer.is_full() {
-            let Some(block) = self.input.next_block(state)? else {
-                self.writer.end();
+            let Some(block) = self.input.next_block(state, |row| self.index.push(row.key, row.stamp))? else {
                 self.writer.write_run()?;
                 return Ok(false);
             };
-            for row in block.rows().unwrap_or_default() {
-                self.index.push(row.key, row.stamp);
-                self.writer.push(row);
-            }
+            self.writer.push_block(block);
         }
         self.writer.write_run()?;
         Ok(true)

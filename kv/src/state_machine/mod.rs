@@ -343,10 +343,9 @@ impl KvStateMachine {
         }
         for row in changes {
             self.meta.chain.row((&row).into());
-            let (key, lease) = (row.key.clone(), row.stamp.lease);
-            let before = versions.insert(row);
+            let (before, lease) = (versions.insert(&row), row.stamp.lease);
             if before != lease && !(lease.is_none() && raft::mutant!("ttl-keeps-key")) {
-                self.shared.leases().attach(key, before, lease);
+                self.shared.leases().attach(row.key, before, lease);
             }
         }
         match lease {

@@ -28,17 +28,17 @@ use super::view::{Pinned, Published};
 use crate::auth::Auth;
 use crate::command::{LeaseId, Revision, SessionId};
 use crate::limits::KEY_BYTES_MAX;
-use crate::store::StoreError;
 use crate::store::block::{Block, BlockBuilder};
 use crate::store::row::{Position, RowRef};
 use crate::store::versions::Versions;
+use crate::store::{StoreError, rows};
 
 const MAGIC: &[u8; 4] = b"rkvS";
 const FORMAT: u32 = 4;
 const BLOCK: u8 = 1;
 const END: u8 = 0;
-/// The same on every node, whatever the size of the blocks in its store.
-const BLOCK_BYTES_MAX: usize = 6 << 10;
+/// The same on every node, whatever the size of the blocks in its store. Such a block fits into one row of sled.
+const BLOCK_BYTES_MAX: usize = (6 << 10) - rows::BLOCK_KEY_BYTES;
 const BUFFER_BYTES: usize = 64 << 10;
 /// The maximum size of the metadata, and of one session. Protects against allocating a damaged length.
 const HEAD_BYTES_MAX: u32 = 64 << 20;
@@ -255,27 +255,30 @@ impl StateReader {
         Ok((Head { meta, sessions, leases, auth: Arc::new(auth) }, input))
     }
 
-    /// Returns the next block, or `None` at the end of the stream, after verifying its length and checksum.
-    pub(crate) fn next_block(&mut self, from: &mut dyn Read) -> Result<Option<Block>, StoreError> {
+    /// Returns the next block, and passes its rows to `visit`. Returns `None` at the end of the stream, after verifying its
+    /// length and checksum.
+    pub(crate) fn next_block(
+        &mut self,
+        from: &mut dyn Read,
+        visit: impl FnMut(RowRef<'_>),
+    ) -> Result<Option<Block>, StoreError> {
         match self.array::<1>(from)? {
-            [BLOCK] => self.block(from).map(Some),
+            [BLOCK] => self.block(from, visit).map(Some),
             [END] => self.end(from).map(|()| None),
             [other] => Err(damaged(format!("an unknown record kind {other} after {} blocks", self.blocks))),
         }
     }
 
-    fn block(&mut self, from: &mut dyn Read) -> Result<Block, StoreError> {
+    fn block(&mut self, from: &mut dyn Read, visit: impl FnMut(RowRef<'_>)) -> Result<Block, StoreError> {
         let first = Position { revision: self.number(from)?, order: u32::from_le_bytes(self.array(from)?) };
         let bytes = self.sized(from, u32::MAX)?;
         self.blocks += 1;
-        let fits = |row: &RowRef<'_>| {
-            (1..=KEY_BYTES_MAX).contains(&row.key.len()) && row.stamp.revision <= self.revision
-        };
-        let block = Block::parse(first, bytes.into()).filter(|block| {
-            block.first > self.last && block.rows().is_some_and(|rows| rows.iter().all(fits))
-        });
-        let block =
-            block.ok_or_else(|| damaged(format!("block {} is out of order or invalid", self.blocks)))?;
+        let invalid = || damaged(format!("block {} is out of order or invalid", self.blocks));
+        let is_in_order = |block: &Block| block.first > self.last && block.last.revision <= self.revision;
+        let block = Block::parse(first, bytes.into()).filter(is_in_order).ok_or_else(invalid)?;
+        let fits = |row: &RowRef<'_>| (1..=KEY_BYTES_MAX).contains(&row.key.len());
+        let rows = block.rows().filter(|rows| rows.iter().all(fits)).ok_or_else(invalid)?;
+        rows.into_iter().for_each(visit);
         self.last = block.last;
         Ok(block)
     }

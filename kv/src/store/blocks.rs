@@ -81,7 +81,7 @@ pub(crate) struct Sizes {
 
 pub(crate) struct Blocks {
     engine: Arc<Engine>,
-    /// The maximum size of a block that fits into one row. Only a block with a single row can be larger.
+    /// The maximum size of a block that fits into one row. Larger ones are stored in parts.
     bytes_max: usize,
     directory: RwLock<Directory>,
 }
@@ -314,6 +314,13 @@ impl BlockWriter {
             self.add(full);
         }
         self.run_bytes += row.key.len() + row.value.len();
+    }
+
+    /// Adds the next rows as the block that they are in.
+    pub(crate) fn push_block(&mut self, block: Block) {
+        self.end();
+        self.run_bytes += block.bytes.len();
+        self.add(block);
     }
 
     fn add(&mut self, block: Block) {

@@ -1,21 +1,45 @@
 //! The rows that are applied but not yet in blocks, by position.
 //!
 //! The apply worker is the only writer; there can be any number of readers.
+//!
+//! Small rows are packed into chunks of memory. Allocating each key and value by itself, and freeing them on another thread
+//! when they have left the processor's cache, costs more than this copy. Readers get copies, because a slice would keep its
+//! whole chunk in memory.
 
 use std::ops::ControlFlow;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::row::{Position, Row};
 
 /// The maximum length of a list. Adding a row never moves more rows than this, so it never takes long.
 const ROWS_PER_LIST: usize = 1024;
+/// The size of a chunk, and of the largest key or value in one.
+const CHUNK_BYTES: usize = 64 << 10;
+const PACKED_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     /// All rows in order, in lists of [`ROWS_PER_LIST`]. Only the last one can be shorter, and none is empty.
     lists: RwLock<Vec<Vec<Row>>>,
+    /// The unused rest of the last chunk.
+    chunk: Mutex<BytesMut>,
+}
+
+fn pack(bytes: &Bytes, chunk: &mut BytesMut) -> Bytes {
+    if bytes.len() > PACKED_BYTES_MAX {
+        return bytes.clone();
+    }
+    if chunk.capacity() < bytes.len() {
+        *chunk = BytesMut::with_capacity(CHUNK_BYTES);
+    }
+    chunk.extend_from_slice(bytes);
+    chunk.split().freeze()
+}
+
+fn unpack(bytes: &Bytes) -> Bytes {
+    if bytes.len() > PACKED_BYTES_MAX { bytes.clone() } else { Bytes::copy_from_slice(bytes) }
 }
 
 impl Recent {
@@ -24,7 +48,9 @@ impl Recent {
     }
 
     /// Adds a row, whose position must be greater than all others.
-    pub(crate) fn push(&self, row: Row) {
+    pub(crate) fn push(&self, row: &Row) {
+        let chunk = &mut self.chunk.lock().unwrap_or_else(PoisonError::into_inner);
+        let row = Row { key: pack(&row.key, chunk), stamp: row.stamp, value: pack(&row.value, chunk) };
         let mut lists = self.lists.write().unwrap_or_else(PoisonError::into_inner);
         match lists.last_mut() {
             Some(last) if last.len() < ROWS_PER_LIST => last.push(row),
@@ -40,13 +66,13 @@ impl Recent {
         let at_least = usize::try_from(position.revision.checked_sub(first)?).ok()?;
         let row = lists.get(at_least / ROWS_PER_LIST).and_then(|rows| rows.get(at_least % ROWS_PER_LIST));
         if let Some(row) = row.filter(|row| row.stamp.position() == position) {
-            return Some(row.value.clone());
+            return Some(unpack(&row.value));
         }
         let until =
             lists.partition_point(|rows| rows.first().is_some_and(|row| row.stamp.position() <= position));
         let rows = lists.get(until.checked_sub(1)?)?;
         let at = rows.binary_search_by_key(&position, |row| row.stamp.position()).ok()?;
-        rows.get(at).map(|row| row.value.clone())
+        rows.get(at).map(|row| unpack(&row.value))
     }
 
     /// The number of rows after `from` and up to `to`.
@@ -65,7 +91,7 @@ impl Recent {
     pub(crate) fn after(&self, position: Position, max: usize) -> Vec<Row> {
         let mut rows = Vec::new();
         let _ = self.visit_after(position, |row| {
-            rows.push(row.clone());
+            rows.push(Row { key: unpack(&row.key), stamp: row.stamp, value: unpack(&row.value) });
             if rows.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         rows
@@ -101,8 +127,8 @@ mod tests {
         let (recent, mut expected) = (Recent::default(), BTreeMap::new());
         for n in 0..2 * ROWS_PER_LIST as u64 + 5 {
             let position = Position { revision: n / 3 * 2, order: (n % 3) as u32 };
-            let (key, value) = (Bytes::new(), Bytes::from(n.to_string()));
-            recent.push(Row { key, stamp: Stamp::deletion(position), value: value.clone() });
+            let (key, value) = (Bytes::new(), Bytes::from(n.to_string().repeat(n as usize)));
+            recent.push(&Row { key, stamp: Stamp::deletion(position), value: value.clone() });
             expected.insert(position, value);
         }
         for revision in 0..=expected.last_key_value().unwrap().0.revision + 1 {

@@ -78,11 +78,10 @@ impl Versions {
     }
 
     /// Adds the newest version of a key. Returns the lease that the key had.
-    pub(crate) fn insert(&self, row: Row) -> Option<LeaseId> {
-        let (key, stamp) = (row.key.clone(), row.stamp);
+    pub(crate) fn insert(&self, row: &Row) -> Option<LeaseId> {
         // The value comes first, so that a reader that finds the version also finds its value.
         self.active.push(row);
-        self.index.insert(&key, stamp)
+        self.index.insert(&row.key, row.stamp)
     }
 
     /// Reads the value of one version.
@@ -374,9 +373,9 @@ mod tests {
         assert!(writer.end());
         writer.write_run().unwrap();
         versions.saved = 20;
-        rows(21..=40).for_each(|row| _ = versions.insert(row));
+        rows(21..=40).for_each(|row| _ = versions.insert(&row));
         versions.frozen = Some(std::mem::take(&mut versions.active));
-        rows(41..=60).for_each(|row| _ = versions.insert(row));
+        rows(41..=60).for_each(|row| _ = versions.insert(&row));
         for row in rows(21..=40) {
             writer.push((&row).into());
             assert_eq!(found(&versions), (1..=60).collect::<Vec<_>>());

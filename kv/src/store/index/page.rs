@@ -21,6 +21,7 @@ const KEYS_MAX: usize = 32;
 const BYTES_MAX: usize = 4 << 10;
 /// The number of keys on each page of a new index. It leaves room for keys that are added later.
 pub(super) const KEYS_AT_FIRST: usize = 24;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// The versions of a key that are on its page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -150,6 +151,8 @@ impl Page {
 
     /// Finds the entry of a key, and its place.
     pub(super) fn find(&self, low: &[u8], key: &[u8]) -> Option<(&[u8], Range<usize>)> {
+        // The search would wait for one cache line after the other. This fetches all of them at once.
+        std::hint::black_box(self.bytes.iter().step_by(CACHE_LINE_BYTES).fold(0, |all, byte| all | byte));
         // All keys so far are less than `key`, and the last one has this many first bytes in common with it.
         let mut common = common_prefix(low, key);
         for EncodedKey { shared, suffix, entry, place } in (Encoded { bytes: &self.bytes, at: 0 }) {
