@@ -52,8 +52,7 @@ impl Raft {
     /// How many ticks later than others this node starts an election. While its state machine is behind, it could lead
     /// but not serve clients. It still becomes a candidate in the end, because it may have the only complete log.
     fn extra_timeout_ticks(&self) -> u32 {
-        let is_alone = self.other_voters().is_empty();
-        if self.shared.machine == MachineState::Current || is_alone {
+        if self.shared.machine == MachineState::Current || self.other_voters().is_empty() {
             0
         } else {
             self.shared.config.election_timeout_ticks

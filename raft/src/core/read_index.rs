@@ -83,7 +83,8 @@ impl Raft {
             }
             leader.progress.get(&peer).map_or(0, |progress| progress.acked_round)
         };
-        let confirmed = quorum::reached(current, answered);
+        let is_open = leader.reads.confirmed < leader.reads.round;
+        let confirmed = if is_open { quorum::reached(current, answered) } else { None };
         let reads = &mut leader.reads;
         reads.confirmed = reads.confirmed.max(confirmed.unwrap_or(0));
         let (confirmed, commit) = (reads.confirmed, self.shared.commit);
