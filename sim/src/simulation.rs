@@ -53,7 +53,7 @@ const WATCH_NS: u64 = 20 * MILLISECOND;
 /// How often one of the nodes is asked for a read index. Any member must answer, whatever happens to its messages.
 const READ_NS: u64 = 100 * MILLISECOND;
 /// How often nodes are asked for their status.
-const STATUS_NS: u64 = 500 * MILLISECOND;
+const STATUS_NS: u64 = 200 * MILLISECOND;
 
 /// What a simulated run prints and writes.
 #[derive(clap::Args, Clone, Debug)]

@@ -25,6 +25,8 @@ const SEGMENT_BYTES: usize = 512 * 1024;
 
 /// The size of the header of a segment.
 const SEGMENT_HEADER_BYTES: usize = 20;
+/// A segment is read in pieces of this size. Rows are smaller, so a piece of zeros lies after the last one.
+const PIECE_BYTES: usize = 32 * 1024;
 
 /// The files of one store, by their path in its directory.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -124,7 +126,20 @@ fn read_segments(file: &std::fs::File, content: &mut Vec<u8>) -> io::Result<()> 
             && file.read_exact_at(&mut header, start as u64).is_ok()
             && segment.starts_with(&header);
         if !is_known {
-            file.read_exact_at(segment, start as u64)?;
+            read_segment(file, segment, start)?;
+        }
+    }
+    Ok(())
+}
+
+/// Updates `segment` from the file, up to the first piece that held only zeros and still does.
+fn read_segment(file: &std::fs::File, segment: &mut [u8], start: usize) -> io::Result<()> {
+    let is_unused = |piece: &[u8]| piece == [0; PIECE_BYTES];
+    for (at, piece) in segment.chunks_mut(PIECE_BYTES).enumerate() {
+        let was_unused = is_unused(piece);
+        file.read_exact_at(piece, (start + at * PIECE_BYTES) as u64)?;
+        if was_unused && is_unused(piece) {
+            break;
         }
     }
     Ok(())

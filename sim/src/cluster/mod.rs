@@ -84,8 +84,8 @@ struct Shared {
     /// The node that [`Fault::CutLeaders`](crate::plan::Fault::CutLeaders) currently cuts off.
     cut_leader: Mutex<Option<u8>>,
     reads: Reads,
-    /// Whether transfers of snapshots break.
-    breaks_transfers: bool,
+    /// How many transfers of a snapshot break before one is left alone.
+    broken_transfers: u32,
 }
 
 /// Whether a crash loses unsynced data.
@@ -105,7 +105,7 @@ impl Cluster {
         let machines = (1..=count).map(|id| Mutex::new(Machine::new(&*app, &context, id))).collect();
         let watch = Arc::new(Watch::new(context.clone(), count, signals.clone()));
         let is_audited = Random::stream(context.seed, "audit").chance(AUDITED_PER_MILLE);
-        let breaks_transfers = Random::stream(context.seed, "transfers").chance(BREAKS_TRANSFERS_PER_MILLE);
+        let broken_transfers = *Random::stream(context.seed, "transfers").pick(&[0, 0, 1, 1, 8]);
         let shared = Shared {
             app,
             context,
@@ -118,7 +118,7 @@ impl Cluster {
             healed: Mutex::default(),
             cut_leader: Mutex::default(),
             reads: Reads::default(),
-            breaks_transfers,
+            broken_transfers,
         };
         let cluster = Self { shared: Arc::new(shared) };
         let listening = cluster.clone();
@@ -418,8 +418,6 @@ impl Cluster {
 
 /// How many of 1,000 runs check the durability of each commit.
 const AUDITED_PER_MILLE: u32 = 300;
-/// How many of 1,000 runs break transfers of snapshots.
-const BREAKS_TRANSFERS_PER_MILLE: u32 = 500;
 
 /// The number of a node's host in the network.
 pub fn host(node: u8) -> usize {

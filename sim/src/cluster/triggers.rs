@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::{Cluster, Unsynced, host};
 use crate::plan::{Fault, JobWorker, LeaderTrigger, Lost};
+use crate::random::Random;
 use crate::trace::TransferStage;
 
 impl Cluster {
@@ -82,7 +83,7 @@ impl Cluster {
         }
     }
 
-    /// Breaks every other transfer of a snapshot between two nodes, if this run breaks any.
+    /// Breaks this transfer of a snapshot, unless enough of those before it were broken.
     pub(super) fn break_transfer(&self, from: u8, to: u8) {
         let cluster = self.clone();
         let running = move || {
@@ -90,13 +91,15 @@ impl Cluster {
             transfer.filter(|transfer| transfer.stage == TransferStage::Begun).map(|transfer| transfer.begun)
         };
         let number = running();
-        if !self.shared.breaks_transfers || number.is_none_or(|number| number.is_multiple_of(2)) {
+        if number.is_none_or(|number| number.is_multiple_of(self.shared.broken_transfers + 1)) {
             return;
         }
-        // Some break before the first part has arrived.
-        let latency_ns = self.context().scenario.network.latency.typical_ns();
-        let after_ns = latency_ns * [4, 6, 20][usize::from(from + to) % 3];
+        // Some break before the first part has arrived, and some after a few parts were read.
         let context = self.context().clone();
+        let latency_ns = context.scenario.network.latency.typical_ns();
+        let read_ns = context.scenario.job_delays.checkpoint.typical_ns();
+        let (trips, reads) = *Random::new(context.time.now_ns()).pick(&[(4, 0), (6, 0), (10, 5), (20, 10)]);
+        let after_ns = trips * latency_ns + reads * read_ns;
         tokio::spawn(async move {
             context.time.sleep(after_ns).await;
             if running() == number {

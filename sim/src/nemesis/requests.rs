@@ -18,7 +18,7 @@ pub(super) struct Counts {
     pub(super) open: u32,
     pub(super) changes: u32,
     pub(super) transfers: u32,
-    /// Requests whose outcome is unknown.
+    /// Membership changes whose outcome is unknown.
     pub(super) unknown: u32,
 }
 
@@ -41,7 +41,7 @@ impl Requests {
         match (ended, fault) {
             (Ok(_), Fault::Transfer { .. }) => counts.transfers += 1,
             (Ok(_), _) => counts.changes += 1,
-            (Err(AdminError::Unknown(_)), _) => counts.unknown += 1,
+            (Err(AdminError::Unknown(_)), _) => counts.unknown += changes_members(fault),
             (Err(_), _) => {}
         }
     }

@@ -4,21 +4,22 @@
 //! leader does not keep that part of the log, the member needs the next snapshot, and never catches up as long as there
 //! are writes. That cannot be seen in a cluster without clients.
 //!
-//! If the others can do without it, one member is first cut off until the log has moved on. The leader may change while
-//! that member catches up, and in the end it may have to lead itself.
+//! If the others can do without it, one member is first cut off until the log has moved on. If that member is the leader,
+//! it appends many entries that nobody else gets, so its log may be longer than the snapshot that replaces it. The leader
+//! may change while the member catches up, and in the end that member may have to lead itself.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use madsim::task::JoinHandle;
 use raft::core::{Index, NodeId};
 
-use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
+use super::{HEAL_NS_MAX, MILLISECOND, SECOND, STATUS_NS, Simulation, WATCH_NS};
 use crate::cluster::host;
 use crate::healed_nodes::is_enough;
 use crate::random::Random;
 use crate::report::Failure;
 
-/// How many of 1,000 runs check this.
+/// How many of 1,000 runs check this although no member can be cut off.
 const CHECKED_PER_MILLE: u32 = 500;
 /// A member has caught up when it has applied what another one had applied this long ago.
 const BEHIND_NS_MAX: u64 = SECOND;
@@ -26,16 +27,23 @@ const BEHIND_NS_MAX: u64 = SECOND;
 const WRITES: usize = 4;
 /// How long a member is cut off. Meanwhile, some snapshots are written.
 const AWAY_NS_MAX: u64 = SECOND;
+/// In how many of 1,000 cases the leader is the member that is cut off.
+const LEADER_PER_MILLE: u32 = 500;
+/// How many writes a leader gets when it is cut off.
+const LOST_WRITES: usize = 60;
 
 impl Simulation {
     /// Writes until every healed member has caught up.
     pub(super) async fn catch_up(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
         let mut random = Random::stream(self.context.seed, "load");
         // Only a leader that lasts keeps its log for a member until the snapshot has arrived.
-        if !random.chance(CHECKED_PER_MILLE) || !self.context.scenario.leaders_can_last() {
+        if !self.context.scenario.leaders_can_last() {
             return Ok(());
         }
         let late = self.leave_behind(&mut random, healed).await?;
+        if late.is_none() && !random.chance(CHECKED_PER_MILLE) {
+            return Ok(());
+        }
         let applied = |node: u8| self.cluster.view(node).map_or(Index::ZERO, |view| view.applied().index);
         let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
         let mut writes = Vec::new();
@@ -60,6 +68,9 @@ impl Simulation {
             }
             self.keep_writing(&mut random, healed, &mut writes);
             self.context.time.sleep(WATCH_NS).await;
+            if random.below(STATUS_NS) < WATCH_NS {
+                self.snapshot_delays().await?;
+            }
             self.check_safety()?;
         }
         writes.iter().for_each(JoinHandle::abort);
@@ -75,19 +86,24 @@ impl Simulation {
         let damaged = self.cluster.damaged_nodes().into_iter().collect();
         let without =
             |node: u8| healed.iter().copied().filter(|other| *other != node).collect::<BTreeSet<u8>>();
-        let can_miss = |node: &u8| Some(*node) != leader && is_enough(&without(*node), &damaged, &in_play);
-        let followers: Vec<u8> = self.members_of(healed).into_iter().filter(can_miss).collect();
-        // A request that is still open may change the voters.
-        if followers.is_empty() || self.nemesis.leaves_requests_open() {
+        let is_leader = random.chance(LEADER_PER_MILLE);
+        let can_miss = |node: &u8| {
+            (Some(*node) == leader) == is_leader && is_enough(&without(*node), &damaged, &in_play)
+        };
+        let candidates: Vec<u8> = self.members_of(healed).into_iter().filter(can_miss).collect();
+        if candidates.is_empty() {
             return Ok(None);
         }
-        let late = *random.pick(&followers);
+        let late = *random.pick(&candidates);
         let others = without(late);
         let network = &self.context.network;
         let links =
             || others.iter().flat_map(|other| [(host(late), host(*other)), (host(*other), host(late))]);
         self.note(&format!("n{late} falls behind"));
         links().for_each(|(from, to)| network.cut(from, to));
+        if is_leader {
+            self.lose_writes(late).await?;
+        }
         let end_ns = self.context.time.now_ns() + random.below(AWAY_NS_MAX);
         let mut writes = Vec::new();
         while self.context.time.now_ns() < end_ns {
@@ -97,6 +113,10 @@ impl Simulation {
         }
         writes.iter().for_each(JoinHandle::abort);
         self.note(&format!("n{late} returns"));
+        if random.chance(700) {
+            // Otherwise, it first gets the entries that were sent while it was away.
+            others.iter().for_each(|other| network.reset(host(late), host(*other), true));
+        }
         links().for_each(|(from, to)| network.heal(from, to));
         if random.chance(500) {
             self.context.time.sleep(random.exponential(200 * MILLISECOND)).await;
@@ -105,6 +125,15 @@ impl Simulation {
             self.hand_over(*random.pick(&nodes)).await;
         }
         Ok(Some(late))
+    }
+
+    /// Sends many writes to a leader that is cut off, and gives the others time to elect another one.
+    async fn lose_writes(&self, leader: u8) -> Result<(), Failure> {
+        let timeout_ns = self.context.scenario.raft.election_timeout_ns();
+        let writes: Vec<_> = (0..LOST_WRITES).map(|_| self.workload.write_through(leader)).collect();
+        self.watch_until(self.context.time.now_ns() + timeout_ns / 2).await?;
+        writes.iter().for_each(JoinHandle::abort);
+        self.watch_until(self.context.time.now_ns() + 2 * timeout_ns).await
     }
 
     /// Starts writes through these nodes until enough of them are in progress.

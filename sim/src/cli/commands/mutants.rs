@@ -22,7 +22,7 @@ const STRIDE: u64 = 1_000_000;
 #[derive(Args, Debug)]
 pub struct Arguments {
     /// Only these planted bugs.
-    #[arg(long, value_name = "ID", num_args = 1..)]
+    #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
     only: Vec<String>,
     /// A bug counts as missed after this many runs.
     #[arg(long, default_value_t = 1_000)]
