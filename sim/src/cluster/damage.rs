@@ -52,11 +52,7 @@ pub(super) fn damage(disk: &SimDisk, dir: &Path, file: DamagedFile, random: &mut
 /// The parts of the log that were known to be synced, oldest first.
 fn log_regions(disk: &SimDisk, dir: &Path) -> Vec<Region> {
     let shared: SharedDisk = Arc::new(disk.clone());
-    let Ok(mut found) = raft::wal::inspect(&shared, dir) else { return Vec::new() };
-    // After a shutdown, damage to old segments would be found only while the node runs, and stop it.
-    if disk.content(&dir.join("CLOSED")).is_ok() {
-        found.segments.drain(..found.segments.len().saturating_sub(1));
-    }
+    let Ok(found) = raft::wal::inspect(&shared, dir) else { return Vec::new() };
     let live = found.segments.into_iter().filter(|segment| segment.is_live);
     let mut regions: Vec<Region> = live
         .filter_map(|segment| {

@@ -218,10 +218,7 @@ impl Draw<'_> {
                     self.add(at_ns + turn as u64 * (down_ns + gap_ns), fault);
                 }
             }
-            FaultKind::Shutdown => {
-                let fault = Fault::Shutdown { node: self.target(), down_ns: self.downtime() };
-                self.add(at_ns, fault);
-            }
+            FaultKind::Shutdown => self.shutdown(at_ns),
             FaultKind::Pause => {
                 let fault = Fault::Pause { node: self.target(), for_ns: self.duration() };
                 self.add(at_ns, fault);
@@ -268,6 +265,15 @@ impl Draw<'_> {
             let fault =
                 Fault::Crash { node, down_ns, silent: false, keeps_unsynced: true, again_after_calls: 0 };
             self.add(at_ns, fault);
+        }
+    }
+
+    fn shutdown(&mut self, at_ns: u64) {
+        let (node, down_ns) = (self.target(), self.downtime());
+        self.add(at_ns, Fault::Shutdown { node, down_ns });
+        if matches!(node, Target::Node(_)) && self.scenario.faults.contains(&FaultKind::Damage) {
+            // The next start skips the old log, so the node may find this damage only while it runs.
+            self.add(at_ns + down_ns - 1, Fault::Damage { node, file: DamagedFile::Log, down_ns: 1 });
         }
     }
 
