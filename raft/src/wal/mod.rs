@@ -131,7 +131,7 @@ pub struct Recovered {
     pub prev: LogId,
     /// The retained entries, contiguous from `prev` on.
     pub entries: Vec<Entry>,
-    /// The size of all entries, including those not retained. A segment that was not read counts with its whole file.
+    /// The size of all entries, including those not retained.
     pub entries_bytes: u64,
     /// Roughly how many unsynced bytes were cut off. Only for messages.
     pub torn_bytes: u64,
@@ -164,8 +164,6 @@ pub struct Retain {
     pub applied: Index,
     /// How many bytes of applied entries to keep for followers that are behind.
     pub bytes: u64,
-    /// The last entry that is durable in the state machine. After [`Wal::close`], old segments up to it are not read.
-    pub stored: Index,
 }
 
 /// Damage to data that was durable.
@@ -206,7 +204,7 @@ pub struct WalStats {
 
 /// The durable log of one node. All calls block, so use it on a [`Blocking`](crate::blocking::Blocking) worker.
 ///
-/// Dropping it does no I/O. Call [`close`](Self::close) before that.
+/// Dropping it does no I/O. Call [`mark_synced`](Self::mark_synced) before closing it.
 pub struct Wal {
     folder: Folder,
     /// Live segments, oldest first; the last one is open as `tail`. Never empty. The `prev` of each segment is the
@@ -527,7 +525,7 @@ impl Wal {
     }
 
     /// Syncs, and durably records how far. Does nothing if that is already recorded. Call this when the log becomes
-    /// idle: until then, damage to the last synced group looks like a torn write.
+    /// idle and before closing it: until then, damage to the last synced group looks like a torn write.
     ///
     /// # Errors
     /// The disk failed, now or before.
@@ -537,16 +535,6 @@ impl Wal {
             wal.live.set_synced(wal.tail.synced());
             Ok(())
         })
-    }
-
-    /// Syncs, and records that no damage was found. The next start then leaves old segments to [`scrub`](Self::scrub), as if
-    /// the node had kept running. Call this once, and last.
-    ///
-    /// # Errors
-    /// The disk failed, now or before.
-    pub fn close(&mut self) -> Result<(), WalError> {
-        self.mark_synced()?;
-        self.folder.close()
     }
 
     /// Durably records that the log lost entries up to `last`, unless it has them or knows that already. See

@@ -14,11 +14,6 @@
 //! have a checksum of their own, so they can be verified although the chain of checksums is broken. Valid *records*
 //! after the first invalid one prove nothing, because unsynced writes can reach the disk in any order.
 //!
-//! # After a shutdown
-//! If the log was closed, old segments are not read whose entries the state machine has stored, unless the term or the
-//! configuration changes in them. The headers say all that Raft needs of those. If they prove damaged later, the node
-//! stops without closing the log, so the next start reads everything.
-//!
 //! # Damage
 //! The log then ends before the damage. The entries after it are dropped, and a leader sends them again. But the node
 //! must remember *how far* its log had come, and its vote. Markers contain both, and there is always a marker after
@@ -114,12 +109,6 @@ impl Part {
         }
     }
 
-    /// The length of the file; 0 if its header is damaged.
-    fn bytes(&self) -> Result<u64, WalError> {
-        let Self::Whole(found) = self else { return Ok(0) };
-        found.file.len().during("get the length of", &found.path)
-    }
-
     fn to_retire(&self) -> Unneeded {
         let path = match self {
             Self::Whole(found) => &found.path,
@@ -135,7 +124,6 @@ pub(super) fn scan_log(
     files: Files,
     retain: Retain,
 ) -> Result<Option<ScannedLog>, WalError> {
-    let stored = if files.was_closed { retain.stored } else { Index::ZERO };
     let (mut parts, mut dead) = separate_live(files);
     for part in &parts {
         if let Part::Whole(found) = part
@@ -147,19 +135,9 @@ pub(super) fn scan_log(
     }
     let Some(newest) = parts.pop() else { return Ok(None) };
     let mut reading = Reading { retain, ..Reading::default() };
-    let mut later_bytes = parts.iter().chain([&newest]).map(Part::bytes).sum::<Result<u64, _>>()?;
     let mut parts = parts.into_iter().peekable();
     while let Some(part) = parts.next() {
-        let (next, bytes) = (parts.peek().unwrap_or(&newest), part.bytes()?);
-        later_bytes = later_bytes.saturating_sub(bytes);
-        if let (Part::Whole(found), Part::Whole(next)) = (&part, next)
-            && next.header.prev().index <= stored.min(retain.applied)
-            && later_bytes >= retain.bytes
-            && reading.skip(found, bytes, next)?
-        {
-            continue;
-        }
-        reading.final_through = match next {
+        reading.final_through = match parts.peek().unwrap_or(&newest) {
             Part::Whole(next) => next.header.prev().index,
             // Its header is unreadable, so it may truncate any entry.
             Part::DamagedHeader(_) => Index::ZERO,
@@ -215,8 +193,8 @@ struct Reading {
     /// The next segment does not truncate the log up to here.
     final_through: Index,
     segments: Vec<Segment>,
-    /// The last segment read, and the end of its valid part.
-    before: Option<(PathBuf, u64)>,
+    /// The last segment read, and its valid part.
+    before: Option<(PathBuf, Scan)>,
     /// The damage that ends the log, and the first segment that no longer counts.
     damage: Option<(Fault, u64)>,
     /// The newest configuration after the damage.
@@ -239,27 +217,6 @@ impl Reading {
         Ok(())
     }
 
-    /// Adds a segment of this size without reading it, if the header of the next one describes its entries. Returns whether
-    /// it was added.
-    fn skip(&mut self, found: &Found, bytes: u64, next: &Found) -> Result<bool, WalError> {
-        let last = next.header.prev();
-        if next.header.sequence != found.header.sequence + 1
-            || last.term != found.header.prev().term
-            || next.configuration != found.configuration
-        {
-            return Ok(false);
-        }
-        self.join(found)?;
-        let (Some(log), None) = (&mut self.log, &self.damage) else { return Ok(false) };
-        crate::sometimes!("wal/segment-skipped-after-shutdown");
-        log.entries.clear();
-        (log.prev, log.log_state.last, log.kept_bytes) = (last, last, 0);
-        log.entries_bytes += bytes;
-        self.segments.push(segment_of(found, bytes as usize));
-        self.before = Some((found.path.clone(), bytes));
-        Ok(true)
-    }
-
     fn drop_damaged_header(&mut self, segment: &DamagedHeader) {
         let DamagedHeader { sequence, path, reason, .. } = segment;
         let fault = Fault { path: path.clone(), offset: 0, reason: reason.clone() };
@@ -269,6 +226,8 @@ impl Reading {
 
     /// Reads a segment into the log; returns `None` if it comes after damage.
     fn take_whole(&mut self, found: &Found) -> Result<Option<Scan>, WalError> {
+        self.lost = self.lost.max(found.header.log_state.damage);
+        self.lease_ms = self.lease_ms.max(found.header.log_state.lease_ms);
         self.join(found)?;
         read_all(found, &mut self.bytes)?;
         let segment = segment_of(found, self.bytes.len());
@@ -284,14 +243,12 @@ impl Reading {
         log.retain = Retain { applied: self.retain.applied.min(self.final_through), ..self.retain };
         let scan = log.read_segment(found, &self.bytes)?;
         self.lease_ms = self.lease_ms.max(log.log_state.lease_ms);
-        self.before = Some((found.path.clone(), scan.end));
+        self.before = Some((found.path.clone(), scan));
         Ok(Some(scan))
     }
 
     /// Truncates the log after the `prev` of the next segment. If the log does not contain that entry, it is damaged.
     fn join(&mut self, next: &Found) -> Result<(), WalError> {
-        self.lost = self.lost.max(next.header.log_state.damage);
-        self.lease_ms = self.lease_ms.max(next.header.log_state.lease_ms);
         if self.damage.is_some() {
             return Ok(());
         }
@@ -304,7 +261,7 @@ impl Reading {
                 return Ok(());
             }
         };
-        let (Some(log), Some((path, end))) = (&mut self.log, &self.before) else {
+        let (Some(log), Some((path, scan))) = (&mut self.log, &self.before) else {
             self.log = Some(Replay::starting_after(log_state, configuration.clone()));
             return Ok(());
         };
@@ -312,7 +269,7 @@ impl Reading {
         let (last, next_path) = (log.last(), next.path.display());
         if last.index < prev.index {
             let reason = format!("the log ends with entry {last}, but {next_path} continues after {prev}");
-            self.damage = Some((Fault { path: path.clone(), offset: *end, reason }, sequence));
+            self.damage = Some((Fault { path: path.clone(), offset: scan.end, reason }, sequence));
             return Ok(());
         }
         log.truncate_after(prev.index);
@@ -594,7 +551,7 @@ impl Replay {
     /// Drops the oldest entries that need neither be applied nor kept for followers. This happens while reading,
     /// because the log may be much larger than the part that is kept, and allocators seldom return memory.
     fn drop_oldest(&mut self) {
-        let Retain { applied, bytes, .. } = self.retain;
+        let Retain { applied, bytes } = self.retain;
         while self.kept_bytes > bytes
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= applied)
         {

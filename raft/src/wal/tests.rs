@@ -294,7 +294,7 @@ fn a_log_is_opened_with_only_what_is_retained() {
     let open = |retain| Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| true).unwrap();
     for applied in 0..=60 {
         for bytes in [0, 1000, 4000, u64::MAX] {
-            let (wal, kept) = open(Retain { applied: Index(applied), bytes, ..Retain::default() });
+            let (wal, kept) = open(Retain { applied: Index(applied), bytes });
             assert_eq!(kept.entries_bytes, all.entries_bytes, "applied {applied}, {bytes} bytes");
             assert_eq!((kept.start, &kept.terms), (all.prev, &all.terms), "applied {applied}, {bytes} bytes");
             let gone = (kept.prev.index.0 - all.prev.index.0) as usize;
@@ -310,7 +310,7 @@ fn a_log_is_opened_with_only_what_is_retained() {
         }
     }
     // The log itself is unchanged and can be appended to.
-    let (mut wal, _) = open(Retain { applied: Index(60), ..Retain::default() });
+    let (mut wal, _) = open(Retain { applied: Index(60), bytes: 0 });
     wal.compact(Index(45)).unwrap();
     wal.append(None, &[entry(2, 61, 9)]).unwrap();
     wal.append(Some(vote(3, 1)), &[entry(3, 61, 9)]).unwrap();
@@ -319,45 +319,6 @@ fn a_log_is_opened_with_only_what_is_retained() {
     let now = case.open().1;
     assert_eq!(now.entries.last(), Some(&entry(3, 61, 9)));
     assert_eq!(now.entries[..now.entries.len() - 1], all.entries[now.prev.index.0 as usize..]);
-}
-
-#[test]
-fn a_closed_log_opens_with_all_terms_and_configurations() {
-    let case = Case::new();
-    let mut wal = case.create();
-    let entries: Vec<_> = (1..=200).map(|i| entry(1 + i / 70, i, if i == 110 { 1 } else { 200 })).collect();
-    wal.append(Some(vote(3, 1)), &entries).unwrap();
-    let all = whole(vote(3, 1), LogId::ZERO, None, entries);
-    for stored in (0..=200).step_by(10).map(Index) {
-        wal.close().unwrap();
-        let retain = Retain { applied: stored, bytes: 0, stored };
-        let found;
-        (wal, found) = Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| true).unwrap();
-        assert_eq!((&found.terms, &found.configurations), (&all.terms, &all.configurations), "{stored}");
-        assert_eq!((found.hard_state, found.prev.index), (all.hard_state, stored));
-        assert_eq!(found.entries, all.entries[stored.0 as usize..]);
-        assert_eq!(wal.reader().read(Index(20), Index(25), u64::MAX).unwrap().unwrap(), all.entries[20..25]);
-    }
-}
-
-#[test]
-fn damage_to_stored_entries_of_a_closed_log_is_found_in_the_background() {
-    for (stored, is_read) in [(Index(20), true), (Index(60), false)] {
-        let (case, mut wal, sealed) = sixty_entries();
-        wal.close().unwrap();
-        let mut bytes = std::fs::read(&sealed[1]).unwrap();
-        bytes[1000] ^= 1;
-        std::fs::write(&sealed[1], bytes).unwrap();
-        let retain = Retain { applied: Index(60), bytes: 0, stored };
-        let open = || Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| true).unwrap();
-        let (mut wal, found) = open();
-        assert_eq!(found.fault.is_some(), is_read);
-        if !is_read {
-            assert!(matches!((0..9).try_for_each(|_| wal.scrub(4096)), Err(WalError::Decayed(_))));
-            assert!(wal.close().is_err());
-            assert_eq!(open().1.fault.unwrap().path, sealed[1]);
-        }
-    }
 }
 
 /// Sixty entries in several segments, and the paths of the segments that are no longer appended to.

@@ -95,9 +95,7 @@ pub(super) fn open_storage<S: StateMachine>(
         let Configuration { voters, voters_outgoing, .. } = newest(recovered);
         voters.iter().chain(&voters_outgoing).any(is_other) || lost.is_none_or(|lost| lost <= applied.last)
     };
-    // A single voter reads its whole log. If it found damage later, nobody could replace the entries that it adds meanwhile.
-    let stored = if newest(None).voters.iter().any(is_other) { applied.last.index } else { Index::ZERO };
-    let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored };
+    let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes };
     let (wal, recovered) = Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, may_cut)?;
     log_damage(&recovered);
     if recovered.torn_bytes > 0 {

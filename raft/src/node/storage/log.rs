@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use crate::blocking::Worker;
 use crate::core::{Entry, HardState, Index, LogId, LogRead, ReadyNumber, SnapshotMeta};
@@ -38,8 +38,7 @@ pub(crate) struct Write {
 
 struct Shared {
     wal: Wal,
-    /// Whether the log has failed or was closed.
-    has_ended: bool,
+    failed: bool,
 }
 
 struct Queue {
@@ -66,7 +65,7 @@ impl LogWriter {
         completions: mpsc::UnboundedSender<Completion>,
     ) -> Self {
         let inner = Inner {
-            shared: Mutex::new(Shared { wal, has_ended: false }),
+            shared: Mutex::new(Shared { wal, failed: false }),
             queue: Mutex::new(Queue { work: Vec::new(), scheduled: false }),
             completions,
         };
@@ -83,18 +82,6 @@ impl LogWriter {
         if must_schedule {
             schedule(&self.worker, &self.inner);
         }
-    }
-
-    /// Closes the log, and sends an error to `failed`. Work that has not begun is dropped, as in a crash.
-    pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
-        let inner = Arc::clone(&self.inner);
-        self.worker.submit(Box::new(move || {
-            let mut shared = inner.shared.lock().unwrap_or_else(PoisonError::into_inner);
-            shared.has_ended = true;
-            if let Err(error) = shared.wal.close() {
-                let _ = failed.send(format!("closing the log: {error}"));
-            }
-        }));
     }
 }
 
@@ -121,7 +108,7 @@ impl Inner {
             std::mem::take(&mut queue.work)
         };
         let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        if shared.has_ended {
+        if shared.failed {
             return;
         }
         let before = shared.wal.stats().prev;
@@ -140,7 +127,7 @@ impl Inner {
                 }
             }
             Err(error) => {
-                shared.has_ended = true;
+                shared.failed = true;
                 let _ = self.completions.send(Completion::Failed(format!("the log: {error}")));
             }
         }

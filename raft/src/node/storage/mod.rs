@@ -22,8 +22,6 @@ pub(crate) mod space;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use tokio::sync::oneshot;
-
 use crate::core::{
     Configuration, Entry, Index, LogId, LogRead, NodeId, ReadyNumber, Reason, RequestError, Space, Status,
 };
@@ -307,10 +305,8 @@ impl<S: StateMachine> Storage<S> {
         self.continue_applying();
     }
 
-    /// Closes the log and the state machine. Call this last, when nobody waits for completions any more.
-    /// `failed` gets the error if the log cannot be closed.
-    pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
-        self.log.close(failed);
+    /// Closes the state machine. Call this last, when nobody waits for completions any more.
+    pub(crate) fn close(&self) {
         self.machine.close();
     }
 
