@@ -324,3 +324,32 @@ impl StateReader {
         Ok(bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::row::Stamp;
+
+    /// The store keeps a snapshot's blocks as they are. The next checkpoint would overlap such a block.
+    #[test]
+    fn a_block_must_not_reach_beyond_the_state() {
+        for (last, is_valid) in [(5, true), (6, false)] {
+            let mut builder = BlockBuilder::new(BLOCK_BYTES_MAX);
+            let stamp = Stamp::deletion(Position { revision: 2, order: 0 });
+            builder.push(RowRef { key: b"k", stamp, value: b"" });
+            let block = builder.finish().unwrap();
+            let mut bytes = block.bytes.to_vec();
+            // The lowest byte of the last revision in the header.
+            bytes[4] = last;
+            let (mut file, meta) = (Vec::new(), Meta { revision: 5, ..Meta::default() });
+            let mut writer =
+                StateWriter::begin(&mut file, &meta, &BTreeMap::new(), &Ttls::new(), &Auth::default())
+                    .unwrap();
+            writer.block(&mut file, &Block { bytes: bytes.into(), ..block }).unwrap();
+            writer.end(&mut file).unwrap();
+            let from = &mut file.as_slice();
+            let (_, mut reader) = StateReader::open(from).unwrap();
+            assert_eq!(reader.next_block(from, |_| {}).is_ok(), is_valid, "up to revision {last}");
+        }
+    }
+}

@@ -203,7 +203,9 @@ mod tests {
             *counted.lock() += 1;
         }));
         let options = KvOptions::new("/store", StoreKind::Sled(options));
-        let (mut machine, _) = KvStateMachine::open(Arc::new(SimDisk::new(1)), options).unwrap();
+        let disk = Arc::new(SimDisk::new(1));
+        let open = || KvStateMachine::open(disk.clone(), options.clone()).unwrap().0;
+        let mut machine = open();
         for index in 1..=600_u64 {
             let key = format!("key{}", index % 7);
             let operation = Operation::Put(Put::new(key, vec![index as u8; 20_000]));
@@ -213,6 +215,11 @@ mod tests {
             machine.apply(&[entry]).unwrap();
             if index % 3 == 0 {
                 machine.begin_checkpoint().run().unwrap();
+            }
+            if index == 3 {
+                // sled then fills the rest of its newest segment with zeros.
+                drop(machine);
+                machine = open();
             }
         }
         assert!(*flushes.lock() >= 200);
