@@ -23,7 +23,7 @@ pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Identifies a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WatcherId {
-    group: GroupId,
+    pub(super) group: GroupId,
     number: u64,
 }
 

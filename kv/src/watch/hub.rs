@@ -3,17 +3,17 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft::blocking::{self, Worker};
-use raft::clock::{Monotonic, SharedClock};
+use raft::clock::SharedClock;
 use tokio::sync::Notify;
 
 use super::event::{RevisionEvents, WatchBatch, WatchError, WatchRequest};
 use super::groups::{Found, Groups, Previous, Taken, WatcherId};
 use super::interests::Interest;
 use super::past::{Page, Pages};
+use super::turns::Turns;
 use crate::command::{Refusal, Revision};
 use crate::state_machine::KvReader;
 use crate::state_machine::history::History;
@@ -23,13 +23,6 @@ use crate::store::StoreError;
 const CHANGES: usize = 1024;
 /// Up to this many past changes are read at once, without waiting for the worker, if they are in memory.
 const FEW: usize = 256;
-
-/// Batches are spread over time, as if each took this long, plus [`TIME_PER_KIB`]. They take about half of that. So at
-/// least half of the node's time is left for other requests, however many watchers there are.
-const TIME_PER_BATCH: Duration = Duration::from_micros(20);
-const TIME_PER_KIB: Duration = Duration::from_micros(4);
-/// A watcher whose turn comes sooner than this does not wait.
-const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// Called when the store cannot be read.
 type Fail = Box<dyn Fn(&StoreError) + Send + Sync>;
@@ -42,7 +35,7 @@ pub struct WatchHub {
 
 struct Inner {
     reader: KvReader,
-    clock: SharedClock,
+    turns: Arc<Turns>,
     worker: Arc<dyn Worker>,
     fail: Fail,
     state: Mutex<State>,
@@ -52,8 +45,6 @@ struct Inner {
 
 struct State {
     groups: Groups,
-    /// The time up to which the node is busy with watchers.
-    busy_until: Monotonic,
     is_stopped: bool,
 }
 
@@ -94,14 +85,10 @@ impl WatchHub {
                 rung.changed.notify_one();
             }
         });
-        let state = State {
-            groups: Groups::new(kept_bytes_max),
-            busy_until: Monotonic::default(),
-            is_stopped: false,
-        };
+        let state = State { groups: Groups::new(kept_bytes_max), is_stopped: false };
         let inner = Arc::new(Inner {
             reader,
-            clock,
+            turns: Turns::new(clock),
             worker,
             fail: Box::new(fail),
             state: Mutex::new(state),
@@ -140,6 +127,7 @@ impl WatchHub {
             state.is_stopped = true;
             state.groups.waiting()
         };
+        self.inner.turns.stop();
         wake(wakers);
     }
 }
@@ -322,7 +310,7 @@ impl Watcher {
                 state.groups.poll_ready(self.id, cx.waker())
             })
             .await;
-            self.wait_for_turn().await;
+            let turn = self.hub.turns.wait(self.id.group).await;
             let taken = {
                 let mut state = self.hub.lock();
                 if state.is_stopped {
@@ -343,24 +331,8 @@ impl Watcher {
                 }
             };
             let bytes: usize = batch.revisions.iter().map(|events| events.bytes()).sum();
-            let time = TIME_PER_KIB * u32::try_from(bytes / 1024).unwrap_or(u32::MAX);
-            let mut state = self.hub.lock();
-            state.busy_until = state.busy_until + time;
+            self.hub.turns.taken(self.id.group, turn, bytes);
             return Ok(batch);
-        }
-    }
-
-    /// Reserves time for one batch, and waits until it has come.
-    async fn wait_for_turn(&self) {
-        let now = self.hub.clock.now();
-        let turn = {
-            let mut state = self.hub.lock();
-            let turn = state.busy_until.max(now);
-            state.busy_until = turn + TIME_PER_BATCH;
-            turn
-        };
-        if turn.since(now) > WAIT_MIN {
-            self.hub.clock.sleep_until(turn).await;
         }
     }
 

@@ -25,6 +25,7 @@
 //! | `interests` | finds the groups that want a key |
 //! | `groups` | groups, their logs, and the positions of watchers |
 //! | `past` | reads the history |
+//! | `turns` | spreads batches over time |
 //! | `hub` | the task, and the watchers' side |
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
@@ -36,6 +37,7 @@ mod interests;
 mod past;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 pub use event::{RevisionEvents, WatchBatch, WatchError, WatchEvent, WatchRequest};
 pub use hub::{WatchHub, WatchProgress, Watcher};

@@ -354,6 +354,52 @@ fn very_many_watchers_get_fewer_and_larger_batches() {
     });
 }
 
+/// Makes a batch of 250 KiB for each of 1,000 watchers, which takes a second in all. Counts those that have got it.
+fn large_batches(member: &mut Member) -> std::sync::Arc<AtomicUsize> {
+    let served = std::sync::Arc::new(AtomicUsize::new(0));
+    for _ in 0..1_000 {
+        let (mut watcher, served) = (member.watch(all(), None), served.clone());
+        tokio::spawn(async move {
+            let _ = watcher.next().await;
+            served.fetch_add(1, Ordering::Relaxed);
+        });
+    }
+    member.put("a", &"v".repeat(250 << 10));
+    served
+}
+
+#[test]
+fn large_batches_are_spread_evenly() {
+    run(async {
+        let mut member = Member::new(1 << 20);
+        let served = large_batches(&mut member);
+        for tenths in 1..=8 {
+            clock::sleep(&TestClock, Duration::from_millis(100)).await;
+            let served = served.load(Ordering::Relaxed);
+            assert!(served.abs_diff(100 * tenths) < 60, "{served} batches in {tenths}00 ms");
+        }
+        member.hub.stop();
+        clock::sleep(&TestClock, Duration::from_millis(1)).await;
+        assert_eq!(served.load(Ordering::Relaxed), 1_000, "the others learn of the stop at once");
+    });
+}
+
+#[test]
+fn a_watcher_waits_neither_for_a_crowd_nor_for_a_client_that_does_not_read() {
+    run(async {
+        let mut member = Member::new(1 << 20);
+        let [mut stuck, mut watcher] = [(); 2].map(|()| member.watch(KeyRange::Key("lock".into()), None));
+        large_batches(&mut member);
+        clock::sleep(&TestClock, Duration::from_millis(100)).await;
+        member.put("lock", "free");
+        tokio::task::yield_now().await;
+        let mut unread = Box::pin(stuck.next());
+        assert!(futures_util::FutureExt::now_or_never(unread.as_mut()).is_none());
+        let batch = clock::timeout(&TestClock, Duration::from_millis(10), watcher.next()).await;
+        assert!(batch.is_ok_and(|batch| batch.is_ok()));
+    });
+}
+
 /// A watcher of the random test, and what it should see.
 struct Checked {
     watcher: Watcher,
