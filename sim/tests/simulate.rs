@@ -4,7 +4,7 @@
 //! simulator's configuration and passes its arguments on. The second build runs:
 //!
 //! - fixed seeds, on sled and in memory, so that the result depends only on the commit;
-//! - the plans in `regressions/`, each of which once broke a rule (plans that needed a planted bug run without it);
+//! - the plans in `regressions/`, each of which once broke a rule (one with a planted bug must fail only with it);
 //! - runs whose clocks drift more than leases allow: some of them must fail;
 //! - some runs twice, in separate processes, alone and within a sweep: all events must be equal;
 //! - failing runs that are shrunk: the smaller ones must fail for the same reason.
@@ -117,14 +117,33 @@ mod imp {
             part("exit_codes", exit_codes),
             part("shrinks_a_failing_run", shrinks_a_failing_run),
             part("a_stuck_cluster_says_what_it_waits_for", a_stuck_cluster_says_what_it_waits_for),
+            part("stuck_snapshots_are_explained", stuck_snapshots_are_explained),
             part("shrinking_keeps_the_cause", shrinking_keeps_the_cause),
         ];
         for plan in regressions() {
             let name = plan.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            let run_plan = move || run(&["--plan", &plan.display().to_string(), "--ignore-mutant"]);
-            parts.push(part(format!("regression_{name}"), run_plan));
+            parts.push(part(format!("regression_{name}"), move || regression(&plan)));
         }
         parts
+    }
+
+    /// The plan passes. If it names a planted bug, it still fails with that bug; otherwise it would test nothing.
+    fn regression(plan: &Path) -> Result<(), String> {
+        let path = plan.display().to_string();
+        run(&["--plan", &path, "--ignore-mutant"])?;
+        let plan = read_plan(plan)?;
+        let Some(bug) = plan["mutant"].as_str() else { return Ok(()) };
+        exit(&["run", "--plan", &path, "--no-pages"], 1).map(drop).map_err(|error| {
+            format!(
+                "{error}\nthe plan no longer shows its bug; with RAFTKV_MUTANT={bug}, find a failing seed with \
+                 `cargo sim run`, and run `cargo sim shrink SEED -o {path}`"
+            )
+        })
+    }
+
+    fn read_plan(path: &Path) -> Result<serde_json::Value, String> {
+        let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+        serde_json::from_str(&text).map_err(|error| error.to_string())
     }
 
     fn regressions() -> Vec<PathBuf> {
@@ -210,8 +229,7 @@ mod imp {
         if !STALE_READ.iter().any(|rule| small.contains(rule)) {
             return Err(format!("the small plan fails, but not for the same reason: {small}"));
         }
-        let plan = std::fs::read_to_string(&path).map_err(|error| error.to_string())?;
-        let plan: serde_json::Value = serde_json::from_str(&plan).map_err(|error| error.to_string())?;
+        let plan = read_plan(Path::new(&path))?;
         let count = |name: &str| plan[name].as_array().map_or(usize::MAX, Vec::len);
         // At most a tenth of the 1,200 operations may remain.
         if count("operations") > 120 || count("faults") > 15 {
@@ -245,16 +263,27 @@ mod imp {
         Ok(())
     }
 
+    /// Two bugs that once kept followers behind for ever are planted again. The explanations name them.
+    fn stuck_snapshots_are_explained() -> Result<(), String> {
+        for (bug, cause) in [
+            ("snapshot_given_up", "which gave up sending snapshot"),
+            ("pace_leak", "sends the next chunk of a snapshot only in"),
+        ] {
+            let plan = format!("{}/regressions/planted_{bug}.json", env!("CARGO_MANIFEST_DIR"));
+            let text = exit(&["replay", &plan, "--why"], 1)?;
+            if !text.contains(cause) {
+                return Err(format!("{cause:?} is missing:\n{text}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Without the fault, the run breaks the same rule for the other reason. That is not a smaller version of the same
     /// failure.
     fn shrinking_keeps_the_cause() -> Result<(), String> {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let [other, small] = ["other.json", "small.json"].map(|name| dir.path().join(name));
-        let read = |path: &Path| -> Result<serde_json::Value, String> {
-            let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-            serde_json::from_str(&text).map_err(|error| error.to_string())
-        };
-        let mut plan = read(Path::new(TWO_REASONS))?;
+        let mut plan = read_plan(Path::new(TWO_REASONS))?;
         plan["faults"] = serde_json::json!([]);
         std::fs::write(&other, plan.to_string()).map_err(|error| error.to_string())?;
         let text = exit(&["run", "--plan", &other.display().to_string(), "--no-pages"], 1)?;
@@ -265,7 +294,7 @@ mod imp {
         exit(&["shrink", TWO_REASONS, "--quiet", "--runs-max", "60", "-o", &path], 0)?;
         let text = exit(&["run", "--plan", &path, "--no-pages"], 1)?;
         let count = |plan: &serde_json::Value| plan["faults"].as_array().map(Vec::len);
-        if !text.contains(NO_SNAPSHOT) || count(&read(&small)?) != Some(1) {
+        if !text.contains(NO_SNAPSHOT) || count(&read_plan(&small)?) != Some(1) {
             return Err(format!("the small plan must keep the fault that matters, and only that: {text}"));
         }
         Ok(())
