@@ -49,6 +49,7 @@ pub struct Node {
     raft: RaftHandle<Response>,
     reader: KvReader,
     watches: WatchHub,
+    lost_store: Option<String>,
     pub(super) server: Server,
 }
 
@@ -77,7 +78,7 @@ impl Node {
         let open = move || {
             let (machine, reader) = KvStateMachine::open(disk, kv)?;
             // `open` is called only once, so the slot is empty.
-            let _ = slot.set(reader);
+            let _ = slot.set((reader, machine.lost().map(str::to_owned)));
             Ok(machine)
         };
         // Only front ends pass requests on to other members.
@@ -87,14 +88,20 @@ impl Node {
             streams
         });
         let raft = node::start(options, environment, open).await?;
-        let Some(reader) = opened.get().cloned() else {
+        let Some((reader, lost_store)) = opened.get().cloned() else {
             panic!("the node is running, but its state machine was never opened")
         };
         let watches = server.attach(raft.clone(), reader.clone());
         if let Some(streams) = streams {
             server.serve_members(streams, own);
         }
-        Ok(Self { raft, reader, watches, server })
+        Ok(Self { raft, reader, watches, lost_store, server })
+    }
+
+    /// Why the store could not be used at the start, if it was lost. The node rebuilds it, but somebody should check the disk.
+    #[must_use]
+    pub fn lost_store(&self) -> Option<&str> {
+        self.lost_store.as_deref()
     }
 
     /// The handle to the node's consensus.
@@ -122,7 +129,7 @@ impl Node {
             reason = self.raft.stopped() => reason,
             reason = self.server.failed() => {
                 self.raft.shutdown().await;
-                Arc::new(StopReason::Failed(reason))
+                Arc::new(StopReason::Failed(format!("{reason}; the node stops: check the disk and start it again")))
             }
         }
     }

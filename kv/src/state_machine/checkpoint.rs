@@ -28,8 +28,7 @@ use crate::store::blocks::{BlockWriter, Blocks};
 use crate::store::directory::StoreDir;
 use crate::store::recent::Recent;
 use crate::store::row::Position;
-use crate::store::rows;
-use crate::store::{RowChange, Store, StoreError};
+use crate::store::{RowChange, Store, StoreError, rows, summary};
 
 /// The state at one log entry, to be made durable.
 pub(crate) struct Checkpoint {
@@ -101,9 +100,10 @@ impl Checkpoint {
             auth_rows(engine, auth, &mut batch)?;
         }
         meta_rows(engine, &self.meta, &mut batch)?;
+        summary::add(&self.blocks, &mut batch)?;
         batch.sort_unstable();
         engine.write(batch)?;
-        engine.flush()
+        if raft::mutant!("store-nosync") { Ok(()) } else { engine.flush() }
     }
 
     /// From now on, readers find the rows in the blocks.

@@ -26,7 +26,7 @@ use crate::store::engine::ClosedStore;
 use crate::store::index::Limit;
 use crate::store::row::Position;
 use crate::store::versions::Versions;
-use crate::store::{Store, StoreError, rows};
+use crate::store::{Store, StoreError, rows, summary};
 
 /// The index is locked this many times in one step of trimming, each time for a short moment.
 const TRIMS_PER_STEP: usize = 16;
@@ -135,7 +135,8 @@ impl StoreCleanup {
             return Ok(Some(progress.trim(&versions, floor)));
         }
         let Sizes { live_bytes, dead_bytes } = versions.blocks.sizes();
-        let left_bytes = live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, Copying::bytes));
+        let left_bytes =
+            live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes()));
         // sled's files are about a fifth larger than their rows. A quarter leaves a margin.
         let fits = left_bytes + left_bytes / 4 <= spare_bytes;
         let is_due = progress.copy.is_some() || dead_bytes >= live_bytes.max(self.dead_bytes_min);
@@ -249,12 +250,6 @@ impl Copying {
         })
     }
 
-    /// The size of the copied rows.
-    fn bytes(&self) -> u64 {
-        let Sizes { live_bytes, dead_bytes } = self.blocks.sizes();
-        live_bytes + dead_bytes
-    }
-
     /// Copies live rows, about `bytes_max`. Returns the work done, in copied bytes, and whether that was the rest.
     fn step(&mut self, versions: &Versions, bytes_max: u64) -> Result<(u64, bool), StoreError> {
         let mut bytes = 0;
@@ -285,11 +280,11 @@ impl Copying {
         self.writer.end();
         self.writer.write_run()?;
         let mut others = Vec::new();
-        let (blocks, _) = rows::BLOCKS;
-        old.engine().scan(&[], Some(blocks), &mut |key, value| {
+        old.engine().scan(&[], Some(rows::SUMMARY), &mut |key, value| {
             others.push((key.to_vec(), Some(value.to_vec())));
             ControlFlow::Continue(())
         })?;
+        summary::add(&self.blocks, &mut others)?;
         self.blocks.engine().load(others)?;
         self.blocks.add_dead(self.dead_bytes);
         self.blocks.engine().seal()

@@ -10,13 +10,14 @@ use std::sync::Arc;
 use raft::core::SnapshotMeta;
 use raft::state_machine::{InstallJob, StateMachineError};
 
+use super::open::{Loaded, begin_store};
 use super::snapshot::{Head, StateReader};
-use super::{KvStateMachine, Loaded, checkpoint};
+use super::{KvStateMachine, checkpoint};
 use crate::store::blocks::{BlockWriter, Blocks};
 use crate::store::engine::Engine;
 use crate::store::index::IndexBuilder;
 use crate::store::versions::Versions;
-use crate::store::{Store, StoreError, rows};
+use crate::store::{Store, StoreError, rows, summary};
 
 /// An installation in progress.
 pub(crate) struct Install {
@@ -77,10 +78,10 @@ impl Install {
             return Err(StoreError::corrupt("read a snapshot", what));
         }
         head.meta.configuration = Some(self.meta.configuration.clone());
-        if raft::mutant!("install-crash") {
-            super::begin_store(&machine.store_dir, &engine, &head.meta)?;
-        }
         let blocks = Arc::new(Blocks::empty(engine));
+        if raft::mutant!("install-crash") {
+            begin_store(&machine.store_dir, &blocks, &head.meta)?;
+        }
         let writer = BlockWriter::new(blocks.clone(), self.step_bytes);
         Ok(Filling { head, input, blocks, writer, index: IndexBuilder::default() })
     }
@@ -139,6 +140,7 @@ impl Filling {
         }
         batch.extend(leases.iter().map(|(id, ttl_ms)| rows::lease_row(*id, Some(*ttl_ms))));
         checkpoint::auth_rows(blocks.engine(), &auth, &mut batch)?;
+        summary::add(&blocks, &mut batch)?;
         // Nothing needs to be atomic here: the store does not count until it is the current one.
         blocks.engine().load(batch)?;
         blocks.engine().seal()?;

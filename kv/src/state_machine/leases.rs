@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,27 +18,9 @@ use raft::core::Term;
 use super::meta::Chain;
 use crate::command::{LeaseId, Revision};
 use crate::store::index::Index;
-use crate::store::{Store, StoreError, rows};
 
 /// The times to live of all leases, in milliseconds.
 pub(crate) type Ttls = BTreeMap<LeaseId, u64>;
-
-/// Reads the leases of a store. The inner error says what is damaged.
-pub(crate) fn load(engine: &dyn Store) -> Result<Result<Ttls, String>, StoreError> {
-    let (mut ttls, mut damage) = (Ttls::new(), None);
-    let (from, to) = rows::LEASES;
-    engine.scan(from, Some(to), &mut |row, value| match rows::parse_lease_row(row, value) {
-        Some((id, ttl_ms)) => {
-            ttls.insert(id, ttl_ms);
-            ControlFlow::Continue(())
-        }
-        None => {
-            damage = Some(format!("the lease row {row:02x?} cannot be read"));
-            ControlFlow::Break(())
-        }
-    })?;
-    Ok(damage.map_or(Ok(ttls), Err))
-}
 
 #[derive(Debug, Default)]
 struct Lease {

@@ -15,6 +15,7 @@
 //! | `meta` | the state other than keys and sessions, and the state hash |
 //! | `view`, `reader`, `reading` | concurrent reads |
 //! | `history` | reading changes by revision, for watches |
+//! | `open` | reading the state from its store at the start |
 //! | `checkpoint` | making the state durable |
 //! | `cleanup` | removing compacted history |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
@@ -32,6 +33,7 @@ pub(crate) mod history;
 mod install;
 pub(crate) mod leases;
 pub(crate) mod meta;
+mod open;
 mod overlap;
 mod range;
 mod reader;
@@ -40,13 +42,11 @@ mod sessions;
 pub(crate) mod snapshot;
 mod view;
 
-use std::collections::BTreeMap;
 use std::io::Read;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft::core::{Entry, Index, LogId, Payload, SnapshotMeta};
+use raft::core::{Entry, Index, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
 use raft::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -58,22 +58,21 @@ pub use reader::{HistoryHash, KvReader, StoreStats};
 pub use sessions::SessionLimits;
 
 use crate::auth::Auth;
-use crate::command::{Caller, Command, CommandBody, Operation, Refusal, Response, SessionId};
+use crate::command::{Caller, Command, CommandBody, Operation, Refusal, Response};
 use crate::limits::TXN_RANGES_BYTES_MAX;
-use crate::store::blocks::{BlockWriter, Blocks};
-use crate::store::directory::{Found, StoreDir};
-use crate::store::engine::Engine;
-use crate::store::index::Index as KeyIndex;
+use crate::store::blocks::BlockWriter;
+use crate::store::directory::StoreDir;
 use crate::store::row::Position;
 use crate::store::versions::Versions;
-use crate::store::{Store, StoreError, StoreKind, rows};
+use crate::store::{StoreError, StoreKind};
 use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
 use execute::{LeaseChange, Outcome};
 use install::Install;
-use leases::{Leases, Ttls};
+use leases::Leases;
 use meta::Meta;
-use sessions::{Admission, SMALL_RESPONSE_BYTES, Session, Sessions};
+use open::Loaded;
+use sessions::{Admission, SMALL_RESPONSE_BYTES, Sessions};
 use snapshot::SnapshotOfState;
 use view::{Published, Shared};
 
@@ -135,24 +134,6 @@ pub struct KvStateMachine {
     hashes: Arc<StateHashes>,
 }
 
-/// The content of a store.
-struct Loaded {
-    meta: Meta,
-    sessions: BTreeMap<SessionId, Arc<Session>>,
-    leases: Ttls,
-    auth: Arc<Auth>,
-    versions: Versions,
-}
-
-impl Loaded {
-    fn empty(engine: Engine) -> Self {
-        let meta = Meta::default();
-        let blocks = Arc::new(Blocks::empty(Arc::new(engine)));
-        let versions = Versions::new(blocks, KeyIndex::default(), meta.revision, meta.compacted);
-        Self { meta, sessions: BTreeMap::new(), leases: Ttls::new(), auth: Arc::default(), versions }
-    }
-}
-
 impl KvStateMachine {
     /// Opens the state in a store directory. An empty directory gives an empty state.
     ///
@@ -163,35 +144,8 @@ impl KvStateMachine {
     /// # Errors
     /// The disk failed, or a newer version wrote the files.
     pub fn open(disk: SharedDisk, options: KvOptions) -> Result<(Self, KvReader), StateMachineError> {
-        Ok(Self::open_inner(disk, options)?)
-    }
-
-    fn open_inner(disk: SharedDisk, options: KvOptions) -> Result<(Self, KvReader), StoreError> {
-        let Found { store_dir, engine } = StoreDir::open(disk, options.dir, options.store)?;
-        let durable = store_dir.current().durable;
-        let index = store_dir.take_index()?;
-        let found = match engine {
-            Ok(engine) => {
-                let number = engine.number();
-                load(Arc::new(engine), durable, index)?
-                    .map_err(|damage| Some(format!("store.{number}: {damage}")))
-            }
-            Err(lost) => Err(lost),
-        };
-        let (loaded, lost) = match found {
-            Ok(loaded) => (loaded, None),
-            Err(lost) => {
-                if let Some(why) = &lost {
-                    tracing::error!(why, "the store is lost; it is rebuilt from a snapshot and the log");
-                }
-                let engine = store_dir.create()?;
-                begin_store(&store_dir, &engine, &Meta::default())?;
-                store_dir.clear_condemned()?;
-                (Loaded::empty(engine), lost)
-            }
-        };
+        let open::Opened { store_dir, loaded, lost } = open::open(disk, options.dir, options.store)?;
         let Loaded { meta, sessions, leases, auth, versions } = loaded;
-        store_dir.remove_leftovers(versions.blocks.engine().number())?;
         let leases = Leases::new(leases, &versions.index, meta.revision);
         let published = Published::of(&meta, sessions.len(), leases.hash(), auth.clone());
         let shared = Shared::new(published, versions, leases);
@@ -497,96 +451,15 @@ impl StateMachine for KvStateMachine {
 
     fn close(&mut self) {
         let versions = self.shared.lock().versions.clone();
+        if versions.blocks.has_failed() {
+            // Without an index, the next start reads all blocks, and rebuilds the store if one is damaged.
+            return;
+        }
         let index = versions.blocks.save(&versions.index, versions.saved, versions.saved_floor);
         if let Err(error) = self.store_dir.save_index(&index) {
             tracing::warn!(%error, "cannot save the index of the store; the next start takes longer");
         }
     }
-}
-
-/// Reads a store. The inner error says why it is lost: it is damaged, or older than the entry that was recorded as
-/// `durable`. `index` is that of the store at this entry, if it was saved.
-fn load(
-    engine: Arc<Engine>,
-    durable: LogId,
-    index: Option<Vec<u8>>,
-) -> Result<Result<Loaded, String>, StoreError> {
-    let bytes = read_parts(&*engine, rows::META)?;
-    if bytes.is_empty() {
-        return Ok(Err("the store is empty".to_owned()));
-    }
-    let meta = match Meta::decode(&bytes) {
-        Ok(meta) => meta,
-        Err(damage) => return Ok(Err(damage)),
-    };
-    let behind = meta.applied.index < durable.index
-        || (meta.applied.index == durable.index && meta.applied.term != durable.term);
-    if behind {
-        return Ok(Err(format!("its state is at {}, but {durable} was durable", meta.applied)));
-    }
-    let mut encoded: BTreeMap<SessionId, Vec<u8>> = BTreeMap::new();
-    let (from, to) = rows::SESSIONS;
-    let mut damage = None;
-    engine.scan(from, Some(to), &mut |row, value| match rows::parse_session_key(row) {
-        Some((id, _)) => {
-            encoded.entry(SessionId(id)).or_default().extend_from_slice(value);
-            ControlFlow::Continue(())
-        }
-        None => {
-            damage = Some(format!("the session row {row:02x?} cannot be read"));
-            ControlFlow::Break(())
-        }
-    })?;
-    let mut sessions = BTreeMap::new();
-    for (id, bytes) in encoded {
-        match Session::decode(&bytes) {
-            Ok(session) => _ = sessions.insert(id, Arc::new(session)),
-            Err(what) => damage = Some(format!("session {}: {what}", id.0)),
-        }
-    }
-    if let Some(damage) = damage {
-        return Ok(Err(damage));
-    }
-    let leases = match leases::load(&*engine)? {
-        Ok(leases) => leases,
-        Err(damage) => return Ok(Err(damage)),
-    };
-    let auth = match load_auth(&*engine)? {
-        Ok(auth) => Arc::new(auth),
-        Err(damage) => return Ok(Err(damage)),
-    };
-    let index = index.filter(|_| meta.applied == durable);
-    let opened = Blocks::open(engine, meta.revision, meta.compacted, index.as_deref())?;
-    Ok(opened.map(|(blocks, index)| {
-        let versions = Versions::new(Arc::new(blocks), index, meta.revision, meta.compacted);
-        Loaded { meta, sessions, leases, auth, versions }
-    }))
-}
-
-/// Makes a store that holds nothing but this metadata the current one.
-fn begin_store(store_dir: &StoreDir, engine: &Engine, meta: &Meta) -> Result<(), StoreError> {
-    let mut batch = Vec::new();
-    checkpoint::meta_rows(engine, meta, &mut batch)?;
-    engine.write(batch)?;
-    engine.seal()?;
-    store_dir.switch(engine, meta.applied)
-}
-
-/// Reads what several rows contain.
-fn read_parts(engine: &dyn Store, (from, to): (&[u8], &[u8])) -> Result<Vec<u8>, StoreError> {
-    let mut encoded = Vec::new();
-    engine.scan(from, Some(to), &mut |_, part| {
-        encoded.extend_from_slice(part);
-        ControlFlow::Continue(())
-    })?;
-    Ok(encoded)
-}
-
-/// Reads the users and roles of a store. The inner error says what is damaged.
-fn load_auth(engine: &dyn Store) -> Result<Result<Auth, String>, StoreError> {
-    let encoded = read_parts(engine, rows::AUTH)?;
-    // There are none until the first change.
-    Ok(if encoded.is_empty() { Ok(Auth::default()) } else { Auth::decode(&encoded) })
 }
 
 /// A number for each kind of response, for the state hash.

@@ -5,6 +5,7 @@
 //! new store, which replaces this one. So readers need no lock while they read.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
@@ -84,6 +85,8 @@ pub(crate) struct Blocks {
     /// The maximum size of a block that fits into one row. Larger ones are stored in parts.
     bytes_max: usize,
     directory: RwLock<Directory>,
+    /// Whether a block could not be read.
+    has_failed: AtomicBool,
 }
 
 fn damaged(what: impl Into<String>) -> StoreError {
@@ -98,12 +101,12 @@ impl Blocks {
     /// The blocks of an empty store.
     pub(crate) fn empty(engine: Arc<Engine>) -> Self {
         let bytes_max = engine.row_bytes_max() - rows::BLOCK_KEY_BYTES;
-        Self { engine, bytes_max, directory: RwLock::default() }
+        Self { engine, bytes_max, directory: RwLock::default(), has_failed: AtomicBool::new(false) }
     }
 
     /// Opens the blocks of a store, and builds the index of their rows. `committed` is the newest revision that belongs
     /// to the store's last checkpoint. Later blocks are removed, because the log produces their rows again, perhaps
-    /// divided into other blocks. The inner error says what is damaged.
+    /// divided into other blocks.
     ///
     /// With what [`save`](Self::save) returned for this checkpoint, only the later blocks are read.
     pub(crate) fn open(
@@ -111,7 +114,7 @@ impl Blocks {
         committed: Revision,
         floor: Revision,
         saved: Option<&[u8]>,
-    ) -> Result<Result<(Self, Index), String>, StoreError> {
+    ) -> Result<(Self, Index), StoreError> {
         let saved =
             saved.and_then(|mut bytes| Some((Directory::restore(&mut bytes)?, Index::restore(&mut bytes)?)));
         let (directory, saved) = saved.unzip();
@@ -131,12 +134,12 @@ impl Blocks {
             damage.get_or_insert_with(|| format!("the block at {:?} is incomplete", scan.first));
         }
         if let Some(damage) = damage {
-            return Ok(Err(damage));
+            return Err(damaged(damage));
         }
         engine.load(scan.leftovers)?;
         let (index, dropped) = match saved {
+            Some(_) if !scan.index.is_empty() => return Err(damaged("the saved index does not know it")),
             Some(index) => {
-                assert!(scan.index.is_empty(), "the saved index lacks a block of its checkpoint");
                 raft::sometimes!("store/index-restored");
                 (index, Dropped::default())
             }
@@ -144,7 +147,7 @@ impl Blocks {
         };
         let blocks = Self { directory: RwLock::new(scan.directory), ..Self::empty(engine) };
         blocks.add_dead(dropped.bytes);
-        Ok(Ok((blocks, index)))
+        Ok((blocks, index))
     }
 
     /// The list of blocks and their index as they were at the last checkpoint, for [`open`](Self::open). `through` is the
@@ -185,6 +188,16 @@ impl Blocks {
         Arc::into_inner(self.engine).map(Engine::close)
     }
 
+    /// Whether a block could not be read.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// The size of all blocks.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.read().bytes
+    }
+
     pub(crate) fn sizes(&self) -> Sizes {
         let directory = self.read();
         // The sizes of dead rows are estimated, so their sum can be too large.
@@ -203,6 +216,10 @@ impl Blocks {
     }
 
     fn load(&self, place: Place) -> Result<Block, StoreError> {
+        self.load_parts(place).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
+    }
+
+    fn load_parts(&self, place: Place) -> Result<Block, StoreError> {
         let first = place.first;
         let part = |part| {
             let found = self.engine.get(&rows::block_key(first, part))?;
@@ -212,7 +229,7 @@ impl Blocks {
             1 => part(0)?,
             parts => (0..parts).map(part).collect::<Result<Vec<_>, _>>()?.concat().into(),
         };
-        let block = Block::parse(first, bytes);
+        let block = Block::parse(first, bytes).filter(|block| Place::of(block) == place);
         block.ok_or_else(|| damaged(format!("the block at {first:?} has a damaged header")))
     }
 

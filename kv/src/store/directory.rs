@@ -10,14 +10,14 @@
 //!   store and restores the state from a snapshot and the log, or from a peer.
 //!
 //! The file `INDEX` holds what the current store needs to open without reading all of its blocks. A node writes it when it
-//! is shut down, and removes it when it starts. So after a crash there is none, and all blocks are read. If the node had
-//! failed because one of them is damaged, the start finds it.
+//! is shut down, and removes it when it starts. After a crash or a failed read there is none, and all blocks are read. So if
+//! one of them is damaged, the start finds it.
 //!
 //! The engine is always flushed before `CURRENT` is written. After a crash between the two, the store is newer than its
 //! record, which is safe.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use raft::core::{Index, LogId, Term};
@@ -25,12 +25,13 @@ use raft::disk::{OpenMode, SharedDisk};
 
 use super::StoreError;
 use super::engine::{Engine, StoreKind};
+use super::panics::OnSledPanic;
 
 const NAME: &str = "CURRENT";
 const STAGED: &str = "CURRENT.new";
 const INDEX: &str = "INDEX";
-/// While this file exists, the current store must not be used, because its state differs from that of a quorum. The
-/// file holds the reason, for the operator.
+/// While this file exists, the current store must not be used, because its state differs from that of a quorum, or
+/// because sled cannot open it. The file holds the reason, for the operator.
 const CONDEMNED: &str = "CONDEMNED";
 const MAGIC: &[u8; 4] = b"rkvC";
 const FORMAT: u32 = 1;
@@ -82,7 +83,7 @@ impl StoreDir {
             Some(Err(damage)) => Err(Some(damage)),
             Some(Ok(current)) if condemned => {
                 store_dir.current = Mutex::new(current);
-                Err(Some(format!("the state in store.{} differs from that of a quorum", current.number)))
+                Err(Some(format!("store.{} was found to be wrong or damaged", current.number)))
             }
             Some(Ok(current)) => {
                 store_dir.current = Mutex::new(current);
@@ -140,15 +141,7 @@ impl StoreDir {
 
     /// Marks the current store as wrong, durably, so that it is never opened again.
     pub(crate) fn condemn(&self, why: &str) -> Result<(), StoreError> {
-        let path = self.dir.join(CONDEMNED);
-        let context = |error| StoreError::io(format!("write {}", path.display()), error);
-        if self.disk.exists(&path).map_err(context)? {
-            return self.disk.sync_dir(&self.dir).map_err(context);
-        }
-        let file = self.disk.open(&path, OpenMode::CreateNew).map_err(context)?;
-        file.write_at(why.as_bytes(), 0).map_err(context)?;
-        file.sync_data().map_err(context)?;
-        self.disk.sync_dir(&self.dir).map_err(context)
+        condemn(&self.disk, &self.dir, why)
     }
 
     /// Removes the mark that [`condemn`](Self::condemn) left, after an empty store has replaced the wrong one.
@@ -264,6 +257,32 @@ impl StoreDir {
         }
         Ok(())
     }
+}
+
+fn condemn(disk: &SharedDisk, dir: &Path, why: &str) -> Result<(), StoreError> {
+    let path = dir.join(CONDEMNED);
+    let context = |error| StoreError::io(format!("write {}", path.display()), error);
+    if disk.exists(&path).map_err(context)? {
+        return disk.sync_dir(dir).map_err(context);
+    }
+    let file = disk.open(&path, OpenMode::CreateNew).map_err(context)?;
+    file.write_at(why.as_bytes(), 0).map_err(context)?;
+    file.sync_data().map_err(context)?;
+    disk.sync_dir(dir).map_err(context)
+}
+
+/// Until the result is dropped, a panic of sled marks the current store in `dir` as damaged. Otherwise every start would end
+/// with the same panic.
+pub(crate) fn condemn_on_panic(disk: SharedDisk, dir: PathBuf) -> OnSledPanic {
+    OnSledPanic::new(move |why| match condemn(&disk, &dir, why) {
+        Ok(()) => tracing::error!(
+            "{} is damaged; check the disk, and start the node again to rebuild it",
+            dir.display()
+        ),
+        Err(error) => {
+            tracing::error!(%error, "{} is damaged; remove it, and start the node again", dir.display())
+        }
+    })
 }
 
 enum Damage {

@@ -31,12 +31,14 @@ pub mod engine;
 pub(crate) mod index;
 mod last_reads;
 pub mod memory;
+mod panics;
 pub mod power_safe;
 pub(crate) mod recent;
 pub(crate) mod row;
 pub(crate) mod rows;
 #[path = "sled.rs"]
 pub mod sled_engine;
+pub(crate) mod summary;
 mod varint;
 pub(crate) mod versions;
 
@@ -67,6 +69,11 @@ impl StoreError {
     /// Creates an error for corrupt data. `context` names the failed operation, `what` the damage.
     pub fn corrupt(context: impl Into<String>, what: impl Into<String>) -> Self {
         Self { context: context.into(), source: io::Error::new(io::ErrorKind::InvalidData, what.into()) }
+    }
+
+    /// Whether the data is corrupt or cut off. Otherwise the disk has failed, and the data may still be good.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self.source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
     }
 }
 

@@ -9,6 +9,7 @@
 //! | lease | `L`, lease id | time to live in milliseconds |
 //! | auth | `A`, part number | part of the encoded users and roles |
 //! | meta | `M`, part number | part of the encoded metadata: applied position, configuration, revisions and others |
+//! | summary | `T` | totals of all other rows ([`summary`](super::summary)) |
 //!
 //! Numbers are big-endian, so that they sort as numbers. Blocks come last, so that new ones are far from the rows that
 //! every checkpoint changes: sled writes neighbouring rows again together.
@@ -25,6 +26,8 @@ const SESSION: u8 = b'S';
 const LEASE: u8 = b'L';
 const AUTH_ROW: u8 = b'A';
 
+/// The key of the summary. Only the blocks come after it.
+pub(crate) const SUMMARY: &[u8] = b"T";
 /// The bounds of the block table.
 pub(crate) const BLOCKS: (&[u8], &[u8]) = (&[BLOCK], &[BLOCK + 1]);
 /// The bounds of the session table.

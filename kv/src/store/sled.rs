@@ -13,6 +13,7 @@
 //! - sled does not sync `conf`. So after a new store is filled and flushed, all its files and directories are synced
 //!   before `CURRENT` names it. Until then it is a leftover that the next start removes.
 //! - sled may open an empty store instead of a damaged one. The store directory detects that (`directory`).
+//!   It may also leave out some changes (`summary`), or panic (`panics`).
 //!
 //! Unmodified, sled can also block forever ([sled#1269](https://github.com/spacejam/sled/pull/1269), which no release
 //! contains). When its file has shrunk, a writer waits for the truncation while it holds a lock. The truncation waits for
@@ -114,16 +115,18 @@ impl SledOptions {
         remove_half_written_snapshots(&dir)?;
         match open_db(&dir, self) {
             Ok(db) => Ok(Some(self.store(db, dir))),
-            Err(sled::Error::Corruption { at, .. }) => {
-                tracing::error!(store = %dir.display(), ?at, "the sled store is damaged");
-                Ok(None)
-            }
             // sled compares the settings in `conf` with ours even if their checksum is wrong.
             Err(sled::Error::Unsupported(why)) if !are_settings(&dir.join("conf")) => {
                 tracing::error!(store = %dir.display(), why, "the settings file of the sled store is damaged");
                 Ok(None)
             }
-            Err(error) => Err(failure(&dir, "open", error)),
+            Err(error) => match failure(&dir, "open", error) {
+                error if error.is_damage() => {
+                    tracing::error!(%error, "the sled store is damaged");
+                    Ok(None)
+                }
+                error => Err(error),
+            },
         }
     }
 
@@ -190,7 +193,12 @@ fn open_db(dir: &Path, options: &SledOptions) -> sled::Result<sled::Db> {
 }
 
 fn failure(dir: &Path, what: &str, error: sled::Error) -> StoreError {
-    StoreError::io(format!("{what} the sled store {}", dir.display()), error.into())
+    let context = format!("{what} the sled store {}", dir.display());
+    match error {
+        sled::Error::Corruption { .. } => StoreError::corrupt(context, "its file is damaged"),
+        sled::Error::ReportableBug(what) => StoreError::corrupt(context, what),
+        error => StoreError::io(context, error.into()),
+    }
 }
 
 /// Whether a store's `conf` file holds valid sled settings, even if they differ from ours.

@@ -591,7 +591,7 @@ fn a_condemned_store_is_never_opened_again() {
         assert!(hashes.at(Index(1)).is_some());
         node.machine().condemn("it is wrong").unwrap();
         node.crash();
-        assert!(node.machine().lost().is_some_and(|why| why.contains("quorum")), "{kind:?}");
+        assert!(node.machine().lost().is_some_and(|why| why.contains("found to be wrong")), "{kind:?}");
         assert_eq!(node.applied().index, Index(0));
         node.replay();
         assert_eq!(node.get("a").as_deref(), Some("1"), "the log rebuilds the state");

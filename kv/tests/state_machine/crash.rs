@@ -137,7 +137,7 @@ fn store_dirs(node: &TestNode) -> Vec<PathBuf> {
     dirs
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();

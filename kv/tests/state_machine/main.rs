@@ -5,6 +5,7 @@ mod auth;
 mod closed;
 mod commands;
 mod crash;
+mod damage;
 mod harness;
 mod large;
 mod random;

@@ -21,6 +21,7 @@ use super::durable_store::{MemoryStore, SledImages};
 use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::checker::{self, Counterexample, Verdict, witness};
 use crate::context::RunContext;
+use crate::invariants::stable_storage;
 use crate::plan::{Operation, OperationKind};
 use crate::report::Failure;
 use crate::scenario;
@@ -57,7 +58,7 @@ impl App for KvApp {
     }
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<Box<dyn Process>, String>> {
-        let Start { context, node, options, environment, store } = start;
+        let Start { context, node, options, environment, store, is_store_damaged } = start;
         let Ok(store) = store.downcast::<StoreKind>() else { panic!("the store of another app") };
         let id = options.core.id;
         let kv = KvOptions {
@@ -75,6 +76,9 @@ impl App for KvApp {
         let setup = NodeSetup { raft: options, kv, server };
         Box::pin(async move {
             let running = Node::start(setup, environment).await.map_err(|error| error.to_string())?;
+            if let Some(why) = running.lost_store().filter(|_| !is_store_damaged) {
+                context.invariants.fail(stable_storage::store_lost(id, why));
+            }
             Ok(Box::new(KvProcess(running)) as Box<dyn Process>)
         })
     }

@@ -73,6 +73,8 @@ pub struct Start {
     pub environment: Environment,
     /// The result of [`DurableStore::open`].
     pub store: Box<dyn Any + Send>,
+    /// Whether a fault has damaged the store at some time.
+    pub is_store_damaged: bool,
 }
 
 /// A running process.

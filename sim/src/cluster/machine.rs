@@ -44,6 +44,8 @@ pub(crate) struct Machine {
     crash_after_jobs: Arc<Mutex<Option<(JobWorker, u64)>>>,
     /// The disk before each damage to its log or snapshots.
     before_damage: Vec<SimDisk>,
+    /// Whether a fault has damaged the store at some time.
+    is_store_damaged: bool,
     starts: u32,
     /// How long the node stays down after its disk lost power between two calls.
     down_ns: u64,
@@ -92,6 +94,7 @@ impl Machine {
             slowness: Arc::new(AtomicU32::new(1)),
             crash_after_jobs: Arc::default(),
             before_damage: Vec::new(),
+            is_store_damaged: false,
             starts: 0,
             down_ns: 0,
             state: if node <= context.scenario.nodes { MachineState::InUse } else { MachineState::Spare },
@@ -144,7 +147,9 @@ impl Machine {
         let dir = PathBuf::from(format!("/n{}", self.node));
         let before = self.disk.durable_image();
         let damaged = damage::damage(&self.disk, &dir, file, &mut random)?;
-        if file != DamagedFile::Store {
+        if file == DamagedFile::Store {
+            self.is_store_damaged = true;
+        } else {
             self.before_damage.push(before);
         }
         Some(damaged)
@@ -258,6 +263,7 @@ impl Machine {
                 options: self.options(context, watch),
                 environment: self.environment(context, signals),
                 store,
+                is_store_damaged: self.is_store_damaged,
             },
             watch: Arc::clone(watch),
             signals: signals.clone(),

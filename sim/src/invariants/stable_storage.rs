@@ -1,5 +1,5 @@
 //! Stable storage (§3.8): a node applies only entries that its own disk holds, and after a restart it still has what it
-//! had reported as durable: its term, its vote and its last entry.
+//! had reported as durable: its term, its vote, its last entry and its store.
 //!
 //! A node that breaks this rule does harm only if others fail at the same time. That is rare, so this rule finds such
 //! bugs much sooner than the rules for the whole cluster.
@@ -12,6 +12,12 @@ use raft::wal::Recovered;
 use crate::report::{Failure, Witness};
 
 const RULE: &str = "stable storage";
+
+/// A node has discarded a store that no fault had damaged. It rebuilds the store, so no other rule would notice.
+pub fn store_lost(node: NodeId, why: &str) -> Failure {
+    Failure::new(RULE, format!("{node} has lost its store without any damage: {why}"))
+        .seen_in([Witness::last_of(node)])
+}
 
 /// What the disk of each node holds, according to its reports.
 #[derive(Default)]

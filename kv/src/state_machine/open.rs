@@ -1,0 +1,134 @@
+//! Reads the state from its store at the start. An empty store replaces one that is missing, damaged or too old.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use raft::core::LogId;
+use raft::disk::SharedDisk;
+
+use super::checkpoint;
+use super::leases::Ttls;
+use super::meta::Meta;
+use super::sessions::Session;
+use crate::auth::Auth;
+use crate::command::SessionId;
+use crate::store::blocks::Blocks;
+use crate::store::directory::{self, Found, StoreDir};
+use crate::store::engine::Engine;
+use crate::store::index::Index;
+use crate::store::versions::Versions;
+use crate::store::{Store, StoreError, StoreKind, rows, summary};
+
+/// The content of a store.
+pub(super) struct Loaded {
+    pub(super) meta: Meta,
+    pub(super) sessions: BTreeMap<SessionId, Arc<Session>>,
+    pub(super) leases: Ttls,
+    pub(super) auth: Arc<Auth>,
+    pub(super) versions: Versions,
+}
+
+/// A store directory and its state.
+pub(super) struct Opened {
+    pub(super) store_dir: StoreDir,
+    pub(super) loaded: Loaded,
+    /// Why the store that was here before could not be used.
+    pub(super) lost: Option<String>,
+}
+
+pub(super) fn open(disk: SharedDisk, dir: PathBuf, kind: StoreKind) -> Result<Opened, StoreError> {
+    let _on_panic = directory::condemn_on_panic(disk.clone(), dir.clone());
+    let Found { store_dir, engine } = StoreDir::open(disk, dir, kind)?;
+    let index = store_dir.take_index()?;
+    let (loaded, lost) = match engine.map(|engine| load(engine, store_dir.current().durable, index)) {
+        Ok(Ok(loaded)) => (loaded, None),
+        Ok(Err(error)) if error.is_damage() => (empty(&store_dir)?, Some(error.to_string())),
+        Ok(Err(error)) => return Err(error),
+        Err(lost) => (empty(&store_dir)?, lost),
+    };
+    if let Some(why) = &lost {
+        tracing::error!(why, "the store is lost; it is rebuilt from a snapshot and the log");
+    }
+    store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
+    Ok(Opened { store_dir, loaded, lost })
+}
+
+/// Makes an empty store the current one.
+fn empty(store_dir: &StoreDir) -> Result<Loaded, StoreError> {
+    let (blocks, meta) = (Blocks::empty(Arc::new(store_dir.create()?)), Meta::default());
+    begin_store(store_dir, &blocks, &meta)?;
+    store_dir.clear_condemned()?;
+    let versions = Versions::new(Arc::new(blocks), Index::default(), meta.revision, meta.compacted);
+    Ok(Loaded { meta, sessions: BTreeMap::new(), leases: Ttls::new(), auth: Arc::default(), versions })
+}
+
+/// Makes a store that holds nothing but this metadata the current one.
+pub(super) fn begin_store(store_dir: &StoreDir, blocks: &Blocks, meta: &Meta) -> Result<(), StoreError> {
+    let (engine, mut batch) = (blocks.engine(), Vec::new());
+    checkpoint::meta_rows(engine, meta, &mut batch)?;
+    summary::add(blocks, &mut batch)?;
+    engine.write(batch)?;
+    engine.seal()?;
+    store_dir.switch(engine, meta.applied)
+}
+
+fn damaged(what: impl Into<String>) -> StoreError {
+    StoreError::corrupt("open the store", what)
+}
+
+/// Reads a store. It counts as damaged if it is older than the entry that was recorded as `durable`. `index` is that of the
+/// store at this entry, if it was saved.
+fn load(engine: Engine, durable: LogId, index: Option<Vec<u8>>) -> Result<Loaded, StoreError> {
+    let meta = Meta::decode(&read_parts(&engine, rows::META)?).map_err(damaged)?;
+    if meta.applied.index <= durable.index && meta.applied != durable {
+        return Err(damaged(format!("its state is at {}, but {durable} was durable", meta.applied)));
+    }
+    let sessions = load_sessions(&engine)?;
+    let leases = read_table(&engine, rows::LEASES, rows::parse_lease_row)?.into_iter().collect();
+    let auth = match read_parts(&engine, rows::AUTH)?.as_slice() {
+        // There are no rows until the first change.
+        [] => Auth::default(),
+        encoded => Auth::decode(encoded).map_err(damaged)?,
+    };
+    let index = index.filter(|_| meta.applied == durable);
+    let (blocks, index) = Blocks::open(Arc::new(engine), meta.revision, meta.compacted, index.as_deref())?;
+    if !summary::matches(&blocks)? {
+        return Err(damaged("some rows are missing or out of date"));
+    }
+    let versions = Versions::new(Arc::new(blocks), index, meta.revision, meta.compacted);
+    Ok(Loaded { meta, sessions, leases, auth: Arc::new(auth), versions })
+}
+
+fn load_sessions(engine: &Engine) -> Result<BTreeMap<SessionId, Arc<Session>>, StoreError> {
+    let parse = |key: &[u8], part: &[u8]| rows::parse_session_key(key).map(|(id, _)| (id, part.to_vec()));
+    let mut encoded: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
+    for (id, part) in read_table(engine, rows::SESSIONS, parse)? {
+        encoded.entry(id).or_default().extend(part);
+    }
+    let decode = |(id, bytes): (u64, Vec<u8>)| match Session::decode(&bytes) {
+        Ok(session) => Ok((SessionId(id), Arc::new(session))),
+        Err(what) => Err(damaged(format!("session {id}: {what}"))),
+    };
+    encoded.into_iter().map(decode).collect()
+}
+
+/// Reads a value that takes several rows.
+fn read_parts(engine: &Engine, table: (&[u8], &[u8])) -> Result<Vec<u8>, StoreError> {
+    Ok(read_table(engine, table, |_, part| Some(part.to_vec()))?.concat())
+}
+
+/// Parses the key and value of each row in a table.
+fn read_table<T>(
+    engine: &Engine,
+    (from, to): (&[u8], &[u8]),
+    parse: impl Fn(&[u8], &[u8]) -> Option<T>,
+) -> Result<Vec<T>, StoreError> {
+    let mut parsed = Vec::new();
+    engine.scan(from, Some(to), &mut |key, value| {
+        parsed.push(parse(key, value).ok_or_else(|| damaged(format!("the row {key:02x?} cannot be read"))));
+        ControlFlow::Continue(())
+    })?;
+    parsed.into_iter().collect()
+}

@@ -1,0 +1,44 @@
+//! Notices when sled panics, which it does for some damaged files.
+//!
+//! A server ends at a panic, so it cannot catch one. But a panic hook runs before that, and can leave a note for the next start.
+
+use std::cell::Cell;
+use std::sync::Once;
+
+type Handler = Box<dyn FnOnce(&str)>;
+
+thread_local! {
+    static HANDLER: Cell<Option<Handler>> = const { Cell::new(None) };
+}
+
+/// Removes the handler of this thread when it is dropped.
+#[must_use]
+pub(crate) struct OnSledPanic(());
+
+impl OnSledPanic {
+    /// Calls `handler` with the message if sled panics on this thread. The process's panic hook still runs, before that.
+    pub(crate) fn new(handler: impl FnOnce(&str) + 'static) -> Self {
+        static HOOK: Once = Once::new();
+        HOOK.call_once(|| {
+            let before = std::panic::take_hook();
+            std::panic::set_hook(Box::new(move |panic| {
+                before(panic);
+                if panic
+                    .location()
+                    .is_some_and(|at| at.file().contains("sled") && !at.file().ends_with("sled.rs"))
+                    && let Ok(Some(handler)) = HANDLER.try_with(Cell::take)
+                {
+                    handler(panic.payload_as_str().unwrap_or_default());
+                }
+            }));
+        });
+        HANDLER.set(Some(Box::new(handler)));
+        Self(())
+    }
+}
+
+impl Drop for OnSledPanic {
+    fn drop(&mut self) {
+        HANDLER.set(None);
+    }
+}
