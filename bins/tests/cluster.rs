@@ -114,10 +114,23 @@ fn the_commands_answer_as_documented() {
             assert!(!node[key].is_null(), "{key}: {node}");
         }
     }
-    let bench = raftkv(&["bench", "mixed", "--clients", "4", "--seconds", "0.5", "--keys", "20", "--json"]);
+    let bench = raftkv(&[
+        "bench",
+        "mixed",
+        "--clients",
+        "4",
+        "--seconds",
+        "0.5",
+        "--keys",
+        "20",
+        "--watchers",
+        "3",
+        "--json",
+    ]);
     let figures = json_of(&bench);
     assert!(figures["operations"].as_u64().unwrap() > 0 && figures["failed"] == 0, "{figures}");
     assert!(figures["servers_cpu_seconds_per_1000"].as_f64().unwrap() > 0.0, "{figures}");
+    assert_eq!(figures["watchers"], 3, "{figures}");
     assert_eq!(figures["keys_removed"], 20, "{figures}");
     expect(&["range", "bench/", "--prefix"], 1, "");
 }
