@@ -15,6 +15,9 @@ const POSITIONS: u64 = 16;
 /// How much larger than the last snapshot the log may become while the state keeps growing. A snapshot of such a state frees
 /// no disk space, so it is better to wait for a compaction. But a start reads the whole log.
 const GROWTH_MAX: u64 = 4;
+/// The same as a multiple of the least log between two snapshots, if the last one is small. A busy node writes several times as
+/// much between two compactions. A snapshot with all that history would raise its use of the disk by half.
+const SMALL_GROWTH_MAX: u64 = 8;
 
 /// A client that waits for a snapshot file.
 pub(crate) type SnapshotWaiter = oneshot::Sender<Result<SnapshotFile, Reason>>;
@@ -226,14 +229,13 @@ impl Snapshots {
     ///
     /// Waiting until the log since the last snapshot is as large as the next file limits the cost of writing snapshots.
     /// If the state contains much history, the next file is smaller after a compaction. But a state that only grows
-    /// must not wait forever, so the log is never much larger than [`GROWTH_MAX`] times the last file. No snapshot is due
+    /// must not wait forever, so [`GROWTH_MAX`] and [`SMALL_GROWTH_MAX`] limit the log. No snapshot is due
     /// if it would not fit on the disk.
     pub(crate) fn is_due(&mut self, applied: Index, space: &SpaceWatch) -> bool {
         let (index, file_bytes) = self.newest().map_or((0, 0), |file| (file.meta.last.index.0, file.bytes));
-        let next_bytes = self
-            .next_bytes
-            .unwrap_or(file_bytes)
-            .min(file_bytes.max(self.log_bytes_min).saturating_mul(GROWTH_MAX));
+        let log_bytes_max =
+            file_bytes.saturating_mul(GROWTH_MAX).max(self.log_bytes_min.saturating_mul(SMALL_GROWTH_MAX));
+        let next_bytes = self.next_bytes.unwrap_or(file_bytes).min(log_bytes_max);
         applied.0 >= index + self.entries_min
             && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes))
             && self.begin(space)

@@ -95,6 +95,8 @@ fn a_snapshot_waits_until_it_is_no_larger_than_the_log_but_not_forever() {
     snapshots.taken(&write(&dir, 2, 1_000));
     let file_bytes = dir.newest().unwrap().bytes;
     within(apply_until_due(&mut snapshots, 1 << 20), GROWTH_MAX * file_bytes);
+    snapshots.taken(&write(&dir, 3, 1));
+    within(apply_until_due(&mut snapshots, 1 << 20), SMALL_GROWTH_MAX * 100);
 }
 
 #[test]
