@@ -89,6 +89,33 @@ fn a_crash_at_any_point_of_a_cleanup_is_safe() {
     }
 }
 
+// The copy may already have the key's value. So it needs the deletion too, although that was compacted.
+#[test]
+fn a_key_that_is_deleted_and_compacted_during_a_copy_does_not_return() {
+    for steps in 0.. {
+        let mut node = TestNode::new(Kind::Memory);
+        let compact = |node: &mut TestNode| {
+            let revision = node.put("other", "1");
+            node.operate(Operation::Compact { revision });
+            node.save();
+        };
+        node.put("deleted", "1");
+        for i in 0..20 {
+            node.put(&format!("k{}", i % 5), &"w".repeat(2_000));
+        }
+        compact(&mut node);
+        if !node.clean_up(steps).unwrap() {
+            return assert!(steps > 4, "the copy took only {steps} steps");
+        }
+        node.delete("deleted");
+        compact(&mut node);
+        node.checkpoint();
+        node.crash();
+        assert_eq!(node.machine().lost(), None);
+        assert_eq!(node.get("deleted"), None, "after {steps} steps");
+    }
+}
+
 // If the power fails during an install, the node restarts with either the complete old state or the complete new one.
 #[test]
 fn a_crash_at_any_point_of_an_install_is_safe() {
