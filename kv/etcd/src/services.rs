@@ -57,12 +57,14 @@ impl Services {
     {
         let (api, options) = (self.api.clone(), self.options);
         let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
-        let answer = if needs_leader && api.member_state().leader.is_none() {
-            std::future::ready(Err(Error::NO_LEADER.into())).boxed()
-        } else if access::needs_no_check(&request) {
+        let lacks_leader = needs_leader && api.member_state().leader.is_none();
+        let answer = if !lacks_leader && access::needs_no_check(&request) {
             dispatch(api, options, request)
         } else {
             Box::pin(async move {
+                if lacks_leader && !api.has_leader().await {
+                    return Err(Error::NO_LEADER.into());
+                }
                 let (parts, body) = request.into_parts();
                 let allowed = async {
                     let api = api.for_caller(access::caller(&api, &parts.headers, &parts.extensions).await?);

@@ -571,6 +571,20 @@ impl Api {
         let _ = self.shared.service.stopping().wait_for(|stopping| *stopping).await;
     }
 
+    /// Whether this member knows a leader. If it has known none since its start, this waits for a few election timeouts.
+    pub async fn has_leader(&self) -> bool {
+        let service = &self.shared.service;
+        let deadline = service.clock.now() + LEADERLESS_MAX;
+        while self.member_state().leader.is_none() {
+            let is_starting = service.leader_changes.load(Ordering::Relaxed) == 0 && !service.is_stopping();
+            if !is_starting || service.clock.now() >= deadline {
+                return false;
+            }
+            clock::sleep(&*service.clock, PAUSE).await;
+        }
+        true
+    }
+
     /// Completes when this member has known no leader for a few election timeouts. It is then probably cut off from the
     /// others.
     pub async fn without_leader(&self) {

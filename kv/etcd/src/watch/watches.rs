@@ -35,6 +35,10 @@ const MANY_EVENTS: usize = 1024;
 /// How many times such events are encoded at the same time. Others wait.
 static PLACES: Semaphore = Semaphore::const_new(2);
 
+/// The first and the longest pause before a request for progress is looked at again.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// A watch, and what it has reported.
 type Reported = (i64, Watcher, Result<WatchBatch, WatchError>);
 
@@ -57,6 +61,15 @@ struct Next {
     is_encoding: Arc<AtomicBool>,
 }
 
+/// A request for the progress of all watches that is not answered yet.
+struct ProgressRequest {
+    /// The member's revision when the request arrived. The answer must reach it.
+    revision: Revision,
+    /// When to look at the watches. To do so after every event would take too long if there are many.
+    due: BoxFuture<'static, ()>,
+    pause: Duration,
+}
+
 /// A stream of responses.
 pub(super) struct Watches {
     api: Api,
@@ -67,8 +80,7 @@ pub(super) struct Watches {
     waiting: FuturesUnordered<BoxFuture<'static, Result<Reported, Aborted>>>,
     /// The responses to one request or one report.
     ready: VecDeque<Outgoing>,
-    /// The client asked for the progress of all watches, but some had not caught up.
-    is_asked: bool,
+    asked: Option<ProgressRequest>,
     due: BoxFuture<'static, ()>,
     /// The time between two reports of progress.
     progress_interval: Duration,
@@ -82,7 +94,7 @@ impl Watches {
             next_id: 0,
             waiting: FuturesUnordered::new(),
             ready: VecDeque::new(),
-            is_asked: false,
+            asked: None,
             due: api.sleep(progress_interval),
             progress_interval,
             api,
@@ -104,7 +116,12 @@ impl Watches {
                     self.respond(self.api.member_state().revision, canceled);
                 }
             }
-            Some(RequestUnion::ProgressRequest(_)) => self.is_asked = true,
+            Some(RequestUnion::ProgressRequest(_)) => {
+                // An earlier request keeps its revision. Otherwise a client that asks often might never get an answer.
+                let revision =
+                    self.asked.take().map_or(self.api.member_state().revision, |asked| asked.revision);
+                self.asked = Some(ProgressRequest { revision, due: Box::pin(async {}), pause: PAUSE_MIN });
+            }
             None => {}
         }
     }
@@ -234,15 +251,15 @@ impl Watches {
     }
 
     /// Answers the client's request for progress, once all watches have caught up.
-    fn answer_progress_request(&mut self) {
-        let through: Option<Revision> = self
-            .watches
-            .values()
-            .map(Watch::caught_up_to)
-            .try_fold(Revision::MAX, |least, watch| Some(least.min(watch?)));
-        if let Some(through) = through.filter(|_| self.is_asked && !self.watches.is_empty()) {
-            self.is_asked = false;
-            self.respond(through, pb::WatchResponse { watch_id: NO_WATCH, ..Default::default() });
+    fn answer_progress_request(&mut self, cx: &mut Context<'_>) {
+        while let Some(asked) = self.asked.take_if(|asked| asked.due.as_mut().poll(cx).is_ready()) {
+            // `None` is less than any revision.
+            let through = self.watches.values().map(Watch::caught_up_to).min().flatten();
+            if let Some(through) = through.filter(|through| *through >= asked.revision) {
+                return self.respond(through, pb::WatchResponse { watch_id: NO_WATCH, ..Default::default() });
+            }
+            let (due, pause) = (self.api.sleep(asked.pause), (2 * asked.pause).min(PAUSE_MAX));
+            self.asked = Some(ProgressRequest { due, pause, ..asked });
         }
     }
 
@@ -320,7 +337,7 @@ impl Stream for Watches {
                 Poll::Ready(Some(Err(Aborted))) => continue,
                 Poll::Ready(None) | Poll::Pending => {}
             }
-            this.answer_progress_request();
+            this.answer_progress_request(cx);
             if this.due.as_mut().poll(cx).is_ready() {
                 this.due = this.api.sleep(this.progress_interval);
                 this.report_progress();

@@ -55,6 +55,21 @@ fn prefix(key: &'static str, end: &'static str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() }
 }
 
+/// Puts keys that begin with `k`.
+async fn put_many(cluster: &Cluster, keys: usize, value_bytes: usize) {
+    let mut client = KvClient::new(cluster.channel(1));
+    for first in (0..keys).step_by(100) {
+        let put = |key| pb::PutRequest {
+            key: format!("k{key}").into(),
+            value: vec![b'v'; value_bytes].into(),
+            ..Default::default()
+        };
+        let put = |key| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(key))) };
+        let success = (first..first + 100).map(put).collect();
+        client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+    }
+}
+
 /// Puts a key through a member, which then knows the new revision.
 async fn put(cluster: &Cluster, id: usize, key: &'static str, value: &'static str) -> i64 {
     let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
@@ -150,27 +165,35 @@ fn progress_is_reported_after_all_events() {
         watching.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         let progress = watching.next().await;
         assert_eq!((progress.watch_id, progress.events.len()), (-1, 0));
-        assert!((first..=last).contains(&progress.header.unwrap().revision), "{progress:?}");
+        assert_eq!(progress.header.unwrap().revision, last);
+    });
+}
+
+// Previous values are read on another thread, so watches get a change some time after it was acknowledged.
+#[test]
+fn progress_includes_all_acknowledged_changes() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let mut client = KvClient::new(cluster.channel(1));
+        let (mut watching, mut other) =
+            (Watching::start(&cluster, 1).await, Watching::start(&cluster, 1).await);
+        watching.create(prefix("a", "b")).await;
+        other.create(pb::WatchCreateRequest { prev_kv: true, ..prefix("k", "l") }).await;
+        put_many(&cluster, 5_000, 1).await;
+        let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let deleted = client.delete_range(delete).await.unwrap().into_inner();
+        watching.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        assert_eq!(watching.next().await.header.unwrap().revision, deleted.header.unwrap().revision);
     });
 }
 
 // Many events of one revision are encoded in the background, which takes a while.
 #[test]
 fn progress_never_overtakes_many_events() {
-    const KEYS: usize = 2_000;
     run(async {
         let cluster = Cluster::start(1).await;
         let mut client = KvClient::new(cluster.channel(1));
-        for first in (0..KEYS).step_by(100) {
-            let put = |key| pb::PutRequest {
-                key: format!("k{key}").into(),
-                value: vec![b'v'; 5_000].into(),
-                ..Default::default()
-            };
-            let put = |key| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(key))) };
-            let success = (first..first + 100).map(put).collect();
-            client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
-        }
+        put_many(&cluster, 2_000, 5_000).await;
         let mut watching = Watching::start(&cluster, 1).await;
         watching.create(pb::WatchCreateRequest { prev_kv: true, fragment: true, ..prefix("k", "l") }).await;
         let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
@@ -264,5 +287,18 @@ fn a_stream_that_needs_a_leader_ends_without_one() {
             let error = watch(&cluster).await.unwrap_err();
             assert_eq!(error.message(), "etcdserver: no leader");
         }
+    });
+}
+
+// Kubernetes repeats a refused watch at once, for each kind of object.
+#[test]
+fn a_stream_that_needs_a_leader_waits_while_the_member_starts() {
+    run(async {
+        let watch = async |channel| {
+            let mut request = tonic::Request::new(stream::pending());
+            request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+            WatchClient::new(channel).watch(request).await
+        };
+        Cluster::start(1).await.request_at_start(watch).await.unwrap();
     });
 }
