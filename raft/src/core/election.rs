@@ -15,6 +15,7 @@
 //! | learners and joint majorities (§4.2.1, §4.3) | `learner_never_campaigns`, `joint_quorum` |
 //! | shortened timeouts (`failover`) | `fast_failover`, `fast_failover_fails_if_the_leader_is_up` |
 //! | the same without a leader, and not with leases | `fast_first_election`, `no_fast_failover_with_leases` |
+//! | a split vote after a shortened timeout | `split_vote_after_a_crash` |
 //! | a voter that connects late is asked again | `asks_again_when_a_node_connects` |
 //! | stickiness (§4.2.3), check-quorum (§6.2) | `leader_stickiness`, `check_quorum`, `stale_leader_learns_the_term` |
 //! | pre-vote (§9.6) | `pre_vote_protects_the_leader`, `pre_vote_spreads_the_term` |
@@ -27,7 +28,7 @@ use super::Raft;
 use super::message::MessageBody;
 use super::quorum::{self, VoteResult};
 use super::ready::{Event, MachineState};
-use super::role::{Campaign, Follower, Role};
+use super::role::{Campaign, Cause, Follower, Role};
 use super::types::{Configuration, HardState, LogId, NodeId, Term};
 
 impl Raft {
@@ -82,7 +83,7 @@ impl Raft {
     pub(super) fn on_timeout_now(&mut self) {
         if self.may_campaign() {
             crate::sometimes!("transfer/timeout-now-received");
-            self.begin_election(true);
+            self.begin_election(Cause::Transfer);
         }
     }
 
@@ -121,7 +122,9 @@ impl Raft {
     fn begin_pre_vote(&mut self) {
         let term = self.shared.term();
         let id = self.shared.id();
-        let mut campaign = Campaign::new(self.shared.draw_timer(), false);
+        let is_early = matches!(&self.role, Role::Follower(follower) if follower.timer.is_shortened);
+        let cause = if is_early { Cause::Evidence } else { Cause::Timeout };
+        let mut campaign = Campaign::new(self.shared.draw_timer(), cause);
         campaign.record(id, true);
         self.enter(term, Role::PreCandidate(campaign));
         for peer in self.other_voters() {
@@ -134,10 +137,10 @@ impl Raft {
     ///
     /// If a leader asked for this election, it gets a vote request even if it is not a voter any more, so that it
     /// learns of the new term.
-    fn begin_election(&mut self, leadership_transfer: bool) {
-        let asker = self.leader().filter(|_| leadership_transfer);
+    fn begin_election(&mut self, cause: Cause) {
+        let asker = self.leader().filter(|_| cause == Cause::Transfer);
         let term = self.shared.term().next();
-        let campaign = Campaign::new(self.shared.draw_timer(), leadership_transfer);
+        let campaign = Campaign::new(self.shared.draw_timer(), cause);
         self.enter(term, Role::Candidate(campaign));
         self.shared.hard_state.voted_for = Some(self.shared.id());
         let mut voters = self.other_voters();
@@ -155,7 +158,7 @@ impl Raft {
                 self.shared.send(peer, MessageBody::PreVote { next_term, last });
             }
             Role::Candidate(campaign) => {
-                let leadership_transfer = campaign.is_transfer;
+                let leadership_transfer = campaign.cause == Cause::Transfer;
                 self.shared.promise(peer, MessageBody::RequestVote { last, leadership_transfer });
             }
             Role::Follower(_) | Role::Leader(_) => {}
@@ -200,19 +203,19 @@ impl Raft {
 
     fn count_votes(&mut self) {
         let configuration = self.voting_configuration();
-        let (result, is_real) = match &self.role {
-            Role::PreCandidate(campaign) => (campaign.result(configuration), false),
-            Role::Candidate(campaign) => (campaign.result(configuration), true),
+        let (campaign, is_real) = match &self.role {
+            Role::PreCandidate(campaign) => (campaign, false),
+            Role::Candidate(campaign) => (campaign, true),
             Role::Follower(_) | Role::Leader(_) => return,
         };
-        match result {
+        match campaign.result(configuration) {
             VoteResult::Won if is_real => self.become_leader(),
-            VoteResult::Won => self.begin_election(false),
+            VoteResult::Won => self.begin_election(campaign.cause),
             VoteResult::Lost => {
                 crate::sometimes!("election/lost");
                 self.become_follower(self.shared.term(), None);
             }
-            VoteResult::Pending => {}
+            VoteResult::Pending => self.end_split_vote(),
         }
     }
 
@@ -317,7 +320,7 @@ impl Raft {
         if let Role::Follower(follower) = &mut self.role {
             follower.timer.elapsed = 0;
             follower.is_cut_off = false;
-            if std::mem::take(&mut follower.is_shortened) {
+            if follower.timer.is_shortened {
                 follower.timer = self.shared.draw_timer();
             }
         }

@@ -383,11 +383,13 @@ impl Raft {
     /// Replaces the random election timeout of the current role, for tests and models. The next role draws a new one. A
     /// timeout that was already shortened (`failover`) stays.
     pub fn set_election_timeout(&mut self, ticks: u32) {
-        match &mut self.role {
-            Role::Follower(follower) if follower.is_shortened => {}
-            Role::Follower(follower) => follower.timer.timeout = ticks,
-            Role::PreCandidate(campaign) | Role::Candidate(campaign) => campaign.timer.timeout = ticks,
-            Role::Leader(_) => {}
+        let timer = match &mut self.role {
+            Role::Follower(follower) => &mut follower.timer,
+            Role::PreCandidate(campaign) | Role::Candidate(campaign) => &mut campaign.timer,
+            Role::Leader(_) => return,
+        };
+        if !timer.is_shortened {
+            timer.timeout = ticks;
         }
     }
 

@@ -35,11 +35,19 @@ pub(super) struct Timer {
     pub(super) elapsed: u32,
     /// Drawn at random for each new role, so that split votes do not repeat (§3.4).
     pub(super) timeout: u32,
+    /// The timeout was shortened (`failover`). This happens once until the leader is heard or the role changes.
+    pub(super) is_shortened: bool,
 }
 
 impl Timer {
     pub(super) fn new(timeout: u32) -> Self {
-        Self { elapsed: 0, timeout }
+        Self { elapsed: 0, timeout, is_shortened: false }
+    }
+
+    /// Lets the timeout pass after at most `ticks` more.
+    pub(super) fn shorten(&mut self, ticks: u32) {
+        self.timeout = self.timeout.min(self.elapsed.saturating_add(ticks));
+        self.is_shortened = true;
     }
 
     /// Counts a tick. Returns whether the timeout has passed, extended by `later` ticks.
@@ -54,8 +62,6 @@ pub(super) struct Follower {
     /// The leader of this term, if known.
     pub(super) leader: Option<NodeId>,
     pub(super) timer: Timer,
-    /// The timeout was shortened (`failover`). This happens once until the leader is heard or the role changes.
-    pub(super) is_shortened: bool,
     /// The connection to the leader broke, and the leader was not heard since.
     pub(super) is_cut_off: bool,
     pub(super) reads: ForwardedReads,
@@ -63,7 +69,7 @@ pub(super) struct Follower {
 
 impl Follower {
     pub(super) fn new(leader: Option<NodeId>, timer: Timer) -> Self {
-        Self { leader, timer, is_shortened: false, is_cut_off: false, reads: ForwardedReads::default() }
+        Self { leader, timer, is_cut_off: false, reads: ForwardedReads::default() }
     }
 }
 
@@ -96,13 +102,23 @@ pub(super) struct ReadIndexRequest {
 pub(super) struct Campaign {
     votes: BTreeMap<NodeId, bool>,
     pub(super) timer: Timer,
-    /// Whether the leader asked for this election. If so, voters ignore that they hear from a leader (§3.10).
-    pub(super) is_transfer: bool,
+    pub(super) cause: Cause,
+}
+
+/// Why a campaign began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Cause {
+    /// The election timeout has passed.
+    Timeout,
+    /// A follower had a reason not to wait for the whole timeout (`failover`).
+    Evidence,
+    /// The leader asked for it. Voters then ignore that they hear from a leader (§3.10).
+    Transfer,
 }
 
 impl Campaign {
-    pub(super) fn new(timer: Timer, is_transfer: bool) -> Self {
-        Self { votes: BTreeMap::new(), timer, is_transfer }
+    pub(super) fn new(timer: Timer, cause: Cause) -> Self {
+        Self { votes: BTreeMap::new(), timer, cause }
     }
 
     /// Records a vote. A second one from the same node changes nothing.
@@ -114,8 +130,13 @@ impl Campaign {
         self.votes.contains_key(&voter)
     }
 
+    /// Whether this voter has granted its vote, if it has answered.
+    pub(super) fn vote_of(&self, voter: NodeId) -> Option<bool> {
+        self.votes.get(&voter).copied()
+    }
+
     pub(super) fn result(&self, configuration: &Configuration) -> VoteResult {
-        quorum::vote_result(configuration, |id| self.votes.get(&id).copied())
+        quorum::vote_result(configuration, |id| self.vote_of(id))
     }
 
     pub(super) fn granted(&self) -> BTreeSet<NodeId> {
