@@ -408,18 +408,22 @@ impl Checked<'_> {
         };
         Some(Entry { term: self.id.term, index: self.id.index, payload })
     }
+
+    /// The content of the record, which is at `offset` in the segment; `None` if it is invalid.
+    pub(super) fn record(&self, salt: Salt, offset: u64) -> Option<Record> {
+        Some(match self.kind {
+            KIND_HARD_STATE => Record::HardState(Reader(self.payload).hard_state()?),
+            KIND_MARKER => Record::Marker(decode_marker(self.id, self.payload, salt, offset)?),
+            _ => Record::Entry(self.entry()?),
+        })
+    }
 }
 
 /// The record at the start of `bytes`, its length and its checksum; `None` if it is invalid. `bytes` starts at `offset`
 /// in the segment.
 pub(super) fn decode_record(bytes: &[u8], chain: u32, salt: Salt, offset: u64) -> Option<(Record, u64, u32)> {
     let checked = check_record(bytes, chain)?;
-    let record = match checked.kind {
-        KIND_HARD_STATE => Record::HardState(Reader(checked.payload).hard_state()?),
-        KIND_MARKER => Record::Marker(decode_marker(checked.id, checked.payload, salt, offset)?),
-        _ => Record::Entry(checked.entry()?),
-    };
-    Some((record, checked.bytes, checked.chain))
+    Some((checked.record(salt, offset)?, checked.bytes, checked.chain))
 }
 
 /// The term, index and length that the record at the start of `bytes` claims, without checking them; `None` for an

@@ -166,8 +166,7 @@ fn read(disk: &SharedDisk, dir: &Path, segments: &[(u64, String)]) -> Result<Ins
 }
 
 fn look_at(found: &Found) -> Result<SegmentInspection, WalError> {
-    let mut bytes = Vec::new();
-    recovery::read_all(found, &mut bytes)?;
+    let bytes = recovery::read_all(found)?;
     Ok(SegmentInspection {
         path: found.path.clone(),
         sequence: found.header.sequence,

@@ -38,10 +38,11 @@ use crate::mutant;
 use super::error::Context;
 use super::folder::{DamagedHeader, Files, Found, Segment, Unneeded};
 use super::format::{
-    HEADER_BYTES, Header, InForce, LogState, Record, Salt, SyncMarker, decode_record, find_markers,
-    peek_record,
+    Checked, HEADER_BYTES, Header, InForce, LogState, Record, Salt, SyncMarker, check_record, decode_record,
+    find_markers, peek_record,
 };
 use super::history::History;
+use super::walk::{Place, Walk};
 use super::{Fault, Retain, WalError, WalIdentity};
 
 /// The content of the segments.
@@ -93,6 +94,14 @@ pub(super) struct Scan {
     pub(super) openings: u32,
     /// Everything before this offset had been synced.
     pub(super) synced: u64,
+}
+
+impl Scan {
+    /// Before the first record of a segment.
+    fn start_of(part: &Found) -> Self {
+        let start = part.header.records_at();
+        Self { end: start, chain: part.salt.chain(), openings: 0, synced: start }
+    }
 }
 
 /// A segment that counts.
@@ -204,7 +213,8 @@ struct Reading {
     /// The last entry that earlier damage took, if it may still be missing.
     lost: Option<LogId>,
     lease_ms: u32,
-    bytes: Vec<u8>,
+    /// Holds pieces of the older segments.
+    buffer: Vec<u8>,
 }
 
 impl Reading {
@@ -212,7 +222,12 @@ impl Reading {
     fn take_older(&mut self, part: Part) -> Result<(), WalError> {
         match part {
             Part::DamagedHeader(segment) => self.drop_damaged_header(&segment),
-            Part::Whole(found) => _ = self.take_whole(&found)?,
+            Part::Whole(found) => {
+                let bytes = found.file.len().during("get the length of", &found.path)?;
+                let (segment, mut buffer) = (segment_of(&found, bytes), std::mem::take(&mut self.buffer));
+                self.take_whole(&found, bytes, |log| log.walk_segment(&found, &segment, &mut buffer))?;
+                self.buffer = buffer;
+            }
         }
         Ok(())
     }
@@ -224,13 +239,17 @@ impl Reading {
         self.dropped.push(Unneeded { path: path.clone(), bytes: 0 });
     }
 
-    /// Reads a segment into the log; returns `None` if it comes after damage.
-    fn take_whole(&mut self, found: &Found) -> Result<Option<Scan>, WalError> {
+    /// Adds a segment of this size to the log, with `read`; returns `None` if it comes after damage.
+    fn take_whole(
+        &mut self,
+        found: &Found,
+        bytes: u64,
+        read: impl FnOnce(&mut Replay) -> Result<Scan, WalError>,
+    ) -> Result<Option<Scan>, WalError> {
         self.lost = self.lost.max(found.header.log_state.damage);
         self.lease_ms = self.lease_ms.max(found.header.log_state.lease_ms);
         self.join(found)?;
-        read_all(found, &mut self.bytes)?;
-        let segment = segment_of(found, self.bytes.len());
+        let segment = segment_of(found, bytes);
         if self.damage.is_some() {
             if let Ok(Some(configuration)) = &found.configuration {
                 self.later_configuration = Some(configuration.clone());
@@ -241,7 +260,7 @@ impl Reading {
         self.segments.push(segment);
         let Some(log) = &mut self.log else { panic!("a log without a first segment") };
         log.retain = Retain { applied: self.retain.applied.min(self.final_through), ..self.retain };
-        let scan = log.read_segment(found, &self.bytes)?;
+        let scan = read(log)?;
         self.lease_ms = self.lease_ms.max(log.log_state.lease_ms);
         self.before = Some((found.path.clone(), scan));
         Ok(Some(scan))
@@ -301,28 +320,30 @@ impl Reading {
                 return Ok(self.damaged(known));
             }
         };
-        if let Some(mut scan) = self.take_whole(&newest)?
+        // The end of the log may be written again, so it is kept exactly as it was verified.
+        let bytes = read_all(&newest)?;
+        let scan = self.take_whole(&newest, bytes.len() as u64, |log| log.read_segment(&newest, &bytes))?;
+        if let Some(mut scan) = scan
             && let Some(log) = &self.log
         {
-            match judge_tail(&newest, &self.bytes, &mut scan, log.last())? {
-                Rest::Torn(torn_bytes) => return Ok(self.whole(newest, scan, torn_bytes)),
+            match judge_tail(&newest, &bytes, &mut scan, log.last())? {
+                Rest::Torn(torn_bytes) => return Ok(self.whole(OpenEnd { newest, bytes, scan, torn_bytes })),
                 Rest::Damaged(fault) => self.damage = Some((fault, newest.header.sequence + 1)),
             }
         }
-        let later = last_configuration(newest.salt, &newest.header, &self.bytes);
+        let later = last_configuration(newest.salt, &newest.header, &bytes);
         self.later_configuration = later.or(self.later_configuration);
-        let known = state_at_end(newest.salt, Some(&newest.header), &self.bytes);
+        let known = state_at_end(newest.salt, Some(&newest.header), &bytes);
         let Some(known) = known else { panic!("a valid header contains the state of the log") };
         Ok(self.damaged(known))
     }
 
-    fn whole(mut self, newest: Box<Found>, scan: Scan, torn_bytes: u64) -> ScannedLog {
+    fn whole(mut self, end: OpenEnd) -> ScannedLog {
         let Some(log) = self.log else { panic!("a log that was read") };
         if let Some(segment) = self.segments.last_mut() {
             segment.last = log.last();
         }
-        let end = End::Open(OpenEnd { newest, bytes: self.bytes, scan, torn_bytes });
-        log.scanned(self.segments, self.dropped, end)
+        log.scanned(self.segments, self.dropped, End::Open(end))
     }
 
     /// The result if the log is damaged. `known` is the state that it had reached.
@@ -422,30 +443,29 @@ pub(super) fn is_unused(part: &Found) -> Result<bool, WalError> {
     if log_state != LogState::default() || part.configuration != Ok(None) {
         return Ok(false);
     }
-    let mut bytes = Vec::new();
-    read_all(part, &mut bytes)?;
+    let bytes = read_all(part)?;
     let mut log = Replay::starting_after(log_state, None);
     let mut scan = log.read_segment(part, &bytes)?;
     let is_whole = matches!(judge_tail(part, &bytes, &mut scan, log.last())?, Rest::Torn(_));
     Ok(is_whole && log.entries.is_empty() && log.log_state == log_state)
 }
 
-pub(super) fn segment_of(part: &Found, bytes: usize) -> Segment {
+fn segment_of(part: &Found, bytes: u64) -> Segment {
     let (path, prev) = (part.path.clone(), part.header.prev());
     let records_at = part.header.records_at();
-    Segment { path, bytes: bytes as u64, salt: part.salt, records_at, prev, last: prev }
+    Segment { path, bytes, salt: part.salt, records_at, prev, last: prev }
 }
 
 fn corrupt(part: &Found, offset: u64, reason: String) -> WalError {
     WalError::Corrupt { path: part.path.clone(), offset, reason }
 }
 
-pub(super) fn read_all(part: &Found, bytes: &mut Vec<u8>) -> Result<(), WalError> {
+pub(super) fn read_all(part: &Found) -> Result<Vec<u8>, WalError> {
     let len = part.file.len().during("get the length of", &part.path)?;
-    bytes.resize(usize::try_from(len).unwrap_or(usize::MAX), 0);
-    let read = part.file.read_at(bytes, 0).during("read", &part.path)?;
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+    let read = part.file.read_at(&mut bytes, 0).during("read", &part.path)?;
     bytes.truncate(read);
-    Ok(())
+    Ok(bytes)
 }
 
 /// The data after the last valid record of the newest segment.
@@ -534,18 +554,52 @@ impl Replay {
 
     /// Adds the valid records at the start of a segment.
     pub(super) fn read_segment(&mut self, part: &Found, bytes: &[u8]) -> Result<Scan, WalError> {
-        let salt: Salt = part.salt;
-        let begin = part.header.records_at();
-        let mut scan = Scan { end: begin, chain: salt.chain(), openings: 0, synced: begin };
+        let mut scan = Scan::start_of(part);
+        while let Some(rest) = usize::try_from(scan.end).ok().and_then(|end| bytes.get(end..))
+            && let Some(record) = check_record(rest, scan.chain)
+            && self.take_if_valid(part, &record, &mut scan)?
+        {}
+        Ok(scan)
+    }
+
+    /// Does the same, but reads the file in pieces, which stay in the processor's cache until they are verified.
+    fn walk_segment(
+        &mut self,
+        part: &Found,
+        segment: &Segment,
+        buffer: &mut Vec<u8>,
+    ) -> Result<Scan, WalError> {
+        let (mut scan, start) = (Scan::start_of(part), Place::first_in(segment));
+        let mut walk = Walk::new(
+            part.file.as_ref(),
+            (segment, segment.bytes),
+            start,
+            segment.bytes,
+            std::mem::take(buffer),
+        );
         loop {
-            let rest = usize::try_from(scan.end).ok().and_then(|end| bytes.get(end..)).unwrap_or_default();
-            let Some((record, len, chain)) = decode_record(rest, scan.chain, salt, scan.end) else {
-                return Ok(scan);
-            };
-            self.take(record, &mut scan).map_err(|reason| corrupt(part, scan.end, reason))?;
-            scan.end += len;
-            scan.chain = chain;
+            match walk.next() {
+                Ok(Some(record)) if self.take_if_valid(part, &record, &mut scan)? => {}
+                // The next segment shows whether the records end too early.
+                Ok(_) | Err(WalError::Decayed(_)) => break,
+                Err(error) => return Err(error),
+            }
         }
+        *buffer = walk.into_buffer();
+        Ok(scan)
+    }
+
+    /// Adds the record at the end of `scan`, unless its content is invalid. Returns whether it was added.
+    fn take_if_valid(
+        &mut self,
+        part: &Found,
+        checked: &Checked<'_>,
+        scan: &mut Scan,
+    ) -> Result<bool, WalError> {
+        let Some(record) = checked.record(part.salt, scan.end) else { return Ok(false) };
+        self.take(record, scan).map_err(|reason| corrupt(part, scan.end, reason))?;
+        (scan.end, scan.chain) = (scan.end + checked.bytes, checked.chain);
+        Ok(true)
     }
 
     /// Drops the oldest entries that need neither be applied nor kept for followers. This happens while reading,

@@ -152,6 +152,22 @@ fn an_entry_larger_than_a_segment_gets_a_larger_one() {
 }
 
 #[test]
+fn recovery_verifies_every_piece_of_a_large_old_segment() {
+    let (case, options) = (Case::new(), WalOptions { segment_bytes: 4 << 20, ..SMALL });
+    let mut wal = Wal::create(disk(), &case.dir, IDENTITY, options).unwrap();
+    let entries: Vec<Entry> = (1..=50).map(|index| entry(1, index, 100_000)).collect();
+    wal.append(None, &entries).unwrap();
+    wal.sync().unwrap();
+    let oldest = wal.segments[0].path.clone();
+    drop(wal);
+    assert!(case.open().1.entries == entries);
+    flip(&oldest, 3_050_000);
+    let (_, recovered) = case.open();
+    assert!(recovered.entries == entries[..30]);
+    assert_eq!(recovered.damage.map(|damage| damage.last), Some(LogId::new(1, 50)));
+}
+
+#[test]
 fn a_reset_log_begins_after_the_snapshot_with_its_configuration_term_and_vote() {
     let case = Case::new();
     let mut wal = case.create();

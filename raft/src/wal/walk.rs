@@ -1,6 +1,7 @@
 //! Reads a segment record by record, a piece of the file at a time.
 //!
-//! Recovery reads whole segments. The background check and the readers of a running node need only a part of one.
+//! Recovery reads all but the newest segment in this way. The background check and the readers of a running node need only a
+//! part of one.
 
 use crate::core::LogId;
 use crate::disk::File;
