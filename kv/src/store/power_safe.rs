@@ -12,8 +12,8 @@
 //!
 //! This module defines:
 //!
-//! - `sync_file_range`: fails with `ENOSYS`, except mostly for stores that are still being filled. These do not count
-//!   until all their files are synced, and an `fsync` after every 512 KiB would delay those of the log.
+//! - `sync_file_range`: fails with `ENOSYS`, except for stores that are still being filled. These do not count until all
+//!   their files are synced, so the disk writes them in the background. An `fsync` would delay them, and those of the log.
 //! - `rename`: renames, then syncs the target directory, and the source directory if it is another one.
 //!
 //! Both keep the contracts of the functions that they replace. Callers of `sync_file_range` must handle `ENOSYS`, it
@@ -33,8 +33,8 @@ static RANGE_SYNCS: AtomicU64 = AtomicU64::new(0);
 static BUFFERS: AtomicU64 = AtomicU64::new(0);
 /// The files of stores that are being filled, by device and inode.
 static INCOMPLETE: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
-/// One of this many buffers of an incomplete store is synced, so that the last sync has little left to write.
-const BUFFERS_PER_SYNC: u64 = 8;
+/// The disk begins to write an incomplete store after every so many buffers, so that the last sync has little left to do.
+const BUFFERS_PER_WRITE: u64 = 4;
 
 /// How many buffers sled has written and asked to sync.
 pub(crate) fn buffers() -> u64 {
@@ -110,16 +110,32 @@ mod symbols {
         found.is_ok_and(|found| incomplete.contains(&(found.st_dev, found.st_ino)))
     }
 
+    /// Waits for the earlier writes of a file, and begins to write the rest. So the file never gets far ahead of the disk.
+    /// This promises nothing about a loss of power.
+    #[cfg(target_os = "linux")]
+    fn write_in_background(fd: c_int) -> c_int {
+        // On some other processors the system call has another name, or other arguments.
+        #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+        return fail(libc::ENOSYS);
+        #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+        {
+            let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+            // SAFETY: the call takes only numbers. An offset and a length of 0 stand for the whole file.
+            unsafe { libc::syscall(libc::SYS_sync_file_range, fd, 0_i64, 0_i64, flags) as c_int }
+        }
+    }
+
     /// Fails with `ENOSYS`, so that the caller falls back to `fsync`, unless that can wait.
     #[cfg(target_os = "linux")]
     #[unsafe(no_mangle)]
     extern "C" fn sync_file_range(fd: c_int, _offset: i64, _bytes: i64, _flags: u32) -> c_int {
         let buffers = super::BUFFERS.fetch_add(1, Ordering::Relaxed);
-        if !buffers.is_multiple_of(super::BUFFERS_PER_SYNC) && is_incomplete(fd) {
-            return 0;
+        if is_incomplete(fd) {
+            let is_due = buffers.is_multiple_of(super::BUFFERS_PER_WRITE);
+            return if is_due { write_in_background(fd) } else { 0 };
         }
         super::RANGE_SYNCS.fetch_add(1, Ordering::Relaxed);
-        fail(rustix::io::Errno::NOSYS.raw_os_error())
+        fail(libc::ENOSYS)
     }
 
     fn sync_parent(path: &Path) -> std::io::Result<()> {
