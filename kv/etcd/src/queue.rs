@@ -79,10 +79,7 @@ pub(crate) async fn next_change(
     let hub = api.watches().ok_or(Error::NO_LEADER)?;
     let mut watcher = hub.watch(&WatchRequest { from: Some(after + 1), no_put, ..WatchRequest::new(range) });
     match watcher.next().await {
-        Ok(batch) => {
-            let events = batch.revisions.first().and_then(|revision| revision.events().first());
-            Ok(events.map(|event| event.kv.clone()))
-        }
+        Ok(batch) => Ok(batch.events().next().map(|event| event.kv.clone())),
         Err(WatchError::Compacted { .. }) => Ok(None),
         Err(WatchError::Stopped) => Err(Error::STOPPED.into()),
     }

@@ -11,7 +11,7 @@ use raft::core::Reason;
 
 use crate::command::Refusal;
 use crate::limits::range_bytes;
-use crate::watch::{WatchBatch, WatchError, WatchRequest, Watcher};
+use crate::watch::{WatchError, WatchRequest, Watcher};
 use crate::wire::{Outcome, Reply, ServerReason};
 
 use super::service::{Pending, Service, Started};
@@ -48,9 +48,8 @@ impl Service {
     async fn next_events(&self, mut watcher: Watcher, wait: Duration) -> Outcome {
         let from = watcher.position().saturating_add(1);
         match clock::timeout(&*self.clock, wait, watcher.next()).await {
-            Ok(Ok(WatchBatch { revisions, through })) => {
-                let events = revisions.iter().flat_map(|revision| revision.events().iter().cloned());
-                Ok(Reply::Events { events: events.collect(), through })
+            Ok(Ok(batch)) => {
+                Ok(Reply::Events { events: batch.events().cloned().collect(), through: batch.through })
             }
             Ok(Err(WatchError::Compacted { compacted })) => {
                 Ok(Reply::RangeRefused(Refusal::RevisionCompacted { requested: from, oldest: compacted }))

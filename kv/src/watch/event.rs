@@ -1,11 +1,15 @@
 //! The request and the events of a watch.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{KeyRange, KeyValue, Revision};
+
+/// The size of [`SharedEvents`]. Only those of a single revision can be larger.
+const SHARED_BYTES_MAX: usize = 32 << 10;
 
 /// What to watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,26 +58,53 @@ impl WatchEvent {
     }
 }
 
-/// All events of one revision that a watch reports, in the order in which the command changed the keys. Watchers with
-/// equal requests share them.
+/// All events that a watch reports for some consecutive revisions, in the order in which the keys were changed. Watchers
+/// with equal requests share them, so a watcher costs little for each single event.
 #[derive(Debug)]
-pub struct RevisionEvents {
-    revision: Revision,
+pub struct SharedEvents {
     events: Vec<WatchEvent>,
+    revisions: RangeInclusive<Revision>,
     bytes: usize,
     encoded: OnceLock<Bytes>,
 }
 
-impl RevisionEvents {
-    pub(super) fn new(revision: Revision, events: Vec<WatchEvent>) -> Arc<Self> {
+impl SharedEvents {
+    /// Returns `None` if there are no events.
+    fn new(events: Vec<WatchEvent>) -> Option<Arc<Self>> {
+        let revisions = events.first()?.kv.mod_revision..=events.last()?.kv.mod_revision;
         let bytes = size_of::<Self>() + events.iter().map(WatchEvent::bytes).sum::<usize>();
-        Arc::new(Self { revision, events, bytes, encoded: OnceLock::new() })
+        Some(Arc::new(Self { events, revisions, bytes, encoded: OnceLock::new() }))
     }
 
-    /// The revision.
-    #[must_use]
-    pub const fn revision(&self) -> Revision {
-        self.revision
+    /// Divides events into parts, but never those of one revision.
+    pub(super) fn divide(events: Vec<WatchEvent>) -> Vec<Arc<Self>> {
+        let mut sizes: Vec<(usize, usize)> = Vec::new();
+        for revision in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
+            let more = revision.iter().map(WatchEvent::bytes).sum();
+            match sizes.last_mut().filter(|(_, bytes)| bytes + more <= SHARED_BYTES_MAX) {
+                Some((count, bytes)) => (*count, *bytes) = (*count + revision.len(), *bytes + more),
+                None => sizes.push((revision.len(), more)),
+            }
+        }
+        let mut events = events.into_iter();
+        sizes.into_iter().filter_map(|(count, _)| Self::new(events.by_ref().take(count).collect())).collect()
+    }
+
+    /// The events after a revision, if there are any. They are copied only if they are not all.
+    pub(super) fn after(self: &Arc<Self>, revision: Revision) -> Option<Arc<Self>> {
+        if revision < self.first_revision() {
+            return Some(Arc::clone(self));
+        }
+        let seen = self.events.partition_point(|event| event.kv.mod_revision <= revision);
+        Self::new(self.events.get(seen..)?.to_vec())
+    }
+
+    pub(super) const fn first_revision(&self) -> Revision {
+        *self.revisions.start()
+    }
+
+    pub(super) const fn last_revision(&self) -> Revision {
+        *self.revisions.end()
     }
 
     /// The events; never empty.
@@ -97,10 +128,17 @@ impl RevisionEvents {
 /// The next events of a watch.
 #[derive(Clone, Debug)]
 pub struct WatchBatch {
-    /// The events by revision. Never empty.
-    pub revisions: Vec<Arc<RevisionEvents>>,
+    /// The events. Never empty.
+    pub parts: Vec<Arc<SharedEvents>>,
     /// The watch has now reported all events up to this revision.
     pub through: Revision,
+}
+
+impl WatchBatch {
+    /// All events, in order.
+    pub fn events(&self) -> impl Iterator<Item = &WatchEvent> {
+        self.parts.iter().flat_map(|part| part.events())
+    }
 }
 
 /// Why a watch ended.

@@ -13,7 +13,7 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
-use super::event::{RevisionEvents, WatchBatch, WatchEvent};
+use super::event::{SharedEvents, WatchBatch, WatchEvent};
 use super::interests::{GroupId, Interest, Interests};
 use crate::command::{KeyValue, Revision};
 
@@ -30,7 +30,7 @@ pub(super) struct WatcherId {
 struct Group {
     interest: Interest,
     /// Recent events. None is missing after `log_start`.
-    log: VecDeque<Arc<RevisionEvents>>,
+    log: VecDeque<Arc<SharedEvents>>,
     log_start: Revision,
     idle: BTreeMap<u64, Idle>,
     /// The watchers that may have events to take, each with the last revision whose events it has taken.
@@ -70,8 +70,13 @@ pub(super) struct Groups {
     kept_bytes_max: usize,
 }
 
-/// The events of one revision, by the group that wants them.
+/// Events, by the group that wants them.
 pub(super) type Found = BTreeMap<GroupId, Vec<WatchEvent>>;
+
+/// Prepares events for the logs of their groups.
+pub(super) fn shared(found: Found) -> impl Iterator<Item = (GroupId, Arc<SharedEvents>)> {
+    found.into_iter().flat_map(|(id, events)| std::iter::repeat(id).zip(SharedEvents::divide(events)))
+}
 
 /// The previous pairs of changed keys, by key and the revision that changed it.
 pub(super) type Previous = BTreeMap<(Bytes, Revision), Option<KeyValue>>;
@@ -169,25 +174,25 @@ impl Groups {
         if place < group.log_start {
             return Taken::Past(place);
         }
-        let (mut revisions, mut bytes) = (Vec::new(), 0);
-        let taken = group.log.partition_point(|events| events.revision() <= place);
+        let (mut parts, mut bytes) = (Vec::new(), 0);
+        let taken = group.log.partition_point(|events| events.last_revision() <= place);
         for events in group.log.range(taken..) {
             bytes += events.bytes();
-            if bytes > BATCH_BYTES_MAX && !revisions.is_empty() {
+            if bytes > BATCH_BYTES_MAX && !parts.is_empty() {
                 break;
             }
-            place = events.revision();
-            revisions.push(events.clone());
+            parts.extend(events.after(place));
+            place = events.last_revision();
         }
         let mut through = place;
-        if taken + revisions.len() == group.log.len() {
+        if taken + parts.len() == group.log.len() {
             through = through.max(self.through);
             group.idle.insert(watcher.number, Idle { after: place, waker: None });
             group.busy.remove(&watcher.number);
         } else {
             group.busy.insert(watcher.number, place);
         }
-        if revisions.is_empty() { Taken::Nothing } else { Taken::Events(WatchBatch { revisions, through }) }
+        if parts.is_empty() { Taken::Nothing } else { Taken::Events(WatchBatch { parts, through }) }
     }
 
     /// Records that a watcher has got all events up to a revision from the history.
@@ -227,21 +232,17 @@ impl Groups {
     /// Adds changes to the logs: all those after the last call and up to revision `through`. Returns the watchers to
     /// wake. `previous` must lack nothing.
     pub(super) fn add(&mut self, changes: &[KeyValue], through: Revision, previous: &Previous) -> Vec<Waker> {
-        let mut wakers = Vec::new();
-        for changes in changes.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
-            let mut found = Found::new();
-            self.find(changes, previous, &mut found);
-            let Some(revision) = changes.first().map(|kv| kv.mod_revision) else { continue };
-            for (id, events) in found {
-                self.push(id, RevisionEvents::new(revision, events), &mut wakers);
-            }
+        let (mut found, mut wakers) = (Found::new(), Vec::new());
+        self.find(changes, previous, &mut found);
+        for (id, events) in shared(found) {
+            self.push(id, events, &mut wakers);
         }
         self.through = through;
         self.trim();
         wakers
     }
 
-    /// Finds the events that some changes of one revision are for the watchers. `previous` must lack nothing.
+    /// Finds the events that some changes are for the watchers. `previous` must lack nothing.
     pub(super) fn find(&self, changes: &[KeyValue], previous: &Previous, found: &mut Found) {
         for kv in changes {
             for id in self.interests.find(&kv.key, kv.version == 0) {
@@ -260,7 +261,7 @@ impl Groups {
     pub(super) fn add_found(
         &mut self,
         revision: Revision,
-        found: Vec<(GroupId, Arc<RevisionEvents>)>,
+        found: Vec<(GroupId, Arc<SharedEvents>)>,
         last_id: GroupId,
     ) -> Vec<Waker> {
         let mut wakers = Vec::new();
@@ -276,11 +277,11 @@ impl Groups {
         wakers
     }
 
-    fn push(&mut self, id: GroupId, events: Arc<RevisionEvents>, wakers: &mut Vec<Waker>) {
+    fn push(&mut self, id: GroupId, events: Arc<SharedEvents>, wakers: &mut Vec<Waker>) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         self.kept.push_back((id, events.bytes()));
         self.kept_bytes += events.bytes();
-        let before = events.revision() - 1;
+        let before = events.first_revision() - 1;
         group.log.push_back(events);
         for (number, idle) in std::mem::take(&mut group.idle) {
             group.busy.insert(number, idle.after.max(before));
@@ -298,7 +299,7 @@ impl Groups {
                 && let Some(events) = group.log.pop_front()
                 && !raft::mutant!("watch-overrun")
             {
-                group.log_start = events.revision();
+                group.log_start = events.last_revision();
             }
         }
     }

@@ -9,10 +9,10 @@ use raft::blocking::{self, Worker};
 use raft::clock::SharedClock;
 use tokio::sync::Notify;
 
-use super::event::{RevisionEvents, WatchBatch, WatchError, WatchRequest};
-use super::groups::{Found, Groups, Previous, Taken, WatcherId};
+use super::event::{WatchBatch, WatchError, WatchRequest};
+use super::groups::{Found, Groups, Previous, Taken, WatcherId, shared};
 use super::interests::Interest;
-use super::past::{Page, Pages};
+use super::past::Pages;
 use super::turns::Turns;
 use crate::command::{Refusal, Revision};
 use crate::state_machine::KvReader;
@@ -207,8 +207,7 @@ impl Inner {
             let previous = read_previous(history, lacking)?;
             self.lock().groups.find(changes, &previous, &mut found);
         }
-        let found = found.into_iter().map(|(id, events)| (id, RevisionEvents::new(revision, events)));
-        let found = found.collect();
+        let found = shared(found).collect();
         let mut state = self.lock();
         // All watchers may have been replaced by newer ones meanwhile.
         if state.groups.through() == after {
@@ -324,20 +323,20 @@ impl Watcher {
                 Taken::Past(after) => {
                     let page = self.past(after).await?;
                     self.hub.lock().groups.caught_up(self.id, page.through);
-                    if page.revisions.is_empty() {
+                    if page.parts.is_empty() {
                         continue;
                     }
-                    WatchBatch { revisions: page.revisions.clone(), through: page.through }
+                    page
                 }
             };
-            let bytes: usize = batch.revisions.iter().map(|events| events.bytes()).sum();
+            let bytes: usize = batch.parts.iter().map(|events| events.bytes()).sum();
             self.hub.turns.taken(self.id.group, turn, bytes);
             return Ok(batch);
         }
     }
 
-    /// Reads a part of the history after a revision.
-    async fn past(&self, after: Revision) -> Result<Arc<Page>, WatchError> {
+    /// Reads a part of the history after a revision. It may have no events.
+    async fn past(&self, after: Revision) -> Result<WatchBatch, WatchError> {
         let history = self.hub.history(after)?;
         let is_quick = !self.interest.prev_kv
             && history.is_in_memory(after)

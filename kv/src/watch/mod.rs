@@ -39,5 +39,5 @@ mod past;
 mod tests;
 mod turns;
 
-pub use event::{RevisionEvents, WatchBatch, WatchError, WatchEvent, WatchRequest};
+pub use event::{SharedEvents, WatchBatch, WatchError, WatchEvent, WatchRequest};
 pub use hub::{WatchHub, WatchProgress, Watcher};

@@ -1,15 +1,15 @@
 //! Reads past events from the history of the store.
 //!
-//! After a member failed, many watchers continue elsewhere from about the same revision. So the last pages are kept,
-//! and watchers with equal interests share them.
+//! Slow watchers fall behind together, and after a member failed, many watchers continue elsewhere from about the same
+//! revision. So the last pages are kept, and watchers with equal interests share them, wherever they are on a page.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::event::{RevisionEvents, WatchEvent};
+use super::event::{SharedEvents, WatchBatch, WatchEvent};
 use super::groups::BATCH_BYTES_MAX;
 use super::interests::Interest;
 use crate::command::{KeyValue, Revision};
@@ -23,45 +23,52 @@ const PAGES_MAX: usize = 16;
 const CHANGES_MAX: usize = 50_000;
 
 /// The events of one interest in a part of the history.
-#[derive(Debug)]
-pub(super) struct Page {
-    pub(super) revisions: Vec<Arc<RevisionEvents>>,
-    /// The page has all events up to this revision.
-    pub(super) through: Revision,
+struct Page {
+    interest: Interest,
+    /// The page has all events after the first of these revisions, up to the end.
+    revisions: Range<Revision>,
+    parts: Vec<Arc<SharedEvents>>,
+}
+
+impl Page {
+    fn after(&self, revision: Revision) -> WatchBatch {
+        let parts = self.parts.iter().filter_map(|part| part.after(revision)).collect();
+        WatchBatch { parts, through: self.revisions.end }
+    }
 }
 
 /// The last pages.
 #[derive(Default)]
 pub(super) struct Pages {
-    kept: Mutex<VecDeque<(Interest, Revision, Arc<Page>)>>,
+    kept: Mutex<VecDeque<Page>>,
 }
 
 impl Pages {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Interest, Revision, Arc<Page>)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Page>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The page of events after a revision.
+    /// The events after a revision, up to the end of a page. There may be none.
     pub(super) fn get(
         &self,
         history: &History,
         interest: &Interest,
         after: Revision,
-    ) -> Result<Arc<Page>, StoreError> {
-        let is_same = |kept: &&(Interest, Revision, Arc<Page>)| kept.1 == after && kept.0 == *interest;
-        if let Some((_, _, page)) = self.lock().iter().find(is_same) {
-            return Ok(page.clone());
+    ) -> Result<WatchBatch, StoreError> {
+        let continues = |page: &&Page| page.revisions.contains(&after) && page.interest == *interest;
+        if let Some(page) = self.lock().iter().find(continues) {
+            return Ok(page.after(after));
         }
-        let page = Arc::new(read(history, interest, after)?);
-        let mut kept = self.lock();
+        let page = read(history, interest, after)?;
+        let (batch, mut kept) = (page.after(after), self.lock());
         kept.truncate(PAGES_MAX - 1);
-        kept.push_front((interest.clone(), after, page.clone()));
-        Ok(page)
+        kept.push_front(page);
+        Ok(batch)
     }
 }
 
 fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page, StoreError> {
-    let mut found: Vec<(Revision, Vec<WatchEvent>)> = Vec::new();
+    let mut found = Vec::new();
     let (mut last, mut through, mut changes, mut bytes) = (after, after.max(history.newest()), 0, 0);
     history.visit(after, |row| {
         let revision = row.stamp.revision;
@@ -72,21 +79,16 @@ fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page,
         (last, changes) = (revision, changes + 1);
         if interest.includes(row.key, row.stamp.is_deletion()) {
             bytes += row.key.len() + row.value.len() + size_of::<KeyValue>();
-            let event = WatchEvent { kv: pair(row), prev_kv: None };
-            match found.last_mut().filter(|(of, _)| *of == revision) {
-                Some((_, events)) => events.push(event),
-                None => found.push((revision, vec![event])),
-            }
+            found.push(WatchEvent { kv: pair(row), prev_kv: None });
         }
         ControlFlow::Continue(())
     })?;
     if interest.prev_kv {
-        for event in found.iter_mut().flat_map(|(_, events)| events) {
+        for event in &mut found {
             event.prev_kv = history.before(&event.kv.key, event.kv.mod_revision)?;
         }
     }
-    let revisions = found.into_iter().map(|(revision, events)| RevisionEvents::new(revision, events));
-    Ok(Page { revisions: revisions.collect(), through })
+    Ok(Page { interest: interest.clone(), revisions: after..through, parts: SharedEvents::divide(found) })
 }
 
 fn pair(row: RowRef<'_>) -> KeyValue {

@@ -121,14 +121,9 @@ async fn events(watcher: &mut Watcher) -> Result<Vec<String>, WatchError> {
     let mut events = Vec::new();
     while let Ok(batch) = clock::timeout(&TestClock, Duration::from_secs(1), watcher.next()).await {
         let batch = batch?;
-        assert!(!batch.revisions.is_empty());
-        let last = batch.revisions.last().unwrap().revision();
-        assert!(last <= batch.through);
+        assert!(batch.events().last().unwrap().kv.mod_revision <= batch.through);
         assert_eq!(watcher.position(), batch.through);
-        events.extend(batch.revisions.iter().flat_map(|revision| {
-            assert!(revision.events().iter().all(|event| event.kv.mod_revision == revision.revision()));
-            revision.events().iter().map(text)
-        }));
+        events.extend(batch.events().map(text));
     }
     assert!(watcher.progress().is_some_and(|revision| revision > 0));
     Ok(events)
@@ -205,7 +200,7 @@ fn the_worker_finds_the_events_of_a_revision_with_very_many_changes() {
         member.apply(change("newer"));
         let mut late = member.watch(all(), Some(4));
         let batch = previous.next().await.unwrap();
-        let event = &batch.revisions[0].events()[0];
+        let event = batch.events().next().unwrap();
         assert_eq!((text(event), event.prev_kv.as_ref().unwrap().mod_revision), ("4 k7=newer".to_owned(), 3));
         for watcher in [&mut watcher, &mut late] {
             assert!(events(watcher).await.unwrap() == expected(4, "newer"));
@@ -274,12 +269,10 @@ fn previous_pairs_and_filters() {
         member.put("a", "2");
         member.apply(Operation::DeleteRange(delete("a")));
         member.put("a", "3");
-        let mut previous = Vec::new();
-        for revision in both.next().await.unwrap().revisions {
-            for event in revision.events() {
-                previous.push(event.prev_kv.as_ref().map(|kv| (kv.mod_revision, kv.value.clone())));
-            }
-        }
+        let batch = both.next().await.unwrap();
+        let previous =
+            batch.events().map(|event| event.prev_kv.clone().map(|kv| (kv.mod_revision, kv.value)));
+        let previous: Vec<_> = previous.collect();
         assert_eq!(previous, [Some((2, "1".into())), Some((3, "2".into())), None]);
         assert_eq!(events(&mut deletes).await.unwrap(), ["4 a"]);
         assert_eq!(events(&mut puts).await.unwrap(), ["3 a=2", "5 a=3"]);
@@ -287,8 +280,8 @@ fn previous_pairs_and_filters() {
         member.apply(Operation::Compact { revision: 3 });
         let request = WatchRequest { prev_kv: true, from: Some(3), ..WatchRequest::new(all()) };
         let batch = member.hub.watch(&request).next().await.unwrap();
-        assert_eq!(batch.revisions[0].events()[0].prev_kv, None, "the previous pair is compacted");
-        assert!(batch.revisions[1].events()[0].prev_kv.is_some());
+        let has_previous: Vec<bool> = batch.events().map(|event| event.prev_kv.is_some()).collect();
+        assert_eq!(has_previous[..2], [false, true], "the first previous pair is compacted");
     });
 }
 
@@ -301,13 +294,58 @@ fn equal_watches_share_events_and_their_encoding() {
         let mut encoded = 0;
         for watcher in &mut watchers {
             let batch = watcher.next().await.unwrap();
-            let bytes = batch.revisions[0].encoded(|_| {
+            let bytes = batch.parts[0].encoded(|_| {
                 encoded += 1;
                 Bytes::from_static(b"encoded")
             });
             assert_eq!(bytes, "encoded");
         }
         assert_eq!(encoded, 1);
+    });
+}
+
+#[test]
+fn slow_watchers_share_the_history_wherever_they_are() {
+    run(async {
+        let mut member = Member::new(0);
+        let value = "v".repeat(1_000);
+        (0..600).for_each(|_| _ = member.put("a", &value));
+        member.checkpoint();
+        let mut encoded = 0;
+        for from in 2..22 {
+            let batch = member.watch(all(), Some(from)).next().await.unwrap();
+            assert!(batch.events().map(|event| event.kv.mod_revision).eq(from..=601));
+            for part in &batch.parts {
+                part.encoded(|events| {
+                    encoded += events.len();
+                    Bytes::new()
+                });
+            }
+        }
+        assert!(encoded < 2 * 600, "{encoded} events were encoded");
+    });
+}
+
+#[test]
+fn a_batch_never_ends_inside_a_revision() {
+    run(async {
+        let mut member = Member::new(64 << 20);
+        let recent = member.watch(all(), None);
+        let value = "v".repeat(5_000);
+        for _ in 0..200 {
+            let success = ["a", "b", "c", "d", "e"].map(|key| TxnOperation::Put(put(key, &value))).into();
+            member.apply(Operation::Txn(Txn { compares: vec![], success, failure: vec![] }));
+        }
+        tokio::task::yield_now().await;
+        for mut watcher in [recent, member.watch(KeyRange::From("a".into()), Some(2))] {
+            let mut batches = 0;
+            while watcher.position() < 201 {
+                let (before, batch) = (watcher.position(), watcher.next().await.unwrap());
+                assert_eq!(batch.events().count() as u64, 5 * (batch.through - before));
+                batches += 1;
+            }
+            assert!(batches >= 5, "{batches}");
+        }
     });
 }
 
@@ -336,7 +374,7 @@ fn very_many_watchers_get_fewer_and_larger_batches() {
                     let (mut batches, mut revisions) = (0, 0);
                     while revisions < 100 {
                         batches += 1;
-                        revisions += watcher.next().await.unwrap().revisions.len();
+                        revisions += watcher.next().await.unwrap().events().count();
                     }
                     batches
                 })
@@ -354,7 +392,7 @@ fn very_many_watchers_get_fewer_and_larger_batches() {
     });
 }
 
-/// Makes a batch of 250 KiB for each of 1,000 watchers, which takes a second in all. Counts those that have got it.
+/// Makes a batch of 163 KiB for each of 1,000 watchers, which takes a second in all. Counts those that have got it.
 fn large_batches(member: &mut Member) -> std::sync::Arc<AtomicUsize> {
     let served = std::sync::Arc::new(AtomicUsize::new(0));
     for _ in 0..1_000 {
@@ -364,7 +402,7 @@ fn large_batches(member: &mut Member) -> std::sync::Arc<AtomicUsize> {
             served.fetch_add(1, Ordering::Relaxed);
         });
     }
-    member.put("a", &"v".repeat(250 << 10));
+    member.put("a", &"v".repeat(163 << 10));
     served
 }
 

@@ -1,4 +1,4 @@
-//! Spreads the batches of watchers over time, so that they leave about half of the node's time for other requests.
+//! Spreads the batches of watchers over time, so that they leave most of the node's time for other requests.
 //!
 //! Each batch counts as some time, by its size. While that time has not passed, further watchers wait. Their groups take
 //! turns, so a crowd that watches one prefix does not delay the only watcher of a lock.
@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 
 use super::interests::GroupId;
 
-/// A batch counts as this long, plus [`TIME_PER_KIB`]. It takes about half of that.
+/// A batch counts as this long, plus [`TIME_PER_KIB`]. It takes a third of that, or less.
 const TIME_PER_BATCH: Duration = Duration::from_micros(20);
-const TIME_PER_KIB: Duration = Duration::from_micros(4);
+const TIME_PER_KIB: Duration = Duration::from_micros(6);
 /// How much unused time can be used later. So a few batches need not wait, and a late timer slows down nobody.
 const SAVED_NS_MAX: u64 = 5_000_000;
 

@@ -175,7 +175,7 @@ impl SimWatch {
                 _ => watcher.position() + 1,
             };
             let events: Vec<&WatchEvent> = match &result {
-                Some(Ok(batch)) => batch.revisions.iter().flat_map(|revision| revision.events()).collect(),
+                Some(Ok(batch)) => batch.events().collect(),
                 _ => Vec::new(),
             };
             self.report(events, *next);

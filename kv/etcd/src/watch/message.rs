@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use kv::watch::{RevisionEvents, WatchEvent};
+use kv::watch::{SharedEvents, WatchEvent};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, EncodeBuf, Encoder};
@@ -21,7 +21,7 @@ const EVENTS: u32 = 11;
 pub(crate) struct Outgoing {
     pub(super) response: pb::WatchResponse,
     /// Events in addition to those in `response`. All watches that report them share their encoding.
-    pub(super) shared: Vec<Arc<RevisionEvents>>,
+    pub(super) shared: Vec<Arc<SharedEvents>>,
 }
 
 impl From<pb::WatchResponse> for Outgoing {
@@ -89,6 +89,6 @@ impl Encoder for Codec {
 }
 
 /// The size of a response on the network, without that of the events in it.
-pub(super) fn encoded_bytes(events: &[Arc<RevisionEvents>]) -> usize {
+pub(super) fn encoded_bytes(events: &[Arc<SharedEvents>]) -> usize {
     events.iter().map(|events| events.encoded(encode).len()).sum()
 }

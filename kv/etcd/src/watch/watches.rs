@@ -13,7 +13,7 @@ use futures_util::future::{AbortHandle, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use kv::command::{KeyRange, Revision};
 use kv::server::Api;
-use kv::watch::{RevisionEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
+use kv::watch::{SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
 use tokio::sync::Semaphore;
 use tonic::{Status, Streaming};
 
@@ -200,13 +200,13 @@ impl Watches {
         let encoding = Arc::clone(&is_encoding);
         let next = async move {
             let reported = watcher.next().await;
-            if let Ok(WatchBatch { revisions, .. }) = &reported
-                && revisions.iter().any(|revision| revision.events().len() > MANY_EVENTS)
+            if let Ok(WatchBatch { parts, .. }) = &reported
+                && parts.iter().any(|part| part.events().len() > MANY_EVENTS)
             {
                 encoding.store(true, Ordering::Relaxed);
-                let revisions = revisions.clone();
+                let parts = parts.clone();
                 // If this fails, they are encoded when they are sent.
-                let _ = background::run(&PLACES, move || encoded_bytes(&revisions)).await;
+                let _ = background::run(&PLACES, move || encoded_bytes(&parts)).await;
             }
             (id, watcher, reported)
         };
@@ -217,20 +217,20 @@ impl Watches {
 
     fn report(&mut self, (id, watcher, reported): Reported) -> Result<(), Status> {
         match reported {
-            Ok(WatchBatch { revisions, through }) => {
+            Ok(WatchBatch { parts, through }) => {
                 let next = self.wait(id, watcher);
                 let Some(watch) = self.watches.get_mut(&id) else {
                     next.cancel.abort();
                     return Ok(());
                 };
                 (watch.next, watch.has_sent) = (next, true);
-                let divide = watch.allows_fragments && encoded_bytes(&revisions) >= FRAGMENT_BYTES;
+                let divide = watch.allows_fragments && encoded_bytes(&parts) >= FRAGMENT_BYTES;
                 let header = Some(header::at(&self.api, through));
                 let response = pb::WatchResponse { header, watch_id: id, ..Default::default() };
                 if divide {
-                    self.ready.extend(fragments(&response, &revisions));
+                    self.ready.extend(fragments(&response, &parts));
                 } else {
-                    self.ready.push_back(Outgoing { response, shared: revisions });
+                    self.ready.push_back(Outgoing { response, shared: parts });
                 }
             }
             Err(WatchError::Compacted { compacted }) => {
@@ -288,10 +288,10 @@ impl Watch {
 }
 
 /// Divides a response. All but the last part are marked as fragments.
-fn fragments(response: &pb::WatchResponse, revisions: &[Arc<RevisionEvents>]) -> Vec<Outgoing> {
+fn fragments(response: &pb::WatchResponse, events: &[Arc<SharedEvents>]) -> Vec<Outgoing> {
     let mut parts: Vec<pb::WatchResponse> = Vec::new();
     let mut bytes = usize::MAX;
-    for event in revisions.iter().flat_map(|revision| revision.events()).map(event) {
+    for event in events.iter().flat_map(|events| events.events()).map(event) {
         let event_bytes = prost::Message::encoded_len(&event);
         bytes = bytes.saturating_add(event_bytes);
         match parts.last_mut() {
