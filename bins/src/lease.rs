@@ -13,6 +13,7 @@ use crate::Failure;
 use crate::cli::{GlobalArgs, KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 use crate::commands::{client, print, print_json, process_seed};
 use crate::json::insert_bytes;
+use crate::login;
 use crate::watch::is_outage;
 
 pub(crate) async fn lease(args: LeaseArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
@@ -38,7 +39,7 @@ pub(crate) async fn lease(args: LeaseArgs, global: &GlobalArgs) -> Result<ExitCo
                 print(format!("revoked; keys removed: {count}").as_bytes())?;
             }
         }
-        LeaseCommand::KeepAlive(args) => keep_alive(&client, &args, global).await?,
+        LeaseCommand::KeepAlive(args) => keep_alive(client, &args, global).await?,
         LeaseCommand::List => {
             let leases: Vec<String> = client.leases().await?.iter().map(LeaseId::to_string).collect();
             if global.json {
@@ -65,13 +66,17 @@ fn report_json(lease: LeaseId, report: &LeaseReport) -> Value {
 }
 
 /// Renews a lease three times within its time to live, until it ends.
-async fn keep_alive(client: &Client, args: &KeepAliveArgs, global: &GlobalArgs) -> Result<(), Failure> {
+async fn keep_alive(mut client: Client, args: &KeepAliveArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut is_renewed = false;
     loop {
         let renewed = match client.keep_lease_alive(args.lease).await {
             // Without a leader, leases do not end. The next leader gives them their full time again.
             Err(error) if is_renewed && is_outage(&error) => {
                 tracing::warn!(%error, "no node answers; the lease is renewed when one does");
+                continue;
+            }
+            Err(error) if login::has_ended(&error) => {
+                client = login::new_client(global).await?;
                 continue;
             }
             renewed => renewed?,

@@ -8,7 +8,9 @@ use etcd::proto::etcdserverpb::AuthenticateRequest;
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use kv::client::{ClientError, ClientReason};
+use kv::client::{Client, ClientError, ClientReason};
+use kv::command::AuthError;
+use kv::wire::ServerReason;
 use raft::clock::{BoxFuture, Clock, RealClock};
 use raft::net::{BoxStream, Net};
 use tonic::Code;
@@ -17,7 +19,7 @@ use tonic::transport::Endpoint;
 
 use crate::Failure;
 use crate::cli::{GlobalArgs, User};
-use crate::commands::net;
+use crate::commands::{client, net, process_seed};
 use crate::net::NodeNet;
 
 /// Opens the connections of gRPC clients.
@@ -37,6 +39,17 @@ impl Service<Uri> for Connector {
         let stream = self.0.connect(&address);
         Box::pin(async move { stream.await.map(TokioIo::new) })
     }
+}
+
+/// Whether a request was refused because the user's token has ended. A command that runs for long then needs
+/// [`new_client`].
+pub(crate) fn has_ended(error: &ClientError) -> bool {
+    matches!(error.reason(), ClientReason::Server { reason: ServerReason::Auth(AuthError::InvalidToken), .. })
+}
+
+/// Creates a client with a new token.
+pub(crate) async fn new_client(global: &GlobalArgs) -> Result<Client, Failure> {
+    client(&GlobalArgs { token: log_in(global).await?, ..global.clone() }, process_seed())
 }
 
 /// Gets a token for the user of a command. It is empty without a user, or if the cluster needs none.

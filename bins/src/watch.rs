@@ -10,6 +10,7 @@ use crate::Failure;
 use crate::cli::{GlobalArgs, WatchArgs};
 use crate::commands::{client, key_range, print, print_json, process_seed};
 use crate::json::{insert_bytes, key_value};
+use crate::login;
 
 pub(crate) async fn watch(args: WatchArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let client: Client = client(global, process_seed())?;
@@ -18,13 +19,18 @@ pub(crate) async fn watch(args: WatchArgs, global: &GlobalArgs) -> Result<ExitCo
         prev_kv: args.prev_kv,
         ..WatchRequest::new(key_range(args.key, args.end, args.prefix))
     };
-    let mut watch = client.watch(request).await?;
+    let mut watch = client.watch(request.clone()).await?;
     let mut left = args.limit.unwrap_or(u64::MAX);
     while left > 0 {
         let events = match watch.next().await {
             Ok(events) => events,
             Err(error) if is_outage(&error) => {
                 tracing::warn!(%error, "no node answers; the watch continues when one does");
+                continue;
+            }
+            Err(error) if login::has_ended(&error) => {
+                let rest = WatchRequest { from: Some(watch.next_revision()), ..request.clone() };
+                watch = login::new_client(global).await?.watch(rest).await?;
                 continue;
             }
             Err(error) => return Err(error.into()),

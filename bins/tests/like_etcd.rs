@@ -2,7 +2,7 @@
 
 mod common;
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
@@ -90,11 +90,17 @@ impl Servers {
 
     /// Sends a request over HTTP. `None` if it fails.
     fn ask(&self, number: usize, method_and_path: &str, body: &str) -> Option<String> {
+        self.ask_with(number, method_and_path, "", body)
+    }
+
+    /// Each of the `headers` ends with a line break.
+    fn ask_with(&self, number: usize, method_and_path: &str, headers: &str, body: &str) -> Option<String> {
         let address = self.client(number);
         let mut stream = TcpStream::connect(&address).ok()?;
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let request = format!(
-            "{method_and_path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            "{method_and_path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}\
+             Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
         stream.write_all(request.as_bytes()).ok()?;
@@ -297,8 +303,8 @@ fn clients_and_members_prove_who_they_are() {
     assert_eq!(stdout(&raftkv(&[&get[..], &with_certificate].concat(), "")), "v\n", "others do not notice");
 }
 
-#[test]
-fn commands_authenticate_their_user() {
+/// One server, whose user `root` has the password `secret`.
+fn with_authentication() -> Servers {
     let mut servers = Servers::new(1, "http");
     servers.start(0, 1, &[]);
     servers.wait(0);
@@ -309,6 +315,12 @@ fn commands_authenticate_their_user() {
     ] {
         assert!(servers.call(0, path, &body).is_some(), "{path}\n{}", servers.logs());
     }
+    servers
+}
+
+#[test]
+fn commands_authenticate_their_user() {
+    let servers = with_authentication();
     let endpoint = servers.client(0);
     let get =
         |user: &[&str]| raftkv(&patient(&[&["get", "key", "--endpoints", &endpoint], user].concat()), "");
@@ -321,6 +333,38 @@ fn commands_authenticate_their_user() {
         let refused = get(user);
         assert!(code(&refused) == 2 && stderr(&refused).contains(expected), "{}", stderr(&refused));
     }
+}
+
+// A token also ends after an hour, on each member that has not seen it since.
+#[test]
+fn long_commands_authenticate_again_when_their_token_has_ended() {
+    let servers = with_authentication();
+    let endpoint = servers.client(0);
+    let as_root = patient(&["--endpoints", &endpoint, "--user", "root:secret"]);
+    let command = |args: &[&str]| assert_eq!(code(&raftkv(&[args, &as_root].concat(), "")), 0, "{args:?}");
+    let start = |args: &[&str]| {
+        let mut child =
+            Command::new(RAFTKV).args(args).args(&as_root).stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        (Process { child }, lines)
+    };
+    command(&["put", "watched", "1"]);
+    command(&["lease", "grant", "45", "--id", "beef"]);
+    let (_watch, mut events) = start(&["watch", "watched", "--from-revision", "1"]);
+    let (_keeper, mut renewals) = start(&["lease", "keep-alive", "beef"]);
+    assert_eq!(events.next().unwrap(), "put\twatched\t1");
+    assert!(renewals.next().is_some());
+
+    // Setting a password ends the user's tokens.
+    let root = json!({ "name": "root", "password": "secret" });
+    let token = servers.call(0, "auth/authenticate", &root).unwrap();
+    let header = format!("Authorization: {}\r\n", token["token"].as_str().unwrap());
+    servers.ask_with(0, "POST /v3/auth/user/changepw", &header, &root.to_string()).unwrap();
+    for value in ["2", "3"] {
+        command(&["put", "watched", value]);
+        assert_eq!(events.next(), Some(format!("put\twatched\t{value}")));
+    }
+    assert!(renewals.next().is_some());
 }
 
 #[test]
