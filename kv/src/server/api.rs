@@ -54,6 +54,9 @@ const COMMAND_BYTES: u64 = 1024;
 /// A member that has known no leader for this long is probably cut off.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
+/// The election after a leader's crash seldom takes longer.
+const FAILOVER_MAX: Duration = Duration::from_millis(200);
+
 /// How long a command's answer waits for this member's own state.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
 
@@ -571,13 +574,14 @@ impl Api {
         let _ = self.shared.service.stopping().wait_for(|stopping| *stopping).await;
     }
 
-    /// Whether this member knows a leader. If it has known none since its start, this waits for a few election timeouts.
+    /// Whether this member knows a leader, or soon does. If it has known none since its start, this waits for a few election
+    /// timeouts.
     pub async fn has_leader(&self) -> bool {
         let service = &self.shared.service;
-        let deadline = service.clock.now() + LEADERLESS_MAX;
+        let is_starting = service.leader_changes.load(Ordering::Relaxed) == 0;
+        let deadline = service.clock.now() + if is_starting { LEADERLESS_MAX } else { FAILOVER_MAX };
         while self.member_state().leader.is_none() {
-            let is_starting = service.leader_changes.load(Ordering::Relaxed) == 0 && !service.is_stopping();
-            if !is_starting || service.clock.now() >= deadline {
+            if service.is_stopping() || service.clock.now() >= deadline {
                 return false;
             }
             clock::sleep(&*service.clock, PAUSE).await;

@@ -6,6 +6,7 @@ use etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use etcd::proto::etcdserverpb::{self as pb};
 use etcd::proto::mvccpb::event::EventType;
 use futures_util::stream;
+use raft::clock::{Clock, RealClock};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Streaming;
 
@@ -284,8 +285,10 @@ fn a_stream_that_needs_a_leader_ends_without_one() {
             node.shutdown().await;
         }
         for _ in 0..2 {
+            let begun = RealClock.now();
             let error = watch(&cluster).await.unwrap_err();
             assert_eq!(error.message(), "etcdserver: no leader");
+            assert!(RealClock.now().since(begun).as_millis() >= 200, "an election needs some time");
         }
     });
 }
