@@ -17,12 +17,12 @@
 //!
 //! The apply worker inserts, and the cleanup trims. Both hold the lock only for a short step.
 
+mod builder;
 mod page;
 mod saved;
 #[cfg(test)]
 mod tests;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -31,9 +31,10 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::row::{Position, Stamp};
-use super::varint;
 use crate::command::{LeaseId, Revision};
 use page::{Entry, Page, PageBuilder};
+
+pub(crate) use builder::IndexBuilder;
 
 /// The maximum number of versions of a key on its page.
 const ON_PAGE_MAX: usize = 8;
@@ -43,8 +44,6 @@ const TRIM_PAGES: usize = 32;
 const TRIM_VERSIONS: usize = 1024;
 /// The size of a row on disk without its key and value, roughly.
 const ROW_OVERHEAD_BYTES: usize = 12;
-/// The number of versions that an [`IndexBuilder`] sorts at a time. They take two to four MiB.
-const RUN_VERSIONS: usize = 1 << 15;
 
 /// Which versions [`Index::trim`] drops.
 #[derive(Clone, Copy, Debug)]
@@ -324,129 +323,5 @@ impl Index {
             .map(|(key, stamps)| key.len() + 80 + stamps.capacity() * size_of::<Stamp>())
             .sum();
         (on_pages + history) as u64
-    }
-}
-
-/// Builds an index from the rows of a store, in any order of keys.
-///
-/// Sorting a million keys directly would read memory in random order, which takes most of the time. So runs that fit
-/// into the processor's cache are sorted first.
-#[derive(Default)]
-pub(crate) struct IndexBuilder {
-    /// Sorted runs.
-    all: Versions,
-    run: Versions,
-    /// The last entry. Its memory is used again.
-    entry: Vec<u8>,
-}
-
-/// Some versions, and their order.
-#[derive(Default)]
-struct Versions {
-    /// For each version its key and its entry, each behind its length: `{ length  key  length  entry }*`.
-    bytes: Vec<u8>,
-    order: Vec<Place>,
-    /// The number of first bytes that all keys have in common.
-    common: usize,
-}
-
-/// A version in [`Versions::bytes`].
-#[derive(Clone, Copy)]
-struct Place {
-    /// Eight bytes of the key, after those that all keys have in common. They decide most comparisons.
-    head: u64,
-    at: usize,
-}
-
-impl Versions {
-    fn push(&mut self, key: &[u8], entry: &[u8]) {
-        self.common = match self.order.first() {
-            Some(first) => page::common_prefix(self.get(*first).0, key).min(self.common),
-            None => key.len(),
-        };
-        self.order.push(Place { head: 0, at: self.bytes.len() });
-        varint::push_bytes(&mut self.bytes, key);
-        varint::push_bytes(&mut self.bytes, entry);
-    }
-
-    /// The key and the entry of a version.
-    fn get(&self, place: Place) -> (&[u8], &[u8]) {
-        let mut rest = self.bytes.get(place.at..).unwrap_or_default();
-        let key = varint::take_bytes(&mut rest).unwrap_or_default();
-        (key, varint::take_bytes(&mut rest).unwrap_or_default())
-    }
-
-    fn has_same_key(&self, a: Place, b: Place) -> bool {
-        a.head == b.head && self.get(a).0 == self.get(b).0
-    }
-
-    /// Removes the order, sorted by key. The versions of one key stay as they were pushed.
-    fn take_sorted(&mut self) -> Vec<Place> {
-        let mut order = std::mem::take(&mut self.order);
-        for place in &mut order {
-            let mut head = [0; 8];
-            let rest = self.get(*place).0.iter().skip(self.common);
-            head.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
-            place.head = u64::from_be_bytes(head);
-        }
-        order.sort_by(|a, b| a.head.cmp(&b.head).then_with(|| self.get(*a).0.cmp(self.get(*b).0)));
-        order
-    }
-}
-
-impl IndexBuilder {
-    /// Adds a version. The versions of one key must come from oldest to newest.
-    pub(crate) fn push(&mut self, key: &[u8], stamp: Stamp) {
-        self.entry.clear();
-        Entry::encode_only(stamp, &mut self.entry);
-        self.run.push(key, &self.entry);
-        if self.run.order.len() == RUN_VERSIONS {
-            self.end_run();
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.run.order.is_empty() && self.all.order.is_empty()
-    }
-
-    fn end_run(&mut self) {
-        for place in self.run.take_sorted() {
-            let (key, entry) = self.run.get(place);
-            self.all.push(key, entry);
-        }
-        self.run.bytes.clear();
-    }
-
-    /// Builds the index, without the versions that no revision from `floor` on shows. Also returns those.
-    pub(crate) fn finish(mut self, floor: Revision) -> (Index, Dropped) {
-        self.end_run();
-        let limit = Limit { floor, keep_deletions: false };
-        let mut all = Dropped::default();
-        let order = self.all.take_sorted();
-        let versions = self.all;
-        let index = Index::default();
-        let mut pages = index.write();
-        let mut page = PageBuilder::new(&[]);
-        for group in order.chunk_by(|a, b| versions.has_same_key(*a, *b)) {
-            let Some((key, first)) = group.first().map(|place| versions.get(*place)) else { continue };
-            let mut entry = Cow::Borrowed(first);
-            if group.len() > 1 || Entry::find(first, Revision::MAX).is_ok_and(|stamp| stamp.is_deletion()) {
-                let stamps = group.iter().flat_map(|place| Entry::decode(versions.get(*place).1).stamps);
-                let trimmed = pages.add_all(key, &stamps.collect::<Vec<_>>(), limit, &mut all);
-                if trimmed.stamps.is_empty() {
-                    continue;
-                }
-                entry = Cow::Owned(trimmed.encode());
-            }
-            if page.is_full() {
-                let (low, full) = std::mem::replace(&mut page, PageBuilder::new(key)).finish();
-                pages.pages.insert(LowKey::from_slice(&low), full);
-            }
-            page.push(key, &entry);
-        }
-        let (low, last) = page.finish();
-        pages.pages.insert(LowKey::from_slice(&low), last);
-        drop(pages);
-        (index, all)
     }
 }

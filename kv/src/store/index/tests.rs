@@ -186,10 +186,9 @@ fn many_keys_in_any_order() {
     }
 }
 
-// A large store is sorted in several runs, and each of them has a version of most keys.
 #[test]
 fn an_index_can_be_built_from_many_versions() {
-    let (keys, revisions) = (7_000_u64, 3 * RUN_VERSIONS as u64);
+    let (keys, revisions) = (7_000_u64, 100_000);
     let mut builder = IndexBuilder::default();
     for revision in 1..=revisions {
         let key = revision * 7_919 % keys;
@@ -203,6 +202,25 @@ fn an_index_can_be_built_from_many_versions() {
         found.iter().all(|(_, stamp)| stamp.revision > revisions - keys),
         "only the newest version is left"
     );
+}
+
+proptest! {
+    // Keys end inside each other, have zeros, and differ only after long equal parts.
+    #[test]
+    fn a_built_index_has_keys_and_versions_in_order(
+        keys in proptest::collection::vec(proptest::collection::vec(0..4_usize, 1..6), 1..200),
+    ) {
+        const PARTS: [&[u8]; 4] = [b"\0", b"\xff", b"\0\0\0\0\0\0", b"/registry/"];
+        let (mut builder, mut newest) = (IndexBuilder::default(), BTreeMap::new());
+        for (revision, key) in (1..).zip(&keys) {
+            let key: Bytes = key.iter().flat_map(|part| PARTS[*part]).copied().collect();
+            builder.push(&key, stamp(revision, None));
+            newest.insert(key, revision);
+        }
+        let found = live(&builder.finish(0).0, u64::MAX, 1_000);
+        let found: Vec<_> = found.into_iter().map(|(key, stamp)| (Bytes::from(key), stamp.revision)).collect();
+        prop_assert_eq!(found, Vec::from_iter(newest));
+    }
 }
 
 // Changing one key again and again must not become slower, and all its versions stay readable until compacted.
