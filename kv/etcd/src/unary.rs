@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes};
 use flate2::read::GzDecoder;
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use prost::Message;
@@ -133,8 +133,15 @@ fn encode(message: &impl Message, bytes: usize) -> Result<Response<Body>, Status
     framed.extend_from_slice(&length.to_be_bytes());
     message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
     let mut response = Response::new(Body::new(Answer::Message(framed.into())));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    *response.headers_mut() = only(header::CONTENT_TYPE, "application/grpc");
     Ok(response)
+}
+
+/// A single header. A new map would allocate space for six.
+fn only(name: HeaderName, value: &'static str) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(1);
+    headers.insert(name, HeaderValue::from_static(value));
+    headers
 }
 
 /// The next part of a successful answer.
@@ -157,11 +164,7 @@ impl http_body::Body for Answer {
                 *self = Self::Trailers;
                 Frame::data(message)
             }
-            Self::Trailers => {
-                let mut trailers = HeaderMap::with_capacity(1);
-                trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
-                Frame::trailers(trailers)
-            }
+            Self::Trailers => Frame::trailers(only(Status::GRPC_STATUS, "0")),
             Self::End => return Poll::Ready(None),
         };
         Poll::Ready(Some(Ok(frame)))

@@ -80,9 +80,10 @@ impl Session {
             return;
         }
         self.acked_below = acked_below;
-        let kept = self.responses.split_off(&(acked_below + u64::from(raft::mutant!("answer-dropped"))));
-        let dropped = std::mem::replace(&mut self.responses, kept);
-        let freed: u64 = dropped.values().map(kept_bytes).sum();
+        let (end, mut freed) = (acked_below + u64::from(raft::mutant!("answer-dropped")), 0);
+        while let Some(oldest) = self.responses.first_entry().filter(|oldest| *oldest.key() < end) {
+            freed += kept_bytes(&oldest.remove());
+        }
         assert!(freed <= self.kept_bytes, "{freed} bytes of responses freed of {}", self.kept_bytes);
         self.kept_bytes -= freed;
     }
