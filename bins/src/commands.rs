@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv::client::{Client, ClientOptions, Consistency, Done, Writer};
+use kv::client::{Client, ClientError, ClientOptions, ClientReason, Consistency, Done, Writer};
 use kv::command::{DeleteRange, KeyRange, Operation, OperationResult, Put, Range};
 use raft::clock::RealClock;
 use serde_json::{Value, json};
@@ -56,6 +56,15 @@ pub(crate) fn client_with(global: &GlobalArgs, options: ClientOptions) -> Result
     let options = ClientOptions { request_timeout: global.timeout, token: global.token.clone(), ..options };
     let endpoints = global.endpoints.iter().cloned();
     Ok(Client::new(Arc::new(RealClock), Arc::new(net(global)?), endpoints, options)?)
+}
+
+/// Whether no node has answered, which may change.
+pub(crate) fn is_outage(error: &ClientError) -> bool {
+    let reason = error.reason();
+    matches!(
+        reason,
+        ClientReason::TimedOut { .. } | ClientReason::Unreachable { .. } | ClientReason::NoAnswer { .. }
+    )
 }
 
 /// Decides which endpoint a client tries first. It differs between processes, which spreads the load.

@@ -11,10 +11,9 @@ use serde_json::{Value, json};
 
 use crate::Failure;
 use crate::cli::{GlobalArgs, KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
-use crate::commands::{client, print, print_json, process_seed};
+use crate::commands::{client, is_outage, print, print_json, process_seed};
 use crate::json::insert_bytes;
 use crate::login;
-use crate::watch::is_outage;
 
 pub(crate) async fn lease(args: LeaseArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let client = client(global, process_seed())?;
@@ -75,7 +74,7 @@ async fn keep_alive(mut client: Client, args: &KeepAliveArgs, global: &GlobalArg
                 tracing::warn!(%error, "no node answers; the lease is renewed when one does");
                 continue;
             }
-            Err(error) if login::has_ended(&error) => {
+            Err(error) if is_renewed && login::has_ended(&error) => {
                 client = login::new_client(global).await?;
                 continue;
             }

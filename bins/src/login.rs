@@ -2,6 +2,7 @@
 
 use std::io;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::proto::etcdserverpb::AuthenticateRequest;
@@ -11,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use kv::client::{Client, ClientError, ClientReason};
 use kv::command::AuthError;
 use kv::wire::ServerReason;
-use raft::clock::{BoxFuture, Clock, RealClock};
+use raft::clock::{BoxFuture, Clock, RealClock, sleep};
 use raft::net::{BoxStream, Net};
 use tonic::Code;
 use tonic::codegen::Service;
@@ -19,8 +20,11 @@ use tonic::transport::Endpoint;
 
 use crate::Failure;
 use crate::cli::{GlobalArgs, User};
-use crate::commands::{client, net, process_seed};
+use crate::commands::{client, is_outage, net, process_seed};
 use crate::net::NodeNet;
+
+/// The pause before a command authenticates again.
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// Opens the connections of gRPC clients.
 struct Connector(NodeNet);
@@ -47,9 +51,16 @@ pub(crate) fn has_ended(error: &ClientError) -> bool {
     matches!(error.reason(), ClientReason::Server { reason: ServerReason::Auth(AuthError::InvalidToken), .. })
 }
 
-/// Creates a client with a new token.
+/// Creates a client with a new token. Waits while no node answers.
 pub(crate) async fn new_client(global: &GlobalArgs) -> Result<Client, Failure> {
-    client(&GlobalArgs { token: log_in(global).await?, ..global.clone() }, process_seed())
+    tracing::warn!("the user's token has ended; authenticating again");
+    loop {
+        sleep(&RealClock, PAUSE).await;
+        match log_in(global).await {
+            Err(Failure::Client(error)) if is_outage(&error) => {}
+            token => return client(&GlobalArgs { token: token?, ..global.clone() }, process_seed()),
+        }
+    }
 }
 
 /// Gets a token for the user of a command. It is empty without a user, or if the cluster needs none.

@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
-use kv::client::{Client, ClientError, ClientReason};
+use kv::client::Client;
 use kv::watch::{WatchEvent, WatchRequest};
 use serde_json::{Map, Value};
 
 use crate::Failure;
 use crate::cli::{GlobalArgs, WatchArgs};
-use crate::commands::{client, key_range, print, print_json, process_seed};
+use crate::commands::{client, is_outage, key_range, print, print_json, process_seed};
 use crate::json::{insert_bytes, key_value};
 use crate::login;
 
@@ -41,15 +41,6 @@ pub(crate) async fn watch(args: WatchArgs, global: &GlobalArgs) -> Result<ExitCo
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Whether no node has answered, which may change.
-pub(crate) fn is_outage(error: &ClientError) -> bool {
-    let reason = error.reason();
-    matches!(
-        reason,
-        ClientReason::TimedOut { .. } | ClientReason::Unreachable { .. } | ClientReason::NoAnswer { .. }
-    )
 }
 
 /// The fields of an event, separated by tabs.

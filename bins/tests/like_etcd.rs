@@ -335,7 +335,7 @@ fn commands_authenticate_their_user() {
     }
 }
 
-// A token also ends after an hour, on each member that has not seen it since.
+// A token also ends after an hour, on members where it was not used in the last half hour.
 #[test]
 fn long_commands_authenticate_again_when_their_token_has_ended() {
     let servers = with_authentication();
