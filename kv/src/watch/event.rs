@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{KeyRange, KeyValue, Revision};
 
-/// The size of [`SharedEvents`]. Only those of a single revision can be larger.
+/// The maximum size of [`SharedEvents`]. Only those of a single revision can be larger.
 const SHARED_BYTES_MAX: usize = 32 << 10;
 
 /// What to watch.
@@ -90,7 +90,7 @@ impl SharedEvents {
         sizes.into_iter().filter_map(|(count, _)| Self::new(events.by_ref().take(count).collect())).collect()
     }
 
-    /// The events after a revision, if there are any. They are copied only if they are not all.
+    /// The events after a revision, if there are any. Copies them only if some are left out.
     pub(super) fn after(self: &Arc<Self>, revision: Revision) -> Option<Arc<Self>> {
         if revision < self.first_revision() {
             return Some(Arc::clone(self));

@@ -387,11 +387,18 @@ impl WatchProgress {
     /// See [`Watcher::progress`]. `None` if the watch has ended.
     #[must_use]
     pub fn get(&self) -> Option<Revision> {
-        if self.is_refused {
-            return None;
-        }
+        self.read().and_then(|(position, has_caught_up)| has_caught_up.then_some(position))
+    }
+
+    /// The same, also if later events are waiting for the watcher.
+    #[must_use]
+    pub fn position(&self) -> Option<Revision> {
+        self.read().map(|(position, _)| position)
+    }
+
+    fn read(&self) -> Option<(Revision, bool)> {
         let (position, has_caught_up) = self.hub.lock().groups.position(self.id);
-        has_caught_up.then(|| position.min(self.hub.reader.revision()))
+        (!self.is_refused).then(|| (position.min(self.hub.reader.revision()), has_caught_up))
     }
 }
 

@@ -4,7 +4,7 @@
 //! revision. So the last pages are kept, and watchers with equal interests share them, wherever they are on a page.
 
 use std::collections::VecDeque;
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -25,15 +25,16 @@ const CHANGES_MAX: usize = 50_000;
 /// The events of one interest in a part of the history.
 struct Page {
     interest: Interest,
-    /// The page has all events after the first of these revisions, up to the end.
-    revisions: Range<Revision>,
+    /// The page has all events after this revision, up to `through`.
+    after: Revision,
+    through: Revision,
     parts: Vec<Arc<SharedEvents>>,
 }
 
 impl Page {
-    fn after(&self, revision: Revision) -> WatchBatch {
+    fn events_after(&self, revision: Revision) -> WatchBatch {
         let parts = self.parts.iter().filter_map(|part| part.after(revision)).collect();
-        WatchBatch { parts, through: self.revisions.end }
+        WatchBatch { parts, through: self.through }
     }
 }
 
@@ -55,12 +56,13 @@ impl Pages {
         interest: &Interest,
         after: Revision,
     ) -> Result<WatchBatch, StoreError> {
-        let continues = |page: &&Page| page.revisions.contains(&after) && page.interest == *interest;
+        let continues =
+            |page: &&Page| (page.after..page.through).contains(&after) && page.interest == *interest;
         if let Some(page) = self.lock().iter().find(continues) {
-            return Ok(page.after(after));
+            return Ok(page.events_after(after));
         }
         let page = read(history, interest, after)?;
-        let (batch, mut kept) = (page.after(after), self.lock());
+        let (batch, mut kept) = (page.events_after(after), self.lock());
         kept.truncate(PAGES_MAX - 1);
         kept.push_front(page);
         Ok(batch)
@@ -88,7 +90,7 @@ fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page,
             event.prev_kv = history.before(&event.kv.key, event.kv.mod_revision)?;
         }
     }
-    Ok(Page { interest: interest.clone(), revisions: after..through, parts: SharedEvents::divide(found) })
+    Ok(Page { interest: interest.clone(), after, through, parts: SharedEvents::divide(found) })
 }
 
 fn pair(row: RowRef<'_>) -> KeyValue {

@@ -35,7 +35,7 @@ const MANY_EVENTS: usize = 1024;
 /// How many times such events are encoded at the same time. Others wait.
 static PLACES: Semaphore = Semaphore::const_new(2);
 
-/// The first and the longest pause before a request for progress is looked at again.
+/// The first and the longest pause before a request for progress is checked again.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -65,9 +65,17 @@ struct Next {
 struct ProgressRequest {
     /// The member's revision when the request arrived. The answer must reach it.
     revision: Revision,
-    /// When to look at the watches. To do so after every event would take too long if there are many.
+    /// The same for the last request, if more have arrived meanwhile.
+    last_revision: Revision,
+    /// When to check the watches. Checking after every event would take too long if there are many.
     due: BoxFuture<'static, ()>,
     pause: Duration,
+}
+
+impl ProgressRequest {
+    fn new(revision: Revision, last_revision: Revision) -> Self {
+        Self { revision, last_revision, due: Box::pin(async {}), pause: PAUSE_MIN }
+    }
 }
 
 /// A stream of responses.
@@ -80,6 +88,8 @@ pub(super) struct Watches {
     waiting: FuturesUnordered<BoxFuture<'static, Result<Reported, Aborted>>>,
     /// The responses to one request or one report.
     ready: VecDeque<Outgoing>,
+    /// The newest revision that any watch has reported.
+    reported: Revision,
     asked: Option<ProgressRequest>,
     due: BoxFuture<'static, ()>,
     /// The time between two reports of progress.
@@ -94,6 +104,7 @@ impl Watches {
             next_id: 0,
             waiting: FuturesUnordered::new(),
             ready: VecDeque::new(),
+            reported: 0,
             asked: None,
             due: api.sleep(progress_interval),
             progress_interval,
@@ -118,9 +129,9 @@ impl Watches {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // An earlier request keeps its revision. Otherwise a client that asks often might never get an answer.
-                let revision =
-                    self.asked.take().map_or(self.api.member_state().revision, |asked| asked.revision);
-                self.asked = Some(ProgressRequest { revision, due: Box::pin(async {}), pause: PAUSE_MIN });
+                let now = self.api.member_state().revision;
+                let revision = self.asked.as_ref().map_or(now, |asked| asked.revision);
+                self.asked = Some(ProgressRequest::new(revision, now));
             }
             None => {}
         }
@@ -224,6 +235,7 @@ impl Watches {
                     return Ok(());
                 };
                 (watch.next, watch.has_sent) = (next, true);
+                self.reported = self.reported.max(through);
                 let divide = watch.allows_fragments && encoded_bytes(&parts) >= FRAGMENT_BYTES;
                 let header = Some(header::at(&self.api, through));
                 let response = pb::WatchResponse { header, watch_id: id, ..Default::default() };
@@ -250,12 +262,16 @@ impl Watches {
         Ok(())
     }
 
-    /// Answers the client's request for progress, once all watches have caught up.
+    /// Answers the client's request for progress, once all watches have reported the changes before it.
     fn answer_progress_request(&mut self, cx: &mut Context<'_>) {
         while let Some(asked) = self.asked.take_if(|asked| asked.due.as_mut().poll(cx).is_ready()) {
             // `None` is less than any revision.
-            let through = self.watches.values().map(Watch::caught_up_to).min().flatten();
-            if let Some(through) = through.filter(|through| *through >= asked.revision) {
+            let through =
+                self.watches.values().map(|watch| watch.sent(watch.progress.position())).min().flatten();
+            // Clients continue all watches from this revision after a failure, so it must not go back.
+            if let Some(through) = through.filter(|through| *through >= asked.revision.max(self.reported)) {
+                let last = asked.last_revision;
+                self.asked = (through < last).then(|| ProgressRequest::new(last, last));
                 return self.respond(through, pb::WatchResponse { watch_id: NO_WATCH, ..Default::default() });
             }
             let (due, pause) = (self.api.sleep(asked.pause), (2 * asked.pause).min(PAUSE_MAX));
@@ -268,7 +284,7 @@ impl Watches {
         let mut silent = Vec::new();
         for (id, watch) in &mut self.watches {
             if !std::mem::take(&mut watch.has_sent) && watch.reports_progress {
-                silent.extend(watch.caught_up_to().map(|through| (*id, through)));
+                silent.extend(watch.sent(watch.progress.get()).map(|through| (*id, through)));
             }
         }
         for (watch_id, through) in silent {
@@ -278,12 +294,9 @@ impl Watches {
 }
 
 impl Watch {
-    /// The newest revision up to which it has reported everything, if it has caught up.
-    fn caught_up_to(&self) -> Option<Revision> {
-        if self.next.is_encoding.load(Ordering::Relaxed) {
-            return None;
-        }
-        self.progress.get().filter(|through| *through >= self.from)
+    /// The position of its watcher, if the client may be told: all events up to there are ready to be sent.
+    fn sent(&self, position: Option<Revision>) -> Option<Revision> {
+        position.filter(|through| *through >= self.from && !self.next.is_encoding.load(Ordering::Relaxed))
     }
 }
 

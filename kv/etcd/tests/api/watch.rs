@@ -6,6 +6,8 @@ use etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use etcd::proto::etcdserverpb::{self as pb};
 use etcd::proto::mvccpb::event::EventType;
 use futures_util::stream;
+use kv::command::KeyRange;
+use kv::watch::WatchRequest;
 use raft::clock::{Clock, RealClock};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Streaming;
@@ -185,6 +187,37 @@ fn progress_includes_all_acknowledged_changes() {
         let deleted = client.delete_range(delete).await.unwrap().into_inner();
         watching.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         assert_eq!(watching.next().await.header.unwrap().revision, deleted.header.unwrap().revision);
+    });
+}
+
+// The hub spreads the batches of a crowd over time, so new events are nearly always waiting for each of them.
+#[test]
+fn progress_is_reported_to_a_watch_that_never_catches_up() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let mut watching = Watching::start(&cluster, 1).await;
+        watching.create(prefix("a", "b")).await;
+        let same = WatchRequest::new(KeyRange::HalfOpen { start: "a".into(), end: "b".into() });
+        for _ in 0..200 {
+            let mut watcher = cluster.nodes[0].watches().watch(&same);
+            tokio::spawn(async move { while watcher.next().await.is_ok() {} });
+        }
+        // Each batch has one of these events, and the next one is already there.
+        let mut client = KvClient::new(cluster.channel(1));
+        let large =
+            pb::PutRequest { key: "a".into(), value: vec![b'v'; 600_000].into(), ..Default::default() };
+        let mut put = async || client.put(large.clone()).await.unwrap().into_inner().header.unwrap().revision;
+        put().await;
+        let asked = put().await;
+        watching.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        for _ in 0..30 {
+            put().await;
+            let response = watching.next().await;
+            if response.watch_id == -1 {
+                return assert!(response.header.unwrap().revision >= asked);
+            }
+        }
+        panic!("no progress was reported");
     });
 }
 
