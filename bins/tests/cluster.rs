@@ -120,7 +120,7 @@ fn the_commands_answer_as_documented() {
         "--clients",
         "4",
         "--seconds",
-        "0.5",
+        "2",
         "--keys",
         "20",
         "--watchers",
@@ -130,7 +130,7 @@ fn the_commands_answer_as_documented() {
     let figures = json_of(&bench);
     assert!(figures["operations"].as_u64().unwrap() > 0 && figures["failed"] == 0, "{figures}");
     assert!(figures["servers_cpu_seconds_per_1000"].as_f64().unwrap() > 0.0, "{figures}");
-    assert_eq!(figures["watchers"], 3, "{figures}");
+    assert!(figures["changes_reported"].as_u64().unwrap() > 0, "{figures}");
     assert_eq!(figures["keys_removed"], 20, "{figures}");
     expect(&["range", "bench/", "--prefix"], 1, "");
 }

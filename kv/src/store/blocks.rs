@@ -85,16 +85,12 @@ pub(crate) struct Blocks {
     /// The maximum size of a block that fits into one row. Larger ones are stored in parts.
     bytes_max: usize,
     directory: RwLock<Directory>,
-    /// Whether a block could not be read.
+    /// Whether a block or a row could not be read.
     has_failed: AtomicBool,
 }
 
 fn damaged(what: impl Into<String>) -> StoreError {
     StoreError::corrupt("read a block", what)
-}
-
-fn missing(position: Position) -> StoreError {
-    damaged(format!("the row at {position:?} is missing"))
 }
 
 impl Blocks {
@@ -138,7 +134,9 @@ impl Blocks {
         }
         engine.load(scan.leftovers)?;
         let (index, dropped) = match saved {
-            Some(_) if !scan.index.is_empty() => return Err(damaged("the saved index does not know it")),
+            Some(_) if !scan.index.is_empty() => {
+                return Err(damaged("the saved index lacks a block of its checkpoint"));
+            }
             Some(index) => {
                 raft::sometimes!("store/index-restored");
                 (index, Dropped::default())
@@ -188,7 +186,7 @@ impl Blocks {
         Arc::into_inner(self.engine).map(Engine::close)
     }
 
-    /// Whether a block could not be read.
+    /// Whether a block or a row could not be read.
     pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
@@ -233,11 +231,16 @@ impl Blocks {
         block.ok_or_else(|| damaged(format!("the block at {first:?} has a damaged header")))
     }
 
+    fn missing(&self, position: Position) -> StoreError {
+        self.has_failed.store(true, Ordering::Relaxed);
+        damaged(format!("the row at {position:?} is missing"))
+    }
+
     /// The block with the row at `position`, which must be readable.
     fn place_of(&self, position: Position) -> Result<Place, StoreError> {
         let directory = self.read();
         let place = directory.until(position).checked_sub(1).and_then(|at| directory.places.get(at));
-        place.copied().ok_or_else(|| missing(position))
+        place.copied().ok_or_else(|| self.missing(position))
     }
 
     /// The value of the row at `position`, which must be readable. `None` if it may have to be read from disk.
@@ -247,7 +250,7 @@ impl Blocks {
         if !(0..self.parts(place)).all(is_cached) {
             return Ok(None);
         }
-        self.load(place)?.value(position).map(Some).ok_or_else(|| missing(position))
+        self.load(place)?.value(position).map(Some).ok_or_else(|| self.missing(position))
     }
 
     /// Reads the block that has the next row after `position`, in order. It may also have earlier rows.
@@ -395,7 +398,7 @@ impl<'a> ValueReader<'a> {
             return Ok(value);
         }
         let block = self.blocks.load(self.blocks.place_of(position)?)?;
-        let value = block.value(position).ok_or_else(|| missing(position))?;
+        let value = block.value(position).ok_or_else(|| self.blocks.missing(position))?;
         self.last = Some(block);
         Ok(value)
     }

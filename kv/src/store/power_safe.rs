@@ -13,7 +13,8 @@
 //! This module defines:
 //!
 //! - `sync_file_range`: fails with `ENOSYS`, except for stores that are still being filled. These do not count until all
-//!   their files are synced, so the disk writes them in the background. An `fsync` would delay them, and those of the log.
+//!   their files are synced, so the disk writes them in the background. An `fsync` would delay the filling, and the
+//!   log's syncs.
 //! - `rename`: renames, then syncs the target directory, and the source directory if it is another one.
 //!
 //! Both keep the contracts of the functions that they replace. Callers of `sync_file_range` must handle `ENOSYS`, it

@@ -5,10 +5,11 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use kv::server::{Node, NodeSetup, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{MemoryDisk, StoreKind};
-use raft::clock::BoxFuture;
+use raft::clock::{BoxFuture, RealClock};
 use raft::core::{self, NodeId};
 use raft::disk::RealDisk;
 use raft::identity::{self, Identity};
@@ -128,21 +129,21 @@ impl Cluster {
         self.nodes.push(start(&self.net, setup(&self.dir, id, id, client)).await);
     }
 
-    /// Stops the only member, and makes a request while it starts again.
+    /// Stops the only member, and makes a request while it starts again, slowly.
     pub(crate) async fn request_at_start<F: Future>(
         &mut self,
         request: impl FnOnce(Channel) -> F,
     ) -> F::Output {
         self.nodes.pop().unwrap().shutdown().await;
         self.net.addresses.lock().unwrap().clear();
-        let starting = start(&self.net, setup(&self.dir, 1, 1, client));
-        let requesting = async {
-            while self.net.address("client1").is_none() {
-                tokio::task::yield_now().await;
-            }
-            request(self.channel(1)).await
-        };
-        let (node, answer) = futures_util::future::join(starting, requesting).await;
+        let mut starting = Box::pin(start(&self.net, setup(&self.dir, 1, 1, client)));
+        while self.net.address("client1").is_none() {
+            assert!(starting.as_mut().now_or_never().is_none(), "the member listens before it has started");
+            tokio::task::yield_now().await;
+        }
+        // Longer than a request waits for an election.
+        let starting = raft::clock::sleep(&RealClock, Duration::from_millis(400)).then(|()| starting);
+        let (node, answer) = futures_util::future::join(starting, request(self.channel(1))).await;
         self.nodes.push(node);
         answer
     }
