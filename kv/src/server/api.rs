@@ -574,8 +574,8 @@ impl Api {
         let _ = self.shared.service.stopping().wait_for(|stopping| *stopping).await;
     }
 
-    /// Whether this member knows a leader, or soon does. If it has known none since its start, this waits for a few election
-    /// timeouts.
+    /// Whether this member knows a leader. If it does not, this waits briefly for an election, or for a few election timeouts
+    /// if it has known none since its start.
     pub async fn has_leader(&self) -> bool {
         let service = &self.shared.service;
         let is_starting = service.leader_changes.load(Ordering::Relaxed) == 0;

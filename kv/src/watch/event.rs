@@ -76,7 +76,7 @@ impl SharedEvents {
         Some(Arc::new(Self { events, revisions, bytes, encoded: OnceLock::new() }))
     }
 
-    /// Divides events into parts, but never those of one revision.
+    /// Divides events into parts. The events of one revision stay together.
     pub(super) fn divide(events: Vec<WatchEvent>) -> Vec<Arc<Self>> {
         let mut sizes: Vec<(usize, usize)> = Vec::new();
         for revision in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {

@@ -390,7 +390,7 @@ impl WatchProgress {
         self.read().and_then(|(position, has_caught_up)| has_caught_up.then_some(position))
     }
 
-    /// The same, also if later events are waiting for the watcher.
+    /// The revision up to which the watcher has returned all events, even if later ones are waiting.
     #[must_use]
     pub fn position(&self) -> Option<Revision> {
         self.read().map(|(position, _)| position)
