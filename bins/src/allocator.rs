@@ -1,34 +1,19 @@
-//! Settings of the C library's allocator, which keep a server's memory small.
+//! The memory allocator.
 //!
-//! A node allocates each log entry on one thread and frees it on another. With the defaults, glibc then keeps as much
-//! free memory as the node uses.
+//! A request allocates about fifty small objects, and many of them are freed on another thread. With mimalloc, a put takes a
+//! sixth less CPU time than with the C library's allocator. Huge pages are off, because they would double a node's memory.
 
-/// Limits how much free memory the allocator keeps. Must be called before other threads start. Does nothing with other
-/// C libraries.
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[expect(unsafe_code, reason = "no library offers a safe mallopt")]
+use mimalloc::{MiMalloc, sys};
+
+#[global_allocator]
+static ALLOCATOR: MiMalloc = MiMalloc;
+
+/// How long free memory is kept for reuse. With the default of a second, a busy node takes a third more memory.
+const KEEP_FREE_MS: std::ffi::c_long = 20;
+
+/// Makes the allocator return free memory to the system soon. Must be called before other threads start.
+#[expect(unsafe_code, reason = "the library has no safe way to set an option")]
 pub(crate) fn keep_memory_small() {
-    use std::ffi::c_int;
-
-    unsafe extern "C" {
-        fn mallopt(parameter: c_int, value: c_int) -> c_int;
-    }
-    // The numbers are from glibc's malloc.h.
-    const M_TRIM_THRESHOLD: c_int = -1;
-    const M_MMAP_THRESHOLD: c_int = -3;
-    const M_ARENA_MAX: c_int = -8;
-    // Each arena keeps its own free memory. With a second one, a node on two cores took a quarter more memory, and was not
-    // faster. More threads need more arenas, because one waits for another in the same arena.
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let arenas = c_int::try_from(cores / 2).unwrap_or(c_int::MAX).max(1);
-    // Buffers of the store take 512 KiB. Above the second value, each would be mapped and cleared by the kernel.
-    for (parameter, value) in
-        [(M_TRIM_THRESHOLD, 8 << 20), (M_MMAP_THRESHOLD, 1 << 20), (M_ARENA_MAX, arenas)]
-    {
-        // SAFETY: mallopt takes numbers only. If it does not know one, it returns 0 and changes nothing.
-        unsafe { mallopt(parameter, value) };
-    }
+    // SAFETY: the call takes only numbers, and no other thread reads the option yet.
+    unsafe { sys::mi_option_set_default(sys::mi_option_purge_delay, KEEP_FREE_MS) };
 }
-
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub(crate) fn keep_memory_small() {}

@@ -72,7 +72,7 @@ impl KvReader {
         let state = State { versions: &view.versions, revision: view.floor, staged: &Staged::default() };
         let found = state.find_all(range, page);
         let values = found.stamps(range).into_iter().map(|stamp| view.versions.cached_value(&stamp));
-        let values: Option<Vec<Bytes>> = values.collect::<Result<_, _>>()?;
+        let values: Option<Vec<Bytes>> = values.collect();
         Ok(values.map(|values| found.result(range, view.floor, values)))
     }
 

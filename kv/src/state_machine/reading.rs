@@ -3,7 +3,7 @@
 use super::range::{Found, Page, ReadError, State};
 use super::reader::KvReader;
 use super::view::Pinned;
-use crate::command::{Caller, Range, RangeResult};
+use crate::command::{Caller, KeyRange, Range, RangeResult};
 use crate::store::versions::{Staged, Values};
 
 /// The number of keys that a step looks at.
@@ -60,7 +60,12 @@ impl Reading {
                 if !is_complete {
                     return Ok(Step::Next(self));
                 }
-                values.insert(Values::of(&found.stamps(range)))
+                let stamps = found.stamps(range);
+                if let (KeyRange::Key(_), [stamp]) = (&range.range, stamps.as_slice()) {
+                    let value = view.versions.value_to_cache(stamp)?;
+                    return Ok(Step::Done(std::mem::take(found).result(range, view.floor, vec![value])));
+                }
+                values.insert(Values::of(&stamps))
             }
         };
         if !view.versions.read_values(values, BYTES)? {

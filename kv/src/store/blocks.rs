@@ -243,16 +243,6 @@ impl Blocks {
         place.copied().ok_or_else(|| self.missing(position))
     }
 
-    /// The value of the row at `position`, which must be readable. `None` if it may have to be read from disk.
-    pub(crate) fn cached_value(&self, position: Position) -> Result<Option<Bytes>, StoreError> {
-        let place = self.place_of(position)?;
-        let is_cached = |part| self.engine.is_cached(&rows::block_key(place.first, part));
-        if !(0..self.parts(place)).all(is_cached) {
-            return Ok(None);
-        }
-        self.load(place)?.value(position).map(Some).ok_or_else(|| self.missing(position))
-    }
-
     /// Reads the block that has the next row after `position`, in order. It may also have earlier rows.
     pub(crate) fn after(&self, position: Position) -> Result<Option<Block>, StoreError> {
         let place = {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::memory::{MemoryDisk, MemoryStore};
+use super::memory::{self, MemoryDisk, MemoryStore};
 use super::sled_engine::{SledOptions, SledStore};
 use super::{RowChange, Store, StoreError, Visit};
 
@@ -93,6 +93,14 @@ impl Engine {
         self.number
     }
 
+    /// The memory for the cache of values, in bytes.
+    pub(crate) const fn cache_bytes(&self) -> u64 {
+        match &self.kind {
+            StoreKind::Sled(options) => options.cache_bytes / 2,
+            StoreKind::Memory(_) => memory::CACHE_BYTES,
+        }
+    }
+
     /// Makes all files of a new store durable.
     pub(crate) fn seal(&self) -> Result<(), StoreError> {
         match &self.opened {
@@ -159,10 +167,6 @@ impl Drop for Engine {
 impl Store for Engine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.store().get(key)
-    }
-
-    fn is_cached(&self, key: &[u8]) -> bool {
-        self.store().is_cached(key)
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StoreError> {

@@ -10,11 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use super::last_reads::LastReads;
 use super::{RowChange, Store, StoreError, Visit};
 
 /// Less than in sled, so that tests with little data have many blocks, and blocks of several rows.
 const ROW_BYTES_MAX: usize = 512;
+/// Small, so that tests with little data fill the cache of values.
+pub(super) const CACHE_BYTES: u64 = 2 << 10;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -99,8 +100,7 @@ impl MemoryDisk {
         let mut disk = self.lock();
         disk.stores.insert(number, StoredRows::default());
         let opening = disk.opening;
-        let (rows, last_reads) = (RwLock::default(), LastReads::default());
-        MemoryStore { disk: self.clone(), number, opening, rows, last_reads }
+        MemoryStore { disk: self.clone(), number, opening, rows: RwLock::default() }
     }
 
     pub(crate) fn open(&self, number: u64) -> Option<MemoryStore> {
@@ -112,7 +112,7 @@ impl MemoryDisk {
         let survive = stored.unflushed.len() * (opening as usize * 37 % 101) / 100;
         stored.settle(survive);
         let rows = RwLock::new(stored.durable.clone());
-        Some(MemoryStore { disk: self.clone(), number, opening, rows, last_reads: LastReads::default() })
+        Some(MemoryStore { disk: self.clone(), number, opening, rows })
     }
 
     pub(crate) fn remove(&self, number: u64) {
@@ -129,7 +129,6 @@ pub(crate) struct MemoryStore {
     number: u64,
     opening: u64,
     rows: RwLock<Rows>,
-    last_reads: LastReads,
 }
 
 impl MemoryStore {
@@ -151,13 +150,8 @@ fn change(rows: &mut Rows, (key, value): RowChange) {
 
 impl Store for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.last_reads.add(key);
         let rows = self.rows.read().unwrap_or_else(PoisonError::into_inner);
         Ok(rows.get(key).map(|value| Bytes::copy_from_slice(value)))
-    }
-
-    fn is_cached(&self, key: &[u8]) -> bool {
-        self.last_reads.contains(key)
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StoreError> {

@@ -26,10 +26,10 @@ use std::ops::ControlFlow;
 
 pub(crate) mod block;
 pub(crate) mod blocks;
+mod cache;
 pub(crate) mod directory;
 pub mod engine;
 pub(crate) mod index;
-mod last_reads;
 pub mod memory;
 mod panics;
 pub mod power_safe;
@@ -99,9 +99,6 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// The disk failed.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
-
-    /// Whether a row is probably in memory, because it was read a short time ago.
-    fn is_cached(&self, key: &[u8]) -> bool;
 
     /// Calls `visit` with every row from `from` up to but not including `to`, in order, until `visit` breaks. This is
     /// not a snapshot: a row that changes during the scan may be seen before or after its change.

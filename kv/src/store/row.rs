@@ -7,7 +7,7 @@ use crate::command::{LeaseId, Revision};
 
 /// The place of a version in the history. A revision can change many keys, and their order within it counts: clients
 /// that watch keys see the changes in this order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Position {
     pub(crate) revision: Revision,
     /// The number of changes before this one in the same revision.

@@ -39,7 +39,6 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 
 use super::engine::AfterFlush;
-use super::last_reads::LastReads;
 use super::{RowChange, Store, StoreError, Visit, power_safe};
 
 const SEGMENT_BYTES: usize = 512 * 1024;
@@ -62,7 +61,7 @@ pub struct SledOptions {
     /// The directory that contains the stores, each in a subdirectory `store.N`. It is a real directory even in
     /// simulation, because sled does its own I/O.
     pub root: PathBuf,
-    /// The size of sled's page cache in bytes.
+    /// The memory for caches, in bytes. One half is for sled's pages, and the other for single values.
     pub cache_bytes: u64,
     /// The size of sled's segments in bytes, a power of two. The maximum size of a row depends on it. Stores with
     /// smaller segments open faster.
@@ -134,8 +133,7 @@ impl SledOptions {
         // 20 such rows, more than a leaf ever holds, fit into a quarter of a segment.
         let row_bytes_max = self.segment_bytes * 6 / 512;
         let after_flush = self.after_flush.clone();
-        let (last_reads, incomplete) = (LastReads::default(), Mutex::default());
-        SledStore { db, dir, row_bytes_max, after_flush, last_reads, incomplete }
+        SledStore { db, dir, row_bytes_max, after_flush, incomplete: Mutex::default() }
     }
 
     /// Creates an empty store.
@@ -173,7 +171,7 @@ impl SledOptions {
 fn open_db(dir: &Path, options: &SledOptions) -> sled::Result<sled::Db> {
     let config = sled::Config::new()
         .path(dir)
-        .cache_capacity(options.cache_bytes)
+        .cache_capacity(options.cache_bytes / 2)
         .segment_size(options.segment_bytes)
         .flush_every_ms(None);
     let mut attempts = 0;
@@ -237,7 +235,6 @@ pub(crate) struct SledStore {
     dir: PathBuf,
     row_bytes_max: usize,
     after_flush: Option<AfterFlush>,
-    last_reads: LastReads,
     /// Until the store is sealed.
     incomplete: Mutex<Option<power_safe::Incomplete>>,
 }
@@ -317,15 +314,8 @@ impl SledStore {
 impl Store for SledStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let value = self.db.get(key).map_err(|error| self.fail("read", error))?;
-        // A row that was read a short time ago is in the cache anyway.
-        if !self.last_reads.add(key) {
-            self.limit_cache(key)?;
-        }
+        self.limit_cache(key)?;
         Ok(value.map(Bytes::from_owner))
-    }
-
-    fn is_cached(&self, key: &[u8]) -> bool {
-        self.last_reads.contains(key)
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StoreError> {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::StoreError;
 use super::blocks::{Blocks, ValueReader};
+use super::cache::ValueCache;
 use super::index::Index;
 use super::recent::Recent;
 use super::row::{Position, Row, RowRef, Stamp};
@@ -64,6 +65,7 @@ pub(crate) struct Versions {
     pub(crate) active: Arc<Recent>,
     pub(crate) frozen: Option<Arc<Recent>>,
     pub(crate) blocks: Arc<Blocks>,
+    cache: Arc<ValueCache>,
     /// All rows up to this revision are in the blocks.
     pub(crate) saved: Revision,
     /// The oldest revision that is readable after a crash.
@@ -74,7 +76,8 @@ impl Versions {
     /// The rows of a store that was just opened or filled.
     pub(crate) fn new(blocks: Arc<Blocks>, index: Index, saved: Revision, saved_floor: Revision) -> Self {
         let (index, active) = (Arc::new(index), Arc::default());
-        Self { index, active, frozen: None, blocks, saved, saved_floor }
+        let cache = Arc::new(ValueCache::new(blocks.engine().cache_bytes()));
+        Self { index, active, frozen: None, blocks, cache, saved, saved_floor }
     }
 
     /// Adds the newest version of a key. Returns the lease that the key had.
@@ -94,11 +97,18 @@ impl Versions {
     }
 
     /// The value of one version. `None` if it may have to be read from disk.
-    pub(crate) fn cached_value(&self, stamp: &Stamp) -> Result<Option<Bytes>, StoreError> {
-        match self.recent_value(stamp) {
-            None => self.blocks.cached_value(stamp.position()),
-            value => Ok(value),
+    pub(crate) fn cached_value(&self, stamp: &Stamp) -> Option<Bytes> {
+        self.recent_value(stamp).or_else(|| self.cache.get(stamp.position()))
+    }
+
+    /// Reads the value of one version, and keeps it for [`cached_value`](Self::cached_value).
+    pub(crate) fn value_to_cache(&self, stamp: &Stamp) -> Result<Bytes, StoreError> {
+        if let Some(value) = self.cached_value(stamp) {
+            return Ok(value);
         }
+        let value = self.value(stamp)?;
+        self.cache.insert(stamp.position(), value.clone());
+        Ok(value)
     }
 
     /// The value of a version that is not only in the blocks.
