@@ -66,6 +66,8 @@ pub(crate) struct Storage<S: StateMachine> {
     wal: WalStats,
     /// Whether entries were appended since the log last recorded how far it is durable.
     unmarked: bool,
+    /// Whether the log was written since the last tick.
+    is_busy: bool,
     /// How many bytes of the log may be verified now.
     scrub_bytes: u64,
     /// How many ticks this node has led.
@@ -119,6 +121,7 @@ impl<S: StateMachine> Storage<S> {
             checkpoints,
             wal,
             unmarked: false,
+            is_busy: false,
             scrub_bytes: 0,
             ticks_led: 0,
         }
@@ -156,10 +159,12 @@ impl<S: StateMachine> Storage<S> {
         self.write_store();
         let limits = &self.limits;
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
+        let was_busy = std::mem::take(&mut self.is_busy);
         if !is_quiet {
             return;
         }
-        if std::mem::take(&mut self.unmarked) {
+        // A mark takes an fsync. In a busy log, the next write brings one along.
+        if !was_busy && std::mem::take(&mut self.unmarked) {
             self.log.submit(LogWork::MarkSynced);
         }
         if self.scrub_bytes >= SCRUB_BYTES_MIN && self.wal.segments > 1 {
@@ -173,6 +178,7 @@ impl<S: StateMachine> Storage<S> {
     /// Writes what a Ready makes durable.
     pub(crate) fn write(&mut self, write: Write) {
         self.space.written(write.entries.iter().map(Entry::size_bytes).sum());
+        self.is_busy = true;
         self.log.submit(LogWork::Write(Box::new(write)));
     }
 
