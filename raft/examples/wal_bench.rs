@@ -217,7 +217,8 @@ fn recovery(dir: &Path, entries: u64) -> Result<(Duration, Duration, u64, usize)
     assert_eq!(recovered.entries.len() as u64, entries, "every entry comes back");
     let bytes = recovered.entries_bytes;
     drop(recovered);
-    let (some, (_, recovered)) = open(Retain { applied: Index(entries), bytes: RETAIN_BYTES })?;
+    let (some, (_, recovered)) =
+        open(Retain { applied: Index(entries), bytes: RETAIN_BYTES, ..Retain::default() })?;
     Ok((all, some, bytes, recovered.entries.len()))
 }
 

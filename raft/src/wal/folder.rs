@@ -4,6 +4,7 @@
 //! 0000000000000007.wal     a live segment; the number is its sequence number
 //! 0000000000000002.spare   an old segment's file, kept for reuse
 //! next.tmp                 a file of zeros for the next segment, growing or complete
+//! CLOSED                   an empty file: the log was closed without an error
 //! ```
 //! A file gets its `.wal` name after its header and configuration are durable, and the name is durable before anything
 //! is appended. So neither is ever torn in a `.wal` file.
@@ -25,6 +26,7 @@ use super::{WalError, WalIdentity, WalOptions};
 const SEGMENT_SUFFIX: &str = ".wal";
 const SPARE_SUFFIX: &str = ".spare";
 const NEXT_NAME: &str = "next.tmp";
+const CLOSED_NAME: &str = "CLOSED";
 /// `next.tmp` grows by this fraction of a segment at a time, within these limits. Each step delays a write to the log by
 /// an fsync that changes metadata, so steps must be rare, but also short.
 const STRIDES: u64 = 16;
@@ -120,6 +122,8 @@ pub(super) struct DamagedHeader {
 pub(super) struct Files {
     pub(super) segments: Vec<Found>,
     pub(super) damaged_headers: Vec<DamagedHeader>,
+    /// Whether the last process closed the log without having found damage.
+    pub(super) was_closed: bool,
 }
 
 impl Files {
@@ -197,6 +201,9 @@ impl Folder {
                 let file = folder.disk.open(&path, OpenMode::Write).during("open", &path)?;
                 let bytes = file.len().during("get the length of", &path)?;
                 folder.next = Some(Next { file, bytes });
+            } else if name == CLOSED_NAME {
+                folder.disk.remove_file(&path).during("remove", &path)?;
+                found.was_closed = true;
             }
         }
         // Names have a fixed length, so the sorted list is ordered by sequence number.
@@ -300,6 +307,16 @@ impl Folder {
         file.sync_data().during("sync", &path)?;
         self.next = Some(Next { file, bytes: wanted });
         Ok(())
+    }
+
+    /// Tells the next process that this one has closed the log.
+    pub(super) fn close(&self) -> Result<(), WalError> {
+        let path = self.dir.join(CLOSED_NAME);
+        match self.disk.open(&path, OpenMode::CreateNew) {
+            // Without the file, the next start only takes longer.
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            created => created.during("create", &path).and_then(|_| self.sync_dir()),
+        }
     }
 
     pub(super) fn spares(&self) -> usize {

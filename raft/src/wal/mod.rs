@@ -26,7 +26,7 @@
 //!   Before that point it is damage: the log then ends there, and durably records how far it had come, so that the node
 //!   does not help to elect a leader without the lost entries (`core::damage`, `recovery`). A sync is known from the
 //!   next group of records or the next [`Wal::mark_synced`] on. Until then, damage to the last synced group looks like
-//!   a torn write.
+//!   a torn write. Damage to old entries that the state machine has stored only makes the log start later.
 //! - After any failed call, every later call fails (rule 2). Only a new process reads the disk again, and rewrites what
 //!   may never have reached it.
 //! - A missing log is an error, never an empty log: an empty log would forget votes.
@@ -131,7 +131,7 @@ pub struct Recovered {
     pub prev: LogId,
     /// The retained entries, contiguous from `prev` on.
     pub entries: Vec<Entry>,
-    /// The size of all entries, including those not retained.
+    /// The size of all entries, including those not retained. A segment that was not read counts with its whole file.
     pub entries_bytes: u64,
     /// Roughly how many unsynced bytes were cut off. Only for messages.
     pub torn_bytes: u64,
@@ -140,6 +140,8 @@ pub struct Recovered {
     pub damage: Option<Damage>,
     /// The damage, if it was found just now.
     pub fault: Option<Fault>,
+    /// Damage to old entries that the state machine has stored, if it was found just now. The log now starts after it.
+    pub old_fault: Option<Fault>,
 }
 
 impl Recovered {
@@ -164,6 +166,9 @@ pub struct Retain {
     pub applied: Index,
     /// How many bytes of applied entries to keep for followers that are behind.
     pub bytes: u64,
+    /// The last entry that is durable in the state machine. Segments up to it are removed if they are damaged. After
+    /// [`Wal::close`], they are not read at all.
+    pub stored: Index,
 }
 
 /// Damage to data that was durable.
@@ -204,7 +209,7 @@ pub struct WalStats {
 
 /// The durable log of one node. All calls block, so use it on a [`Blocking`](crate::blocking::Blocking) worker.
 ///
-/// Dropping it does no I/O. Call [`mark_synced`](Self::mark_synced) before closing it.
+/// Dropping it does no I/O. Call [`close`](Self::close) before that.
 pub struct Wal {
     folder: Folder,
     /// Live segments, oldest first; the last one is open as `tail`. Never empty. The `prev` of each segment is the
@@ -332,7 +337,8 @@ impl Wal {
 
     /// Makes the recovered content durable and prepares the log for appending.
     fn resume(mut folder: Folder, scanned: ScannedLog) -> Result<(Self, Recovered), WalError> {
-        let ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, end } = scanned;
+        let ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, end, old_fault } =
+            scanned;
         let LogState { hard_state, lease_ms, damage, .. } = log_state;
         let mut recovered = Recovered {
             hard_state,
@@ -345,6 +351,7 @@ impl Wal {
             torn_bytes: 0,
             damage: damage.map(|last| Damage { last, lease_ms }),
             fault: None,
+            old_fault,
         };
         let (segments, tail) = match end {
             End::Open(end) => {
@@ -525,7 +532,7 @@ impl Wal {
     }
 
     /// Syncs, and durably records how far. Does nothing if that is already recorded. Call this when the log becomes
-    /// idle and before closing it: until then, damage to the last synced group looks like a torn write.
+    /// idle: until then, damage to the last synced group looks like a torn write.
     ///
     /// # Errors
     /// The disk failed, now or before.
@@ -535,6 +542,16 @@ impl Wal {
             wal.live.set_synced(wal.tail.synced());
             Ok(())
         })
+    }
+
+    /// Syncs, and records that no damage was found. The next start then leaves old segments to [`scrub`](Self::scrub), as if
+    /// the node had kept running. Call this once, and last.
+    ///
+    /// # Errors
+    /// The disk failed, now or before.
+    pub fn close(&mut self) -> Result<(), WalError> {
+        self.mark_synced()?;
+        self.folder.close()
     }
 
     /// Durably records that the log lost entries up to `last`, unless it has them or knows that already. See

@@ -14,8 +14,16 @@
 //! have a checksum of their own, so they can be verified although the chain of checksums is broken. Valid *records*
 //! after the first invalid one prove nothing, because unsynced writes can reach the disk in any order.
 //!
+//! # After a shutdown
+//! If the log was closed, old segments are not read if the state machine has stored their entries, and the headers show
+//! their term and configuration. If such a segment proves damaged later, the node stops without closing the log. The next
+//! start then reads everything.
+//!
 //! # Damage
-//! The log then ends before the damage. The entries after it are dropped, and a leader sends them again. But the node
+//! If the state machine has stored all entries up to the end of a damaged segment, the log starts after that segment, as
+//! if it had been compacted. Nothing that the node has acknowledged is lost.
+//!
+//! Otherwise the log ends before the damage. The entries after it are dropped, and a leader sends them again. But the node
 //! must remember *how far* its log had come, and its vote. Markers contain both, and there is always a marker after
 //! damage, because only a later marker distinguishes damage from a torn write. The records after the newest marker are
 //! read as usual, up to the first invalid one. If the damage is in an older segment, the newest one is intact and
@@ -61,6 +69,8 @@ pub(super) struct ScannedLog {
     /// Segments that are truncated, replaced, or after damage; oldest first.
     pub(super) dead: Vec<Unneeded>,
     pub(super) end: End,
+    /// Damage before the first live segment.
+    pub(super) old_fault: Option<Fault>,
 }
 
 /// How the log continues.
@@ -133,6 +143,7 @@ pub(super) fn scan_log(
     files: Files,
     retain: Retain,
 ) -> Result<Option<ScannedLog>, WalError> {
+    let unread_through = if files.was_closed { retain.stored.min(retain.applied) } else { Index::ZERO };
     let (mut parts, mut dead) = separate_live(files);
     for part in &parts {
         if let Part::Whole(found) = part
@@ -146,7 +157,15 @@ pub(super) fn scan_log(
     let mut reading = Reading { retain, ..Reading::default() };
     let mut parts = parts.into_iter().peekable();
     while let Some(part) = parts.next() {
-        reading.final_through = match parts.peek().unwrap_or(&newest) {
+        let next = parts.peek().unwrap_or(&newest);
+        if let (Part::Whole(found), Part::Whole(next)) = (&part, next)
+            && next.header.prev().index <= unread_through
+            && describes(next, found)
+        {
+            reading.skip(found, next.header.prev())?;
+            continue;
+        }
+        reading.final_through = match next {
             Part::Whole(next) => next.header.prev().index,
             // Its header is unreadable, so it may truncate any entry.
             Part::DamagedHeader(_) => Index::ZERO,
@@ -158,6 +177,13 @@ pub(super) fn scan_log(
     dead.append(&mut scanned.dead);
     dead.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(Some(ScannedLog { dead, ..scanned }))
+}
+
+/// Whether the header of `next` shows the terms and configurations of all entries in the segment before it.
+fn describes(next: &Found, before: &Found) -> bool {
+    next.header.sequence == before.header.sequence + 1
+        && next.header.prev().term == before.header.prev().term
+        && next.configuration == before.configuration
 }
 
 /// Separates the segments that count, oldest first, from the truncated, replaced and discarded ones, by their headers
@@ -206,9 +232,11 @@ struct Reading {
     before: Option<(PathBuf, Scan)>,
     /// The damage that ends the log, and the first segment that no longer counts.
     damage: Option<(Fault, u64)>,
+    /// Damage after which the log starts.
+    old_fault: Option<Fault>,
     /// The newest configuration after the damage.
     later_configuration: InForce,
-    /// Segments after the damage, which no longer count.
+    /// Segments that no longer count because of damage.
     dropped: Vec<Unneeded>,
     /// The last entry that earlier damage took, if it may still be missing.
     lost: Option<LogId>,
@@ -232,6 +260,32 @@ impl Reading {
         Ok(())
     }
 
+    /// Adds a segment that ends with `last`, without reading it.
+    fn skip(&mut self, found: &Found, last: LogId) -> Result<(), WalError> {
+        crate::sometimes!("wal/segment-skipped-after-shutdown");
+        let bytes = found.file.len().during("get the length of", &found.path)?;
+        self.take_whole(found, bytes, |log| {
+            log.skip_to(last, bytes);
+            Ok(Scan::start_of(found))
+        })?;
+        Ok(())
+    }
+
+    /// If there is damage before `first`, and the state machine has stored all entries up to there, starts the log with
+    /// that segment.
+    fn start_after_old_damage(&mut self, first: &Found) {
+        if first.header.prev().index <= self.retain.stored
+            && first.configuration.is_ok()
+            && let Some((fault, _)) = self.damage.take()
+        {
+            crate::sometimes!("wal/starts-after-old-damage");
+            self.dropped.extend(self.segments.drain(..).map(Unneeded::from));
+            let configuration = first.configuration.clone().unwrap_or_default();
+            self.log = Some(Replay::starting_after(first.header.log_state, configuration));
+            (self.old_fault, self.later_configuration) = (Some(fault), None);
+        }
+    }
+
     fn drop_damaged_header(&mut self, segment: &DamagedHeader) {
         let DamagedHeader { sequence, path, reason, .. } = segment;
         let fault = Fault { path: path.clone(), offset: 0, reason: reason.clone() };
@@ -249,6 +303,7 @@ impl Reading {
         self.lost = self.lost.max(found.header.log_state.damage);
         self.lease_ms = self.lease_ms.max(found.header.log_state.lease_ms);
         self.join(found)?;
+        self.start_after_old_damage(found);
         let segment = segment_of(found, bytes);
         if self.damage.is_some() {
             if let Ok(Some(configuration)) = &found.configuration {
@@ -343,7 +398,7 @@ impl Reading {
         if let Some(segment) = self.segments.last_mut() {
             segment.last = log.last();
         }
-        log.scanned(self.segments, self.dropped, End::Open(end))
+        log.scanned(self.segments, self.dropped, End::Open(end), self.old_fault)
     }
 
     /// The result if the log is damaged. `known` is the state that it had reached.
@@ -372,7 +427,7 @@ impl Reading {
             damage: lost.filter(|lost| last < *lost),
         };
         let end = End::Damaged { fault, discards_from, configuration: self.later_configuration };
-        log.scanned(self.segments, self.dropped, end)
+        log.scanned(self.segments, self.dropped, end, self.old_fault)
     }
 }
 
@@ -531,9 +586,25 @@ impl Replay {
     }
 
     /// The result, with the segments that contain the log, and those to delete.
-    fn scanned(self, live: Vec<Segment>, dead: Vec<Unneeded>, end: End) -> ScannedLog {
+    fn scanned(
+        self,
+        live: Vec<Segment>,
+        dead: Vec<Unneeded>,
+        end: End,
+        old_fault: Option<Fault>,
+    ) -> ScannedLog {
         let Self { history, prev, entries, log_state, entries_bytes, .. } = self;
-        ScannedLog { history, prev, entries: entries.into(), entries_bytes, log_state, live, dead, end }
+        ScannedLog {
+            history,
+            prev,
+            entries: entries.into(),
+            entries_bytes,
+            log_state,
+            live,
+            dead,
+            end,
+            old_fault,
+        }
     }
 
     pub(super) fn last(&self) -> LogId {
@@ -550,6 +621,13 @@ impl Replay {
         }
         self.log_state.last = self.entries.back().map_or(self.prev, Entry::log_id);
         self.history.truncate_after(self.log_state.last.index);
+    }
+
+    /// Continues after `last`. The entries up to there have about `bytes`, and nothing new for the history.
+    fn skip_to(&mut self, last: LogId, bytes: u64) {
+        self.entries.clear();
+        (self.prev, self.log_state.last, self.kept_bytes) = (last, last, 0);
+        self.entries_bytes += bytes;
     }
 
     /// Adds the valid records at the start of a segment.
@@ -605,7 +683,7 @@ impl Replay {
     /// Drops the oldest entries that need neither be applied nor kept for followers. This happens while reading,
     /// because the log may be much larger than the part that is kept, and allocators seldom return memory.
     fn drop_oldest(&mut self) {
-        let Retain { applied, bytes } = self.retain;
+        let Retain { applied, bytes, .. } = self.retain;
         while self.kept_bytes > bytes
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= applied)
         {

@@ -58,6 +58,7 @@ fn whole(hard_state: HardState, prev: LogId, configuration: InForce, entries: Ve
         torn_bytes: 0,
         damage: None,
         fault: None,
+        old_fault: None,
     }
 }
 
@@ -310,7 +311,7 @@ fn a_log_is_opened_with_only_what_is_retained() {
     let open = |retain| Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| true).unwrap();
     for applied in 0..=60 {
         for bytes in [0, 1000, 4000, u64::MAX] {
-            let (wal, kept) = open(Retain { applied: Index(applied), bytes });
+            let (wal, kept) = open(Retain { applied: Index(applied), bytes, ..Retain::default() });
             assert_eq!(kept.entries_bytes, all.entries_bytes, "applied {applied}, {bytes} bytes");
             assert_eq!((kept.start, &kept.terms), (all.prev, &all.terms), "applied {applied}, {bytes} bytes");
             let gone = (kept.prev.index.0 - all.prev.index.0) as usize;
@@ -326,7 +327,7 @@ fn a_log_is_opened_with_only_what_is_retained() {
         }
     }
     // The log itself is unchanged and can be appended to.
-    let (mut wal, _) = open(Retain { applied: Index(60), bytes: 0 });
+    let (mut wal, _) = open(Retain { applied: Index(60), ..Retain::default() });
     wal.compact(Index(45)).unwrap();
     wal.append(None, &[entry(2, 61, 9)]).unwrap();
     wal.append(Some(vote(3, 1)), &[entry(3, 61, 9)]).unwrap();
@@ -335,6 +336,67 @@ fn a_log_is_opened_with_only_what_is_retained() {
     let now = case.open().1;
     assert_eq!(now.entries.last(), Some(&entry(3, 61, 9)));
     assert_eq!(now.entries[..now.entries.len() - 1], all.entries[now.prev.index.0 as usize..]);
+}
+
+#[test]
+fn a_closed_log_opens_with_all_terms_and_configurations() {
+    let case = Case::new();
+    let mut wal = case.create();
+    let entries: Vec<_> = (1..=200).map(|i| entry(1 + i / 70, i, if i == 110 { 1 } else { 200 })).collect();
+    wal.append(Some(vote(3, 1)), &entries).unwrap();
+    let all = whole(vote(3, 1), LogId::ZERO, None, entries);
+    for stored in (0..=200).step_by(10).map(Index) {
+        wal.close().unwrap();
+        let retain = Retain { applied: stored, bytes: 0, stored };
+        let found;
+        (wal, found) = Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| true).unwrap();
+        assert_eq!((&found.terms, &found.configurations), (&all.terms, &all.configurations), "{stored}");
+        assert_eq!((found.hard_state, found.prev.index), (all.hard_state, stored));
+        assert_eq!(found.entries, all.entries[stored.0 as usize..]);
+        assert_eq!(wal.reader().read(Index(20), Index(25), u64::MAX).unwrap().unwrap(), all.entries[20..25]);
+    }
+}
+
+#[test]
+fn damage_to_stored_entries_loses_no_later_ones() {
+    // In a record, and in the header.
+    for offset in [1000, 20] {
+        for is_closed in [false, true] {
+            let (case, mut wal, sealed) = sixty_entries();
+            let after_damage = wal.segments[2].prev;
+            if is_closed { wal.close() } else { wal.mark_synced() }.unwrap();
+            flip(&sealed[1], offset);
+            let retain = Retain { applied: after_damage.index, bytes: 0, stored: after_damage.index };
+            let open = || Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| false).unwrap();
+            let (mut wal, mut found) = open();
+            if is_closed && offset == 1000 {
+                assert_eq!((found.start, &found.old_fault), (LogId::ZERO, &None), "the segment is not read");
+                wal.append(None, &[entry(3, 61, 200)]).unwrap();
+                wal.sync().unwrap();
+                assert!(matches!((0..9).try_for_each(|_| wal.scrub(4096)), Err(WalError::Decayed(_))));
+                assert!(wal.close().is_err());
+                found = open().1;
+                assert_eq!(found.entries.pop(), Some(entry(3, 61, 200)));
+            }
+            assert_eq!(found.old_fault.unwrap().path, sealed[1], "offset {offset}");
+            assert_eq!((found.start, found.damage, found.fault), (after_damage, None, None));
+            assert_eq!(found.entries.len() as u64, 60 - after_damage.index.0);
+            assert!(!sealed[0].exists() && !sealed[1].exists());
+            assert_eq!(open().1.old_fault, None);
+        }
+    }
+}
+
+#[test]
+fn a_damaged_segment_with_an_entry_that_is_not_stored_ends_the_log() {
+    let (case, mut wal, sealed) = sixty_entries();
+    let stored = wal.segments[2].prev.index.prev();
+    wal.close().unwrap();
+    flip(&sealed[1], 1000);
+    let retain = Retain { applied: Index(60), bytes: 0, stored };
+    let (_, found) = Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| true).unwrap();
+    assert_eq!((found.start, found.fault.unwrap().path), (LogId::ZERO, sealed[1].clone()));
+    assert_eq!(found.damage.unwrap().last.index, Index(60));
 }
 
 /// Sixty entries in several segments, and the paths of the segments that are no longer appended to.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
-use raft::core::{Config, LogId, Member, NodeId};
+use raft::core::{Config, Index, LogId, Member, NodeId};
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
 use raft::transport::PeerOptions;
 use raft::wal::WalOptions;
@@ -42,8 +42,10 @@ pub(crate) struct Machine {
     slowness: Arc<AtomicU32>,
     /// The power is cut after this many more jobs of this worker.
     crash_after_jobs: Arc<Mutex<Option<(JobWorker, u64)>>>,
-    /// The disk before each damage to its log or snapshots.
-    before_damage: Vec<SimDisk>,
+    /// The last entry in the store when the last process started. The log can do without a damaged segment up to there.
+    stored: Arc<Mutex<Index>>,
+    /// The disk and `stored` before each damage to its log or snapshots, and before each later one to its store.
+    before_damage: Vec<(SimDisk, Index)>,
     /// Whether a fault has damaged the store at some time.
     is_store_damaged: bool,
     starts: u32,
@@ -81,6 +83,7 @@ pub(super) struct Boot {
     watch: Arc<Watch>,
     signals: mpsc::UnboundedSender<Signal>,
     asked: Arc<Notify>,
+    stored: Arc<Mutex<Index>>,
 }
 
 impl Machine {
@@ -93,6 +96,7 @@ impl Machine {
             clock: SimClock::new(context.time.clone(), clock.offset_ns, clock.drift_ppm),
             slowness: Arc::new(AtomicU32::new(1)),
             crash_after_jobs: Arc::default(),
+            stored: Arc::default(),
             before_damage: Vec::new(),
             is_store_damaged: false,
             starts: 0,
@@ -116,6 +120,7 @@ impl Machine {
         self.disk = SimDisk::new(start_seed(context.seed, "disk", self.node, self.starts));
         self.durable_store = app.durable_store(context, self.node);
         self.state = MachineState::Wiped;
+        *self.stored.lock() = Index::ZERO;
     }
 
     /// Whether the disk holds the entry durably. A lost disk counts as holding it, because its node cannot vote again.
@@ -123,16 +128,17 @@ impl Machine {
     /// entries.
     pub(crate) fn holds(&self, entry: LogId) -> bool {
         let dir = PathBuf::from(format!("/n{}", self.node));
-        let holds = |disk: &SimDisk| durability::holds(disk, &dir, NodeId(u64::from(self.node)), entry);
-        self.state == MachineState::Wiped || holds(&self.disk) || self.before_damage.iter().any(holds)
+        let holds = |disk, stored| durability::holds(disk, &dir, NodeId(u64::from(self.node)), stored, entry);
+        self.state == MachineState::Wiped
+            || holds(&self.disk, *self.stored.lock())
+            || self.before_damage.iter().any(|(disk, stored)| holds(disk, *stored))
     }
 
     /// The log that the next process will find, if there is one.
     pub(crate) fn log(&self) -> Option<FoundLog> {
         let dir = PathBuf::from(format!("/n{}", self.node));
-        let found =
-            durability::recovered(self.disk.process_crash_image(), &dir, NodeId(u64::from(self.node)))?;
-        Some(found.into())
+        let (image, id) = (self.disk.process_crash_image(), NodeId(u64::from(self.node)));
+        durability::recovered(image, &dir, id, *self.stored.lock()).map(FoundLog::from)
     }
 
     /// Whether its log or snapshots were damaged at some time.
@@ -147,10 +153,12 @@ impl Machine {
         let dir = PathBuf::from(format!("/n{}", self.node));
         let before = self.disk.durable_image();
         let damaged = damage::damage(&self.disk, &dir, file, &mut random)?;
+        if file != DamagedFile::Store || self.is_damaged() {
+            self.before_damage.push((before, *self.stored.lock()));
+        }
         if file == DamagedFile::Store {
             self.is_store_damaged = true;
-        } else {
-            self.before_damage.push(before);
+            *self.stored.lock() = Index::ZERO;
         }
         Some(damaged)
     }
@@ -268,6 +276,7 @@ impl Machine {
             watch: Arc::clone(watch),
             signals: signals.clone(),
             asked: Arc::default(),
+            stored: Arc::clone(&self.stored),
         };
         let asked = Arc::clone(&boot.asked);
         handle.spawn(boot.run());
@@ -436,7 +445,7 @@ fn peer_options(scenario: &Scenario) -> PeerOptions {
 impl Boot {
     /// Runs the process.
     async fn run(self) {
-        let Self { app, number: start, start: parts, watch, signals, asked } = self;
+        let Self { app, number: start, start: parts, watch, signals, asked, stored } = self;
         let (context, node) = (parts.context.clone(), parts.node);
         let stopped = |ended| {
             // At the end of the run, nothing receives signals any more.
@@ -447,9 +456,10 @@ impl Boot {
             Err(error) => return stopped(Ended::DidNotStart(error)),
         };
         let view = running.view();
-        let applied = view.applied().index.0;
+        let applied = view.applied().index;
+        *stored.lock() = applied;
         watch.ready(node, view);
-        context.record(Source::Node(node), &Event::Ready { applied });
+        context.record(Source::Node(node), &Event::Ready { applied: applied.0 });
         let by_itself = tokio::select! {
             biased;
             reason = running.stopped() => Some(reason),

@@ -12,32 +12,33 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft::core::{Configuration, LogId, NodeId};
+use raft::core::{Configuration, Index, LogId, NodeId};
 use raft::disk::SharedDisk;
-use raft::wal::{Recovered, Wal, WalIdentity, WalOptions};
+use raft::wal::{Recovered, Retain, Wal, WalIdentity, WalOptions};
 
 use crate::disk::SimDisk;
 use crate::report::Failure;
 
 const RULE: &str = "durability";
 
-/// Whether the log below `dir` holds the entry even after a power loss.
-pub fn holds(disk: &SimDisk, dir: &Path, node: NodeId, entry: LogId) -> bool {
-    recovered(disk.durable_image(), dir, node).is_some_and(|found| {
+/// Whether the log below `dir` holds the entry even after a power loss. The node's store has the entries up to `stored`.
+pub fn holds(disk: &SimDisk, dir: &Path, node: NodeId, stored: Index, entry: LogId) -> bool {
+    recovered(disk.durable_image(), dir, node, stored).is_some_and(|found| {
         found.prev.index >= entry.index || found.entries.iter().any(|found| found.log_id() == entry)
     })
 }
 
 /// What a node finds in the log below `dir`. `None` if there is no log, or it cannot be opened. Changes `image`.
-pub fn recovered(image: SimDisk, dir: &Path, node: NodeId) -> Option<Recovered> {
+pub fn recovered(image: SimDisk, dir: &Path, node: NodeId, stored: Index) -> Option<Recovered> {
     image.trim();
     let image: SharedDisk = Arc::new(image);
     let identity = raft::identity::open(&*image, dir, node, 0).ok()?;
     let cluster = identity.cluster.filter(|_| identity.log_created)?;
     let identity =
         WalIdentity { cluster: cluster.cluster, member: identity.member, incarnation: identity.incarnation };
-    let (_, recovered) = Wal::open(image, &dir.join("logs"), identity, WalOptions::default()).ok()?;
-    Some(recovered)
+    let retain = Retain { stored, ..Retain::default() };
+    let opened = Wal::open_if(image, &dir.join("logs"), identity, WalOptions::default(), retain, |_, _| true);
+    opened.ok().map(|(_, recovered)| recovered)
 }
 
 /// Whether a majority of the voters satisfies `is`, in both halves of a joint configuration.

@@ -272,7 +272,7 @@ impl Draw<'_> {
         let (node, down_ns) = (self.target(), self.downtime());
         self.add(at_ns, Fault::Shutdown { node, down_ns });
         if matches!(node, Target::Node(_)) && self.scenario.faults.contains(&FaultKind::Damage) {
-            // A start must not trust the log just because the node was shut down.
+            // The next start skips the old log, so the node may find this damage only while it runs.
             self.add(at_ns + down_ns - 1, Fault::Damage { node, file: DamagedFile::Log, down_ns: 1 });
         }
     }

@@ -219,12 +219,14 @@ fn run<S: StateMachine>(
     let clock = Arc::clone(&environment.clock);
     let event_loop = EventLoop::new(options, environment.clock, raft, storage, reached, divergence, watched);
     tokio::spawn(async move {
-        let running = event_loop.run(Inputs { completions, peers, requests });
+        let (close_failed, mut close_error) = oneshot::channel();
+        let running = event_loop.run(Inputs { completions, peers, requests }, close_failed);
         let reason = lock.unless_panicked(running).await.unwrap_or_else(StopReason::Failed);
         // Afterwards, the node can be started again. After a failure, the disk may never finish the last jobs.
         if !matches!(reason, StopReason::Failed(_)) {
             lock.release(&clock).await;
         }
+        let reason = close_error.try_recv().map_or(reason, StopReason::Failed);
         // Fails only if all handles are gone.
         let _ = stopped_in.send(Some(Arc::new(reason)));
     });

@@ -95,7 +95,8 @@ pub(super) fn open_storage<S: StateMachine>(
         let Configuration { voters, voters_outgoing, .. } = newest(recovered);
         voters.iter().chain(&voters_outgoing).any(is_other) || lost.is_none_or(|lost| lost <= applied.last)
     };
-    let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes };
+    let retain =
+        Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored: applied.last.index };
     let (wal, recovered) = Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, may_cut)?;
     log_damage(&recovered);
     if recovered.torn_bytes > 0 {
@@ -142,6 +143,12 @@ fn restart_after_state<S: StateMachine>(opened: &mut Opened<S>) -> Result<(), St
 
 /// Logs damage. The other members repair it automatically, but somebody should check the disk.
 fn log_damage(recovered: &Recovered) {
+    if let Some(Fault { path, offset, reason }) = &recovered.old_fault {
+        tracing::error!(
+            file = %path.display(), offset, reason,
+            "an old part of the log is damaged and was removed; the store has its entries; check the disk"
+        );
+    }
     if let Some(Fault { path, offset, reason }) = &recovered.fault {
         tracing::error!(
             file = %path.display(), offset, reason,

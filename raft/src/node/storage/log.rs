@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::blocking::Worker;
 use crate::core::{Entry, HardState, Index, LogId, LogRead, ReadyNumber, SnapshotMeta};
@@ -38,7 +38,8 @@ pub(crate) struct Write {
 
 struct Shared {
     wal: Wal,
-    failed: bool,
+    /// Whether the log has failed or was closed.
+    has_ended: bool,
 }
 
 struct Queue {
@@ -65,7 +66,7 @@ impl LogWriter {
         completions: mpsc::UnboundedSender<Completion>,
     ) -> Self {
         let inner = Inner {
-            shared: Mutex::new(Shared { wal, failed: false }),
+            shared: Mutex::new(Shared { wal, has_ended: false }),
             queue: Mutex::new(Queue { work: Vec::new(), scheduled: false }),
             completions,
         };
@@ -82,6 +83,18 @@ impl LogWriter {
         if must_schedule {
             schedule(&self.worker, &self.inner);
         }
+    }
+
+    /// Closes the log, and sends an error to `failed`. Work that has not begun is dropped, as in a crash.
+    pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
+        let inner = Arc::clone(&self.inner);
+        self.worker.submit(Box::new(move || {
+            let mut shared = inner.shared.lock().unwrap_or_else(PoisonError::into_inner);
+            shared.has_ended = true;
+            if let Err(error) = shared.wal.close() {
+                let _ = failed.send(format!("closing the log: {error}"));
+            }
+        }));
     }
 }
 
@@ -108,7 +121,7 @@ impl Inner {
             std::mem::take(&mut queue.work)
         };
         let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        if shared.failed {
+        if shared.has_ended {
             return;
         }
         let before = shared.wal.stats().prev;
@@ -127,7 +140,7 @@ impl Inner {
                 }
             }
             Err(error) => {
-                shared.failed = true;
+                shared.has_ended = true;
                 let _ = self.completions.send(Completion::Failed(format!("the log: {error}")));
             }
         }

@@ -22,6 +22,8 @@ pub(crate) mod space;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use tokio::sync::oneshot;
+
 use crate::core::{
     Configuration, Entry, Index, LogId, LogRead, NodeId, ReadyNumber, Reason, RequestError, Space, Status,
 };
@@ -311,8 +313,10 @@ impl<S: StateMachine> Storage<S> {
         self.continue_applying();
     }
 
-    /// Closes the state machine. Call this last, when nobody waits for completions any more.
-    pub(crate) fn close(&self) {
+    /// Closes the log and the state machine. Call this last, when nobody waits for completions any more.
+    /// `failed` gets the error if the log cannot be closed.
+    pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
+        self.log.close(failed);
         self.machine.close();
     }
 

@@ -112,8 +112,8 @@ pub(crate) struct Snapshots {
     wanted: Vec<(Index, SnapshotWaiter)>,
     /// The log must become shorter, because disk space is low.
     frees_space: bool,
-    /// The last snapshot was given up, and another one has not begun yet.
-    was_given_up: bool,
+    /// The last snapshot was given up, or the log does not reach back to it. Another one has not begun yet.
+    is_missing: bool,
     /// Bytes of log applied since the newest snapshot was started. Larger at first, if [`staggered`](Self::staggered).
     log_bytes: u64,
     /// Bytes of log that the newest snapshot does not contain.
@@ -143,7 +143,7 @@ impl Snapshots {
             helped: BTreeSet::new(),
             wanted: Vec::new(),
             frees_space: false,
-            was_given_up: false,
+            is_missing: false,
             log_bytes: 0,
             unsaved_bytes: 0,
             next_bytes: None,
@@ -270,7 +270,7 @@ impl Snapshots {
         self.taking = Some(bytes);
         self.log_bytes = 0;
         self.frees_space = false;
-        self.was_given_up = false;
+        self.is_missing = false;
         true
     }
 
@@ -292,6 +292,8 @@ impl Snapshots {
         self.unsaved_bytes = log.bytes_after(newest).saturating_sub(log.bytes_after(applied));
         self.log_bytes = self.unsaved_bytes;
         self.recent_log.recovered(log, applied);
+        // After damage. Until there is a new snapshot, a lost store could not be rebuilt.
+        self.is_missing = newest < log.prev && log.prev <= applied;
         self
     }
 
@@ -303,7 +305,7 @@ impl Snapshots {
     /// Whether followers, clients or the disk need a snapshot.
     pub(crate) fn is_awaited(&self) -> bool {
         self.frees_space
-            || self.was_given_up
+            || self.is_missing
             || !self.waiting.is_empty()
             || self.wanted.iter().any(|(_, waiter)| !waiter.is_closed())
     }
@@ -324,7 +326,7 @@ impl Snapshots {
     pub(crate) fn given_up(&mut self) {
         self.refuse_clients(self.taking_bytes());
         self.taking = None;
-        self.was_given_up = true;
+        self.is_missing = true;
     }
 
     /// A client wants a file that reaches at least to `at_least`, which is applied here. Returns whether a snapshot
