@@ -88,6 +88,54 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
 }
 
 #[test]
+fn damage_to_old_entries_is_found_after_a_shutdown_and_loses_nothing() {
+    let mut cluster = Cluster::configured();
+    for id in 1..=3 {
+        let limits =
+            [("segment_bytes", 4 << 20), ("scrub_bytes_per_second", 64 << 20), ("checkpoint_bytes", 2 << 20)];
+        cluster.limit(id, &limits);
+    }
+    cluster.start_all();
+    cluster.wait_for_leader();
+    let client = cluster.client(1);
+    let status =
+        |cluster: &Cluster, field: &str| cluster.node_status(2).and_then(|node| node[field].as_u64());
+    let last = run(async {
+        for n in 0..20 {
+            client.put(format!("key-{n}"), format!("needle-{n}-{}", "x".repeat(1_000_000))).await.unwrap();
+        }
+        client.put("last", "").await.unwrap()
+    });
+    let has_stored = |node: Value| node["revision"] == last && node["checkpoint"] == node["applied"];
+    run(eventually("node 2 has stored everything", || async {
+        cluster.node_status(2).is_some_and(has_stored)
+    }));
+    cluster.stop(2);
+    let dir = cluster.data_dir(2);
+    let (path, _) = flip(&dir, "needle-10-");
+
+    // The start does not read that segment. The background check does, and stops the node.
+    cluster.start(2);
+    run(eventually("node 2 finds the damage", || async { cluster.log(2).contains(path.to_str().unwrap()) }));
+    cluster.stop(2);
+    assert!(path.exists(), "{}", cluster.log(2));
+    cluster.start(2);
+    let has_snapshot = || status(&cluster, "snapshot") > Some(0);
+    run(eventually("node 2 has written a snapshot", || async { has_snapshot() }));
+    let log = cluster.log(2);
+    assert!(log.contains("an old part of the log is damaged") && !log.contains("has lost entries"), "{log}");
+    cluster.stop(2);
+    assert_eq!(inspect(&dir).0, 0);
+
+    // The new snapshot replaces the lost part of the log: the node rebuilds its store without the others.
+    cluster.kill(1);
+    cluster.kill(3);
+    std::fs::remove_dir_all(dir.join("store")).unwrap();
+    cluster.start(2);
+    run(eventually("node 2 has its state again", || async { status(&cluster, "revision") >= Some(last) }));
+}
+
+#[test]
 fn a_directory_without_a_log_is_an_error() {
     let empty = tempfile::tempdir().unwrap();
     let output = raftkv(&["wal", "inspect", empty.path().to_str().unwrap()], "");

@@ -7,7 +7,7 @@
 //! | file | content |
 //! |---|---|
 //! | `connection.rs` | the connection to one client, with many concurrent requests |
-//! | `api.rs`, `front_end.rs` | the store for other protocols, and their connections on the same port |
+//! | `api/`, `front_end.rs` | the store for other protocols, and their connections on the same port |
 //! | `service.rs` | the handling of each request |
 //! | `leases.rs` | renewing leases, and revoking them when they expire |
 //! | `watches.rs` | watches |

@@ -11,6 +11,7 @@
 //!   compacted, the rest is copied to a new store.
 //! - The *index* finds the versions of a key. It is in memory, and built from the blocks when a store is opened. Only a
 //!   shutdown saves it for the next start.
+//! - The *cache* keeps values that were read one at a time.
 //!
 //! The reasons are in `docs/adr/0014-blocks-by-revision.md`.
 //!

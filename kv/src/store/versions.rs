@@ -350,24 +350,50 @@ mod tests {
     use crate::store::engine::StoreKind;
     use crate::store::memory::MemoryDisk;
 
+    fn empty() -> Versions {
+        let engine = StoreKind::Memory(MemoryDisk::default()).create(1).unwrap();
+        Versions::new(Arc::new(Blocks::empty(Arc::new(engine))), Index::default(), 0, 0)
+    }
+
+    fn rows(revisions: std::ops::RangeInclusive<Revision>, value_bytes: u32) -> impl Iterator<Item = Row> {
+        revisions.map(move |revision| Row {
+            key: Bytes::from(format!("key{revision}")),
+            value: Bytes::from(vec![revision as u8; value_bytes as usize]),
+            stamp: Stamp {
+                revision,
+                order: 0,
+                value_bytes,
+                create_revision: revision,
+                version: 1,
+                lease: None,
+            },
+        })
+    }
+
+    #[test]
+    fn only_single_values_fill_the_cache_and_it_stays_small() {
+        let mut versions = empty();
+        let rows: Vec<Row> = rows(1..=100, 100).collect();
+        let mut writer = BlockWriter::new(versions.blocks.clone(), usize::MAX);
+        rows.iter().for_each(|row| writer.push(row.into()));
+        writer.end();
+        writer.write_run().unwrap();
+        versions.saved = 100;
+        let stamps: Vec<Stamp> = rows.iter().map(|row| row.stamp).collect();
+        let cached = || stamps.iter().filter_map(|stamp| versions.cached_value(stamp)).count();
+        versions.values(&stamps).unwrap();
+        assert_eq!(cached(), 0);
+        for Row { stamp, value, .. } in &rows {
+            assert_eq!(versions.value_to_cache(stamp).unwrap(), value);
+            assert_eq!(versions.cached_value(stamp).as_ref(), Some(value));
+        }
+        assert!(cached() as u64 * 100 <= versions.blocks.engine().cache_bytes(), "{} values", cached());
+    }
+
     #[test]
     fn all_rows_are_found_while_a_checkpoint_writes_them() {
-        let engine = StoreKind::Memory(MemoryDisk::default()).create(1).unwrap();
-        let mut versions = Versions::new(Arc::new(Blocks::empty(Arc::new(engine))), Index::default(), 0, 0);
-        let rows = |revisions: std::ops::RangeInclusive<Revision>| {
-            revisions.map(|revision| Row {
-                key: Bytes::from(format!("key{revision}")),
-                value: Bytes::from(vec![b'v'; 1000]),
-                stamp: Stamp {
-                    revision,
-                    order: 0,
-                    value_bytes: 1000,
-                    create_revision: revision,
-                    version: 1,
-                    lease: None,
-                },
-            })
-        };
+        let mut versions = empty();
+        let rows = |revisions| rows(revisions, 1000);
         let found = |versions: &Versions| {
             let mut found = Vec::new();
             let visit = |row: RowRef<'_>| {

@@ -45,7 +45,7 @@ fn unsynced_entries_are_not_durable() {
     let options = WalOptions { segment_bytes: 4096, recycled_max: 2 };
     let identity = WalIdentity { cluster: 3, member: NodeId(1), incarnation: record.incarnation };
     let mut wal = Wal::create(Arc::clone(&shared), &dir.join("logs"), identity, options).unwrap();
-    let held = |index| holds(&disk, dir, NodeId(1), LogId::new(1, index));
+    let held = |index| holds(&disk, dir, NodeId(1), Index::ZERO, LogId::new(1, index));
     let entry = |index| Entry { term: Term(1), index: Index(index), payload: Payload::Noop };
     let hard_state = HardState { term: Term(1), voted_for: None };
     wal.append(Some(hard_state), &[entry(1)]).unwrap();
@@ -53,7 +53,7 @@ fn unsynced_entries_are_not_durable() {
     wal.sync().unwrap();
     wal.append(None, &[entry(2)]).unwrap();
     assert!(held(1) && !held(2));
-    assert!(!holds(&disk, dir, NodeId(1), LogId::new(2, 1)), "of another term");
+    assert!(!holds(&disk, dir, NodeId(1), Index::ZERO, LogId::new(2, 1)), "of another term");
     wal.reset(LogId::new(1, 9), None, None).unwrap();
     assert!(held(5), "after a snapshot");
 }

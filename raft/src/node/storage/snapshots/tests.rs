@@ -54,6 +54,20 @@ fn a_snapshot_that_was_given_up_is_written_again() {
 }
 
 #[test]
+fn a_snapshot_is_written_if_the_log_does_not_reach_back_to_the_last_one() {
+    let at = tempfile::tempdir().unwrap();
+    let dir = dir(&at);
+    write(&dir, 20, 1);
+    let is_awaited = |prev, applied| {
+        let log = LogExtent { prev: Index(prev), last: Index(50), bytes: 100 };
+        Snapshots::new(Arc::clone(&dir), 100, 1_000, 0).recovered(log, Index(applied)).is_awaited()
+    };
+    assert!(is_awaited(21, 21) && is_awaited(21, 40));
+    assert!(!is_awaited(20, 40));
+    assert!(!is_awaited(21, 20), "the state must come from another member");
+}
+
+#[test]
 fn members_write_snapshots_at_different_times() {
     let at = tempfile::tempdir().unwrap();
     let dir = dir(&at);

@@ -5,36 +5,29 @@
 //! everything up to the leader's commit index. Everything else goes through the client library, which reaches this
 //! server without a connection.
 
+mod commands;
+mod ranges;
+mod users;
+
 use std::collections::BTreeSet;
 use std::io;
-use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft::clock::{self, BoxFuture};
 use raft::core::{NodeId, Reason};
 use raft::net::{BoxStream, Listener, Net};
 
-use crate::auth::{Auth, Rights};
-use crate::client::{
-    Client, ClientError, ClientOptions, ClientReason, Consistency, Done, InProcess, Session,
-};
-use crate::command::{
-    AuthError, Caller, KeyRange, Operation, OperationResult, Range, RangeResult, Refusal, Revision, Txn,
-};
-use crate::limits::{TXN_RANGES_BYTES_MAX, operation_bytes, range_bytes};
-use crate::state_machine::{HistoryHash, KvReader, Page, ReadError};
+use crate::client::{Client, ClientError, ClientOptions, ClientReason, Consistency, InProcess, Session};
+use crate::command::{Caller, Revision};
+use crate::state_machine::{HistoryHash, ReadError};
 use crate::watch::WatchHub;
 use crate::wire::{Answer, Member, NodeReport, Reply, RequestBody, ServerReason};
 
 use super::backup::SavedState;
-use super::limits::{AnswerSize, Place, Queue, Quota, Running, Unread};
+use super::limits::{Queue, Quota, Unread};
 use super::service::{Attached, Service, Started, leader_for_member, run_on};
-
-/// How long the member's session lives after its last command. It is renewed in time while the member runs.
-const SESSION_TTL: Duration = Duration::from_secs(600);
 
 /// The maximum number of small ranges that are read at the same time, and the same for large ones. Further ones wait.
 const RANGES_MAX: usize = 8;
@@ -48,17 +41,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// The maximum number of commands under way in the member's session. The servers keep the responses of twice as many.
 const SESSION_WINDOW: u64 = 2_048;
 
-/// The memory that a waiting command takes, besides its keys and values.
-const COMMAND_BYTES: u64 = 1024;
-
 /// A member that has known no leader for this long is probably cut off.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 /// The election after a leader's crash seldom takes longer.
 const FAILOVER_MAX: Duration = Duration::from_millis(200);
-
-/// How long a command's answer waits for this member's own state.
-const BEHIND_MAX: Duration = Duration::from_secs(1);
 
 /// The pause before a read asks for the leader again.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -158,71 +145,6 @@ impl Api {
         &self.caller
     }
 
-    /// Finds the user that a token belongs to.
-    ///
-    /// # Errors
-    /// This member cannot judge the token yet, and cannot reach the cluster.
-    pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
-        let check = || {
-            let node = self.shared.service.node().ok_or(AuthError::Behind)?;
-            node.tokens.check(&node.reader.auth(), token, node.reader.cluster_time_ms())
-        };
-        let mut checked = check();
-        if checked == Err(AuthError::Behind) {
-            self.up_to_date(Consistency::Linearizable).await?;
-            checked = check();
-        }
-        Ok(match checked {
-            Ok(caller @ Caller::User { .. }) => caller,
-            Err(AuthError::NotEnabled) => Caller::Anonymous,
-            // The tokens of members are only for their own protocol.
-            Ok(_) | Err(_) => Caller::Unknown,
-        })
-    }
-
-    /// The user with this name, which the caller has proved by a certificate.
-    pub async fn user(&self, name: &str) -> Caller {
-        // If this fails, every request that depends on the user fails, too.
-        let _ = self.know_users().await;
-        let auth = self.shared.service.node().map(|node| node.reader.auth());
-        match auth.filter(|auth| auth.is_enabled()) {
-            Some(auth) => auth.caller(name).unwrap_or(Caller::Unknown),
-            None => Caller::Anonymous,
-        }
-    }
-
-    /// Signs a token for a caller who has proved who they are.
-    ///
-    /// # Errors
-    /// Authentication is disabled, the user has another password by now, or this member cannot reach the cluster.
-    pub async fn token(&self, caller: Caller) -> Result<Bytes, ClientError> {
-        // The commands of the session keep cluster time close to the real time, so that the token gets its full life.
-        self.session().await?;
-        let reader = &self.up_to_date(Consistency::Linearizable).await?.reader;
-        let auth = reader.auth();
-        if !auth.is_enabled() {
-            return Err(refused(AuthError::NotEnabled));
-        }
-        auth.rights(&caller).map_err(refused)?;
-        Ok(auth.sign(caller, reader.cluster_time_ms()))
-    }
-
-    /// The users and roles.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn auth(&self) -> Result<Arc<Auth>, ClientError> {
-        Ok(self.up_to_date(Consistency::Linearizable).await?.reader.auth())
-    }
-
-    /// The users and roles, for requests about this member alone. Without a majority, they are those that it knows.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn auth_of_member(&self) -> Result<Arc<Auth>, ClientError> {
-        Ok(self.newest().await?.reader.auth())
-    }
-
     /// The members that alarms raised by hand are about.
     ///
     /// # Errors
@@ -235,44 +157,6 @@ impl Api {
     #[must_use]
     pub fn known_alarms(&self) -> BTreeSet<u64> {
         self.shared.service.node().map(|node| node.reader.alarms()).unwrap_or_default()
-    }
-
-    /// Waits until this member knows the users. Just after its start, it may not even know that authentication is enabled.
-    ///
-    /// # Errors
-    /// This member cannot reach the cluster.
-    pub async fn know_users(&self) -> Result<(), ClientError> {
-        let has_caught_up = |node: &Attached| node.has_caught_up.load(Ordering::Relaxed);
-        if !self.shared.service.node().is_some_and(has_caught_up) {
-            self.up_to_date(Consistency::Linearizable).await?;
-        }
-        Ok(())
-    }
-
-    /// Refuses the caller while authentication is enabled, unless it is a user whose rights pass `check`.
-    ///
-    /// # Errors
-    /// The caller is refused, or this member cannot reach the cluster.
-    pub async fn check(
-        &self,
-        check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
-    ) -> Result<(), ClientError> {
-        self.know_users().await?;
-        if self.check_here(&check).is_ok() {
-            return Ok(());
-        }
-        // This member may not know the newest roles yet.
-        let _ = self.up_to_date(Consistency::Linearizable).await;
-        self.check_here(&check).map_err(refused)
-    }
-
-    /// Like [`check`](Self::check), as far as this member knows now. Call [`know_users`](Self::know_users) first.
-    ///
-    /// # Errors
-    /// The caller is refused.
-    pub fn check_here(&self, check: impl Fn(Rights<'_>) -> Result<(), AuthError>) -> Result<(), AuthError> {
-        let node = self.shared.service.node().ok_or(AuthError::Behind)?;
-        check(node.reader.auth().rights(&self.caller)?)
     }
 
     /// A client of the cluster, for everything that is not a read or a command.
@@ -308,201 +192,6 @@ impl Api {
             term: leadership.term.0,
             leader: leadership.leader.map(|leader| leader.0),
             revision: node.reader.revision(),
-        }
-    }
-
-    /// Executes an operation exactly once. Afterwards this member's own state includes it, so that serializable reads
-    /// and new watches on this member see it.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn operate(&self, operation: Operation) -> Result<Done, ClientError> {
-        self.operate_while(operation, || false).await
-    }
-
-    /// Like [`operate`](Self::operate), but does not end before the outcome is known, unless the server stops or the
-    /// cluster has forgotten it.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn operate_until_known(&self, operation: Operation) -> Result<Done, ClientError> {
-        self.operate_while(operation, || !self.shared.service.is_stopping()).await
-    }
-
-    /// If the outcome is unknown after the usual time, this goes on as long as `goes_on` returns true.
-    async fn operate_while(
-        &self,
-        operation: Operation,
-        goes_on: impl Fn() -> bool,
-    ) -> Result<Done, ClientError> {
-        self.check(|_| Ok(())).await?;
-        let space = self.shared.command_bytes.take(COMMAND_BYTES + operation_bytes(&operation) as u64);
-        let _space = space.map_err(|reason| self.here(reason))?;
-        let compacted = if let Operation::Compact { revision } = operation { revision } else { 0 };
-        let _running = Running::begin(&self.shared.pending);
-        loop {
-            let session = self.session().await?;
-            match session.operate_for(self.caller.clone(), operation.clone(), &goes_on).await {
-                Err(ClientError::NotDone(ClientReason::Refused(Refusal::SessionExpired { .. }))) => {
-                    self.forget(&session);
-                }
-                Err(error) => {
-                    if !matches!(error.reason(), ClientReason::Refused(_)) {
-                        self.shared.failed.fetch_add(1, Ordering::Relaxed);
-                    }
-                    return Err(error);
-                }
-                Ok(done) => {
-                    let auth = match done.result {
-                        OperationResult::AuthChanged { revision } => revision,
-                        _ => 0,
-                    };
-                    let is_in = |reader: &KvReader| {
-                        reader.revision() >= done.revision
-                            && (compacted == 0 || reader.compacted() >= compacted)
-                            && (auth == 0 || reader.auth().revision() >= auth)
-                    };
-                    self.wait_until(is_in).await;
-                    return Ok(done);
-                }
-            }
-        }
-    }
-
-    /// Waits until this member's state includes something. Gives up if it is far behind or cut off.
-    async fn wait_until(&self, is_in: impl Fn(&KvReader) -> bool) {
-        let service = &self.shared.service;
-        let Some(node) = service.node() else { return };
-        let deadline = service.clock.now() + BEHIND_MAX;
-        while !is_in(&node.reader) && service.clock.now() < deadline {
-            let mut applied = pin!(node.watches.applied().notified());
-            // From here on no notification is missed.
-            applied.as_mut().enable();
-            if !is_in(&node.reader) {
-                let _ = clock::timeout_at(&*service.clock, deadline, applied).await;
-            }
-        }
-    }
-
-    /// Executes a transaction exactly once. One that changes nothing is a linearizable read, without a log entry.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn txn(&self, txn: Txn) -> Result<Done, ClientError> {
-        let operation = Operation::Txn(txn);
-        if operation.changes() {
-            return self.operate(operation).await;
-        }
-        let service = &self.shared.service;
-        let here = |reason| self.here(reason);
-        service.options.requests.check(&operation).map_err(|limit| here(limit.into()))?;
-        let _space = service.space_for_read(0).map_err(here)?;
-        let reader = self.up_to_date(Consistency::Linearizable).await?.reader.clone();
-        let operation = Arc::new(operation);
-        let mut size = AnswerSize::Small;
-        loop {
-            let _place = self.place_for_range(size).await;
-            let (reader, caller, operation) = (reader.clone(), self.caller.clone(), Arc::clone(&operation));
-            let bytes_max = TXN_RANGES_BYTES_MAX.min(size.bytes_max() as u64);
-            let read = move || reader.execute(&caller, &operation, bytes_max);
-            let done = run_on(&service.worker, read).await.map_err(here)?;
-            if let Some((revision, result)) = done.map_err(|error| self.read_failed(error))? {
-                return Ok(Done { revision, result });
-            }
-            if size == AnswerSize::Large {
-                return Err(ClientReason::Refused(Refusal::AnswerTooLarge).into());
-            }
-            size = AnswerSize::Large;
-        }
-    }
-
-    fn current_session(&self) -> std::sync::MutexGuard<'_, Option<Arc<Session>>> {
-        self.shared.session.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn session(&self) -> Result<Arc<Session>, ClientError> {
-        if let Some(session) = &*self.current_session() {
-            return Ok(Arc::clone(session));
-        }
-        // While there is no leader, requests wait for one another here. All together must not take longer than one.
-        let opening = Box::pin(self.open_session());
-        let opened = clock::timeout(&*self.shared.service.clock, REQUEST_TIMEOUT, opening).await;
-        opened.unwrap_or_else(|clock::Elapsed| {
-            let after_ms = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-            Err(ClientReason::TimedOut { after_ms, last: None }.into())
-        })
-    }
-
-    async fn open_session(&self) -> Result<Arc<Session>, ClientError> {
-        let _one = self.shared.opening.lock().await;
-        if let Some(session) = &*self.current_session() {
-            return Ok(Arc::clone(session));
-        }
-        let session = Arc::new(self.shared.client.session(SESSION_TTL).await?);
-        *self.current_session() = Some(Arc::clone(&session));
-        Ok(session)
-    }
-
-    /// The next command opens a new session.
-    fn forget(&self, expired: &Arc<Session>) {
-        self.current_session().take_if(|session| Arc::ptr_eq(session, expired));
-    }
-
-    /// The large answers that clients have not read yet. A front end counts its own.
-    #[must_use]
-    pub fn unread(&self) -> &Unread {
-        &self.shared.unread
-    }
-
-    /// Waits until a range with an answer of this size may be read. Answers are in memory until their clients have read
-    /// them.
-    async fn place_for_range(&self, size: AnswerSize) -> Place {
-        let Shared { small_ranges, large_ranges, unread, .. } = &*self.shared;
-        let ranges = if size == AnswerSize::Small { small_ranges } else { large_ranges };
-        let place = ranges.enter().await;
-        unread.has_room(size).await;
-        place
-    }
-
-    /// Reads a whole range from this member's state.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn range(&self, range: Range, consistency: Consistency) -> Result<RangeResult, ClientError> {
-        let service = &self.shared.service;
-        let here = |reason| self.here(reason);
-        service.options.requests.check_read(&range.range).map_err(|limit| here(limit.into()))?;
-        let _space = service.space_for_read(range_bytes(&range.range)).map_err(here)?;
-        let node = self.up_to_date(consistency).await?;
-        let is_single = matches!(range.range, KeyRange::Key(_));
-        if is_single {
-            // To read the disk here would block all connections.
-            let cached = node.reader.cached(&self.caller, &range, &Page::default());
-            if let Some(result) = cached.map_err(|error| self.read_failed(error))? {
-                return Ok(result);
-            }
-        }
-        // Few reads of a single key need this, so the others need no space for it.
-        Box::pin(self.range_from_worker(&node.reader, range, is_single)).await
-    }
-
-    async fn range_from_worker(
-        &self,
-        reader: &KvReader,
-        range: Range,
-        is_single: bool,
-    ) -> Result<RangeResult, ClientError> {
-        let mut size = AnswerSize::Small;
-        loop {
-            let _place = if is_single { None } else { Some(self.place_for_range(size).await) };
-            let bytes_max = if is_single { usize::MAX } else { size.bytes_max() };
-            let (reader, caller, range) = (reader.clone(), self.caller.clone(), range.clone());
-            let read = self.shared.service.read_in_steps(reader, caller, (range, Page::default()), bytes_max);
-            let read = read.await.map_err(|reason| self.here(reason))?;
-            if let Some(result) = read.map_err(|error| self.read_failed(error))? {
-                return Ok(result);
-            }
-            size = AnswerSize::Large;
         }
     }
 
@@ -689,10 +378,6 @@ impl Net for MemberNet {
     fn listen(&self, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
-}
-
-fn refused(error: AuthError) -> ClientError {
-    ClientReason::Refused(error.into()).into()
 }
 
 /// Lets a client in this process call the server directly.

@@ -1,0 +1,121 @@
+//! Finds out who a caller is, and what it may do.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::Api;
+use crate::auth::{Auth, Rights};
+use crate::client::{ClientError, ClientReason, Consistency};
+use crate::command::{AuthError, Caller};
+use crate::server::service::Attached;
+
+impl Api {
+    /// Finds the user that a token belongs to.
+    ///
+    /// # Errors
+    /// This member cannot judge the token yet, and cannot reach the cluster.
+    pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
+        let check = || {
+            let node = self.shared.service.node().ok_or(AuthError::Behind)?;
+            node.tokens.check(&node.reader.auth(), token, node.reader.cluster_time_ms())
+        };
+        let mut checked = check();
+        if checked == Err(AuthError::Behind) {
+            self.up_to_date(Consistency::Linearizable).await?;
+            checked = check();
+        }
+        Ok(match checked {
+            Ok(caller @ Caller::User { .. }) => caller,
+            Err(AuthError::NotEnabled) => Caller::Anonymous,
+            // The tokens of members are only for their own protocol.
+            Ok(_) | Err(_) => Caller::Unknown,
+        })
+    }
+
+    /// The user with this name, which the caller has proved by a certificate.
+    pub async fn user(&self, name: &str) -> Caller {
+        // If this fails, every request that depends on the user fails, too.
+        let _ = self.know_users().await;
+        let auth = self.shared.service.node().map(|node| node.reader.auth());
+        match auth.filter(|auth| auth.is_enabled()) {
+            Some(auth) => auth.caller(name).unwrap_or(Caller::Unknown),
+            None => Caller::Anonymous,
+        }
+    }
+
+    /// Signs a token for a caller who has proved who they are.
+    ///
+    /// # Errors
+    /// Authentication is disabled, the user has another password by now, or this member cannot reach the cluster.
+    pub async fn token(&self, caller: Caller) -> Result<Bytes, ClientError> {
+        // The commands of the session keep cluster time close to the real time, so that the token gets its full life.
+        self.session().await?;
+        let reader = &self.up_to_date(Consistency::Linearizable).await?.reader;
+        let auth = reader.auth();
+        if !auth.is_enabled() {
+            return Err(refused(AuthError::NotEnabled));
+        }
+        auth.rights(&caller).map_err(refused)?;
+        Ok(auth.sign(caller, reader.cluster_time_ms()))
+    }
+
+    /// The users and roles.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn auth(&self) -> Result<Arc<Auth>, ClientError> {
+        Ok(self.up_to_date(Consistency::Linearizable).await?.reader.auth())
+    }
+
+    /// The users and roles, for requests about this member alone. Without a majority, they are those that it knows.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn auth_of_member(&self) -> Result<Arc<Auth>, ClientError> {
+        Ok(self.newest().await?.reader.auth())
+    }
+
+    /// Waits until this member knows the users. Just after its start, it may not even know that authentication is enabled.
+    ///
+    /// # Errors
+    /// This member cannot reach the cluster.
+    pub async fn know_users(&self) -> Result<(), ClientError> {
+        let has_caught_up = |node: &Attached| node.has_caught_up.load(Ordering::Relaxed);
+        if !self.shared.service.node().is_some_and(has_caught_up) {
+            self.up_to_date(Consistency::Linearizable).await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses the caller while authentication is enabled, unless it is a user whose rights pass `check`.
+    ///
+    /// # Errors
+    /// The caller is refused, or this member cannot reach the cluster.
+    pub async fn check(
+        &self,
+        check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
+    ) -> Result<(), ClientError> {
+        self.know_users().await?;
+        if self.check_here(&check).is_ok() {
+            return Ok(());
+        }
+        // This member may not know the newest roles yet.
+        let _ = self.up_to_date(Consistency::Linearizable).await;
+        self.check_here(&check).map_err(refused)
+    }
+
+    /// Like [`check`](Self::check), as far as this member knows now. Call [`know_users`](Self::know_users) first.
+    ///
+    /// # Errors
+    /// The caller is refused.
+    pub fn check_here(&self, check: impl Fn(Rights<'_>) -> Result<(), AuthError>) -> Result<(), AuthError> {
+        let node = self.shared.service.node().ok_or(AuthError::Behind)?;
+        check(node.reader.auth().rights(&self.caller)?)
+    }
+}
+
+fn refused(error: AuthError) -> ClientError {
+    ClientReason::Refused(error.into()).into()
+}
