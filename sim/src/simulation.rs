@@ -52,8 +52,6 @@ const HEAL_NS_MAX: u64 = 120 * SECOND;
 const WATCH_NS: u64 = 20 * MILLISECOND;
 /// How often one of the nodes is asked for a read index. Any member must answer, whatever happens to its messages.
 const READ_NS: u64 = 100 * MILLISECOND;
-/// How often nodes are asked for their status.
-const STATUS_NS: u64 = 200 * MILLISECOND;
 
 /// What a simulated run prints and writes.
 #[derive(clap::Args, Clone, Debug)]
@@ -244,7 +242,7 @@ impl Simulation {
     }
 
     async fn watch_until(&self, end_ns: u64) -> Result<(), Failure> {
-        let (mut next_status_ns, mut next_read_ns, mut readers) = (0, 0, Vec::new());
+        let (mut next_read_ns, mut readers) = (0, Vec::new());
         while self.context.time.now_ns() < end_ns {
             self.context.time.sleep(WATCH_NS).await;
             self.check_safety()?;
@@ -255,10 +253,7 @@ impl Simulation {
                 }
                 readers.pop().into_iter().for_each(|node| self.cluster.begin_read(node, node));
             }
-            if self.context.time.now_ns() >= next_status_ns {
-                next_status_ns = self.context.time.now_ns() + STATUS_NS;
-                self.snapshot_delays().await?;
-            }
+            self.snapshot_delays().await?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Receives the nodes' reports, and passes them to the trace and to the invariants.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -177,6 +177,13 @@ impl Watch {
     pub(crate) fn transfers_to(&self, node: u8) -> BTreeMap<u8, SnapshotTransfer> {
         let transfers = self.transfers.lock();
         transfers.range((node, 0)..=(node, u8::MAX)).map(|((_, from), transfer)| (*from, *transfer)).collect()
+    }
+
+    /// The nodes that have begun to send a snapshot, and have not reported its end.
+    pub(crate) fn snapshot_senders(&self) -> BTreeSet<u8> {
+        let transfers = self.transfers.lock();
+        let running = transfers.iter().filter(|(_, transfer)| transfer.stage == TransferStage::Begun);
+        running.map(|((_, from), _)| *from).collect()
     }
 
     pub(crate) fn was_ready(&self, node: u8) -> bool {

@@ -31,6 +31,8 @@ pub fn holds(disk: &SimDisk, dir: &Path, node: NodeId, stored: Index, entry: Log
 /// What a node finds in the log below `dir`. `None` if there is no log, or it cannot be opened. Changes `image`.
 pub fn recovered(image: SimDisk, dir: &Path, node: NodeId, stored: Index) -> Option<Recovered> {
     image.trim();
+    // Opening may start a segment, of another size than the node's.
+    image.set_free(None);
     let image: SharedDisk = Arc::new(image);
     let identity = raft::identity::open(&*image, dir, node, 0).ok()?;
     let cluster = identity.cluster.filter(|_| identity.log_created)?;

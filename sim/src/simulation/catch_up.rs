@@ -13,12 +13,14 @@ use std::collections::{BTreeSet, VecDeque};
 use madsim::task::JoinHandle;
 use raft::core::{Index, NodeId};
 
-use super::{HEAL_NS_MAX, MILLISECOND, SECOND, STATUS_NS, Simulation, WATCH_NS};
+use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
 use crate::cluster::host;
 use crate::healed_nodes::is_enough;
 use crate::random::Random;
 use crate::report::Failure;
 
+/// How often nodes are asked for their status.
+const STATUS_NS: u64 = 200 * MILLISECOND;
 /// How many of 1,000 runs check this although no member can be cut off.
 const CHECKED_PER_MILLE: u32 = 500;
 /// A member has caught up when it has applied what another one had applied this long ago.

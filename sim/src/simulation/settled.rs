@@ -34,7 +34,7 @@ impl Simulation {
         else {
             return Ok(());
         };
-        for node in self.cluster.nodes() {
+        for node in self.cluster.watch().snapshot_senders() {
             let Some(view) = self.cluster.view(node) else { continue };
             let status = self.answer(WATCH_NS, view.raft().status()).await.flatten();
             let Some(delay) = status.map(|status| status.snapshot_delay) else { continue };
