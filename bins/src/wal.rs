@@ -169,6 +169,9 @@ fn text(seen: &Inspection, with_entries: bool) -> String {
         lines.push(format!(
             "LOST: the entries up to {lost}; the node fetches them from the other members when it starts"
         ));
+        if seen.fault.is_some() {
+            lines.push("nothing is lost if the node's store has the entries of the damaged file".to_owned());
+        }
     }
     lines.push(if seen.is_clean() { "clean".to_owned() } else { "not clean".to_owned() });
     lines.join("\n")

@@ -94,6 +94,8 @@ fn damage_to_old_entries_is_found_after_a_shutdown_and_loses_nothing() {
         let limits =
             [("segment_bytes", 4 << 20), ("scrub_bytes_per_second", 64 << 20), ("checkpoint_bytes", 2 << 20)];
         cluster.limit(id, &limits);
+        // The new snapshot must not wait for a measurement of the free space.
+        cluster.limit(id, &[("free_low_bytes", 0)]);
     }
     cluster.start_all();
     cluster.wait_for_leader();

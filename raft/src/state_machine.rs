@@ -148,8 +148,8 @@ pub trait StateMachine: Send + 'static {
     /// The response to a command.
     type Response: Send + 'static;
 
-    /// The last applied entry. After opening, this is the last entry in the store. Later entries are then applied again
-    /// from the log.
+    /// The last applied entry. After opening, this is the last entry in the store, and it must be durable. Later entries
+    /// are then applied again from the log.
     fn applied(&self) -> Applied;
 
     /// Applies consecutive entries, starting after [`applied`](Self::applied), and returns one response per entry. Data

@@ -112,6 +112,8 @@ impl SledOptions {
             return Ok(None);
         }
         remove_half_written_snapshots(&dir)?;
+        // The last process may have been killed before its fsync. The node relies on what it finds here.
+        entries(&dir)?.iter().try_for_each(|path| sync_path(path))?;
         match open_db(&dir, self) {
             Ok(db) => Ok(Some(self.store(db, dir))),
             // sled compares the settings in `conf` with ours even if their checksum is wrong.

@@ -107,7 +107,8 @@ impl Versions {
             return Ok(value);
         }
         let value = self.value(stamp)?;
-        self.cache.insert(stamp.position(), value.clone());
+        // A copy, because the value may keep its whole block in memory.
+        self.cache.insert(stamp.position(), Bytes::copy_from_slice(&value));
         Ok(value)
     }
 

@@ -1,6 +1,6 @@
 //! Keeps the cluster safe when a node's disk lost entries that the node had acknowledged.
 //!
-//! Raft relies on every node to remember what it acknowledged (§3.8). If the durable log is damaged, everything after
+//! Raft relies on every node to remember what it acknowledged (§3.8). If newer entries are damaged, everything after
 //! the damage is lost, and a committed entry may no longer be on a quorum of disks. The cluster stays safe by
 //! restricting who can be elected. The idea comes from Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
 //! Storage", FAST 2018.

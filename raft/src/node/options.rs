@@ -114,7 +114,7 @@ pub struct NodeOptions {
     /// The size of the chunks in which a snapshot is sent, up to 1 MiB. If the connection breaks, only whole chunks are
     /// kept.
     pub snapshot_chunk_bytes: usize,
-    /// How much of the durable log is verified per second; 0 turns verification off.
+    /// How much of the durable log is verified per second; 0 turns this off, and every start then verifies all of it.
     pub scrub_bytes_per_second: u64,
     /// How much of the applied log stays in memory for followers that are behind. Followers that are further behind get
     /// entries from disk.

@@ -26,9 +26,9 @@ pub struct Inspection {
     pub hard_state: HardState,
     /// The entry before the first one.
     pub prev: LogId,
-    /// The entries that a node would start with.
+    /// The entries up to the first damage.
     pub entries: Vec<Entry>,
-    /// Damage that a node would find, and repair from the other members, if it started now.
+    /// The first damage. If the node's store has the entries of that segment, the node keeps all later ones.
     pub fault: Option<Fault>,
     /// The last entry that the log may have held, if it lost entries to damage.
     pub lost: Option<LogId>,

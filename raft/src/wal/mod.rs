@@ -40,7 +40,7 @@
 //! while the log is written.
 //!
 //! # Not supported
-//! Valid records after damage are not used; a leader sends them again. An old copy of the whole log that was restored
+//! Valid records after damage to newer entries are not used; a leader sends them again. An old copy of the whole log that was restored
 //! is not detected.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
@@ -304,7 +304,7 @@ impl Wal {
         Self::open_if(disk, dir, identity, options, Retain::default(), |_, _| true)
     }
 
-    /// Like [`open`](Self::open), but loads only the entries that `retain` selects, and opens a damaged log only if
+    /// Like [`open`](Self::open), but loads only the entries that `retain` selects, and cuts off a damaged log only if
     /// `may_cut` returns true. Otherwise the log stays as it is. `may_cut` receives the last lost entry, if any, and
     /// the newest configuration that can still be read, which may be after the damage.
     ///

@@ -1,11 +1,11 @@
 //! Verifies older segments in the background.
 //!
-//! A running node serves entries from memory, and reads most of its log only at the next start. Damage would be found
+//! A running node serves entries from memory, and reads most of its log only after a crash. Damage would be found
 //! only then, perhaps on many members at once. So the checksums of all segments that are no longer appended to are
 //! verified again and again, a little at a time.
 //!
-//! If there is damage, the call fails and the node stops. Its next start truncates the log there and gets the lost
-//! entries from other members (`recovery`). Rewriting the segment from memory would avoid the stop. But a disk that has
+//! If there is damage, the call fails and the node stops. Its next start removes the damaged part, and gets
+//! missing entries from other members (`recovery`). Rewriting the segment from memory would avoid the stop. But a disk that has
 //! just lost data should not get this node's only other copy, and a single way to repair is easier to get right.
 //!
 //! The operating system may answer from its page cache. Damage on the disk is then found only after the page has left

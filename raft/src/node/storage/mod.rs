@@ -99,7 +99,7 @@ impl<S: StateMachine> Storage<S> {
         options: &NodeOptions,
         (log, log_reads): (LogWriter, LogReads),
         machine: MachineWorker<S>,
-        snapshots: Snapshots,
+        mut snapshots: Snapshots,
         space: SpaceWatch,
         (applied, wal): (LogId, WalStats),
     ) -> Self {
@@ -110,6 +110,10 @@ impl<S: StateMachine> Storage<S> {
             scrub_bytes_per_tick: u64::try_from(per_tick).unwrap_or(u64::MAX),
         };
         let checkpoints = Checkpoints::new(options.checkpoint_bytes, applied, machine.has_cleanup());
+        // If the space is measured, a missing snapshot waits for that.
+        if options.space.low_bytes == 0 && snapshots.is_awaited() && snapshots.begin(&space) {
+            machine.snapshot();
+        }
         Self {
             log,
             log_reads,
@@ -316,7 +320,10 @@ impl<S: StateMachine> Storage<S> {
     /// Closes the log and the state machine. Call this last, when nobody waits for completions any more.
     /// `failed` gets the error if the log cannot be closed.
     pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
-        self.log.close(failed);
+        // The start after a closed log leaves old segments to the background check.
+        if self.limits.scrub_bytes_per_tick > 0 {
+            self.log.close(failed);
+        }
         self.machine.close();
     }
 
