@@ -1,30 +1,66 @@
-//! Sends the frames of small answers together.
+//! Sends many frames with one system call.
 //!
-//! The HTTP library copies small frames into one buffer, and writes each larger one separately. The limit is 256
-//! bytes if the stream can write from several buffers at once, and 1 KiB if not. So this stream does not say that it
-//! can. It also holds back small writes until more follows, or until the stream is flushed.
+//! The HTTP library copies small frames into one buffer, and writes and flushes each larger one separately. The limit is
+//! 256 bytes if the stream can write from several buffers at once, and 1 KiB if not. So this stream does not say that it
+//! can. It also holds back writes until the library has nothing more to send for now.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Writes are held back up to this size in all.
-const HELD_BYTES_MAX: usize = 4 << 10;
+const HELD_BYTES_MAX: usize = 112 << 10;
+/// A larger buffer is freed when it is empty, because most connections are idle.
+const IDLE_BYTES_MAX: usize = 16 << 10;
 
-/// A stream that joins a small write with the one after it.
-pub(crate) struct JoinedWrites<S> {
+/// A stream that joins writes. Clones are the same stream.
+pub(crate) struct JoinedWrites<S>(Arc<Mutex<State<S>>>);
+
+struct State<S> {
     stream: S,
     /// What was written, but not sent yet.
     held: Vec<u8>,
+    /// Whether flushes wait for the end of [`JoinedWrites::poll_joined`].
+    is_joining: bool,
+}
+
+impl<S> Clone for JoinedWrites<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
 }
 
 impl<S: AsyncWrite + Unpin> JoinedWrites<S> {
-    pub(crate) const fn new(stream: S) -> Self {
-        Self { stream, held: Vec::new() }
+    pub(crate) fn new(stream: S) -> Self {
+        Self(Arc::new(Mutex::new(State { stream, held: Vec::new(), is_joining: false })))
     }
 
+    /// Polls a future that writes to this stream. Its flushes become a single one at the end.
+    pub(crate) fn poll_joined<F: Future>(
+        &self,
+        cx: &mut Context<'_>,
+        future: Pin<&mut F>,
+    ) -> Poll<F::Output> {
+        self.lock().is_joining = true;
+        let polled = future.poll(cx);
+        let mut state = self.lock();
+        state.is_joining = false;
+        // If the stream is full, the task is polled again. If it is broken, the next read or write fails.
+        let _ = state.poll_flush(cx);
+        polled
+    }
+}
+
+impl<S> JoinedWrites<S> {
+    fn lock(&self) -> MutexGuard<'_, State<S>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
     /// Sends what is held, and the beginning of `more` with it. Returns how much of `more` was sent.
     fn poll_send(&mut self, cx: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
         while !self.held.is_empty() {
@@ -41,35 +77,51 @@ impl<S: AsyncWrite + Unpin> JoinedWrites<S> {
         }
         if more.is_empty() { Poll::Ready(Ok(0)) } else { Pin::new(&mut self.stream).poll_write(cx, more) }
     }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_joining {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_send(cx, &[]))?;
+        if self.held.capacity() > IDLE_BYTES_MAX {
+            self.held = Vec::new();
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for JoinedWrites<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.held.len() + bytes.len() <= HELD_BYTES_MAX {
-            self.held.extend_from_slice(bytes);
-            return Poll::Ready(Ok(bytes.len()));
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.lock();
+        let held = &mut state.held;
+        if held.len() + bytes.len() > HELD_BYTES_MAX {
+            return state.poll_send(cx, bytes);
         }
-        self.poll_send(cx, bytes)
+        if held.len() + bytes.len() > IDLE_BYTES_MAX {
+            held.reserve_exact(HELD_BYTES_MAX - held.len());
+        }
+        held.extend_from_slice(bytes);
+        Poll::Ready(Ok(bytes.len()))
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_send(cx, &[]))?;
-        Pin::new(&mut self.stream).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.lock().poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_send(cx, &[]))?;
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.lock();
+        ready!(state.poll_send(cx, &[]))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for JoinedWrites<S> {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        Pin::new(&mut self.lock().stream).poll_read(cx, buffer)
     }
 }
 
@@ -112,20 +164,42 @@ mod tests {
         }
     }
 
+    fn content() -> Vec<u8> {
+        (0..300_000_u32).map(|n| (n % 251) as u8).collect()
+    }
+
     #[test]
     fn small_writes_are_sent_with_the_next_large_one_or_by_a_flush() {
-        let content: Vec<u8> = (0..20_000_u32).map(|n| (n % 251) as u8).collect();
+        let content = content();
         for bytes_max in [usize::MAX, 7_000, 1_001] {
             let mut stream = JoinedWrites::new(Recorder { bytes_max, calls: Vec::new() });
-            let calls = [(0, 10), (10, 900), (900, 19_000), (19_000, 20_000)].map(|(from, to)| {
+            let calls = [(0, 10), (10, 20_000), (20_000, 299_000), (299_000, 300_000)].map(|(from, to)| {
                 stream.write_all(&content[from..to]).now_or_never().unwrap().unwrap();
-                stream.stream.calls.len()
+                stream.lock().stream.calls.len()
             });
             assert!(bytes_max < usize::MAX || calls == [0, 0, 1, 1], "{calls:?}");
             stream.flush().now_or_never().unwrap().unwrap();
-            assert!(bytes_max < usize::MAX || stream.stream.calls.len() == 2);
-            assert!(stream.stream.calls.concat() == content);
+            let state = stream.lock();
+            assert!(bytes_max < usize::MAX || state.stream.calls.len() == 2);
+            assert!(state.stream.calls.concat() == content);
+            assert!(state.held.capacity() <= IDLE_BYTES_MAX);
         }
+    }
+
+    #[test]
+    fn the_flushes_of_one_poll_are_joined() {
+        let stream = JoinedWrites::new(Recorder { bytes_max: usize::MAX, calls: Vec::new() });
+        let mut writer = stream.clone();
+        let mut writing = std::pin::pin!(async {
+            for frame in content().chunks(16 << 10) {
+                writer.write_all(frame).await.unwrap();
+                writer.flush().await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+        assert!(std::future::poll_fn(|cx| stream.poll_joined(cx, writing.as_mut())).now_or_never().is_none());
+        let calls = &stream.lock().stream.calls;
+        assert!(calls.len() == 3 && calls.concat() == content(), "{} calls", calls.len());
     }
 
     #[test]

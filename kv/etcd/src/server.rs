@@ -1,6 +1,7 @@
 //! HTTP connections. gRPC requests go to the services, and all others to the JSON gateway and the pages for operators.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,13 +153,14 @@ impl FrontEnd for Server {
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .keep_alive_interval(PROBE_AFTER)
                 .keep_alive_timeout(PROBE_TIMEOUT);
-            let stream = TokioIo::new(JoinedWrites::new(repaired(stream)));
-            let mut connection = pin!(builder.serve_connection_with_upgrades(stream, service));
+            let stream = JoinedWrites::new(repaired(stream));
+            let mut connection =
+                pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
             let (api, all_answers) = (&shared.api, shared.api.unread());
             let (pause, others_wait) = (|| api.sleep(CHECK_INTERVAL), || all_answers.is_awaited());
             let ended = tokio::select! {
                 biased;
-                ended = connection.as_mut() => ended,
+                ended = poll_fn(|cx| stream.poll_joined(cx, connection.as_mut())) => ended,
                 () = answers.until_stuck(pause, others_wait) => {
                     tracing::warn!(%from, "closed a connection: the client reads a large answer too slowly");
                     return;

@@ -29,8 +29,7 @@ use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
-use crate::unary;
-use crate::watch::Watch;
+use crate::{unary, watch};
 
 /// The maximum size of a message. It may be larger than the limit on keys and values.
 pub(crate) fn message_bytes_max(api: &Api) -> usize {
@@ -121,7 +120,7 @@ where
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api))),
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api))),
         Some("etcdserverpb.Watch") => {
-            Watch { api, progress_interval: options.progress_interval }.call(request).await
+            watch::call(&api, options.progress_interval, request).unwrap_or_else(Status::into_http)
         }
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
         Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),

@@ -23,7 +23,7 @@ use tonic::codegen::StdError;
 use crate::background;
 use crate::error::Error;
 
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// How many large answers are encoded at the same time. Others wait.
 static PLACES: Semaphore = Semaphore::const_new(2);
@@ -57,7 +57,7 @@ where
 }
 
 /// Whether the client may compress its message. Fails if it does so in another way.
-fn is_gzip(headers: &HeaderMap) -> Result<bool, Status> {
+pub(crate) fn is_gzip(headers: &HeaderMap) -> Result<bool, Status> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(false),
         Some(b"gzip") => Ok(true),
@@ -126,15 +126,25 @@ async fn answer(message: impl Message + 'static) -> Result<Response<Body>, Statu
 }
 
 fn encode(message: &impl Message, bytes: usize) -> Result<Response<Body>, Status> {
-    let too_large = |_| Status::resource_exhausted("the answer has more than 4 GiB; ask for fewer keys");
-    let length = u32::try_from(bytes).map_err(too_large)?;
+    let prefix = prefix(bytes)?;
     let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes);
-    framed.push(0);
-    framed.extend_from_slice(&length.to_be_bytes());
+    framed.extend_from_slice(&prefix);
     message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
-    let mut response = Response::new(Body::new(Answer::Message(framed.into())));
+    Ok(response(Body::new(Answer::Message(framed.into()))))
+}
+
+/// What comes before a message of this size.
+pub(crate) fn prefix(bytes: usize) -> Result<[u8; PREFIX_BYTES], Status> {
+    let too_large = |_| Status::resource_exhausted("the answer has more than 4 GiB; ask for fewer keys");
+    let [a, b, c, d] = u32::try_from(bytes).map_err(too_large)?.to_be_bytes();
+    Ok([0, a, b, c, d])
+}
+
+/// A gRPC response whose status follows its body.
+pub(crate) fn response(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
     *response.headers_mut() = only(header::CONTENT_TYPE, "application/grpc");
-    Ok(response)
+    response
 }
 
 /// A single header. A new map would allocate space for six.

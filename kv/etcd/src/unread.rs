@@ -49,7 +49,7 @@ impl Answers {
     pub(crate) fn send(&self, answer: Response<Body>) -> Response<Body> {
         let announced = answer.extensions().get::<Large>().map_or(0, |large| large.0);
         answer.map(|body| {
-            let bytes = announced.max(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX));
+            let bytes = announced.max(known_bytes(&body));
             let counted = (bytes > PIECE_BYTES).then(|| self.count(bytes));
             Body::new(Sending { body, rest: Bytes::new(), answers: self.clone(), counted })
         })
@@ -81,6 +81,11 @@ impl Answers {
             before = now;
         }
     }
+}
+
+/// How much of the rest of a body is already in memory.
+fn known_bytes(body: &Body) -> usize {
+    usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX)
 }
 
 /// An answer that is being sent.
@@ -120,18 +125,21 @@ impl http_body::Body for Sending {
                 ended => return Poll::Ready(ended),
             };
             let data = match frame.into_data() {
-                Ok(data) if data.len() > PIECE_BYTES => data,
-                Ok(data) => return Poll::Ready(Some(Ok(Frame::data(data)))),
+                Ok(data) => data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
-            self.counted = Some(self.answers.count(data.len()));
+            let bytes = data.len().saturating_add(known_bytes(&self.body));
+            self.counted = (bytes > PIECE_BYTES).then(|| self.answers.count(bytes));
+            if self.counted.is_none() {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
             self.rest = data;
         }
         // The connection asks for the next piece when the client has taken the one before.
         let bytes = self.rest.len().min(PIECE_BYTES);
         let piece = self.rest.split_to(bytes);
         self.answers.read.fetch_add(piece.len() as u64, Ordering::Relaxed);
-        if self.rest.is_empty() {
+        if self.rest.is_empty() && known_bytes(&self.body) == 0 {
             self.counted = None;
         }
         Poll::Ready(Some(Ok(Frame::data(piece))))
@@ -213,6 +221,37 @@ mod tests {
             assert!([first, rest].concat() == whole);
             assert!(!stops(false) && !stops(true), "the client has read everything");
         }
+    }
+
+    /// An answer of this many small frames, as a watch sends them.
+    struct Frames(usize);
+
+    impl http_body::Body for Frames {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            self.0 -= 1;
+            Poll::Ready(Some(Ok(Frame::data(vec![0; PIECE_BYTES / 2].into()))))
+        }
+
+        fn size_hint(&self) -> SizeHint {
+            SizeHint::with_exact((self.0 * PIECE_BYTES / 2) as u64)
+        }
+    }
+
+    #[test]
+    fn a_large_answer_in_small_frames_counts_too() {
+        let answers = Answers::new(Unread::new(1));
+        let mut body = answers.send(Response::new(Body::new(Frames(4)))).into_body();
+        let stuck = [(); 4].map(|()| {
+            piece(&mut body);
+            is_stuck(&answers, SILENT_CHECKS_MAX + 1, false, || {})
+        });
+        assert_eq!(stuck, [true, true, false, false]);
     }
 
     #[test]

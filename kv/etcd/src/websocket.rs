@@ -11,6 +11,7 @@ use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -68,9 +69,11 @@ where
     let has_token = token(request.headers()).is_some();
     let upgraded = hyper::upgrade::on(request);
     let session = async move {
-        let Ok(upgraded) = upgraded.await else { return };
+        let Ok(mut upgraded) = upgraded.await.map(TokioIo::new) else { return };
+        // The connection may still hold back the answer to the request.
+        let Ok(()) = upgraded.flush().await else { return };
         let config = WebSocketConfig::default().max_message_size(Some(message_bytes_max));
-        let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config));
+        let socket = WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config));
         let (mut answers, mut messages) = socket.await.split();
         let (sender, mut requests) = mpsc::channel(1);
         let reading = async {

@@ -8,51 +8,34 @@ mod watches;
 
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use kv::server::Api;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::codegen::StdError;
-use tonic::server::{Grpc, StreamingService};
+use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
+use tonic_prost::ProstDecoder;
 
-use crate::proto::etcdserverpb as pb;
-use crate::stream;
-use message::{Codec, Outgoing};
+use crate::{stream, unary};
+use message::Responses;
 use watches::Watches;
 
-/// The service.
-#[derive(Clone)]
-pub(crate) struct Watch {
-    pub(crate) api: Api,
-    /// How often a watch without events reports its progress, if the client wants that.
-    pub(crate) progress_interval: Duration,
-}
-
-impl Watch {
-    /// Answers the service's only method.
-    pub(crate) fn call<B>(&self, request: Request<B>) -> BoxFuture<'static, Response<Body>>
-    where
-        B: http_body::Body + Send + 'static,
-        B::Error: Into<StdError> + Send + 'static,
-    {
-        let service = self.clone();
-        let mut grpc = Grpc::new(Codec).accept_compressed(CompressionEncoding::Gzip);
-        async move { grpc.streaming(service, request).await }.boxed()
-    }
-}
-
-impl StreamingService<pb::WatchRequest> for Watch {
-    type Response = Outgoing;
-    type ResponseStream = BoxStream<'static, Result<Outgoing, Status>>;
-    type Future = std::future::Ready<Result<tonic::Response<Self::ResponseStream>, Status>>;
-
-    fn call(&mut self, request: tonic::Request<Streaming<pb::WatchRequest>>) -> Self::Future {
-        let needs_leader = stream::needs_leader(request.metadata());
-        let responses = Watches::new(self.api.clone(), request.into_inner(), self.progress_interval);
-        std::future::ready(Ok(tonic::Response::new(stream::guard(responses, &self.api, needs_leader))))
-    }
+/// Answers the service's only method. A watch without events reports its progress after each `progress_interval`, if the
+/// client wants that.
+pub(crate) fn call<B>(
+    api: &Api,
+    progress_interval: Duration,
+    request: Request<B>,
+) -> Result<Response<Body>, Status>
+where
+    B: http_body::Body + Send + 'static,
+    B::Error: Into<StdError>,
+{
+    let (parts, body) = request.into_parts();
+    let compression = unary::is_gzip(&parts.headers)?.then_some(CompressionEncoding::Gzip);
+    let needs_leader = stream::needs_leader(&MetadataMap::from_headers(parts.headers));
+    let requests = Streaming::new_request(ProstDecoder::default(), body, compression, None);
+    let responses = stream::guard(Watches::new(api.clone(), requests, progress_interval), api, needs_leader);
+    Ok(unary::response(Body::new(Responses::new(responses))))
 }
