@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use common::{Cluster, PATIENCE, code, env, run, sleep_ms, stderr};
+use common::{Cluster, PATIENCE, code, env, raftkv, run, sleep_ms, stderr};
 use kv::client::{Client, ClientOptions, Consistency, Writer};
 use kv::command::{KeyRange, Range};
 use raft::core::SplitMix64;
@@ -41,9 +41,13 @@ const KINDS: [(&str, &str, At); 14] = [
     ("ballast", "ballast", At::Random),
 ];
 
-/// Small, so that there are several segments.
-const LIMITS: [(&str, u64); 3] =
-    [("request_bytes", 1 << 20), ("segment_bytes", 2 << 20), ("ballast_bytes", 4 << 20)];
+/// Several small segments, which are verified quickly.
+const LIMITS: [(&str, u64); 4] = [
+    ("request_bytes", 1 << 20),
+    ("segment_bytes", 2 << 20),
+    ("ballast_bytes", 4 << 20),
+    ("scrub_bytes_per_second", 64 << 20),
+];
 /// The node whose files are damaged. It may or may not be the leader.
 const DAMAGED: usize = 2;
 
@@ -94,7 +98,7 @@ async fn all(client: &Client, consistency: Consistency) -> Option<BTreeMap<Vec<u
 /// The result of starting a node with a damaged file.
 #[derive(Debug, PartialEq)]
 enum Outcome {
-    /// It has the same data as the others.
+    /// It has the same data as the others, and its log has no damage.
     Repaired,
     /// It stopped with an error.
     Stopped(String),
@@ -158,7 +162,13 @@ impl DamageTest {
                 }
             }
             let status = || self.cluster.node_status(id);
-            if data.as_ref() == Some(&self.acked) && status().is_some_and(|s| s["damaged"].is_null()) {
+            // After a shutdown, only the background check finds damage in old segments.
+            let dir = self.cluster.data_dir(id);
+            let is_log_clean = || code(&raftkv(&["wal", "inspect", dir.to_str().unwrap()], "")) == 0;
+            if data.as_ref() == Some(&self.acked)
+                && status().is_some_and(|s| s["damaged"].is_null())
+                && is_log_clean()
+            {
                 return Outcome::Repaired;
             }
             run(sleep_ms(20));

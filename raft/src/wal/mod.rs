@@ -40,8 +40,8 @@
 //! while the log is written.
 //!
 //! # Not supported
-//! Valid records after damage to newer entries are not used; a leader sends them again. An old copy of the whole log that was restored
-//! is not detected.
+//! Valid records after damage to newer entries are not used; a leader sends them again. An old copy of the whole
+//! log that was restored is not detected.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
