@@ -37,20 +37,18 @@
 //!
 //! Damage to the last synced group before a crash looks like a torn write if no later marker covers the group.
 
-use std::collections::VecDeque;
 use std::path::PathBuf;
 
-use crate::core::{Entry, HardState, Index, LogId, Payload};
+use crate::core::{Entry, Index, LogId, Payload};
 use crate::mutant;
 
 use super::error::Context;
 use super::folder::{DamagedHeader, Files, Found, Segment, Unneeded};
 use super::format::{
-    Checked, HEADER_BYTES, Header, InForce, LogState, Record, Salt, SyncMarker, check_record, decode_record,
-    find_markers, peek_record,
+    HEADER_BYTES, Header, InForce, LogState, Record, Salt, decode_record, find_markers, peek_record,
 };
 use super::history::History;
-use super::walk::{Place, Walk};
+use super::replay::{Replay, Scan, corrupt};
 use super::{Fault, Retain, WalError, WalIdentity};
 
 /// The content of the segments.
@@ -91,27 +89,6 @@ pub(super) struct OpenEnd {
     pub(super) scan: Scan,
     /// At least this many bytes after the end were written, and are cut off.
     pub(super) torn_bytes: u64,
-}
-
-/// The valid part of a segment.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Scan {
-    /// The end of the last valid record.
-    pub(super) end: u64,
-    /// The checksum from which the next record's continues.
-    pub(super) chain: u32,
-    /// How often the segment had been opened.
-    pub(super) openings: u32,
-    /// Everything before this offset had been synced.
-    pub(super) synced: u64,
-}
-
-impl Scan {
-    /// Before the first record of a segment.
-    fn start_of(part: &Found) -> Self {
-        let start = part.header.records_at();
-        Self { end: start, chain: part.salt.chain(), openings: 0, synced: start }
-    }
 }
 
 /// A segment that counts.
@@ -394,17 +371,17 @@ impl Reading {
     }
 
     fn whole(mut self, end: OpenEnd) -> ScannedLog {
-        let Some(log) = self.log else { panic!("a log that was read") };
+        let Some(log) = self.log.take() else { panic!("a log that was read") };
         if let Some(segment) = self.segments.last_mut() {
             segment.last = log.last();
         }
-        log.scanned(self.segments, self.dropped, End::Open(end), self.old_fault)
+        self.scanned(log, End::Open(end))
     }
 
     /// The result if the log is damaged. `known` is the state that it had reached.
     fn damaged(mut self, known: LogState) -> ScannedLog {
-        let Some((fault, discards_from)) = self.damage else { panic!("no damage") };
-        let mut log = self.log.unwrap_or_else(|| Replay::starting_after(LogState::default(), None));
+        let Some((fault, discards_from)) = self.damage.take() else { panic!("no damage") };
+        let mut log = self.log.take().unwrap_or_else(|| Replay::starting_after(LogState::default(), None));
         // Terms never decrease in a log. So entries with a later term than the last one had were replaced, by segments
         // that are now dropped.
         let end = LogId { term: known.last.term, index: log.last().index };
@@ -426,8 +403,15 @@ impl Reading {
             lease_ms: self.lease_ms.max(known.lease_ms),
             damage: lost.filter(|lost| last < *lost),
         };
-        let end = End::Damaged { fault, discards_from, configuration: self.later_configuration };
-        log.scanned(self.segments, self.dropped, end, self.old_fault)
+        let end = End::Damaged { fault, discards_from, configuration: self.later_configuration.take() };
+        self.scanned(log, end)
+    }
+
+    fn scanned(self, log: Replay, end: End) -> ScannedLog {
+        let Replay { history, prev, entries, log_state, entries_bytes, .. } = log;
+        let Self { segments: live, dropped: dead, old_fault, .. } = self;
+        let entries = entries.into();
+        ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, end, old_fault }
     }
 }
 
@@ -511,10 +495,6 @@ fn segment_of(part: &Found, bytes: u64) -> Segment {
     Segment { path, bytes, salt: part.salt, records_at, prev, last: prev }
 }
 
-fn corrupt(part: &Found, offset: u64, reason: String) -> WalError {
-    WalError::Corrupt { path: part.path.clone(), offset, reason }
-}
-
 pub(super) fn read_all(part: &Found) -> Result<Vec<u8>, WalError> {
     let len = part.file.len().during("get the length of", &part.path)?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
@@ -557,182 +537,4 @@ pub(super) fn judge_tail(part: &Found, bytes: &[u8], scan: &mut Scan, last: LogI
         return Err(corrupt(part, scan.end, "the record here is incomplete".to_owned()));
     }
     Ok(Rest::Torn(torn_bytes))
-}
-
-/// The log as read so far.
-pub(super) struct Replay {
-    /// Covers all entries that were read and not truncated.
-    history: History,
-    /// The entry before `entries`.
-    pub(super) prev: LogId,
-    pub(super) entries: VecDeque<Entry>,
-    /// The state of the log after `entries`.
-    pub(super) log_state: LogState,
-    /// Which of the oldest entries to drop while reading. Invariant: no later segment truncates entries at or before
-    /// `retain.applied`.
-    retain: Retain,
-    /// The size of `entries`, and of all entries that were read and not truncated.
-    kept_bytes: u64,
-    entries_bytes: u64,
-}
-
-impl Replay {
-    /// An empty log that continues after `log_state`.
-    fn starting_after(log_state: LogState, configuration: InForce) -> Self {
-        let prev = log_state.last;
-        let (retain, entries) = (Retain::default(), VecDeque::new());
-        let history = History::starting_after(prev, configuration);
-        Self { history, prev, entries, log_state, retain, kept_bytes: 0, entries_bytes: 0 }
-    }
-
-    /// The result, with the segments that contain the log, and those to delete.
-    fn scanned(
-        self,
-        live: Vec<Segment>,
-        dead: Vec<Unneeded>,
-        end: End,
-        old_fault: Option<Fault>,
-    ) -> ScannedLog {
-        let Self { history, prev, entries, log_state, entries_bytes, .. } = self;
-        ScannedLog {
-            history,
-            prev,
-            entries: entries.into(),
-            entries_bytes,
-            log_state,
-            live,
-            dead,
-            end,
-            old_fault,
-        }
-    }
-
-    pub(super) fn last(&self) -> LogId {
-        self.log_state.last
-    }
-
-    fn truncate_after(&mut self, index: Index) {
-        let keep = index.0.saturating_sub(self.prev.index.0);
-        while self.entries.len() as u64 > keep
-            && let Some(entry) = self.entries.pop_back()
-        {
-            self.kept_bytes -= entry.size_bytes();
-            self.entries_bytes -= entry.size_bytes();
-        }
-        self.log_state.last = self.entries.back().map_or(self.prev, Entry::log_id);
-        self.history.truncate_after(self.log_state.last.index);
-    }
-
-    /// Continues after `last`. The entries up to there have about `bytes`, and nothing new for the history.
-    fn skip_to(&mut self, last: LogId, bytes: u64) {
-        self.entries.clear();
-        (self.prev, self.log_state.last, self.kept_bytes) = (last, last, 0);
-        self.entries_bytes += bytes;
-    }
-
-    /// Adds the valid records at the start of a segment.
-    pub(super) fn read_segment(&mut self, part: &Found, bytes: &[u8]) -> Result<Scan, WalError> {
-        let mut scan = Scan::start_of(part);
-        while let Some(rest) = usize::try_from(scan.end).ok().and_then(|end| bytes.get(end..))
-            && let Some(record) = check_record(rest, scan.chain)
-            && self.take_if_valid(part, &record, &mut scan)?
-        {}
-        Ok(scan)
-    }
-
-    /// Does the same, but reads the file in pieces, which stay in the processor's cache until they are verified.
-    fn walk_segment(
-        &mut self,
-        part: &Found,
-        segment: &Segment,
-        buffer: &mut Vec<u8>,
-    ) -> Result<Scan, WalError> {
-        let (mut scan, start) = (Scan::start_of(part), Place::first_in(segment));
-        let mut walk = Walk::new(
-            part.file.as_ref(),
-            (segment, segment.bytes),
-            start,
-            segment.bytes,
-            std::mem::take(buffer),
-        );
-        loop {
-            match walk.next() {
-                Ok(Some(record)) if self.take_if_valid(part, &record, &mut scan)? => {}
-                // The next segment shows whether the records end too early.
-                Ok(_) | Err(WalError::Decayed(_)) => break,
-                Err(error) => return Err(error),
-            }
-        }
-        *buffer = walk.into_buffer();
-        Ok(scan)
-    }
-
-    /// Adds the record at the end of `scan`, unless its content is invalid. Returns whether it was added.
-    fn take_if_valid(
-        &mut self,
-        part: &Found,
-        checked: &Checked<'_>,
-        scan: &mut Scan,
-    ) -> Result<bool, WalError> {
-        let Some(record) = checked.record(part.salt, scan.end) else { return Ok(false) };
-        self.take(record, scan).map_err(|reason| corrupt(part, scan.end, reason))?;
-        (scan.end, scan.chain) = (scan.end + checked.bytes, checked.chain);
-        Ok(true)
-    }
-
-    /// Drops the oldest entries that need neither be applied nor kept for followers. This happens while reading,
-    /// because the log may be much larger than the part that is kept, and allocators seldom return memory.
-    fn drop_oldest(&mut self) {
-        let Retain { applied, bytes, .. } = self.retain;
-        while self.kept_bytes > bytes
-            && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= applied)
-        {
-            crate::sometimes!("wal/oldest-entries-dropped-at-recovery");
-            self.kept_bytes -= entry.size_bytes();
-            self.prev = entry.log_id();
-        }
-    }
-
-    /// Adds one valid record. If it does not fit, a bug wrote it or the checksum failed to detect damage. Nothing here
-    /// can be trusted then.
-    fn take(&mut self, record: Record, scan: &mut Scan) -> Result<(), String> {
-        match record {
-            Record::Entry(entry) => {
-                let (last, id) = (self.last(), entry.log_id());
-                if id.index != last.index.next() || id.term < last.term {
-                    return Err(format!("entry {id} follows entry {last}"));
-                }
-                self.log_state.push(&entry);
-                self.history.push(&entry);
-                self.kept_bytes += entry.size_bytes();
-                self.entries_bytes += entry.size_bytes();
-                self.entries.push_back(entry);
-                self.drop_oldest();
-            }
-            Record::HardState(hard_state) => {
-                let HardState { term, .. } = self.log_state.hard_state;
-                if hard_state.term < term {
-                    return Err(format!("term {} follows term {term}", hard_state.term));
-                }
-                self.log_state.hard_state = hard_state;
-            }
-            Record::Marker(SyncMarker { synced, openings, log_state }) => {
-                if synced > scan.end {
-                    return Err(format!(
-                        "a marker says that data after it was synced, up to offset {synced}"
-                    ));
-                }
-                let (known, recorded) = (self.log_state, log_state);
-                if (recorded.last, recorded.hard_state) != (known.last, known.hard_state) {
-                    return Err(format!(
-                        "a marker does not match the log before it: it says {recorded:?} instead of {known:?}"
-                    ));
-                }
-                self.log_state.damage = self.log_state.damage.max(recorded.damage);
-                scan.synced = scan.synced.max(synced);
-                scan.openings = scan.openings.max(openings);
-            }
-        }
-        Ok(())
-    }
 }

@@ -13,7 +13,7 @@ use super::WalError;
 use super::error::Context;
 use super::folder::{Begun, Found, Segment};
 use super::format::{self, HEADER_BYTES, LogState, MARKER_BYTES, Salt, SyncMarker};
-use super::recovery::Scan;
+use super::replay::Scan;
 
 /// A buffer of this size is written to the file, without a sync.
 const BUFFER_BYTES_MAX: usize = 1 << 20;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::*;
-use crate::core::{Configuration, Payload, Term};
+use crate::core::{Configuration, NodeId, Payload, Term, Terms};
 use crate::disk::RealDisk;
 
 const SMALL: WalOptions = WalOptions { segment_bytes: 4096, recycled_max: 2 };
