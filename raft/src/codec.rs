@@ -98,12 +98,16 @@ impl postcard::ser_flavors::Flavor for Bounded<'_> {
         if self.out.len() >= self.len_max {
             return Err(postcard::Error::SerializeBufferFull);
         }
-        self.out.put_u8(byte);
+        self.out.extend_from_slice(&[byte]);
         Ok(())
     }
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        // Most numbers take one byte.
+        if let [byte] = bytes {
+            return self.try_push(*byte);
+        }
         if bytes.len() > self.len_max.saturating_sub(self.out.len()) {
             return Err(postcard::Error::SerializeBufferFull);
         }

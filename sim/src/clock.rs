@@ -131,6 +131,9 @@ impl Clock for SimClock {
             let alarm = Alarm::new();
             let mut enrolled = false;
             poll_fn(|cx| {
+                if alarm.is_awaited_by(cx.waker()) {
+                    return Poll::Pending;
+                }
                 let mut state = clock.lock();
                 if state.local_at(clock.shared.time.now_ns()) >= deadline.0 {
                     return Poll::Ready(());

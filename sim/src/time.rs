@@ -10,19 +10,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use madsim::time::TimeHandle;
+use madsim::time::{Instant, TimeHandle};
 use parking_lot::Mutex;
 
 /// The global clock of the simulated run. No node can read it.
 #[derive(Clone)]
 pub struct VirtualTime {
     handle: TimeHandle,
+    began: Instant,
 }
 
 impl VirtualTime {
     /// The clock of the current simulated run. Panics outside of one.
     pub fn current() -> Self {
-        Self { handle: TimeHandle::current() }
+        let handle = TimeHandle::current();
+        Self { began: handle.now_instant() - handle.elapsed(), handle }
     }
 
     /// Nanoseconds since the run began.
@@ -34,6 +36,9 @@ impl VirtualTime {
     pub async fn sleep_until(&self, deadline_ns: u64) {
         let alarm = Alarm::new();
         poll_fn(|cx| {
+            if alarm.is_awaited_by(cx.waker()) {
+                return Poll::Pending;
+            }
             if self.now_ns() >= deadline_ns {
                 return Poll::Ready(());
             }
@@ -111,6 +116,12 @@ impl Alarm {
         }
     }
 
+    /// Whether this task is registered for reading, and was not woken since. Then its condition need not be checked again.
+    /// Tasks that wait for several things poll all of them each time.
+    pub fn is_awaited_by(&self, reader: &Waker) -> bool {
+        self.entry.wakers.lock().read.as_ref().is_some_and(|waker| waker.will_wake(reader))
+    }
+
     /// Wakes the registered tasks at `deadline_ns`, or earlier if the alarm was already set to an earlier time. A task
     /// that wakes too early checks its condition and sets the alarm again.
     pub fn arm(&self, time: &VirtualTime, deadline_ns: u64) {
@@ -118,11 +129,9 @@ impl Alarm {
             return;
         }
         self.entry.armed_ns.store(deadline_ns, Ordering::Relaxed);
-        let now_ns = time.now_ns();
-        let wait = Duration::from_nanos(deadline_ns.saturating_sub(now_ns));
-        let mut timer = time.handle.sleep(wait);
-        let deadline = time.handle.now_instant() + wait;
-        // `sleep` rounds up to a millisecond; `reset` does not.
+        let deadline = time.began + Duration::from_nanos(deadline_ns);
+        let mut timer = time.handle.sleep_until(deadline);
+        // `sleep_until` rounds up to a millisecond; `reset` does not.
         Pin::new(&mut timer).reset(deadline);
         let waker = Waker::from(Arc::clone(&self.entry));
         if Pin::new(&mut timer).poll(&mut Context::from_waker(&waker)).is_ready() {

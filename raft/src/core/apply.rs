@@ -25,13 +25,11 @@ impl Shared {
     /// The last entry that may be handed out: committed, and durable on this node. Otherwise the state could contain
     /// entries that the log loses in a crash.
     fn last_appliable(&self) -> Index {
-        match self.machine {
-            MachineState::Current => {
-                let through = self.commit.min(self.log.durable());
-                self.log.within(self.applied, self.config.unapplied_bytes_max).min(through).max(self.applying)
-            }
-            MachineState::Loading { .. } | MachineState::NeedsSnapshot => self.applying,
+        let through = self.commit.min(self.log.durable());
+        if self.machine != MachineState::Current || through <= self.applying {
+            return self.applying;
         }
+        self.log.within(self.applied, self.config.unapplied_bytes_max).min(through).max(self.applying)
     }
 
     /// Whether entries in memory can be handed out.

@@ -5,8 +5,7 @@
 //! majority of the union is not enough. Only voters count, so a node that is not in the set does not count itself. A
 //! configuration without voters decides nothing.
 //!
-//! The functions are pure and do not allocate. They take quadratic time, because the sets are small.
-//! `agrees_with_the_model` compares them with a model that lists every subset.
+//! The functions are pure. `agrees_with_the_model` compares them with a model that lists every subset.
 
 use std::collections::BTreeSet;
 
@@ -71,12 +70,9 @@ pub const fn majority(voters: usize) -> usize {
 
 /// The highest value that a majority of `voters` has reached.
 fn reached_by_half<V: Ord>(voters: &BTreeSet<NodeId>, value: &impl Fn(NodeId) -> V) -> Option<V> {
-    let needed = majority(voters.len());
-    voters
-        .iter()
-        .map(|&id| value(id))
-        .filter(|least| voters.iter().filter(|&&id| value(id) >= *least).count() >= needed)
-        .max()
+    let mut values: Vec<V> = voters.iter().map(|&id| value(id)).collect();
+    values.sort_unstable();
+    values.into_iter().nth_back(majority(voters.len()) - 1)
 }
 
 #[cfg(test)]

@@ -209,6 +209,9 @@ impl Raft {
     /// `testdata/replication/commit_only_own_term.txt` and `commit_without_the_leaders_disk.txt`.
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
+        if self.shared.commit == self.shared.log.last_index() {
+            return;
+        }
         let id = self.shared.id();
         let durable = self.shared.log.durable();
         let current = self.shared.configurations.current();

@@ -207,6 +207,11 @@ impl SnapshotDir {
         self.folder.lock().newest.clone()
     }
 
+    /// The last index of the newest snapshot and the length of its file, or zeros. Copies no configuration.
+    pub(crate) fn newest_size(&self) -> (Index, u64) {
+        self.folder.lock().newest.as_ref().map_or((Index::ZERO, 0), |file| (file.meta.last.index, file.bytes))
+    }
+
     /// Removes a snapshot whose file is damaged, durably, if it is still the newest.
     ///
     /// # Errors

@@ -183,7 +183,7 @@ impl Snapshots {
             .collect();
         self.sending.retain(|id, _| heard.contains_key(id));
         self.delivered.retain(|id, last| heard.get(id).is_some_and(|peer| peer.matched < *last));
-        let newest = self.newest().map_or(Index::ZERO, |file| file.meta.last.index);
+        let (newest, _) = self.dir.newest_size();
         let on_their_way = self.sending.iter().filter_map(|(id, sending)| {
             let last = sending.file.meta.last.index;
             heard.get(id).is_some_and(|peer| peer.matched < last).then_some(last)
@@ -232,11 +232,11 @@ impl Snapshots {
     /// must not wait forever, so [`GROWTH_MAX`] and [`SMALL_GROWTH_MAX`] limit the log. No snapshot is due
     /// if it would not fit on the disk.
     pub(crate) fn is_due(&mut self, applied: Index, space: &SpaceWatch) -> bool {
-        let (index, file_bytes) = self.newest().map_or((0, 0), |file| (file.meta.last.index.0, file.bytes));
+        let (newest, file_bytes) = self.dir.newest_size();
         let log_bytes_max =
             file_bytes.saturating_mul(GROWTH_MAX).max(self.log_bytes_min.saturating_mul(SMALL_GROWTH_MAX));
         let next_bytes = self.next_bytes.unwrap_or(file_bytes).min(log_bytes_max);
-        applied.0 >= index + self.entries_min
+        applied.0 >= newest.0 + self.entries_min
             && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes))
             && self.begin(space)
     }
@@ -254,7 +254,7 @@ impl Snapshots {
     /// The size that a file would have now. If the state machine does not know the size of its state, that is at most the
     /// last snapshot and the log applied since.
     fn next_file_bytes(&self) -> u64 {
-        let most = || self.newest().map_or(0, |file| file.bytes).saturating_add(self.unsaved_bytes);
+        let most = || self.dir.newest_size().1.saturating_add(self.unsaved_bytes);
         self.next_bytes.unwrap_or_else(most)
     }
 
@@ -288,7 +288,7 @@ impl Snapshots {
 
     /// Counts the part of `log` that was applied before this start.
     pub(crate) fn recovered(mut self, log: LogExtent, applied: Index) -> Self {
-        let newest = self.newest().map_or(Index::ZERO, |file| file.meta.last.index);
+        let (newest, _) = self.dir.newest_size();
         self.unsaved_bytes = log.bytes_after(newest).saturating_sub(log.bytes_after(applied));
         self.log_bytes = self.unsaved_bytes;
         self.recent_log.recovered(log, applied);
