@@ -111,6 +111,18 @@ fn idle(service: &Service) -> BoxFuture<'static, ()> {
     service.clock.sleep_until(service.clock.now() + service.options.idle_max)
 }
 
+/// Continues requests until one of them has its answer.
+fn next_answer(requests: &mut FuturesUnordered<Pending>, cx: &mut Context<'_>) -> Option<Answered> {
+    // Polling an empty set reads memory that is seldom in the processor's cache.
+    if requests.is_empty() {
+        return None;
+    }
+    match requests.poll_next_unpin(cx) {
+        Poll::Ready(answered) => answered,
+        Poll::Pending => None,
+    }
+}
+
 struct Connection {
     service: Arc<Service>,
     frames: FrameStream,
@@ -185,19 +197,13 @@ impl Connection {
 
     /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
     fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
-        while let Poll::Ready(Some(answered)) = self.pending.poll_next_unpin(cx) {
+        while let Some(answered) = next_answer(&mut self.pending, cx) {
             self.answered.push_back(answered);
         }
         while self.frames.unsent_bytes() < OUTPUT_BYTES_MAX {
-            let answered = match self.answered.pop_front() {
-                Some(answered) => answered,
-                // Events stay in the history until there is space for them.
-                None => match self.watches.poll_next_unpin(cx) {
-                    Poll::Ready(Some(answered)) => answered,
-                    Poll::Ready(None) | Poll::Pending => return Ok(false),
-                },
-            };
-            let Answered { id, outcome, .. } = answered;
+            // Events stay in the history until there is space for them.
+            let answered = self.answered.pop_front().or_else(|| next_answer(&mut self.watches, cx));
+            let Some(Answered { id, outcome, .. }) = answered else { return Ok(false) };
             self.answer(id, outcome)?;
         }
         Ok(true)

@@ -17,7 +17,7 @@ pub(crate) fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Removes a number from the front of `bytes`. Returns `None` if they do not start with one.
-#[inline]
+#[inline(always)]
 pub(crate) fn take(bytes: &mut &[u8]) -> Option<u64> {
     // Most numbers are small.
     match **bytes {
@@ -53,7 +53,7 @@ pub(crate) fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
 }
 
 /// Removes a length and that many bytes.
-#[inline]
+#[inline(always)]
 pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take(bytes)?).ok()?;
     let (taken, rest) = bytes.split_at_checked(length)?;

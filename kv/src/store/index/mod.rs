@@ -126,7 +126,7 @@ impl Pages {
                 lease = before.and_then(|before| before.lease);
                 let (before, position) = (before.as_ref().map(Stamp::position), stamp.position());
                 assert!(before < Some(position), "{position:?} of a key was applied after {before:?}");
-                let entry = if Entry::stamps(entry).count() < ON_PAGE_MAX {
+                let entry = if Entry::versions(entry) < ON_PAGE_MAX {
                     Entry::with_newest(entry, stamp)
                 } else {
                     older = Entry::decode(entry).stamps;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! { shared  length  suffix  length of the entry  entry }*
-//! entry: has history, then the stamps from newest to oldest
+//! entry: number of stamps * 2 + has history, then the stamps from newest to oldest
 //! ```
 //!
 //! Each key is stored as the number of bytes that it shares with the key before it, and the rest. The first key is
@@ -35,14 +35,14 @@ pub(super) struct Entry {
 impl Entry {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(16 * self.stamps.len());
-        out.push(u8::from(self.has_history));
+        out.push(head(self.stamps.len(), self.has_history));
         self.stamps.iter().for_each(|stamp| stamp.encode(0, &mut out));
         out
     }
 
     /// Encodes the entry of a key with one version.
     pub(super) fn encode_only(stamp: Stamp, out: &mut Vec<u8>) {
-        out.push(0);
+        out.push(head(1, false));
         stamp.encode(0, out);
     }
 
@@ -56,11 +56,16 @@ impl Entry {
         std::iter::from_fn(move || Stamp::decode(0, &mut rest))
     }
 
+    /// The number of stamps in an encoded entry.
+    pub(super) fn versions(bytes: &[u8]) -> usize {
+        bytes.first().map_or(0, |head| usize::from(head >> 1))
+    }
+
     /// An encoded entry with a newer version.
     pub(super) fn with_newest(bytes: &[u8], stamp: Stamp) -> Vec<u8> {
         let (has_history, older) = split(bytes);
         let mut out = Vec::with_capacity(bytes.len() + 32);
-        out.push(u8::from(has_history));
+        out.push(head(Self::versions(bytes) + 1, has_history));
         stamp.encode(0, &mut out);
         out.extend_from_slice(older);
         out
@@ -72,9 +77,14 @@ impl Entry {
     }
 }
 
+/// The first byte of an entry.
+fn head(versions: usize, has_history: bool) -> u8 {
+    (versions as u8) << 1 | u8::from(has_history)
+}
+
 /// Separates whether an entry has a history from its stamps.
 fn split(entry: &[u8]) -> (bool, &[u8]) {
-    entry.split_first().map_or((false, entry), |(head, stamps)| (*head == 1, stamps))
+    entry.split_first().map_or((false, entry), |(head, stamps)| (head & 1 == 1, stamps))
 }
 
 #[derive(Debug, Default)]
@@ -104,17 +114,19 @@ impl<'a> Iterator for Encoded<'a> {
     #[inline(always)]
     fn next(&mut self) -> Option<EncodedKey<'a>> {
         let mut rest = self.bytes.get(self.at..).filter(|rest| !rest.is_empty())?;
-        let mut fields = || {
-            let shared = usize::try_from(varint::take(&mut rest)?).ok()?;
-            let suffix = varint::take_bytes(&mut rest)?;
-            let start = self.bytes.len() - rest.len();
-            let entry = varint::take_bytes(&mut rest)?;
-            self.at = self.bytes.len() - rest.len();
-            Some(EncodedKey { shared, suffix, entry, place: start..self.at })
+        let (Some(shared), Some(suffix)) = (varint::take(&mut rest), varint::take_bytes(&mut rest)) else {
+            malformed()
         };
-        let Some(key) = fields() else { panic!("a page of the index is malformed") };
-        Some(key)
+        let start = self.bytes.len() - rest.len();
+        let Some(entry) = varint::take_bytes(&mut rest) else { malformed() };
+        self.at = self.bytes.len() - rest.len();
+        Some(EncodedKey { shared: shared as usize, suffix, entry, place: start..self.at })
     }
+}
+
+#[cold]
+fn malformed() -> ! {
+    panic!("a page of the index is malformed")
 }
 
 /// Steps through the keys of a page.
@@ -177,16 +189,21 @@ impl Page {
     pub(super) fn replace(&mut self, place: Range<usize>, encoded: &[u8]) {
         let mut new = Vec::with_capacity(encoded.len() + 2);
         varint::push_bytes(&mut new, encoded);
-        self.splice(place, new);
+        self.splice(place, &new);
     }
 
-    fn splice(&mut self, place: Range<usize>, new: Vec<u8>) {
-        let more = new.len().saturating_sub(place.len());
-        if self.bytes.capacity() - self.bytes.len() < more {
+    /// Like `Vec::splice`, which copies byte by byte.
+    fn splice(&mut self, place: Range<usize>, new: &[u8]) {
+        let (length, more) = (self.bytes.len(), new.len().saturating_sub(place.len()));
+        if self.bytes.capacity() - length < more {
             // Doubling, as `Vec` does by itself, would waste a quarter of the index.
-            self.bytes.reserve_exact(more + (self.bytes.len() / 8).max(64));
+            self.bytes.reserve_exact(more + (length / 8).max(64));
         }
-        self.bytes.splice(place, new);
+        let end = place.start + new.len();
+        self.bytes.resize(length + more, 0);
+        self.bytes.copy_within(place.end..length, end);
+        self.bytes.truncate(end + length - place.end);
+        self.bytes.get_mut(place.start..end).unwrap_or_default().copy_from_slice(new);
     }
 
     /// Adds a key that is not on the page yet.
@@ -206,7 +223,7 @@ impl Page {
             new.push(&keys.key, next);
         }
         let end = keys.encoded.at;
-        self.splice(start..end, new.page.bytes);
+        self.splice(start..end, &new.page.bytes);
         self.keys += 1;
     }
 
