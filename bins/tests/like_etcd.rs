@@ -8,7 +8,9 @@ use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use common::{PATIENCE, Process, RAFTKV, code, eventually, free_ports, patient, raftkv, run, stderr, stdout};
+use common::{
+    PATIENCE, Process, RAFTKV, code, eventually, free_ports, patient, raftkv, run, sleep_ms, stderr, stdout,
+};
 use etcd::proto::etcdserverpb::StatusRequest;
 use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -338,19 +340,20 @@ fn commands_authenticate_their_user() {
 // A token also ends after an hour, on members where it was not used in the last half hour.
 #[test]
 fn long_commands_authenticate_again_when_their_token_has_ended() {
-    let servers = with_authentication();
+    let mut servers = with_authentication();
     let endpoint = servers.client(0);
     let as_root = patient(&["--endpoints", &endpoint, "--user", "root:secret"]);
     let command = |args: &[&str]| assert_eq!(code(&raftkv(&[args, &as_root].concat(), "")), 0, "{args:?}");
     let start = |args: &[&str]| {
+        let mut command = Command::new(RAFTKV);
         let mut child =
-            Command::new(RAFTKV).args(args).args(&as_root).stdout(Stdio::piped()).spawn().unwrap();
+            command.args(args).args(&as_root).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
         (Process { child }, lines)
     };
     command(&["put", "watched", "1"]);
     command(&["lease", "grant", "45", "--id", "beef"]);
-    let (_watch, mut events) = start(&["watch", "watched", "--from-revision", "1"]);
+    let (mut watch, mut events) = start(&["watch", "watched", "--from-revision", "1"]);
     let (_keeper, mut renewals) = start(&["lease", "keep-alive", "beef"]);
     assert_eq!(events.next().unwrap(), "put\twatched\t1");
     assert!(renewals.next().is_some());
@@ -360,8 +363,15 @@ fn long_commands_authenticate_again_when_their_token_has_ended() {
     let token = servers.call(0, "auth/authenticate", &root).unwrap();
     let header = format!("Authorization: {}\r\n", token["token"].as_str().unwrap());
     servers.ask_with(0, "POST /v3/auth/user/changepw", &header, &root.to_string()).unwrap();
+    command(&["put", "watched", "2"]);
+    // No server answers when the watch wants a new token.
+    let mut warnings = BufReader::new(watch.child.stderr.take().unwrap()).lines();
+    assert!(warnings.any(|line| line.unwrap().contains("authenticating again")));
+    servers.processes.clear();
+    run(sleep_ms(500));
+    servers.start(0, 1, &[]);
+    command(&["put", "watched", "3"]);
     for value in ["2", "3"] {
-        command(&["put", "watched", value]);
         assert_eq!(events.next(), Some(format!("put\twatched\t{value}")));
     }
     assert!(renewals.next().is_some());
