@@ -1,5 +1,7 @@
 //! Watches over gRPC.
 
+use std::time::Duration;
+
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
@@ -8,7 +10,7 @@ use etcd::proto::mvccpb::event::EventType;
 use futures_util::stream;
 use kv::command::KeyRange;
 use kv::watch::WatchRequest;
-use raft::clock::{Clock, RealClock};
+use raft::clock::{Clock, RealClock, timeout};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Streaming;
 
@@ -218,6 +220,37 @@ fn progress_is_reported_to_a_watch_that_never_catches_up() {
             }
         }
         panic!("no progress was reported");
+    });
+}
+
+// The answer to the first request is too old for the second one.
+#[test]
+fn a_second_request_for_progress_is_answered_too() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let mut watching = Watching::start(&cluster, 1).await;
+        watching.create(prefix("a", "b")).await;
+        let mut client = KvClient::new(cluster.channel(1));
+        let large =
+            pb::PutRequest { key: "a".into(), value: vec![b'v'; 600_000].into(), ..Default::default() };
+        let mut asked = 0;
+        // The watch falls behind, because the client reads slowly.
+        for (puts, reads) in [(16, 8), (40, 0)] {
+            for _ in 0..puts {
+                asked = client.put(large.clone()).await.unwrap().into_inner().header.unwrap().revision;
+            }
+            watching.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+            for _ in 0..reads {
+                watching.next().await;
+            }
+        }
+        loop {
+            let response = timeout(&RealClock, Duration::from_secs(60), watching.next()).await;
+            let response = response.expect("the second request got no answer");
+            if response.watch_id == -1 && response.header.unwrap().revision >= asked {
+                break;
+            }
+        }
     });
 }
 
