@@ -349,7 +349,9 @@ impl State {
     fn lose_in_flight(&mut self, shared: &Shared, number: u64, end: usize) {
         let Some(connection) = self.connections.get_mut(&number) else { return };
         let pipe = &mut connection.pipes[end];
-        pipe.deliver(shared.time.now_ns());
+        if !self.links.is_cut(connection.ends[end].host, connection.ends[1 - end].host) {
+            pipe.deliver(shared.time.now_ns());
+        }
         pipe.in_flight.clear();
         pipe.data.truncate(pipe.arrived);
         pipe.fin_ns = None;

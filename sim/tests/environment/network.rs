@@ -257,6 +257,21 @@ fn a_crash_is_not_noticed_over_a_cut_link() {
 }
 
 #[test]
+fn data_on_a_cut_link_is_lost_with_its_machine() {
+    simulate(scenario(), async |network, time| {
+        let (mut near, mut far) = connected(&network).await;
+        near.write_all(b"arrived").await.unwrap();
+        time.sleep(2 * MILLISECOND).await;
+        network.cut(0, 1);
+        near.write_all(b"lost").await.unwrap();
+        time.sleep(SECOND).await;
+        network.crash(0, true);
+        assert_eq!(readable_within(&time, &mut far, SECOND).await.as_deref(), Some(&b"arrived"[..]));
+        assert_eq!(readable_within(&time, &mut far, SECOND).await, None);
+    });
+}
+
+#[test]
 fn a_reset_can_reach_only_one_end() {
     simulate(scenario(), async |network, time| {
         let (mut near, mut far) = connected(&network).await;
