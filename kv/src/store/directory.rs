@@ -74,6 +74,8 @@ impl StoreDir {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             disk.sync_dir(parent).map_err(context)?;
         }
+        // The last process may have been killed after it replaced `CURRENT`, but before that was durable.
+        disk.sync_dir(&dir).map_err(context)?;
         kind.prepare()?;
         let condemned = disk.exists(&dir.join(CONDEMNED)).map_err(context)?;
         let nothing = Current { number: 0, durable: LogId::ZERO };

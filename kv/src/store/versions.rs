@@ -371,6 +371,15 @@ mod tests {
         })
     }
 
+    /// A shutdown then saves no index, so that the next start reads all blocks.
+    #[test]
+    fn a_missing_row_counts_as_a_failed_read() {
+        let versions = empty();
+        assert!(!versions.blocks.has_failed());
+        assert!(rows(1..=1, 1).all(|row| versions.value(&row.stamp).is_err()));
+        assert!(versions.blocks.has_failed());
+    }
+
     #[test]
     fn only_single_values_fill_the_cache_and_it_stays_small() {
         let mut versions = empty();

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use crate::recorder::{Event, Inode, ROOT};
 
 const SECTOR: usize = 512;
+/// No recording has this many files.
+const INODES_MAX: Inode = 1 << 20;
 
 #[derive(Clone, Default)]
 struct FileState {
@@ -230,6 +232,34 @@ impl DiskModel {
                 let name = path.file_name().unwrap().to_str().unwrap().to_owned();
                 disk.dirs.entry(*parent).or_default().durable.insert(name, *inode);
             }
+        }
+        disk
+    }
+
+    /// The same disk for the recording of the next process, which finds the files below `root`. The last process was killed,
+    /// so a loss of power can still undo what it has not synced.
+    pub(crate) fn after_kill(&self, root: &Path, names: &BTreeMap<PathBuf, (Inode, bool)>) -> Self {
+        let mut visible = BTreeMap::from([(ROOT, ROOT)]);
+        let mut left = vec![(root.to_owned(), ROOT)];
+        while let Some((path, dir)) = left.pop() {
+            for (name, inode) in self.names(dir) {
+                let path = path.join(name);
+                visible.insert(inode, names[&path].0);
+                left.extend(self.dirs.contains_key(&inode).then_some((path, inode)));
+            }
+        }
+        let new = |old: Inode| visible.get(&old).copied().unwrap_or(old + INODES_MAX);
+        let mut disk = Self { events: self.events, promised: self.promised, ..Self::default() };
+        disk.files = self.files.iter().map(|(inode, file)| (new(*inode), file.clone())).collect();
+        for (inode, dir) in &self.dirs {
+            let mut dir = dir.clone();
+            dir.durable.values_mut().for_each(|inode| *inode = new(*inode));
+            for (_, change) in &mut dir.pending {
+                if let DirChange::Add(_, inode) | DirChange::Move(_, _, inode) = change {
+                    *inode = new(*inode);
+                }
+            }
+            disk.dirs.insert(new(*inode), dir);
         }
         disk
     }

@@ -6,7 +6,8 @@
 //!    (`disk_model`). An image has any subset of the unsynced sectors, in any of their versions, any unsynced length,
 //!    and any subset of the unsynced changes of names.
 //! 3. It opens each image like a node opens its store, and checks the state (`script`). Some images are recorded again
-//!    while they are opened, to let the power fail during sled's recovery.
+//!    while they are opened, to let the power fail during sled's recovery. If only the process was killed before, its
+//!    unsynced changes can still be lost then.
 //!
 //! `kv::store::sled_engine` lists the measures that make sled safe. With all of them, no image may be lost, wrong, or
 //! older than what was acknowledged as durable. With any single one left out, some image must fail. Otherwise the test
@@ -52,6 +53,29 @@ struct Tally {
 /// The number of images of one recorded run.
 const IMAGES_PER_RUN: usize = 120;
 
+/// A recorded run whose images are being tested.
+struct Run {
+    script: Script,
+    scratch: tempfile::TempDir,
+    random: Random,
+    /// How many interrupted recoveries came before the current recording.
+    depth: usize,
+}
+
+impl Run {
+    /// Runs the script of a seed. Also returns the disk as it was before, and the calls.
+    fn record(seed: u64, omitted: Omitted) -> (Self, DiskModel, Vec<Event>) {
+        let (script, scratch) = (Script::draw(seed), script::scratch());
+        let root = scratch.path().join("root");
+        std::fs::create_dir_all(root.join("node")).unwrap();
+        let disk = DiskModel::holding(&root, &read_in(&root), &recorder::start(&root, omitted));
+        let done = script.run(&root);
+        let events = recorder::stop();
+        done.unwrap_or_else(|error| panic!("seed {seed}: the run itself failed: {error}"));
+        (Self { script, scratch, random: Random(!seed), depth: 0 }, disk, events)
+    }
+}
+
 struct Harness {
     omitted: Omitted,
     failures_max: usize,
@@ -77,36 +101,20 @@ impl Harness {
 
     /// Records one run, and tests images of it.
     fn run(&mut self, seed: u64, images: usize) {
-        let script = Script::draw(seed);
-        let dir = script::scratch();
-        let root = dir.path().join("root");
-        std::fs::create_dir_all(root.join("node")).unwrap();
-        let start = read_in(&root);
-        let names = recorder::start(&root, self.omitted);
-        let done = script.run(&root);
-        let events = recorder::stop();
-        done.unwrap_or_else(|error| panic!("seed {seed}: the run itself failed: {error}"));
-        let disk = DiskModel::holding(&root, &start, &names);
-        let mut random = Random(!seed);
-        let what = format!("seed {seed}");
-        self.test_images(&script, disk, &events, images, &mut random, dir.path(), &what, 0);
+        let (mut run, disk, events) = Run::record(seed, self.omitted);
+        self.test_images(&mut run, disk, &events, images, &format!("seed {seed}"));
     }
 
     /// Tests images of one recording, sorted by the call after which the power fails.
-    #[expect(clippy::too_many_arguments, reason = "it calls itself for each nested recovery")]
     fn test_images(
         &mut self,
-        script: &Script,
+        run: &mut Run,
         mut disk: DiskModel,
         events: &[Event],
         images: usize,
-        random: &mut Random,
-        scratch: &Path,
         what: &str,
-        depth: usize,
     ) {
-        let promised_before = disk.promised;
-        let mut cuts: Vec<usize> = (0..images).map(|_| random.below(events.len() + 1)).collect();
+        let mut cuts: Vec<usize> = (0..images).map(|_| run.random.below(events.len() + 1)).collect();
         cuts.sort_unstable();
         let mut at = 0;
         for cut in cuts {
@@ -117,49 +125,44 @@ impl Harness {
                 disk.step(event);
             }
             at = cut;
-            let loss = draw_loss(&disk, random);
-            let image = disk.image(loss, random);
-            let promised = disk.promised.max(promised_before);
-            let what = format!("{what}, call {cut} of {} with {loss:?}", events.len());
-            self.test_image(script, &image, promised, random, scratch, &what, depth);
+            let loss = draw_loss(&disk, &mut run.random);
+            self.test_image(
+                run,
+                &disk,
+                loss,
+                &format!("{what}, call {cut} of {} with {loss:?}", events.len()),
+            );
         }
     }
 
     /// Tests one image. Sometimes records how it is opened, and tests images of that recording, too.
-    #[expect(clippy::too_many_arguments, reason = "it passes the arguments of `test_images` on")]
-    fn test_image(
-        &mut self,
-        script: &Script,
-        image: &Image,
-        promised: u64,
-        random: &mut Random,
-        scratch: &Path,
-        what: &str,
-        depth: usize,
-    ) {
-        let root = scratch.join(format!("image-{}", self.tally.images));
-        write_out(image, &root);
+    fn test_image(&mut self, run: &mut Run, disk: &DiskModel, loss: Loss, what: &str) {
+        let image = disk.image(loss, &mut run.random);
+        let root = run.scratch.path().join(format!("image-{}", self.tally.images));
+        write_out(&image, &root);
         self.tally.images += 1;
-        self.tally.in_recovery += u64::from(depth > 0);
-        let deep = random.below(4) == 0;
-        let nested = depth < 3 && random.below(10) == 0;
-        if !nested {
-            let result = script.check_image(&root, promised, deep);
-            self.tally.failures.extend(result.err().map(|reason| format!("{what}: {reason}")));
-            std::fs::remove_dir_all(&root).unwrap();
-            return;
-        }
-        let names = recorder::start(&root, self.omitted);
-        let result = script.check_image(&root, promised, deep);
-        let events = recorder::stop();
-        let failed = result.is_err();
-        self.tally.failures.extend(result.err().map(|reason| format!("{what}: {reason}")));
-        if !failed {
-            let mut disk = DiskModel::holding(&root, image, &names);
-            disk.promised = promised;
-            let images = 4 + random.below(8);
-            let what = format!("{what}; opened, ");
-            self.test_images(script, disk, &events, images, random, scratch, &what, depth + 1);
+        self.tally.in_recovery += u64::from(run.depth > 0);
+        let deep = run.random.below(4) == 0;
+        let is_kill = matches!(loss, Loss::Nothing) && !disk.pending().is_empty();
+        let is_nested = run.depth < 3 && (run.random.below(10) == 0 || (is_kill && run.depth == 0));
+        let names = is_nested.then(|| recorder::start(&root, self.omitted));
+        let result = run.script.check_image(&root, disk.promised, deep);
+        let recorded = names.map(|names| (names, recorder::stop()));
+        match (result, recorded) {
+            (Err(reason), _) => self.tally.failures.push(format!("{what}: {reason}")),
+            (Ok(_), None) => {}
+            (Ok(_), Some((names, events))) => {
+                let mut next = if is_kill {
+                    disk.after_kill(&root, &names)
+                } else {
+                    DiskModel::holding(&root, &image, &names)
+                };
+                next.promised = disk.promised;
+                let images = 4 + run.random.below(8);
+                run.depth += 1;
+                self.test_images(run, next, &events, images, &format!("{what}; opened"));
+                run.depth -= 1;
+            }
         }
         std::fs::remove_dir_all(&root).unwrap();
     }
@@ -191,15 +194,8 @@ fn draw_loss(disk: &DiskModel, random: &mut Random) -> Loss {
 fn the_recorder_sees_every_change() {
     let _alone = alone();
     for seed in 0..6 {
-        let script = Script::draw(seed);
-        let dir = script::scratch();
-        let root = dir.path().join("root");
-        std::fs::create_dir_all(root.join("node")).unwrap();
-        let names = recorder::start(&root, Omitted::Nothing);
-        let done = script.run(&root);
-        let events = recorder::stop();
-        done.unwrap();
-        let mut disk = DiskModel::holding(&root, &Image::from([("node".into(), None)]), &names);
+        let (run, mut disk, events) = Run::record(seed, Omitted::Nothing);
+        let root = run.scratch.path().join("root");
         events.iter().for_each(|event| disk.step(event));
         assert!(disk.image(Loss::Nothing, &mut Random(0)) == read_in(&root), "seed {seed}");
         let count = |wanted: fn(&Event) -> bool| events.iter().filter(|event| wanted(event)).count();
@@ -213,14 +209,39 @@ fn the_recorder_sees_every_change() {
 #[test]
 fn with_all_measures_every_image_opens_with_the_right_state() {
     let _alone = alone();
-    let images = number("RAFTKV_POWER_LOSS_IMAGES", 400);
+    let images = number("RAFTKV_POWER_LOSS_IMAGES", 1_000);
     let tally = Harness::search(Omitted::Nothing, images, 5, number("RAFTKV_POWER_LOSS_SEED", 1_000));
     println!("{} images, {} of them of a recovery", tally.images, tally.in_recovery);
     assert!(tally.failures.is_empty(), "{} images: {:#?}", tally.images, tally.failures);
     assert!(tally.images >= images && tally.in_recovery > 0);
 }
 
-// Shows that the test above can detect the problem that each measure prevents. The problem with `rename` can take more
+// The process is killed between a write and its sync. The next one finds the write, and must not lose it any more.
+#[test]
+fn a_state_that_a_start_has_found_is_durable() {
+    let _alone = alone();
+    for seed in 0..4 {
+        let (run, mut disk, events) = Run::record(seed, Omitted::Nothing);
+        for (call, event) in events.iter().enumerate() {
+            if matches!(event, Event::Sync { .. }) && !disk.pending().is_empty() {
+                let [killed, lost] = ["killed", "lost"].map(|name| run.scratch.path().join(name));
+                write_out(&disk.image(Loss::Nothing, &mut Random(0)), &killed);
+                let mut next = disk.after_kill(&killed, &recorder::start(&killed, Omitted::Nothing));
+                let found = run.script.check_image(&killed, disk.promised, false);
+                let opening = recorder::stop();
+                let opening = opening.iter().take_while(|event| !matches!(event, Event::Promised { .. }));
+                opening.for_each(|event| next.step(event));
+                write_out(&next.image(Loss::All, &mut Random(0)), &lost);
+                let again = found.and_then(|found| run.script.check_image(&lost, found, false));
+                assert!(again.is_ok(), "seed {seed}, killed before call {call}: {again:?}");
+                [killed, lost].iter().for_each(|root| std::fs::remove_dir_all(root).unwrap());
+            }
+            disk.step(event);
+        }
+    }
+}
+
+// Shows that the search can detect the problem that each measure prevents. The problem with `rename` can take more
 // than the 30,000 images that fit into a normal run: a rename must be lost, a removal must not be, and the store's log
 // must have been reused since. So only a run with `RAFTKV_POWER_LOSS_IMAGES_WITHOUT` looks for it.
 #[test]

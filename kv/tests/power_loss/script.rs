@@ -213,6 +213,8 @@ impl Script {
         if sum(&snapshot_of(&mut machine)) != self.expected[applied as usize] {
             return Err(format!("its state is not that of entry {applied}"));
         }
+        // The node relies on what it has found, and may remove its log up to there.
+        recorder::promised(applied);
         if !deep {
             return Ok(applied);
         }
