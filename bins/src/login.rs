@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use kv::client::{Client, ClientError, ClientReason};
 use kv::command::AuthError;
 use kv::wire::ServerReason;
-use raft::clock::{BoxFuture, Clock, Monotonic, RealClock, sleep};
+use raft::clock::{BoxFuture, Clock, RealClock, sleep};
 use raft::net::{BoxStream, Net};
 use tonic::Code;
 use tonic::codegen::Service;
@@ -56,31 +56,18 @@ pub(crate) async fn new_client(global: &GlobalArgs) -> Result<Client, Failure> {
     tracing::warn!("the user's token has ended; authenticating again");
     loop {
         sleep(&RealClock, PAUSE).await;
-        match try_endpoints(global, RealClock.now() + global.timeout).await {
+        match log_in(global).await {
             Err(Failure::Client(error)) if is_outage(&error) => {}
             token => return client(&GlobalArgs { token: token?, ..global.clone() }, process_seed()),
         }
     }
 }
 
-/// Gets a token for the user of a command. It is empty without a user, or if the cluster needs none. Like any other request,
-/// this is repeated until a node answers or the time is up.
+/// Gets a token for the user of a command. It is empty without a user, or if the cluster needs none.
 pub(crate) async fn log_in(global: &GlobalArgs) -> Result<Bytes, Failure> {
-    let deadline = RealClock.now() + global.timeout;
-    loop {
-        match try_endpoints(global, deadline).await {
-            // The last attempt needs enough time to find out why it fails.
-            Err(Failure::Client(error)) if is_outage(&error) && RealClock.now() + 2 * PAUSE < deadline => {}
-            token => return token,
-        }
-        sleep(&RealClock, PAUSE).await;
-    }
-}
-
-/// Asks each endpoint once for a token, until one answers.
-async fn try_endpoints(global: &GlobalArgs, deadline: Monotonic) -> Result<Bytes, Failure> {
     let Some(User { name, password }) = &global.user else { return Ok(Bytes::new()) };
     let net = net(global)?;
+    let deadline = RealClock.now() + global.timeout;
     let mut last = ClientReason::NoEndpoints;
     for (endpoint, left) in global.endpoints.iter().zip((1..=global.endpoints.len() as u32).rev()) {
         // The connector adds TLS.

@@ -370,6 +370,9 @@ fn long_commands_authenticate_again_when_their_token_has_ended() {
     servers.processes.clear();
     run(sleep_ms(500));
     servers.start(0, 1, &[]);
+    run(eventually("the server answers again", || async {
+        servers.call(0, "auth/authenticate", &root).is_some()
+    }));
     command(&["put", "watched", "3"]);
     for value in ["2", "3"] {
         assert_eq!(events.next(), Some(format!("put\twatched\t{value}")));
