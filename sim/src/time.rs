@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 #[derive(Clone)]
 pub struct VirtualTime {
     handle: TimeHandle,
+    /// When the run began.
     began: Instant,
 }
 

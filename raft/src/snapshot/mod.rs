@@ -207,7 +207,8 @@ impl SnapshotDir {
         self.folder.lock().newest.clone()
     }
 
-    /// The last index of the newest snapshot and the length of its file, or zeros. Copies no configuration.
+    /// The last index of the newest snapshot and the length of its file, or zeros if there is none. This is cheaper than
+    /// [`newest`](Self::newest), which copies the configuration.
     pub(crate) fn newest_size(&self) -> (Index, u64) {
         self.folder.lock().newest.as_ref().map_or((Index::ZERO, 0), |file| (file.meta.last.index, file.bytes))
     }

@@ -192,7 +192,7 @@ impl Page {
         self.splice(place, &new);
     }
 
-    /// Like `Vec::splice`, which copies byte by byte.
+    /// Replaces the bytes at `place` with `new`. `Vec::splice` would be slower, because it copies byte by byte.
     fn splice(&mut self, place: Range<usize>, new: &[u8]) {
         let (length, more) = (self.bytes.len(), new.len().saturating_sub(place.len()));
         if self.bytes.capacity() - length < more {
