@@ -113,11 +113,11 @@ fn cited_scripts_exist() {
     assert!(named > 5, "only {named} scripts are cited");
 }
 
-/// `docs/known-bugs.md` must have a row for each planted bug, and cite only existing files and tests.
+/// `docs/planted-bugs.md` must have a row for each planted bug, and cite only existing files and tests.
 #[test]
 fn planted_bugs_have_a_row() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let rows = fs::read_to_string(root.join("docs/known-bugs.md")).expect("the table can be read");
+    let rows = fs::read_to_string(root.join("docs/planted-bugs.md")).expect("the table can be read");
     let mut planted = 0;
     for path in ["raft/src", "kv/src"].iter().flat_map(|dir| files(&root.join(dir), "rs")) {
         // Its documentation shows how to plant a bug.
@@ -127,14 +127,14 @@ fn planted_bugs_have_a_row() {
         let source = fs::read_to_string(&path).expect("source can be read");
         for rest in source.split("mutant!(\"").skip(1) {
             let id = rest.split('"').next().unwrap_or_default();
-            assert!(rows.contains(&format!("| `{id}`: ")), "{id} has no row in docs/known-bugs.md");
+            assert!(rows.contains(&format!("| `{id}`: ")), "{id} has no row in docs/planted-bugs.md");
             planted += 1;
         }
     }
     assert!(planted > 60, "only {planted} bugs are planted");
     let cited: Vec<_> = rows.split('`').skip(1).step_by(2).collect();
     for file in cited.iter().filter(|name| ["raft/", "kv/", "sim/"].iter().any(|dir| name.starts_with(dir))) {
-        assert!(root.join(file).exists(), "docs/known-bugs.md cites {file}, which does not exist");
+        assert!(root.join(file).exists(), "docs/planted-bugs.md cites {file}, which does not exist");
     }
     for (test, rest) in rows.match_indices("` in `").map(|(at, _)| rows.split_at(at)) {
         let test = test.rsplit('`').next().unwrap_or_default();
@@ -142,7 +142,7 @@ fn planted_bugs_have_a_row() {
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
         assert!(
             text.contains(&format!("fn {test}(")),
-            "docs/known-bugs.md cites {test}, which is not in {file}"
+            "docs/planted-bugs.md cites {test}, which is not in {file}"
         );
     }
 }

@@ -1,11 +1,11 @@
 //! The planted bugs, and the simulated runs that should find them.
 //!
-//! `docs/known-bugs.md` has a row for each bug in the product. `sim/tests/source/planted.rs` compares these rows with
+//! `docs/planted-bugs.md` has a row for each bug in the product. `sim/tests/source/planted.rs` compares these rows with
 //! the source: a planted bug without a row would never be measured.
 
 use crate::scenario::Leases;
 
-const ROWS: &str = include_str!("../../docs/known-bugs.md");
+const ROWS: &str = include_str!("../../docs/planted-bugs.md");
 
 /// The bugs that only show in runs with leader leases.
 const OF_LEASES: [&str; 4] = ["lease-ack-time", "lease-drift", "lease-length", "lease-transfer"];

@@ -25,7 +25,7 @@ fn the_list_of_planted_bugs_matches_the_source() {
     let list: BTreeSet<String> = all.iter().map(|planted| planted.id.to_owned()).collect();
     assert_eq!(list.len(), all.len(), "a planted bug is listed twice");
     let missing: Vec<_> = source.difference(&list).filter(|id| !NOT_LISTED.contains(&id.as_str())).collect();
-    assert!(missing.is_empty(), "planted, but without a row in docs/known-bugs.md: {missing:?}");
+    assert!(missing.is_empty(), "planted, but without a row in docs/planted-bugs.md: {missing:?}");
     let stale: Vec<_> = list.difference(&source).collect();
-    assert!(stale.is_empty(), "in docs/known-bugs.md or sim/src/planted.rs, but not planted: {stale:?}");
+    assert!(stale.is_empty(), "in docs/planted-bugs.md or sim/src/planted.rs, but not planted: {stale:?}");
 }

@@ -41,7 +41,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Ended {
     let mut bugs = planted::all();
     if let Some(unknown) = arguments.only.iter().find(|id| bugs.iter().all(|bug| bug.id != **id)) {
-        return Err(format!("there is no planted bug {unknown:?}; docs/known-bugs.md lists them").into());
+        return Err(format!("there is no planted bug {unknown:?}; docs/planted-bugs.md lists them").into());
     }
     println!("| bug | runs (median) | worst | noticed by |\n|---|---|---|---|");
     bugs.retain(|bug| arguments.only.is_empty() || arguments.only.iter().any(|id| id == bug.id));
