@@ -56,7 +56,8 @@ impl Net for NodeNet {
             let mut listeners = Vec::new();
             for address in listen_addresses(&addresses).map_err(io::Error::other)? {
                 let credentials = credentials.clone().filter(|_| !address.is_plain);
-                listeners.push((listen_at(address.address).await?, credentials));
+                let listener = listen_at(address.address).await?;
+                listeners.push(Bound { listener, address: address.address.into(), credentials });
             }
             Ok(Box::new(Listeners(listeners)) as Box<dyn Listener>)
         })
@@ -87,35 +88,45 @@ fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// A listener, and the credentials if its connections use TLS.
-type Secured = (Box<dyn Listener>, Option<Arc<Credentials>>);
+/// Listens on one address.
+struct Bound {
+    listener: Box<dyn Listener>,
+    /// As the operator wrote it.
+    address: Arc<str>,
+    /// Set if connections use TLS.
+    credentials: Option<Arc<Credentials>>,
+}
+
+impl Bound {
+    async fn accept(&mut self) -> io::Result<(BoxStream, Remote)> {
+        let (stream, remote) = self.listener.accept().await?;
+        let remote = remote.accepted_at(Arc::clone(&self.address));
+        Ok(match &self.credentials {
+            Some(credentials) => (credentials.accept(stream, &remote), remote.encrypted()),
+            None => (stream, remote),
+        })
+    }
+}
 
 /// Listens on one or more addresses.
-struct Listeners(Vec<Secured>);
+struct Listeners(Vec<Bound>);
 
 impl Listener for Listeners {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(BoxStream, Remote)>> {
         Box::pin(async move {
             // Another address is first each time, so that none has to wait for the others.
             self.0.rotate_left(1);
-            let mut accepts: Vec<_> =
-                self.0.iter_mut().map(|(listener, credentials)| (listener.accept(), credentials)).collect();
+            let mut accepts: Vec<_> = self.0.iter_mut().map(|bound| Box::pin(bound.accept())).collect();
             poll_fn(|cx| {
-                for (accept, credentials) in &mut accepts {
-                    let Poll::Ready(accepted) = accept.as_mut().poll(cx) else { continue };
-                    return Poll::Ready(accepted.map(|(stream, remote)| match credentials {
-                        Some(credentials) => (credentials.accept(stream, &remote), remote),
-                        None => (stream, remote),
-                    }));
-                }
-                Poll::Pending
+                let mut polled = accepts.iter_mut().map(|accept| accept.as_mut().poll(cx));
+                polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
             })
             .await
         })
     }
 
     fn local_address(&self) -> String {
-        let addresses: Vec<_> = self.0.iter().map(|(listener, _)| listener.local_address()).collect();
+        let addresses: Vec<_> = self.0.iter().map(|bound| bound.listener.local_address()).collect();
         addresses.join(",")
     }
 }

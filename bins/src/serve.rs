@@ -119,7 +119,7 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
         client_scheme: if config.tls.clients.is_some() { "https" } else { "http" },
         progress_interval: std::time::Duration::from_millis(config.timeouts.watch_progress_ms),
     };
-    server.front_end = Some(etcd::front_end(options, metrics));
+    server.front_end = Some(etcd::restricted_front_end(options, config.http.clone(), metrics));
     let data_dir = config.data_dir.clone();
     server.process = ProcessMetrics {
         cpu_us: Some(cpu_us),
@@ -128,7 +128,7 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
     server
 }
 
-/// How many files the node itself may need to open. If it cannot open one, it stops.
+/// How many files the node itself may need to open, with the connections for metrics. If it cannot open one, it stops.
 const OWN_FILES: u64 = 200;
 
 /// How many client connections this process can have open. Raises its limit on open files as far as it may: by
@@ -234,6 +234,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
     args.etcd.log_flags_without_effect(&config.tls);
+    for address in config.addresses_without_certificates() {
+        tracing::warn!("http://{address} serves keys without TLS, so clients need no certificate there");
+    }
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
     let nets = Nets::new(&config)?;
     let config = tokio::select! {

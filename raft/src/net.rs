@@ -86,13 +86,39 @@ impl<F: ReadFilter> AsyncWrite for FilteredStream<F> {
 pub struct Remote {
     address: String,
     name: Arc<OnceLock<String>>,
+    listen_address: Option<Arc<str>>,
+    is_encrypted: bool,
 }
 
 impl Remote {
     /// The other end is at `address`, which is only used in logs.
     #[must_use]
     pub fn at(address: impl Into<String>) -> Self {
-        Self { address: address.into(), name: Arc::default() }
+        Self { address: address.into(), ..Self::default() }
+    }
+
+    /// Records where a listener with several addresses has accepted the stream.
+    #[must_use]
+    pub fn accepted_at(self, listen_address: Arc<str>) -> Self {
+        Self { listen_address: Some(listen_address), ..self }
+    }
+
+    /// The address that has accepted the stream, as the listener was given it, if the listener has recorded it.
+    #[must_use]
+    pub fn listen_address(&self) -> Option<&str> {
+        self.listen_address.as_deref()
+    }
+
+    /// Records that the stream uses TLS.
+    #[must_use]
+    pub fn encrypted(self) -> Self {
+        Self { is_encrypted: true, ..self }
+    }
+
+    /// Whether the stream uses TLS.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.is_encrypted
     }
 
     /// The name that the other end has proved, such as the common name in a client's certificate. It is known as soon

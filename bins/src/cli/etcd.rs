@@ -4,6 +4,7 @@
 //! `ETCD_DATA_DIR` stands for `--data-dir`.
 
 mod file;
+mod http;
 mod inert;
 mod tls;
 
@@ -18,6 +19,7 @@ use raft::core::NodeId;
 
 use crate::config::{Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES, Tls, check_address};
 pub(crate) use file::flags as flags_of_file;
+use http::HttpArgs;
 use inert::WithoutEffect;
 
 const HEADING: &str = "Options of etcd";
@@ -44,9 +46,6 @@ pub(crate) struct EtcdArgs {
     /// Where clients reach this member [default: http://localhost:2379]
     #[arg(long, value_name = "URL")]
     advertise_client_urls: Option<String>,
-    /// More URLs at which clients are served
-    #[arg(long, hide = true)]
-    listen_client_http_urls: Option<String>,
     /// Where only metrics and health are served, besides the address for clients
     #[arg(long, value_name = "URL")]
     listen_metrics_urls: Option<String>,
@@ -114,6 +113,8 @@ pub(crate) struct EtcdArgs {
     /// Level of the log; RUST_LOG overrides it
     #[arg(long, value_parser = log_level, value_name = "debug|info|warn|error")]
     log_level: Option<String>,
+    #[command(flatten)]
+    http: HttpArgs,
     #[command(flatten)]
     without_effect: WithoutEffect,
 }
@@ -278,7 +279,7 @@ impl EtcdArgs {
             tracing::info!("{} is used, so all flags and variables of etcd are ignored", path.display());
         }
         for (flag, reason) in &self.without_effect.0 {
-            tracing::info!("--{flag} is accepted but has no effect: {reason}");
+            tracing::warn!("--{flag} is accepted but has no effect: {reason}");
         }
         if let Some(bytes) = self.max_request_bytes.filter(|bytes| possible_request_bytes(*bytes) != *bytes) {
             tracing::warn!("--max-request-bytes is {bytes}, but {} is used", possible_request_bytes(bytes));
@@ -306,6 +307,8 @@ impl EtcdArgs {
         let is_timed = self.heartbeat_interval.is_some() || self.election_timeout.is_some();
         let settings = Overrides {
             log_level: self.log_level.clone(),
+            http_listen: self.http.listen_client_http_urls.clone(),
+            http: self.http.options(),
             metrics_listen: self.listen_metrics_urls.clone(),
             heartbeat_ms: self.heartbeat_interval.or(is_timed.then_some(100)),
             election_ms: self.election_timeout.or(is_timed.then_some(1000)),
@@ -358,17 +361,13 @@ impl EtcdArgs {
             Some(id) => (id.0, vec![MemberFlag { id: id.0, addresses: Addresses { peer, client } }]),
             None => self.first_members(&peer, &client)?,
         };
-        let mut client_listen = settings.client_listen.unwrap_or_else(|| "localhost:2379".to_owned());
-        if let Some(more) = &self.listen_client_http_urls {
-            client_listen = format!("{client_listen},{more}");
-        }
         let joins = settings.join || self.initial_cluster_state == Some(ClusterState::Existing);
         Ok(Overrides {
             id: Some(id),
             members,
             join: joins && member.is_none(),
             peer_listen: Some(settings.peer_listen.unwrap_or_else(|| "localhost:2380".to_owned())),
-            client_listen: Some(client_listen),
+            client_listen: Some(settings.client_listen.unwrap_or_else(|| "localhost:2379".to_owned())),
             name: Some(self.name().to_owned()),
             ..settings
         })
@@ -549,7 +548,6 @@ mod tests {
         for (line, expected) in [
             ("--force-new-cluster", "raftkv snapshot restore"),
             ("--proxy=on", "there is no proxy"),
-            ("--cors=http://h", "from all origins"),
             ("--client-crl-file=/f", "revoked certificates are not supported"),
         ] {
             let error = Cli::try_parse_from(["raftkv", "serve", line]).unwrap_err().to_string();

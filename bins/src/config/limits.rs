@@ -46,7 +46,7 @@ pub(crate) struct Limits {
     pub(crate) request_bytes: u64,
     /// Operations in one transaction.
     pub(crate) txn_operations: usize,
-    /// Client connections.
+    /// Client connections. The limit on open files lowers it.
     pub(crate) connections: usize,
     /// Concurrent requests on one connection.
     pub(crate) requests_per_connection: usize,
@@ -99,7 +99,7 @@ impl Default for Limits {
         Self {
             request_bytes: 3 * MIB / 2,
             txn_operations: 128,
-            connections: 4096,
+            connections: usize::MAX,
             requests_per_connection: 1024,
             proposals: 8192,
             proposal_bytes: 64 * MIB,

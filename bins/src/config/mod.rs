@@ -14,6 +14,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcd::HttpOptions;
 use kv::server::AutoCompaction;
 use raft::core::NodeId;
 use serde::Deserialize;
@@ -116,6 +117,9 @@ pub(crate) struct Overrides {
     pub(crate) peer_listen: Option<String>,
     pub(crate) client_listen: Option<String>,
     pub(crate) metrics_listen: Option<String>,
+    /// More addresses for clients, where only HTTP is served.
+    pub(crate) http_listen: Option<String>,
+    pub(crate) http: HttpOptions,
     pub(crate) members: Vec<MemberFlag>,
     pub(crate) join: bool,
     pub(crate) log_format: Option<LogFormat>,
@@ -173,6 +177,7 @@ pub(crate) struct NodeConfig {
     pub(crate) client_listen: String,
     /// Where only metrics and other pages for operators are served.
     pub(crate) metrics_listen: Option<String>,
+    pub(crate) http: HttpOptions,
     pub(crate) members: BTreeMap<NodeId, Addresses>,
     /// Whether to join an existing cluster instead of forming one.
     pub(crate) join: bool,
@@ -217,13 +222,14 @@ impl NodeConfig {
         };
         let data_dir = flags.data_dir.or(file.data_dir).unwrap_or_else(|| format!("/var/raftkv/{id}").into());
         let disk = DiskLimits::new(&limits, file_system_bytes(&data_dir));
-        let config = Self {
+        let mut config = Self {
             id: NodeId(id),
             name: flags.name,
             data_dir,
             peer_listen: flags.peer_listen.or(file.peer_listen).unwrap_or_else(|| own.peer.clone()),
             client_listen: flags.client_listen.or(file.client_listen).unwrap_or_else(|| own.client.clone()),
             metrics_listen: flags.metrics_listen.or(file.metrics_listen),
+            http: flags.http,
             members,
             join: flags.join || file.join,
             timeouts,
@@ -237,8 +243,33 @@ impl NodeConfig {
             log_format: flags.log_format.or(file.log_format).unwrap_or_default(),
             log_level: flags.log_level.unwrap_or_else(|| "info".to_owned()),
         };
+        if let Some(urls) = &flags.http_listen {
+            config.add_http_only(urls)?;
+        }
         config.check()?;
         Ok(config)
+    }
+
+    /// Adds addresses for clients that serve only HTTP. One that is listed for all protocols stays so.
+    fn add_http_only(&mut self, urls: &str) -> Result<(), ConfigError> {
+        let wrong = |reason| ConfigError::Value(format!("--listen-client-http-urls: {reason}"));
+        let for_all = listen_addresses(&self.client_listen).unwrap_or_default();
+        let added = listen_addresses(urls).map_err(wrong)?.into_iter().filter(|url| !for_all.contains(url));
+        self.http.http_only = added.map(|url| url.address.to_owned()).collect();
+        self.client_listen = format!("{},{urls}", self.client_listen);
+        Ok(())
+    }
+
+    /// The addresses that serve keys without TLS although clients need certificates elsewhere.
+    pub(crate) fn addresses_without_certificates(&self) -> Vec<&str> {
+        if self.tls.clients.as_ref().is_none_or(|files| files.ca.is_none()) {
+            return Vec::new();
+        }
+        let listed = listen_addresses(&self.client_listen).unwrap_or_default();
+        let plain = listed.into_iter().filter(|url| url.is_plain).map(|url| url.address);
+        plain
+            .filter(|plain| self.http.gateway || !self.http.http_only.iter().any(|only| only == plain))
+            .collect()
     }
 
     /// The election timeout, in ticks.

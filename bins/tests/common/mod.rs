@@ -4,6 +4,8 @@
 #[path = "../../../raft/tests/common/ports.rs"]
 mod ports;
 
+pub(crate) mod single;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

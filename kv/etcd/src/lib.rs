@@ -4,7 +4,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `server`, `authority`, `arriving`, `unread`, `joined_writes` | HTTP connections |
+//! | `server`, `http_options`, `authority`, `arriving`, `unread`, `joined_writes` | HTTP connections |
 //! | `services`, `codec`, `unary` | finds the service of a gRPC request, and decodes it |
 //! | `access` | finds the user that sent a request |
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` | the services |
@@ -30,6 +30,7 @@ mod error;
 mod gateway;
 mod header;
 mod health;
+mod http_options;
 mod joined_writes;
 mod kv;
 mod lease;
@@ -55,6 +56,7 @@ use bytes::Bytes;
 
 use ::kv::server::{FrontEnd, MakeFrontEnd};
 
+pub use http_options::HttpOptions;
 pub use metrics::Metrics;
 
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.
@@ -87,7 +89,15 @@ pub fn token(text: &str) -> Bytes {
 /// Serves the API on a server's client port. Set it as [`front_end`](::kv::server::ServerOptions::front_end).
 #[must_use]
 pub fn front_end(options: Options, metrics: Metrics) -> MakeFrontEnd {
-    Arc::new(move |api| Arc::new(server::Server::new(&api, options, metrics.clone())) as Arc<dyn FrontEnd>)
+    restricted_front_end(options, HttpOptions::default(), metrics)
+}
+
+/// Like [`front_end`], with restrictions on what is served besides gRPC.
+#[must_use]
+pub fn restricted_front_end(options: Options, http: HttpOptions, metrics: Metrics) -> MakeFrontEnd {
+    Arc::new(move |api| {
+        Arc::new(server::Server::new(&api, options, http.clone(), metrics.clone())) as Arc<dyn FrontEnd>
+    })
 }
 
 /// The common name in the certificate of a request's client. A request over TLS has it as an extension.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use http::{Request, Response, Version, header};
+use http::{Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -19,14 +19,14 @@ use tonic::body::Body;
 
 use crate::arriving::{Arrivals, Arriving};
 use crate::authority::repaired;
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, text};
 use crate::joined_writes::JoinedWrites;
 use crate::metrics::Metrics;
 use crate::pages::Pages;
 use crate::services::Services;
 use crate::unread::{Answers, CHECK_INTERVAL};
 use crate::websocket::AfterHttp;
-use crate::{CertificateName, Options};
+use crate::{CertificateName, HttpOptions, Options};
 
 /// The maximum number of concurrent requests on one connection. Programs with many watches need many.
 const STREAMS_MAX: u32 = 65_536;
@@ -49,6 +49,7 @@ pub(crate) struct Server {
 
 struct Shared {
     api: Api,
+    http: HttpOptions,
     arrivals: Arrivals,
     services: Services,
     gateway: Gateway,
@@ -57,13 +58,44 @@ struct Shared {
 }
 
 impl Server {
-    pub(crate) fn new(api: &Api, options: Options, metrics: Metrics) -> Self {
+    pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
         let arrivals = Arrivals::new(api.clone());
         let services = Services::new(api, options);
         let gateway = Gateway::new(services.clone(), api.unread().clone());
         let pages = Pages::new(api.clone(), metrics.clone());
-        Self { shared: Arc::new(Shared { api: api.clone(), arrivals, services, gateway, pages, metrics }) }
+        Self {
+            shared: Arc::new(Shared { api: api.clone(), http, arrivals, services, gateway, pages, metrics }),
+        }
     }
+
+    fn client(&self, from: &Remote, port: Port) -> Client {
+        let serves_keys = port == Port::Clients;
+        Client {
+            name: from.name().map(|name| CertificateName(name.into())),
+            may_use_grpc: serves_keys && !self.is_exclusive(from),
+            may_use_gateway: serves_keys && self.shared.http.gateway,
+            may_name_any_host: !serves_keys || from.is_encrypted(),
+        }
+    }
+}
+
+/// What follows from a client's certificate, and from the address to which it has connected.
+#[derive(Clone)]
+struct Client {
+    name: Option<CertificateName>,
+    may_use_grpc: bool,
+    may_use_gateway: bool,
+    may_name_any_host: bool,
+}
+
+/// What follows `application/grpc` in the content type, if it begins like that.
+fn grpc_suffix<B>(request: &Request<B>) -> Option<&[u8]> {
+    request.headers().get(header::CONTENT_TYPE)?.as_bytes().strip_prefix(b"application/grpc")
+}
+
+/// gRPC-Web is another protocol. Neither it nor HTTP/1 counts, because any web page can send those.
+fn is_grpc<B>(request: &Request<B>) -> bool {
+    request.version() == Version::HTTP_2 && matches!(grpc_suffix(request), Some([] | [b'+' | b';', ..]))
 }
 
 impl Shared {
@@ -71,51 +103,52 @@ impl Shared {
     fn answer(
         self: &Arc<Self>,
         request: Request<Incoming>,
-        port: Port,
-        client: Option<CertificateName>,
+        client: &Client,
     ) -> impl Future<Output = Response<Body>> + use<> {
         let (parts, body) = request.into_parts();
         let body = self.arrivals.receive(parts.uri.path(), body);
         let mut request = Request::from_parts(parts, body);
-        if let Some(client) = client {
-            request.extensions_mut().insert(client);
+        // A browser shows its certificate for every web page that asks. Only listed origins may act as that user.
+        if let Some(name) = &client.name
+            && request.headers().get(header::ORIGIN).is_none_or(|origin| self.http.lists_origin(origin))
+        {
+            request.extensions_mut().insert(name.clone());
         }
-        let content = request.headers().get(header::CONTENT_TYPE);
-        let is_grpc = content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc"));
-        if is_grpc && port == Port::Clients {
+        if client.may_use_grpc && is_grpc(&request) {
             let call = self.metrics.begin(request.uri().path());
             let request = request.map(|body| self.metrics.receive(body));
             return self.services.call(request).map(|response| call.answer(response)).left_future();
         }
-        Arc::clone(self).answer_http(request, port).boxed().right_future()
+        Arc::clone(self).answer_http(request, client.clone()).boxed().right_future()
     }
 
-    async fn answer_http(self: Arc<Self>, request: Request<Arriving>, port: Port) -> Response<Body> {
-        let answer = match port {
-            Port::Clients => self.gateway.answer(request).await,
-            Port::Pages => Err(request),
-        };
-        open_to_all(match answer {
+    async fn answer_http(self: Arc<Self>, request: Request<Arriving>, client: Client) -> Response<Body> {
+        if grpc_suffix(&request).is_some() {
+            let reason =
+                "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";
+            return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
+        }
+        if !client.may_name_any_host && !self.http.allows_host(request.headers()) {
+            let reason =
+                "the header Host names a host that is not in --host-whitelist; add it there, or use TLS\n";
+            return text(StatusCode::MISDIRECTED_REQUEST, reason);
+        }
+        let origin = request.headers().get(header::ORIGIN).cloned();
+        let answer = if client.may_use_gateway { self.gateway.answer(request).await } else { Err(request) };
+        let mut response = match answer {
             Ok(response) => response,
             Err(request) => self.pages.answer(&request.map(drop)).await,
-        })
+        };
+        self.http.add_cors(origin, response.headers_mut());
+        response
     }
-}
-
-/// Lets web pages of any origin use the API, as with etcd.
-fn open_to_all(mut response: Response<Body>) -> Response<Body> {
-    let headers = response.headers_mut();
-    for (name, value) in [
-        (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
-        (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE"),
-        (header::ACCESS_CONTROL_ALLOW_HEADERS, "accept, content-type, authorization"),
-    ] {
-        headers.insert(name, header::HeaderValue::from_static(value));
-    }
-    response
 }
 
 impl FrontEnd for Server {
+    fn is_exclusive(&self, from: &Remote) -> bool {
+        self.shared.http.http_only.iter().any(|address| from.listen_address() == Some(address))
+    }
+
     fn serve(
         &self,
         stream: BoxStream,
@@ -124,7 +157,7 @@ impl FrontEnd for Server {
         draining: BoxFuture<'static, ()>,
     ) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.shared);
-        let client = from.name().map(|name| CertificateName(name.into()));
+        let client = self.client(&from, port);
         let answers = Answers::new(shared.api.unread().clone());
         Box::pin(async move {
             let after = AfterHttp::default();
@@ -134,7 +167,7 @@ impl FrontEnd for Server {
                     request.extensions_mut().insert(after.clone());
                 }
                 let answers = answers.clone();
-                let response = shared.answer(request, port, client.clone());
+                let response = shared.answer(request, &client);
                 response.map(move |response| Ok::<_, Infallible>(answers.send(response)))
             });
             let mut builder = auto::Builder::new(TokioExecutor::new());

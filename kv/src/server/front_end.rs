@@ -40,6 +40,11 @@ pub trait FrontEnd: Send + Sync {
         port: Port,
         draining: BoxFuture<'static, ()>,
     ) -> BoxFuture<'static, ()>;
+
+    /// Whether the client has connected to an address that must not serve the store's own protocol.
+    fn is_exclusive(&self, _from: &Remote) -> bool {
+        false
+    }
 }
 
 /// Creates the front end of a server.
@@ -72,10 +77,9 @@ pub(super) async fn serve(
     }
     let [byte] = first;
     let stream: BoxStream = Box::new(FilteredStream::new(stream, FirstByte(Some(byte))));
-    if port == Port::Clients && !byte.is_ascii_uppercase() {
+    if port == Port::Clients && !byte.is_ascii_uppercase() && !front_end.is_exclusive(&from) {
         return connection::serve(service, stream, false, phase).await;
     }
-    // A connection has only one receiver of the phase, because the receivers are counted to limit the connections.
     let (serving, drained) = oneshot::channel::<Infallible>();
     let draining = Box::pin(async move {
         let _ = drained.await;

@@ -50,14 +50,15 @@ mod service;
 mod tokens;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raft::clock;
 use raft::core::NodeId;
-use raft::net::{BoxStream, Listener, Remote, SharedNet};
+use raft::net::{Listener, Remote, SharedNet};
 use raft::node::{Environment, RaftHandle};
 use raft::transport::PeerStream;
 use tokio::sync::{mpsc, watch};
@@ -69,6 +70,7 @@ use crate::state_machine::KvReader;
 use crate::watch::WatchHub;
 use crate::wire::{Contact, WireError};
 
+use limits::Queue;
 use service::Service;
 
 pub use api::{Api, Counts, MemberState};
@@ -85,9 +87,9 @@ pub(crate) const ENCODING_BYTES: usize = 64 * 1024;
 /// How long to wait after `accept` fails. Most causes, for example too many open files, soon disappear.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How many more connections are accepted where only pages for operators are served. So monitoring still reaches a node
-/// whose clients have taken all places.
-const PAGES_CONNECTIONS: usize = 32;
+/// How many connections are open where only pages for operators are served. They do not count as those of clients. A
+/// further one closes the oldest, so idle connections cannot lock out a health check.
+const PAGES_CONNECTIONS_MAX: usize = 64;
 
 /// Measurements of the node's process. The simulator does not provide them.
 #[derive(Clone, Default)]
@@ -281,36 +283,43 @@ async fn accept(
     front_end: Option<Arc<dyn FrontEnd>>,
     phase: Arc<watch::Sender<Phase>>,
 ) {
+    let max = service.options.limits.connections_max;
+    let (clients, mut pages) = (Queue::new(max), VecDeque::<JoinHandle<()>>::new());
     loop {
-        match listener.accept().await {
-            Ok((stream, from)) => admit(&service, front_end.clone(), &phase, stream, (from, port)),
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a client's connection");
                 clock::sleep(&*service.clock, ACCEPT_PAUSE).await;
+                continue;
             }
+        };
+        let client = (from.clone(), port);
+        let serving =
+            front_end::serve(Arc::clone(&service), front_end.clone(), stream, client, phase.subscribe());
+        if port == Port::Pages {
+            pages.retain(|connection| !connection.is_finished());
+            if pages.len() == PAGES_CONNECTIONS_MAX
+                && let Some(oldest) = pages.pop_front()
+            {
+                oldest.abort();
+                // Its file must be closed before another one is opened.
+                let _ = oldest.await;
+            }
+            pages.push_back(serve(serving, from));
+        } else if let Some(place) = clients.try_enter() {
+            serve(serving.inspect(move |_| drop(place)), from);
+        } else {
+            tracing::warn!(%from, max, "refused a client: too many connections");
         }
     }
 }
 
-fn admit(
-    service: &Arc<Service>,
-    front_end: Option<Arc<dyn FrontEnd>>,
-    phase: &watch::Sender<Phase>,
-    stream: BoxStream,
-    (from, port): (Remote, Port),
-) {
-    let more = if port == Port::Pages { PAGES_CONNECTIONS } else { 0 };
-    let max = service.options.limits.connections_max.saturating_add(more);
-    if phase.receiver_count() >= max {
-        tracing::warn!(%from, max, "refused a client: too many connections");
-        return;
-    }
-    let client = (from.clone(), port);
-    serve(front_end::serve(Arc::clone(service), front_end, stream, client, phase.subscribe()), from);
-}
-
 /// Serves a connection, and logs why it ended.
-fn serve(serving: impl Future<Output = Result<(), WireError>> + Send + 'static, from: Remote) {
+fn serve(
+    serving: impl Future<Output = Result<(), WireError>> + Send + 'static,
+    from: Remote,
+) -> JoinHandle<()> {
     tokio::spawn(async move {
         match serving.await {
             Ok(()) => {}
@@ -319,7 +328,7 @@ fn serve(serving: impl Future<Output = Result<(), WireError>> + Send + 'static, 
             }
             Err(error) => tracing::debug!(%from, %error, "a client's connection ended"),
         }
-    });
+    })
 }
 
 #[cfg(test)]

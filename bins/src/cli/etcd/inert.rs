@@ -17,7 +17,7 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     ("clients may send pings as often as they like", &["grpc-keepalive-min-time"]),
     ("each cluster draws its own id", &["initial-cluster-token"]),
     ("every file is verified at the start", &["experimental-initial-corrupt-check"]),
-    ("it is always on", &["enable-grpc-gateway", "pre-vote", "socket-reuse-address"]),
+    ("it is always on", &["pre-vote", "socket-reuse-address"]),
     (
         "members compare their states every second",
         &[
@@ -143,7 +143,6 @@ const ONLY_OFF: &[(&[&str], &str, &[&str])] = &[
         &["force-new-cluster"],
     ),
     (&["off"], "there is no proxy", &["proxy"]),
-    (&["*"], "requests for all hosts and from all origins are answered", &["cors", "host-whitelist"]),
     (
         &[],
         "there is no discovery; list the members with --initial-cluster",

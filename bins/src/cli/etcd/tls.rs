@@ -13,7 +13,7 @@ impl EtcdArgs {
             let mut urls = urls.iter().copied().flatten().flat_map(|urls| urls.split(','));
             !names_members || urls.any(|url| !url.trim().starts_with("http://"))
         };
-        let clients = [&others.client_listen, &self.listen_client_http_urls, &self.listen_metrics_urls];
+        let clients = [&others.client_listen, &self.http.listen_client_http_urls, &self.listen_metrics_urls];
         let made =
             |wanted: Option<bool>, given: Option<TlsFiles>, whom: &str| match (&given, &others.data_dir) {
                 (None, Some(data_dir)) if wanted == Some(true) => {

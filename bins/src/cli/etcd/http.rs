@@ -1,0 +1,90 @@
+//! etcd's options for what is served over HTTP besides gRPC.
+
+use clap::Args;
+use etcd::HttpOptions;
+
+use super::go_bool;
+
+#[derive(Clone, Debug, Default, Args)]
+pub(super) struct HttpArgs {
+    /// Where only JSON, metrics and health are served, besides the address for clients
+    #[arg(long, value_name = "URL")]
+    pub(super) listen_client_http_urls: Option<String>,
+    /// Serve the API as JSON and over WebSocket, too [default: true]
+    #[arg(long, value_parser = go_bool, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    enable_grpc_gateway: Option<bool>,
+    /// The origins whose web pages may read answers [default: *]
+    #[arg(long, value_parser = origins, value_name = "URL,..")]
+    cors: Option<Allowed>,
+    /// The hosts that HTTP requests without TLS may name [default: *]
+    #[arg(long, value_parser = hosts, value_name = "HOST,..")]
+    host_whitelist: Option<Allowed>,
+}
+
+/// A list that is empty if everything is allowed.
+#[derive(Clone, Debug, Default)]
+struct Allowed(Vec<String>);
+
+fn allowed(text: &str, item: impl Fn(&str) -> Result<String, String>) -> Result<Allowed, String> {
+    let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+    if items.clone().any(|item| item == "*") {
+        return Ok(Allowed::default());
+    }
+    items.map(item).collect::<Result<_, _>>().map(Allowed)
+}
+
+/// Writes each origin as browsers send it: without a path, and without the scheme's default port.
+fn origins(text: &str) -> Result<Allowed, String> {
+    allowed(text, |url| {
+        let origin = url.trim_end_matches('/').to_ascii_lowercase();
+        let default_port = match origin.split_once("://") {
+            Some(("http", host)) if !host.contains('/') => ":80",
+            Some(("https", host)) if !host.contains('/') => ":443",
+            _ => return Err(format!("{url:?} is not an origin such as https://example.com")),
+        };
+        Ok(origin.strip_suffix(default_port).unwrap_or(&origin).to_owned())
+    })
+}
+
+fn hosts(text: &str) -> Result<Allowed, String> {
+    allowed(text, |host| {
+        // An IPv6 address has several colons.
+        if host.contains('/') || host.matches(':').count() == 1 || host.contains("]:") {
+            return Err(format!("{host:?} must be a name or an IP address, without a scheme or port"));
+        }
+        Ok(host.to_owned())
+    })
+}
+
+impl HttpArgs {
+    pub(super) fn options(&self) -> HttpOptions {
+        let mut options = HttpOptions::default();
+        options.gateway = self.enable_grpc_gateway != Some(false);
+        options.origins = self.cors.clone().unwrap_or_default().0;
+        options.hosts = self.host_whitelist.clone().unwrap_or_default().0;
+        options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_are_written_as_browsers_send_them() {
+        let listed = origins("HTTPS://A.example:443/, http://b:8080,").unwrap().0;
+        assert_eq!(listed, ["https://a.example", "http://b:8080"]);
+        assert!(origins("http://a,*").unwrap().0.is_empty());
+        for wrong in ["a.example", "http://a/page"] {
+            assert!(origins(wrong).unwrap_err().contains("is not an origin"));
+        }
+    }
+
+    #[test]
+    fn hosts_have_no_port() {
+        assert_eq!(hosts("a, ::1,[::1]").unwrap().0, ["a", "::1", "[::1]"]);
+        for wrong in ["a:2379", "http://a", "[::1]:2379"] {
+            assert!(hosts(wrong).unwrap_err().contains("without a scheme or port"));
+        }
+    }
+}
