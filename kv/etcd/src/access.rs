@@ -78,8 +78,6 @@ fn needs(path: &str) -> Needs {
         ("etcdserverpb.KV" | "etcdserverpb.Auth", _) => Needs::Nothing,
         ("etcdserverpb.Watch", _) => Needs::KnownUsers,
         ("v3lockpb.Lock" | "v3electionpb.Election" | "grpc.health.v1.Health", _) => Needs::Nothing,
-        // etcd does not check tokens here, so programs keep renewing leases with expired ones.
-        ("etcdserverpb.Lease", "LeaseKeepAlive") => Needs::Nothing,
         ("etcdserverpb.Lease", _) => Needs::User,
         ("etcdserverpb.Cluster", "MemberList") => Needs::User,
         ("etcdserverpb.Maintenance", "Alarm" | "Status") => Needs::User,

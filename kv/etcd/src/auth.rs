@@ -39,6 +39,14 @@ impl Auth {
         Ok(users)
     }
 
+    /// The hash to store for a password, or for its hash. As in etcd, the password counts if a request has both.
+    async fn new_hash(&self, password: String, hashed_password: &str) -> Result<String, Status> {
+        if password.is_empty() && !hashed_password.is_empty() {
+            return passwords::decode_hash(hashed_password);
+        }
+        passwords::hash(password, self.0.auth_settings().bcrypt_cost()).await
+    }
+
     fn header(&self) -> Option<pb::ResponseHeader> {
         Some(header::now(&self.0))
     }
@@ -101,7 +109,7 @@ impl auth_server::Auth for Auth {
             return Err(Error::of_auth(AuthError::NotEnabled).into());
         }
         let hash = users.users().get(&name).and_then(|user| user.password()).map(str::to_owned);
-        let is_right = passwords::verify(password, hash).await?;
+        let is_right = passwords::verify(password, hash, self.0.auth_settings().bcrypt_cost()).await?;
         let caller = users.caller(&name).filter(|_| is_right);
         let caller = caller.ok_or(Error::of_auth(AuthError::WrongPassword))?;
         let token = self.0.token(caller).await.map_err(|error| status(&error))?;
@@ -109,10 +117,11 @@ impl auth_server::Auth for Auth {
     }
 
     async fn user_add(&self, request: Request<pb::AuthUserAddRequest>) -> Answer<pb::AuthUserAddResponse> {
-        let pb::AuthUserAddRequest { name, password, options, .. } = request.into_inner();
+        let pb::AuthUserAddRequest { name, password, options, hashed_password } = request.into_inner();
         self.0.check(|rights| rights.root()).await.map_err(|error| status(&error))?;
         let has_password = !options.is_some_and(|options| options.no_password);
-        let password = if has_password { Some(passwords::hash(password).await?) } else { None };
+        let password =
+            if has_password { Some(self.new_hash(password, &hashed_password).await?) } else { None };
         let header = self.change(AuthChange::AddUser { name, password }).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header }))
     }
@@ -134,9 +143,12 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Answer<pb::AuthUserChangePasswordResponse> {
-        let pb::AuthUserChangePasswordRequest { name, password, .. } = request.into_inner();
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.into_inner();
         self.0.check(|rights| rights.root()).await.map_err(|error| status(&error))?;
-        let password = passwords::hash(password).await?;
+        // As in etcd, a change that gives neither leaves a hash that no password matches.
+        let is_given = !password.is_empty() || !hashed_password.is_empty();
+        let password =
+            if is_given { self.new_hash(password, &hashed_password).await? } else { String::new() };
         let header = self.change(AuthChange::ChangePassword { name, password }).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }

@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use kv::command::{KeyRange, LeaseId, Operation, OperationResult};
+use kv::command::{LeaseId, Operation, OperationResult};
 use kv::server::Api;
 use kv::wire::LeaseReport;
 use tonic::{Request, Response, Status, Streaming};
@@ -34,14 +34,14 @@ fn seconds(ms: u64) -> i64 {
 
 async fn report(api: &Api, id: i64, keys: bool) -> Result<Option<LeaseReport>, Status> {
     let Some(lease) = convert::lease(id) else { return Ok(None) };
-    api.client().lease(lease, keys).await.map_err(|error| status(&error))
+    api.lease(lease, keys).await.map_err(|error| status(&error))
 }
 
 async fn renew(api: Api, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
     // The header comes first: the lease may end after it was renewed, and clients may compare the revisions.
     let header = Some(header::now(&api));
     let report = match convert::lease(id) {
-        Some(lease) => api.client().keep_lease_alive(lease).await.map_err(|error| status(&error))?,
+        Some(lease) => api.keep_lease_alive(lease).await.map_err(|error| status(&error))?,
         None => None,
     };
     Ok(pb::LeaseKeepAliveResponse { header, id, ttl: report.map_or(0, |report| seconds(report.ttl_ms)) })
@@ -97,11 +97,6 @@ impl lease_server::Lease for Lease {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let report = report(&self.0, id, keys).await?;
-        let keys = report.iter().flat_map(|report| &report.keys);
-        for key in keys {
-            let key = KeyRange::Key(key.clone());
-            self.0.check(|rights| rights.read(&key)).await.map_err(|error| status(&error))?;
-        }
         let header = Some(header::now(&self.0));
         Ok(Response::new(match report {
             Some(LeaseReport { ttl_ms, left_ms, keys }) => pb::LeaseTimeToLiveResponse {
@@ -119,7 +114,7 @@ impl lease_server::Lease for Lease {
         &self,
         _: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let leases = self.0.client().leases().await.map_err(|error| status(&error))?;
+        let leases = self.0.leases().await.map_err(|error| status(&error))?;
         let id = |lease: LeaseId| pb::LeaseStatus { id: convert::lease_number(Some(lease)) };
         let leases = leases.into_iter().map(id).collect();
         Ok(Response::new(pb::LeaseLeasesResponse { header: Some(header::now(&self.0)), leases }))

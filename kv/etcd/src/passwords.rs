@@ -2,7 +2,10 @@
 //!
 //! The hashes are etcd's (bcrypt), so that users keep their passwords when a backup of one is restored by the other.
 
-use bcrypt::BcryptResult;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bcrypt::HashParts;
+use kv::auth::AuthSettings;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -12,27 +15,42 @@ use crate::background;
 /// How many passwords are hashed at the same time. Others wait.
 static PLACES: Semaphore = Semaphore::const_new(2);
 
-async fn run<T: Send + 'static>(job: impl FnOnce() -> BcryptResult<T> + Send + 'static) -> Result<T, Status> {
-    let done = background::run(&PLACES, job).await?;
-    done.map_err(|error| Status::internal(format!("cannot hash a password: {error}")))
+/// bcrypt reads no more of a password.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+/// Hashes a new password with a new salt. A long one is refused, because its end would protect nothing.
+pub(crate) async fn hash(password: String, cost: u32) -> Result<String, Status> {
+    if password.len() > PASSWORD_BYTES_MAX {
+        return Err(Status::invalid_argument("bcrypt: password length exceeds 72 bytes"));
+    }
+    let hashed = background::run(&PLACES, move || bcrypt::hash(password, cost)).await?;
+    hashed.map_err(|error| Status::internal(format!("cannot hash a password: {error}")))
 }
 
-/// How long hashing takes: 2^10 rounds, as in etcd.
-const COST: u32 = 10;
-
-/// Hashes a password with a new salt.
-pub(crate) async fn hash(password: String) -> Result<String, Status> {
-    run(move || bcrypt::hash(password, COST)).await
-}
-
-/// Whether a password has this hash. Without a hash the answer is no after the same time, so that clients cannot find
-/// out which users exist.
-pub(crate) async fn verify(password: String, hash: Option<String>) -> Result<bool, Status> {
-    let Some(hash) = hash else {
-        self::hash(password).await?;
-        return Ok(false);
+/// Reads a hash that a client has made, which it sends in Base64.
+pub(crate) fn decode_hash(encoded: &str) -> Result<String, Status> {
+    let hash = STANDARD.decode(encoded).ok().and_then(|hash| String::from_utf8(hash).ok());
+    let is_valid = |hash: &String| {
+        hash.parse::<HashParts>().is_ok_and(|parts| AuthSettings::BCRYPT_COSTS.contains(&parts.get_cost()))
     };
-    run(move || bcrypt::verify(password, &hash)).await
+    let invalid = || Status::invalid_argument("etcdserver: hashedPassword must be a bcrypt hash in Base64");
+    hash.filter(is_valid).ok_or_else(invalid)
+}
+
+/// Whether a password has this hash. Without a valid hash the answer is no after the time that `cost` takes, so that clients
+/// cannot find out which users exist.
+pub(crate) async fn verify(password: String, hash: Option<String>, cost: u32) -> Result<bool, Status> {
+    // As in etcd, a longer password that an earlier release has accepted stays valid.
+    let start: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
+    drop(password);
+    background::run(&PLACES, move || match hash.map(|hash| bcrypt::verify(&start, &hash)) {
+        Some(Ok(is_right)) => is_right,
+        Some(Err(_)) | None => {
+            drop(std::hint::black_box(bcrypt::hash(start, cost)));
+            false
+        }
+    })
+    .await
 }
 
 /// A new secret for signing tokens.

@@ -8,6 +8,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod rights;
+mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
 mod token;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{AuthChange, AuthError, Caller, KeyRange, Permission};
 
 pub use rights::Rights;
+pub use settings::{AuthSettings, TokenTtl};
 
 /// The user without whom authentication cannot be enabled, and the role that allows everything.
 pub const ROOT: &str = "root";

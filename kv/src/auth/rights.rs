@@ -1,5 +1,7 @@
 //! The rights of a caller.
 
+use bytes::Bytes;
+
 use super::{Auth, ROOT, User};
 use crate::command::{Access, AuthError, Caller, KeyRange};
 use crate::intervals::Intervals;
@@ -69,6 +71,22 @@ impl Rights<'_> {
     /// A key may not be changed.
     pub fn write(&self, range: &KeyRange) -> Result<(), AuthError> {
         self.check(range, Access::Write)
+    }
+
+    /// Refuses unless the caller has `access` to each of some keys, which must be in order.
+    pub(crate) fn check_each<'k>(
+        &self,
+        mut keys: impl DoubleEndedIterator<Item = &'k Bytes> + Clone,
+        access: Access,
+    ) -> Result<(), AuthError> {
+        // Most often one permission covers them all, however many they are.
+        if let (Some(first), Some(last)) = (keys.clone().next(), keys.clone().next_back()) {
+            let all = KeyRange::HalfOpen { start: first.clone(), end: [last, &b"\0"[..]].concat().into() };
+            if self.check(&all, access).is_ok() {
+                return Ok(());
+            }
+        }
+        keys.try_for_each(|key| self.check(&KeyRange::Key(key.clone()), access))
     }
 
     fn check(&self, range: &KeyRange, access: Access) -> Result<(), AuthError> {

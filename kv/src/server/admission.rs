@@ -1,52 +1,86 @@
 //! Checks who may use the store's own protocol.
 //!
-//! While authentication is enabled, only members and users with the role `root` may. Both send a token. A member also
-//! names the user that it asks for, and [`apply`](crate::state_machine) checks what that user may do. Everyone may read
-//! reports about nodes.
+//! While authentication is enabled, only members and users with the role `root` may. A member sends a token, and also
+//! names the user that it asks for; [`apply`](crate::state_machine) checks what that user may do. A user sends a token, or is
+//! the one whose name is in its certificate. Everyone may read reports about nodes.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft::net::Remote;
 
 use crate::command::{AuthError, Caller, CommandBody};
 use crate::wire::{RequestBody, ServerReason};
 
-use super::service::{Attached, Pending, Service};
+use super::service::{Pending, Service};
+
+/// The other end of a connection.
+pub(super) enum Origin {
+    /// Another member, through the port for peers.
+    Member,
+    Client(Remote),
+}
 
 impl Service {
-    /// Refuses a request that its sender may not send. Sets the caller of a command. Returns whether it is a read that was
-    /// admitted only because authentication is disabled, as far as this member knows.
-    pub(super) fn admit(&self, token: &[u8], body: &mut RequestBody) -> Result<bool, AuthError> {
+    /// Refuses a request that its sender may not send. Sets the caller of a command. For a read of a client, returns the sender:
+    /// it must be [admitted again](Self::admit_again).
+    pub(super) fn admit(
+        &self,
+        origin: &Origin,
+        token: &[u8],
+        body: &mut RequestBody,
+    ) -> Result<Option<Caller>, AuthError> {
         if matches!(body, RequestBody::Status | RequestBody::LeaderStatus | RequestBody::Members) {
-            return Ok(false);
+            return Ok(None);
         }
-        let sender = self.node().map_or(Ok(Caller::Anonymous), |node| node.sender(token))?;
-        let is_read = matches!(
-            body,
+        let sender = self.sender(origin, token)?;
+        if sender == Caller::Cluster {
+            return Ok(None);
+        }
+        Ok(match body {
+            RequestBody::Propose(CommandBody::Operate { caller, .. }) => {
+                *caller = sender;
+                None
+            }
             RequestBody::Range { .. }
-                | RequestBody::Watch { .. }
-                | RequestBody::Lease(_)
-                | RequestBody::Membership
-                | RequestBody::BackupBegin
-                | RequestBody::BackupRead { .. }
-        );
-        let is_anonymous_read = is_read && sender == Caller::Anonymous;
-        if let RequestBody::Propose(CommandBody::Operate { caller, .. }) = body
-            && sender != Caller::Cluster
-        {
-            *caller = sender;
-        }
-        Ok(is_anonymous_read)
+            | RequestBody::Watch { .. }
+            | RequestBody::Lease(_)
+            | RequestBody::Membership
+            | RequestBody::BackupBegin
+            | RequestBody::BackupRead { .. } => Some(sender),
+            _ => None,
+        })
     }
 
-    /// Refuses the answer to an anonymous read if authentication turns out to be enabled when the read has ended. A member that
-    /// has just started learns that only while the read waits.
-    pub(super) fn admit_again(self: &Arc<Self>, pending: Pending) -> Pending {
+    /// Finds the sender of a request, and refuses it unless it may do everything.
+    fn sender(&self, origin: &Origin, token: &[u8]) -> Result<Caller, AuthError> {
+        let Some(node) = self.node() else { return Ok(Caller::Anonymous) };
+        let auth = node.reader.auth();
+        let sender = match origin {
+            _ if !token.is_empty() => match self.tokens.check(&auth, token, node.reader.cluster_time_ms()) {
+                Err(AuthError::NotEnabled) => Caller::Anonymous,
+                // The token of a member does not expire, so it must be of no use where clients connect.
+                Ok(Caller::Cluster) if matches!(origin, Origin::Client(_)) => Caller::Unknown,
+                checked => checked?,
+            },
+            Origin::Client(from) if auth.is_enabled() => match from.name() {
+                Some(name) => auth.caller(name).ok_or(AuthError::PermissionDenied)?,
+                None => Caller::Anonymous,
+            },
+            _ => Caller::Anonymous,
+        };
+        auth.rights(&sender)?.root()?;
+        Ok(sender)
+    }
+
+    /// Refuses the answer to a read if `sender` has lost its rights when the read has ended. A watch can wait for long, and a
+    /// member that has just started learns only while the read waits that authentication is enabled.
+    pub(super) fn admit_again(self: &Arc<Self>, pending: Pending, sender: Caller) -> Pending {
         let service = Arc::clone(self);
         let check = move || -> Result<(), ServerReason> {
             let Some(node) = service.node() else { return Ok(()) };
             let auth = node.reader.auth();
-            auth.rights(&Caller::Anonymous).map(|_| ()).map_err(ServerReason::Auth)
+            auth.rights(&sender).and_then(|rights| rights.root()).map_err(ServerReason::Auth)
         };
         match pending {
             Pending::Proposal { .. } => pending,
@@ -76,20 +110,5 @@ impl Service {
             return Bytes::new();
         }
         auth.sign(Caller::Cluster, node.reader.cluster_time_ms())
-    }
-}
-
-impl Attached {
-    fn sender(&self, token: &[u8]) -> Result<Caller, AuthError> {
-        let auth = self.reader.auth();
-        if token.is_empty() {
-            return auth.rights(&Caller::Anonymous).map(|_| Caller::Anonymous);
-        }
-        let sender = match self.tokens.check(&auth, token, self.reader.cluster_time_ms()) {
-            Err(AuthError::NotEnabled) => return Ok(Caller::Anonymous),
-            checked => checked?,
-        };
-        auth.rights(&sender)?.root()?;
-        Ok(sender)
     }
 }

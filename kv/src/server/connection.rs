@@ -27,6 +27,7 @@ use crate::wire::{
 };
 
 use super::Phase;
+use super::admission::Origin;
 use super::limits::Queue;
 use super::service::{Answered, Pending, Service, Started, leader_for_member};
 
@@ -43,7 +44,7 @@ pub(super) const WATCHES_PER_REQUEST: usize = 8;
 pub(super) async fn serve(
     service: Arc<Service>,
     stream: BoxStream,
-    is_member: bool,
+    origin: Origin,
     mut phase: watch::Receiver<Phase>,
 ) -> Result<(), WireError> {
     let mut frames = FrameStream::new(stream, HELLO_BYTES_MAX);
@@ -75,7 +76,7 @@ pub(super) async fn serve(
         watches: FuturesUnordered::new(),
         answered: VecDeque::new(),
         pages: Queue::new(PAGES_MAX),
-        is_member,
+        origin,
         service,
     };
     std::future::poll_fn(|cx| connection.turn(cx)).await
@@ -132,7 +133,7 @@ struct Connection {
     /// Answers that wait for space in the output.
     answered: VecDeque<Answered>,
     pages: Queue,
-    is_member: bool,
+    origin: Origin,
     phase: Phase,
     next_phase: PhaseFuture,
     /// Completes regularly, to check whether there was traffic since the last time.
@@ -217,7 +218,7 @@ impl Connection {
             any = true;
             let id = request.id;
             let is_watch = matches!(request.body, RequestBody::Watch { .. });
-            match self.service.start(request, &self.pages) {
+            match self.service.start(request, &self.origin, &self.pages) {
                 Started::Ended(outcome) => self.answer(id, outcome)?,
                 Started::Pending(watch) if is_watch => self.watches.push(watch),
                 Started::Pending(pending) => self.pending.push(pending),
@@ -227,8 +228,10 @@ impl Connection {
     }
 
     fn answer(&mut self, id: u64, outcome: Outcome) -> Result<(), WireError> {
-        let leader =
-            if self.is_member { leader_for_member(&outcome) } else { self.service.leader_for(&outcome) };
+        let leader = match self.origin {
+            Origin::Member => leader_for_member(&outcome),
+            Origin::Client(_) => self.service.leader_for(&outcome),
+        };
         match self.frames.push(&Answer { id, outcome, leader }) {
             Err(WireError::Frame(FrameError::TooLarge { .. })) => {
                 let outcome = Err(RequestError::Unknown(ServerReason::AnswerTooLarge));

@@ -16,6 +16,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::wire::WireError;
 
+use super::admission::Origin;
 use super::api::Api;
 use super::service::Service;
 use super::{Phase, connection};
@@ -58,7 +59,9 @@ pub(super) async fn serve(
     (from, port): (Remote, Port),
     mut phase: watch::Receiver<Phase>,
 ) -> Result<(), WireError> {
-    let Some(front_end) = front_end else { return connection::serve(service, stream, false, phase).await };
+    let Some(front_end) = front_end else {
+        return connection::serve(service, stream, Origin::Client(from), phase).await;
+    };
     let timeout = service.options.handshake_timeout;
     let mut first = [0];
     let read = tokio::select! {
@@ -78,7 +81,7 @@ pub(super) async fn serve(
     let [byte] = first;
     let stream: BoxStream = Box::new(FilteredStream::new(stream, FirstByte(Some(byte))));
     if port == Port::Clients && !byte.is_ascii_uppercase() && !front_end.is_exclusive(&from) {
-        return connection::serve(service, stream, false, phase).await;
+        return connection::serve(service, stream, Origin::Client(from), phase).await;
     }
     let (serving, drained) = oneshot::channel::<Infallible>();
     let draining = Box::pin(async move {

@@ -70,6 +70,7 @@ use crate::state_machine::KvReader;
 use crate::watch::WatchHub;
 use crate::wire::{Contact, WireError};
 
+use admission::Origin;
 use limits::Queue;
 use service::Service;
 
@@ -218,6 +219,7 @@ impl Server {
     /// reach this member at `own`, if that must be announced.
     pub(crate) fn serve_members(&self, mut streams: mpsc::Receiver<PeerStream>, own: Option<Contact>) {
         tokio::spawn(new_members::complete(Arc::downgrade(&self.service)));
+        tokio::spawn(tokens::advance_time(Arc::downgrade(&self.service)));
         if let Some(own) = own {
             tokio::spawn(announce::announce(Api::new(&self.service), self.service.options.id, own));
         }
@@ -225,7 +227,7 @@ impl Server {
         tokio::spawn(async move {
             while let Some(PeerStream { remote, stream, .. }) = streams.recv().await {
                 let (Some(service), Some(phase)) = (service.upgrade(), phase.upgrade()) else { return };
-                serve(connection::serve(service, stream, true, phase.subscribe()), remote);
+                serve(connection::serve(service, stream, Origin::Member, phase.subscribe()), remote);
             }
         });
     }

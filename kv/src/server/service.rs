@@ -24,6 +24,7 @@ use crate::watch::WatchHub;
 use crate::wire::{NodeReport, Outcome, PeerReport, ReadMode, Reply, Request, RequestBody, ServerReason};
 
 use super::ServerOptions;
+use super::admission::Origin;
 use super::limits::{Permit, Place, Queue, Quota};
 use super::open_backups::Backups;
 use super::tokens::Tokens;
@@ -61,6 +62,7 @@ pub(super) struct Service {
     /// Runs work that takes long, such as hashing the whole store.
     pub(super) slow_worker: Arc<dyn Worker>,
     pub(super) backups: Backups,
+    pub(super) tokens: Tokens,
     proposals: Queue,
     proposal_bytes: Arc<Quota>,
     reads: Queue,
@@ -76,7 +78,6 @@ pub(super) struct Attached {
     pub(super) raft: RaftHandle<Response>,
     pub(super) reader: KvReader,
     pub(super) watches: WatchHub,
-    pub(super) tokens: Tokens,
     /// Whether the node's state was up to date at any time since its start. Until then, it may lack the users and roles.
     pub(super) has_caught_up: AtomicBool,
     /// The last term in which the node had no leader for long.
@@ -151,6 +152,7 @@ impl Service {
             worker: environment.blocking.worker("reads"),
             slow_worker: environment.blocking.worker("hashes"),
             backups: Backups::default(),
+            tokens: Tokens::default(),
             proposals: Queue::new(limits.proposals_max),
             proposal_bytes: Quota::new("bytes of commands", limits.proposal_bytes_max),
             reads: Queue::new(limits.reads_max),
@@ -171,7 +173,6 @@ impl Service {
             raft,
             reader,
             watches,
-            tokens: Tokens::default(),
             has_caught_up: AtomicBool::new(false),
             leaderless_term: AtomicU64::new(0),
             leadership,
@@ -240,15 +241,15 @@ impl Service {
     }
 
     /// Starts a request from a connection. Reads of ranges wait for a place in `pages`.
-    pub(super) fn start(self: &Arc<Self>, request: Request, pages: &Queue) -> Started {
+    pub(super) fn start(self: &Arc<Self>, request: Request, origin: &Origin, pages: &Queue) -> Started {
         let Request { id, timeout_ms, token, mut body } = request;
-        let is_anonymous_read = match self.admit(&token, &mut body) {
-            Ok(is_anonymous_read) => is_anonymous_read,
+        let reader = match self.admit(origin, &token, &mut body) {
+            Ok(reader) => reader,
             Err(error) => return Started::Ended(Err(ServerReason::Auth(error).into())),
         };
-        match self.start_admitted(id, timeout_ms, body, pages) {
-            Started::Pending(pending) if is_anonymous_read => Started::Pending(self.admit_again(pending)),
-            started => started,
+        match (self.start_admitted(id, timeout_ms, body, pages), reader) {
+            (Started::Pending(pending), Some(reader)) => Started::Pending(self.admit_again(pending, reader)),
+            (started, _) => started,
         }
     }
 

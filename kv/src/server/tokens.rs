@@ -1,61 +1,108 @@
 //! How long tokens are valid.
 //!
-//! A token ends an hour after it was signed. Some programs authenticate only once, so a token that a member has seen in
-//! its last half hour stays valid there. Time is cluster time, which all members share.
+//! The age of a token is measured in cluster time, which all members share. That time advances only with commands, so the
+//! leader of an idle cluster proposes empty ones while authentication is enabled. Each member remembers for itself when it has
+//! last seen a token.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
+use raft::clock;
 
-use crate::auth::Auth;
-use crate::command::{AuthError, Caller};
+use super::service::Service;
+use crate::auth::{Auth, AuthSettings, TokenTtl};
+use crate::command::{AuthError, Caller, Command, CommandBody, SessionId};
 
-const TTL_MS: u64 = 3_600_000;
-/// Younger tokens need not be remembered.
-const YOUNG_MS: u64 = TTL_MS / 2;
+/// The maximum number of tokens whose last use a member remembers. Further ones end as if they were not used.
+const USED_MAX: usize = 100_000;
 
-/// The old tokens that are in use on this member.
+/// How far cluster time may lag. A token gets this much more, so that it never ends early.
+fn precision_ms(ttl: TokenTtl) -> u64 {
+    (ttl.ms() / 50).max(200)
+}
+
+/// The settings for tokens, and the tokens that are in use on this member.
 #[derive(Default)]
 pub(super) struct Tokens {
-    used: Mutex<Used>,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Used {
-    /// When each of them was last used.
-    last_ms: BTreeMap<Bytes, u64>,
+struct State {
+    settings: AuthSettings,
+    /// When each token was last used.
+    used_ms: BTreeMap<Bytes, u64>,
     /// When expired ones were last removed.
     swept_ms: u64,
 }
 
-impl Used {
+impl State {
     /// Uses a token, unless it has expired.
-    fn renew(&mut self, token: &[u8], age_ms: u64, now_ms: u64) -> bool {
-        if now_ms.saturating_sub(self.swept_ms) > YOUNG_MS {
-            self.last_ms.retain(|_, last_ms| now_ms.saturating_sub(*last_ms) <= YOUNG_MS);
+    fn renew(&mut self, token: &[u8], signed_ms: u64, now_ms: u64) -> bool {
+        let ttl = self.settings.token_ttl();
+        let is_alive =
+            |since_ms: u64| now_ms.saturating_sub(since_ms) <= ttl.ms().saturating_add(precision_ms(ttl));
+        // Clients that log in for each request need no memory.
+        if matches!(ttl, TokenTtl::Fixed(_)) || now_ms.saturating_sub(signed_ms) < precision_ms(ttl) / 2 {
+            return is_alive(signed_ms);
+        }
+        if now_ms.saturating_sub(self.swept_ms) > ttl.ms() / 2 {
+            self.used_ms.retain(|_, used_ms| is_alive(*used_ms));
             self.swept_ms = now_ms;
         }
-        let is_used = |last_ms: &u64| now_ms.saturating_sub(*last_ms) <= YOUNG_MS;
-        let is_valid = age_ms <= TTL_MS || self.last_ms.get(token).is_some_and(is_used);
-        if is_valid {
-            self.last_ms.insert(Bytes::copy_from_slice(token), now_ms);
+        if let Some(used_ms) = self.used_ms.get_mut(token).filter(|used_ms| is_alive(**used_ms)) {
+            *used_ms = now_ms;
+            return true;
         }
-        is_valid
+        if is_alive(signed_ms) && self.used_ms.len() < USED_MAX {
+            self.used_ms.insert(Bytes::copy_from_slice(token), now_ms);
+        }
+        is_alive(signed_ms)
     }
 }
 
 impl Tokens {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn settings(&self) -> AuthSettings {
+        self.lock().settings
+    }
+
+    pub(super) fn set_settings(&self, settings: AuthSettings) {
+        self.lock().settings = settings;
+    }
+
     /// Returns the caller that a token stands for, if it is valid.
     pub(super) fn check(&self, auth: &Auth, token: &[u8], now_ms: u64) -> Result<Caller, AuthError> {
         let claims = auth.verify(token)?;
-        let age_ms = now_ms.saturating_sub(claims.signed_ms);
         // Members sign a new token for each request. They may be behind in cluster time.
-        if claims.caller == Caller::Cluster || age_ms <= YOUNG_MS {
-            return Ok(claims.caller);
+        let is_valid = claims.caller == Caller::Cluster || self.lock().renew(token, claims.signed_ms, now_ms);
+        if is_valid { Ok(claims.caller) } else { Err(AuthError::InvalidToken) }
+    }
+}
+
+/// Keeps cluster time close to the real time while this node leads and authentication is enabled.
+pub(super) async fn advance_time(service: Weak<Service>) {
+    while let Some(strong) = service.upgrade() {
+        let pause_ms = precision_ms(strong.tokens.settings().token_ttl()) / 4;
+        // A follower's stamp is 0.
+        let cluster_time_ms = strong.stamp();
+        if let Ok(node) = strong.ready()
+            && node.reader.auth().is_enabled()
+            && cluster_time_ms >= node.reader.cluster_time_ms().saturating_add(pause_ms)
+        {
+            // No session has this id, so the command changes nothing but the time. If it is lost, the next one does that.
+            let body = CommandBody::KeepAlive { session: SessionId(0) };
+            let growth = body.growth();
+            drop(node.raft.propose_start(Command { cluster_time_ms, body }.encode(), growth));
         }
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        if used.renew(token, age_ms, now_ms) { Ok(claims.caller) } else { Err(AuthError::InvalidToken) }
+        let clock = Arc::clone(&strong.clock);
+        drop(strong);
+        clock::sleep(&*clock, Duration::from_millis(pause_ms.min(60_000))).await;
     }
 }
 
@@ -64,20 +111,43 @@ mod tests {
     use super::*;
     use crate::auth::tests::enabled;
 
-    #[test]
-    fn a_token_lives_for_an_hour_and_longer_while_it_is_used() {
-        let auth = enabled();
-        let root = auth.caller("root").unwrap();
-        let (used, unused) = (auth.sign(root.clone(), 1_000), auth.sign(root.clone(), 1_001));
+    const TTL: Duration = Duration::from_secs(100);
+
+    fn tokens(ttl: TokenTtl) -> Tokens {
         let tokens = Tokens::default();
-        let check = |token: &[u8], at_ms| tokens.check(&auth, token, 1_000 + at_ms);
-        for at_ms in [0, TTL_MS / 2, TTL_MS * 3 / 4, TTL_MS, TTL_MS * 3 / 2, TTL_MS * 2] {
-            assert_eq!(check(&used, at_ms), Ok(root.clone()), "at {at_ms}");
+        tokens.set_settings(AuthSettings::default().with_token_ttl(ttl));
+        tokens
+    }
+
+    #[test]
+    fn a_token_lives_while_it_is_used() {
+        let (auth, tokens) = (enabled(), tokens(TokenTtl::Idle(TTL)));
+        let root = auth.caller("root").unwrap();
+        let (used, unused) = (auth.sign(root.clone(), 0), auth.sign(root.clone(), 1));
+        let check = |token: &[u8], seconds: u64| tokens.check(&auth, token, seconds * 1_000);
+        for seconds in [0, 10, 110, 210, 310] {
+            assert_eq!(check(&used, seconds), Ok(root.clone()), "after {seconds} s");
         }
-        assert_eq!(check(&unused, TTL_MS * 2), Err(AuthError::InvalidToken));
-        assert_eq!(check(&used, TTL_MS * 5 / 2 + 1), Err(AuthError::InvalidToken));
-        assert!(tokens.used.lock().unwrap().last_ms.is_empty(), "expired tokens are forgotten");
+        assert_eq!(check(&unused, 310), Err(AuthError::InvalidToken));
+        assert_eq!(check(&used, 413), Err(AuthError::InvalidToken));
+        assert!(tokens.lock().used_ms.is_empty(), "expired tokens are forgotten");
         // A member that is behind in cluster time may ask a leader that is not.
-        assert_eq!(check(&auth.sign(Caller::Cluster, 0), TTL_MS * 9), Ok(Caller::Cluster));
+        assert_eq!(check(&auth.sign(Caller::Cluster, 0), 900), Ok(Caller::Cluster));
+    }
+
+    #[test]
+    fn a_token_with_a_fixed_life_ends_although_it_is_used() {
+        let (auth, tokens) = (enabled(), tokens(TokenTtl::Fixed(TTL)));
+        let token = auth.sign(auth.caller("root").unwrap(), 0);
+        let valid = [0, 50, 100, 103].map(|seconds| tokens.check(&auth, &token, seconds * 1_000).is_ok());
+        assert_eq!(valid, [true, true, true, false]);
+    }
+
+    #[test]
+    fn a_member_remembers_a_limited_number_of_tokens() {
+        let tokens = tokens(TokenTtl::Idle(TTL));
+        let renew = |number: usize, now_ms| tokens.lock().renew(&number.to_be_bytes(), 0, now_ms);
+        assert!((0..=USED_MAX).all(|number| renew(number, 90_000)));
+        assert_eq!((renew(0, 150_000), renew(USED_MAX, 150_000)), (true, false));
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! The keys of each lease are found when a store is opened, and then kept up to date.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_set};
 use std::num::NonZeroU64;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -119,7 +119,7 @@ impl Leases {
     }
 
     /// The time to live of a lease and its keys, in order.
-    pub(crate) fn get(&self, id: LeaseId) -> Option<(u64, impl Iterator<Item = &Bytes>)> {
+    pub(crate) fn get(&self, id: LeaseId) -> Option<(u64, btree_set::Iter<'_, Bytes>)> {
         self.open.get(&id).map(|lease| (lease.ttl_ms, lease.keys.iter()))
     }
 

@@ -16,11 +16,11 @@ use tonic::{Code, Request, Status};
 use super::cluster::{Cluster, run};
 use super::gateway::send_with;
 
-fn put(key: &'static str) -> pb::PutRequest {
+pub(super) fn put(key: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() }
 }
 
-fn get(key: &'static str) -> pb::RangeRequest {
+pub(super) fn get(key: &'static str) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into(), ..Default::default() }
 }
 
@@ -41,12 +41,12 @@ pub(super) async fn authenticate(
     Ok(AuthClient::new(cluster.channel(id)).authenticate(request).await?.into_inner().token)
 }
 
-fn error<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
+pub(super) fn error<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
     let status = answer.unwrap_err();
     (status.code(), status.message().trim_start_matches("etcdserver: ").to_owned())
 }
 
-fn denied() -> (Code, String) {
+pub(super) fn denied() -> (Code, String) {
     (Code::PermissionDenied, "permission denied".into())
 }
 
@@ -60,8 +60,12 @@ pub(super) async fn add_user(cluster: &Cluster, name: &str, role: &str) {
 }
 
 /// Starts a cluster with the users `root` and `alice`. She may use all keys that begin with `a`.
-async fn start(nodes: u64) -> Cluster {
-    let cluster = Cluster::start(nodes).await;
+pub(super) async fn start(nodes: u64) -> Cluster {
+    with_users(Cluster::start(nodes).await).await
+}
+
+/// Adds the users of [`start`] to a cluster, and enables authentication.
+pub(super) async fn with_users(cluster: Cluster) -> Cluster {
     let mut auth = AuthClient::new(cluster.channel(1));
     let refused = error(auth.auth_enable(pb::AuthEnableRequest {}).await);
     assert_eq!(refused, (Code::FailedPrecondition, "root user does not exist".into()));
@@ -200,10 +204,6 @@ fn leases_and_watches_show_only_what_may_be_read() {
         leases.lease_time_to_live(by(&alice, ask(false))).await.unwrap();
         assert_eq!(error(leases.lease_time_to_live(by(&alice, ask(true))).await), denied());
         assert_eq!(error(leases.lease_revoke(by(&alice, pb::LeaseRevokeRequest { id: 7 })).await), denied());
-        // As in etcd, renewing needs no valid token.
-        let renew = futures_util::stream::iter([pb::LeaseKeepAliveRequest { id: 7 }]);
-        let mut renewed = leases.lease_keep_alive(by("old", renew)).await.unwrap().into_inner();
-        assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 60);
 
         let watch = async |token: &str, key: &'static str| {
             let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
@@ -290,5 +290,51 @@ fn a_token_is_not_called_invalid_by_a_member_that_cannot_judge_it() {
             node.shutdown().await;
         }
         assert_eq!(error(client.put(by(&token, put("k"))).await).1, "request timed out");
+    });
+}
+
+#[test]
+fn a_lease_is_renewed_and_listed_only_for_those_who_may_use_its_keys() {
+    run(async {
+        let cluster = start(3).await;
+        let alice = authenticate(&cluster, 1, "alice", "alicepw").await.unwrap();
+        let root = authenticate(&cluster, 1, "root", "rootpw").await.unwrap();
+        let leases = |member| LeaseClient::new(cluster.channel(member));
+        let attach = async |lease, key| {
+            KvClient::new(cluster.channel(1))
+                .put(by(&root, pb::PutRequest { lease, ..put(key) }))
+                .await
+                .unwrap();
+        };
+        let renew = async |member, token: Option<&str>| {
+            let requests = futures_util::stream::iter([pb::LeaseKeepAliveRequest { id: 7 }]);
+            let request = if let Some(token) = token { by(token, requests) } else { Request::new(requests) };
+            let mut renewed = leases(member).lease_keep_alive(request).await?.into_inner();
+            Ok(renewed.message().await?.unwrap().ttl)
+        };
+        let list = async |member, token: &str| {
+            Ok(leases(member)
+                .lease_leases(by(token, pb::LeaseLeasesRequest {}))
+                .await?
+                .into_inner()
+                .leases
+                .len())
+        };
+        leases(1).lease_grant(by(&root, pb::LeaseGrantRequest { ttl: 600, id: 7 })).await.unwrap();
+        attach(7, "a1").await;
+        attach(7, "a2").await;
+        for member in 1..=3 {
+            assert_eq!(renew(member, Some(&alice)).await.unwrap(), 600);
+            assert_eq!(list(member, &alice).await.unwrap(), 1);
+            assert_eq!(error(renew(member, None).await).1, "user name is empty");
+            assert_eq!(error(renew(member, Some("old")).await).1, "invalid auth token");
+        }
+        attach(7, "b").await;
+        for member in (1..=3).rev() {
+            assert_eq!(error(renew(member, Some(&alice)).await), denied());
+            assert_eq!(error(list(member, &alice).await), denied());
+            assert_eq!(renew(member, Some(&root)).await.unwrap(), 600);
+            assert_eq!(list(member, &root).await.unwrap(), 1);
+        }
     });
 }

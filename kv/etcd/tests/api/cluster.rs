@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use kv::client::{Client, ClientOptions};
 use kv::server::{Node, NodeSetup, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{MemoryDisk, StoreKind};
@@ -13,7 +14,7 @@ use raft::clock::{BoxFuture, RealClock};
 use raft::core::{self, NodeId};
 use raft::disk::RealDisk;
 use raft::identity::{self, Identity};
-use raft::net::{BoxStream, Listener, Net, RealNet};
+use raft::net::{BoxStream, Listener, Net, RealNet, Remote};
 use raft::node::{Environment, NodeOptions};
 use raft::wal::WalOptions;
 use tempfile::TempDir;
@@ -29,6 +30,27 @@ pub(crate) const CONNECTIONS_MAX: usize = 100;
 #[derive(Clone, Default)]
 struct NamedNet {
     addresses: Arc<Mutex<BTreeMap<String, String>>>,
+    /// The name that new connections of clients have proved, as if by a certificate.
+    certified: Arc<Mutex<Option<String>>>,
+}
+
+/// A listener for clients.
+struct Certifying(Box<dyn Listener>, NamedNet);
+
+impl Listener for Certifying {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(BoxStream, Remote)>> {
+        Box::pin(async {
+            let (stream, from) = self.0.accept().await?;
+            if let Some(name) = self.1.certified.lock().unwrap().clone() {
+                from.prove(name);
+            }
+            Ok((stream, from))
+        })
+    }
+
+    fn local_address(&self) -> String {
+        self.0.local_address()
+    }
 }
 
 impl NamedNet {
@@ -47,8 +69,9 @@ impl Net for NamedNet {
         let (net, name) = (self.clone(), name.to_owned());
         Box::pin(async move {
             let listener = RealNet.listen("127.0.0.1:0").await?;
+            let is_for_clients = name.starts_with("client");
             net.addresses.lock().unwrap().insert(name, listener.local_address());
-            Ok(listener)
+            Ok(if is_for_clients { Box::new(Certifying(listener, net)) } else { listener })
         })
     }
 }
@@ -96,6 +119,18 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) async fn start(nodes: u64) -> Self {
         Self::start_at(nodes, client).await
+    }
+
+    /// Starts members whose options `change` has adjusted.
+    pub(crate) async fn start_with(nodes: u64, change: impl Fn(&mut NodeSetup)) -> Self {
+        let (net, dir) = (NamedNet::default(), tempfile::tempdir().unwrap());
+        let starting = (1..=nodes).map(|id| {
+            let mut setup = setup(&dir, id, nodes, client);
+            change(&mut setup);
+            start(&net, setup)
+        });
+        let nodes = futures_util::future::join_all(starting).await;
+        Self { net, nodes, dir }
     }
 
     /// Starts members that give other addresses to clients.
@@ -151,6 +186,17 @@ impl Cluster {
     /// The address of a member for clients.
     pub(crate) fn address(&self, id: usize) -> String {
         self.net.address(&format!("client{id}")).unwrap()
+    }
+
+    /// From now on, clients that connect have a certificate with this name.
+    pub(crate) fn certify_clients_as(&self, name: &str) {
+        *self.net.certified.lock().unwrap() = Some(name.to_owned());
+    }
+
+    /// A client of a member that speaks the private protocol.
+    pub(crate) fn private_client(&self, id: usize, token: &str) -> Client {
+        let options = ClientOptions { token: etcd::token(token), ..ClientOptions::default() };
+        Client::new(Arc::new(RealClock), Arc::new(self.net.clone()), [client(id as u64)], options).unwrap()
     }
 
     /// A connection to a member.

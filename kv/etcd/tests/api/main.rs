@@ -4,6 +4,7 @@ mod auth;
 mod cluster;
 mod gateway;
 mod health;
+mod identities;
 mod kv;
 mod lease;
 mod lock;

@@ -6,6 +6,7 @@
 //! server without a connection.
 
 mod commands;
+mod leases;
 mod ranges;
 mod users;
 

@@ -6,12 +6,23 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::Api;
-use crate::auth::{Auth, Rights};
+use crate::auth::{Auth, AuthSettings, Rights};
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{AuthError, Caller};
 use crate::server::service::Attached;
 
 impl Api {
+    /// This member's settings for tokens and passwords.
+    #[must_use]
+    pub fn auth_settings(&self) -> AuthSettings {
+        self.shared.service.tokens.settings()
+    }
+
+    /// Replaces this member's settings for tokens and passwords, for all protocols. Call it when the front end is made.
+    pub fn set_auth_settings(&self, settings: AuthSettings) {
+        self.shared.service.tokens.set_settings(settings);
+    }
+
     /// Finds the user that a token belongs to.
     ///
     /// # Errors
@@ -19,7 +30,7 @@ impl Api {
     pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
         let check = || {
             let node = self.shared.service.node().ok_or(AuthError::Behind)?;
-            node.tokens.check(&node.reader.auth(), token, node.reader.cluster_time_ms())
+            self.shared.service.tokens.check(&node.reader.auth(), token, node.reader.cluster_time_ms())
         };
         let mut checked = check();
         if checked == Err(AuthError::Behind) {
@@ -50,7 +61,7 @@ impl Api {
     /// # Errors
     /// Authentication is disabled, the user has another password by now, or this member cannot reach the cluster.
     pub async fn token(&self, caller: Caller) -> Result<Bytes, ClientError> {
-        // The commands of the session keep cluster time close to the real time, so that the token gets its full life.
+        // Under a leader that does not advance cluster time by itself, the commands of the session do.
         self.session().await?;
         let reader = &self.up_to_date(Consistency::Linearizable).await?.reader;
         let auth = reader.auth();
@@ -116,6 +127,6 @@ impl Api {
     }
 }
 
-fn refused(error: AuthError) -> ClientError {
+pub(super) fn refused(error: AuthError) -> ClientError {
     ClientReason::Refused(error.into()).into()
 }
