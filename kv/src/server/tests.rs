@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::clock::BoxFuture;
 use raft::core::{self, Reason, RequestError};
 use raft::disk::RealDisk;
-use raft::net::Net;
+use raft::net::{BoxStream, Net};
 use raft::node::NodeOptions;
 use raft::wal::WalOptions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
