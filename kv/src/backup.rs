@@ -21,7 +21,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -411,12 +411,12 @@ pub fn restore_state(
     let (_lock, staged) = stage(disk, data_dir)?;
     let mut meta = Meta {
         applied: state.last,
-        configuration: None,
         cluster_time_ms: state.cluster_time_ms,
         revision: state.revision,
         compacted: state.compacted,
-        alarms: BTreeSet::new(),
         chain: Chain(state.state_hash),
+        // The new cluster raises its version when it has formed.
+        ..Meta::default()
     };
     Arc::make_mut(&mut state.auth).renew_secret();
     if bump > 0 {

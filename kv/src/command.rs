@@ -86,6 +86,17 @@ impl Operation {
         if let Self::Txn(txn) = self { changes(txn) } else { true }
     }
 
+    /// Whether its transactions are nested so deeply that it could not be decoded. In the log, it would stop every member.
+    pub(crate) fn is_too_deep(&self) -> bool {
+        fn exceeds(txn: &Txn, left: usize) -> bool {
+            txn.success.iter().chain(&txn.failure).any(|step| match step {
+                TxnOperation::Txn(txn) => left == 0 || exceeds(txn, left - 1),
+                _ => false,
+            })
+        }
+        matches!(self, Self::Txn(txn) if exceeds(txn, TXN_DEPTH_MAX))
+    }
+
     /// Whether the operation can make the state larger. See [`CommandBody::growth`].
     #[must_use]
     pub fn grows(&self) -> bool {
@@ -138,7 +149,7 @@ pub enum DecodeError {
     #[error("the command is empty")]
     Empty,
     /// The command has an unknown format.
-    #[error("the command has format {0}; the newest format known is {FORMAT}")]
+    #[error("the command has the unknown format {0}")]
     Format(u8),
     /// The bytes end early, go on too long, or hold an invalid value.
     #[error("the command is malformed")]
@@ -583,7 +594,7 @@ pub enum Refusal {
     /// The caller may not do this, or a change of users and roles is not possible.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// This version cannot apply the command: a newer version wrote it, or it exceeds a limit.
+    /// This version cannot apply the command, because it exceeds a limit.
     #[error("this version cannot apply the command: {reason}")]
     Unreadable {
         /// The cause.
@@ -629,6 +640,10 @@ mod tests {
         };
         assert_eq!(Command::decode(&nest(TXN_DEPTH_MAX).encode()), Ok(nest(TXN_DEPTH_MAX)));
         assert_eq!(Command::decode(&nest(TXN_DEPTH_MAX + 1).encode()), Err(DecodeError::Malformed));
+        for depth in [TXN_DEPTH_MAX, TXN_DEPTH_MAX + 1] {
+            let CommandBody::Operate { operation, .. } = nest(depth).body else { unreachable!() };
+            assert_eq!(operation.is_too_deep(), depth > TXN_DEPTH_MAX);
+        }
         // The step of a transaction with another one inside: no compares, one step, of kind 4.
         let steps = [0, 1, 4].repeat(100_000);
         assert_eq!(Command::decode(&[&[1, 0, 3, 0, 0, 2], &steps[..]].concat()), Err(DecodeError::Malformed));

@@ -16,5 +16,6 @@ pub mod state_machine;
 pub mod store;
 #[cfg(test)]
 mod testing;
+pub mod version;
 pub mod watch;
 pub mod wire;

@@ -20,6 +20,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::core::{Configuration, Entry, Index, LogId, SnapshotMeta};
+use crate::transport::handshake::Protocols;
 
 /// The state machine cannot continue: the disk failed, or the store contains something unreadable. The node stops
 /// (rule 2).
@@ -156,7 +157,8 @@ pub trait StateMachine: Send + 'static {
     /// and applied position change together or not at all.
     ///
     /// # Errors
-    /// The store failed.
+    /// The store failed, or an entry cannot be decoded ([`Unsupported`](std::io::ErrorKind::Unsupported)). Never skip such
+    /// an entry: a member with newer code applies it.
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Self::Response>, StateMachineError>;
 
     /// Does the same for entries whose responses nobody reads: another node has proposed them, or they are applied again
@@ -213,6 +215,12 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// The protocol versions with which other members may connect. A state machine can keep a clone, and refuse older
+    /// releases once its log has entries that they do not understand. Called once, at the start.
+    fn peer_protocols(&self) -> Protocols {
+        Protocols::default()
+    }
+
     /// Marks the state as wrong, durably, so that it is not used after a restart. The node stops right after this call.
     ///
     /// # Errors
@@ -222,7 +230,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Called last when the node is shut down, but not when it fails or its process ends. Can save what makes the next
-    /// start faster. A checkpoint may have been given up before it was complete.
+    /// start faster. A last checkpoint comes before it, if there are [unsaved bytes](Self::unsaved_bytes).
     fn close(&mut self) {}
 }
 

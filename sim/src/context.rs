@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::invariants::Invariants;
+use crate::nemesis::upgrade::Releases;
 use crate::network::Network;
 use crate::scenario::Scenario;
 use crate::time::VirtualTime;
@@ -19,6 +20,8 @@ pub struct RunContext {
     /// The invariants, checked throughout the run.
     pub invariants: Invariants,
     pub scenario: Arc<Scenario>,
+    /// The release on each machine.
+    pub releases: Releases,
     /// The seed of all random streams.
     pub seed: u64,
     /// A directory in memory for stores that need a real one.

@@ -1,7 +1,8 @@
 //! One simulated run from beginning to end.
 //!
 //! 1. *Start*: the nodes form a cluster, without faults unless the scenario says otherwise.
-//! 2. *Chaos*: faults and client operations, for as long as the scenario says. Only safety is checked.
+//! 2. *Chaos*: faults and client operations, for as long as the scenario says. Some runs also upgrade the nodes.
+//!    Only safety is checked.
 //! 3. *Heal*: faults end, and a random set of nodes is healed ([`healed_nodes`](crate::healed_nodes)). It includes a
 //!    majority of every active voter set. All other nodes stay broken, and disconnected in one direction or in both.
 //!    Now each healed node must make progress and catch up during writes, all of them must converge to the same state,
@@ -25,6 +26,7 @@ use crate::cluster::{Cluster, host};
 use crate::context::RunContext;
 use crate::invariants::Invariants;
 use crate::nemesis::Nemesis;
+use crate::nemesis::upgrade::Releases;
 use crate::network::Network;
 use crate::plan::{Lost, Operation, Plan};
 use crate::random::{Random, derive};
@@ -40,6 +42,7 @@ mod joining;
 mod removal;
 mod settled;
 mod stuck;
+mod upgrade;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLISECOND;
@@ -124,6 +127,7 @@ impl Simulation {
             network,
             invariants: Invariants::default(),
             scenario,
+            releases: if app.has_previous_release() { Releases::of(plan) } else { Releases::default() },
             seed: plan.seed,
             scratch,
         };
@@ -175,6 +179,7 @@ impl Simulation {
         }
         self.phase("chaos");
         self.nemesis.start(plan.faults);
+        self.nemesis.start_upgrade();
         let mut operations: BTreeMap<u16, Vec<Operation>> = BTreeMap::new();
         for operation in plan.operations {
             operations.entry(operation.client).or_default().push(operation);
@@ -185,6 +190,7 @@ impl Simulation {
         self.over.store(true, Ordering::Relaxed);
         self.nemesis.stop();
         let mut healed = healed_nodes::choose(&self.cluster, self.nemesis.leaves_requests_open());
+        self.nemesis.end_upgrade();
         let newcomer = self.start_newcomer();
         healed.extend(newcomer);
         self.heal(&healed);
@@ -199,6 +205,7 @@ impl Simulation {
         }
         self.convergence(&healed).await?;
         self.change_ends(&healed).await?;
+        self.upgrade_ends(&healed).await?;
         self.all_requests_are_answered(&healed).await?;
         self.full_disks(&healed).await?;
         self.removal(&healed).await?;

@@ -14,6 +14,7 @@
 //! | `admission.rs`, `tokens.rs` | the sender of a request, and whether it is allowed |
 //! | `membership.rs` | membership changes and leadership transfers |
 //! | `new_members.rs` | members that were added before they ran |
+//! | `upgrade.rs` | raising the cluster version |
 //! | `announce.rs` | telling the cluster this member's name and address for clients |
 //! | `compaction.rs` | automatic compaction of the history |
 //! | `backup.rs`, `open_backups.rs` | backups that clients are reading |
@@ -48,6 +49,7 @@ mod node;
 mod open_backups;
 mod service;
 mod tokens;
+mod upgrade;
 mod watches;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -80,6 +82,7 @@ pub use compaction::AutoCompaction;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
 pub use limits::{ServerLimits, Unread, UnreadAnswer};
 pub use node::{Node, NodeError, NodeSetup};
+pub use upgrade::UpgradeError;
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]
 /// counts. This is enough for a transaction with many small operations.

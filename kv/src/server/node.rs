@@ -3,19 +3,24 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
+use raft::disk::SharedDisk;
 use raft::node::{self, Environment, NodeOptions, RaftHandle, StartError, StopReason};
 
 use tokio::sync::mpsc;
 
 use crate::command::Response;
+use crate::state_machine::mark::check_formats;
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
+use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
 use crate::wire::Contact;
 
-use super::{ENCODING_BYTES, Server, ServerOptions};
+use super::{ENCODING_BYTES, Server, ServerOptions, UpgradeError, upgrade};
 
 /// How many streams of other members may wait to be served.
 const STREAMS_WAITING_MAX: usize = 16;
+/// The same for their calls.
+const CALLS_WAITING_MAX: usize = 16;
 
 /// The options of a [`Node`].
 #[derive(Clone)]
@@ -60,6 +65,19 @@ impl Node {
     /// # Errors
     /// See [`NodeError`].
     pub async fn start(setup: NodeSetup, environment: Environment) -> Result<Self, NodeError> {
+        Self::start_up_to(ClusterVersion::NEWEST, setup, environment).await
+    }
+
+    /// Like [`start`](Self::start), but the node behaves as a release that supports only cluster versions up to `supported`.
+    /// This is for testing upgrades.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn start_up_to(
+        supported: ClusterVersion,
+        setup: NodeSetup,
+        environment: Environment,
+    ) -> Result<Self, NodeError> {
         let NodeSetup { raft: mut options, kv, mut server } = setup;
         assert!(options.core.id == server.id, "server of {}, node {}", server.id, options.core.id);
         let command_bytes = server.requests.request_bytes_max + 2 * ENCODING_BYTES;
@@ -69,6 +87,7 @@ impl Node {
         server.peers = options.addresses();
         let own = options.members.get(&server.id).filter(|_| !options.overrides).map(Contact::of);
 
+        let is_founder = check_data_dir(&environment.disk, &options, &kv, supported)?;
         let address = server.listen.clone();
         let server = Server::listen(server, &environment)
             .await
@@ -76,7 +95,7 @@ impl Node {
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let open = move || {
-            let (machine, reader) = KvStateMachine::open(disk, kv)?;
+            let (machine, reader) = KvStateMachine::open_up_to(supported, disk, kv)?;
             // `open` is called only once, so the slot is empty.
             let _ = slot.set((reader, machine.lost().map(str::to_owned)));
             Ok(machine)
@@ -87,6 +106,8 @@ impl Node {
             options.member_streams = Some(member_streams);
             streams
         });
+        let (calls_in, calls) = mpsc::channel(CALLS_WAITING_MAX);
+        let other_requests = options.requests.replace(calls_in);
         let raft = node::start(options, environment, open).await?;
         let Some((reader, lost_store)) = opened.get().cloned() else {
             panic!("the node is running, but its state machine was never opened")
@@ -95,7 +116,21 @@ impl Node {
         if let Some(streams) = streams {
             server.serve_members(streams, own);
         }
+        tokio::spawn(upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests));
+        if is_founder {
+            tokio::spawn(upgrade::begin_at_newest(Arc::clone(&server.service)));
+        }
         Ok(Self { raft, reader, watches, lost_store, server })
+    }
+
+    /// Raises the [cluster version](crate::version) to the newest that this release supports, and returns it. Afterwards no
+    /// member can go back to an older release. Works on any member, and does nothing if the cluster has that version.
+    ///
+    /// # Errors
+    /// See [`UpgradeError`].
+    pub fn finish_upgrade(&self) -> impl Future<Output = Result<ClusterVersion, UpgradeError>> + use<> {
+        let service = Arc::clone(&self.server.service);
+        async move { service.finish_upgrade().await }
     }
 
     /// Why the store could not be used at the start, if it was lost. The node rebuilds it, but somebody should check the disk.
@@ -143,4 +178,19 @@ impl Node {
         self.server.shutdown().await;
         self.raft.shutdown().await
     }
+}
+
+/// Refuses a data directory that a newer release wrote, before any file changes. Returns whether the node is about to form a new
+/// cluster. This blocks for a few small reads, while nothing else of the node runs.
+fn check_data_dir(
+    disk: &SharedDisk,
+    options: &NodeOptions,
+    kv: &KvOptions,
+    supported: ClusterVersion,
+) -> Result<bool, StartError> {
+    let dir = &options.data_dir;
+    let checked = check_formats(disk, &kv.dir, &dir.join("snapshots"), supported);
+    checked.map_err(|error| StartError::StateMachine(error.into()))?;
+    let has_log = disk.exists(&dir.join("logs"));
+    Ok(!options.join && !has_log.map_err(|source| StartError::DataDir { path: dir.clone(), source })?)
 }

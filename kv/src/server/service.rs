@@ -304,6 +304,9 @@ impl Service {
     ) -> Result<Started, ServerReason> {
         let node = self.ready()?;
         if let CommandBody::Operate { operation, .. } = &body {
+            if operation.is_too_deep() {
+                return Err(ServerReason::Invalid("transactions are nested too deeply".to_owned()));
+            }
             self.options.requests.check(operation)?;
         }
         let growth = body.growth();

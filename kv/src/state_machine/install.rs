@@ -71,12 +71,14 @@ impl Install {
     fn begin(&mut self, machine: &KvStateMachine, state: &mut dyn Read) -> Result<Filling, StoreError> {
         let engine = Arc::new(machine.store_dir.create()?);
         self.incomplete = Some(engine.clone());
-        let (mut head, input) = StateReader::open(state)?;
+        let (mut head, input) = StateReader::open_up_to(machine.mark.supported(), state)?;
         let (found, last) = (head.meta.applied, self.meta.last);
         if found != last {
             let what = format!("its header names entry {last}, but its state is at {found}");
             return Err(StoreError::corrupt("read a snapshot", what));
         }
+        // An older release would take the new store for a damaged one.
+        machine.mark.set(head.meta.version)?;
         head.meta.configuration = Some(self.meta.configuration.clone());
         let blocks = Arc::new(Blocks::empty(engine));
         if raft::mutant!("install-crash") {

@@ -6,9 +6,14 @@ use raft::core::{Configuration, LogId};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{LeaseId, Revision};
+use crate::store::StoreError;
 use crate::store::row::RowRef;
+use crate::version::{ClusterVersion, WrittenEarlier, written_later};
 
+/// The format at cluster version 2.
 const FORMAT: u8 = 3;
+/// The format from cluster version 3 on: the version, then the same fields.
+const FORMAT_WITH_VERSION: u8 = 4;
 
 /// The replicated state that is neither a key nor a session. Stored as one row, and at the start of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +32,9 @@ pub(crate) struct Meta {
     pub(crate) alarms: BTreeSet<u64>,
     /// The hash over the effects of all applied entries.
     pub(crate) chain: Chain,
+    /// The cluster version. It is encoded before the other fields, if at all.
+    #[serde(skip)]
+    pub(crate) version: ClusterVersion,
 }
 
 impl Default for Meta {
@@ -41,6 +49,7 @@ impl Default for Meta {
             compacted: 0,
             alarms: BTreeSet::new(),
             chain: Chain::default(),
+            version: ClusterVersion::OLDEST,
         }
     }
 }
@@ -55,29 +64,43 @@ impl Meta {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        match postcard::to_extend(self, vec![FORMAT]) {
+        let encoded = match self.version {
+            ClusterVersion::V2 => postcard::to_extend(self, vec![FORMAT]),
+            version => postcard::to_extend(&(version, self), vec![FORMAT_WITH_VERSION]),
+        };
+        match encoded {
             Ok(bytes) => bytes,
             Err(error) => panic!("the state's metadata cannot be encoded: {error}"),
         }
     }
 
-    /// Decodes the output of `encode`. The error says what is wrong.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let meta: Self = match bytes.split_first() {
-            Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
-                Ok((meta, [])) => meta,
-                _ => return Err("the state's metadata is malformed".to_owned()),
-            },
-            Some((&format, _)) => {
-                return Err(format!("the state's metadata has the unknown format {format}"));
+    /// Decodes the output of `encode`, of a cluster version up to `supported`. `context` names the operation in errors.
+    pub(crate) fn decode(bytes: &[u8], supported: ClusterVersion, context: &str) -> Result<Self, StoreError> {
+        let damaged = |what: &str| StoreError::corrupt(context, format!("the state's metadata is {what}"));
+        let unknown = |what: String| StoreError::unknown_format(context, what);
+        let has_format = |format| format!("the state's metadata has format {format}");
+        let (version, body) = match bytes.split_first() {
+            Some((&FORMAT, body)) => (ClusterVersion::V2, body),
+            Some((&FORMAT_WITH_VERSION, body)) => {
+                postcard::take_from_bytes(body).map_err(|_| damaged("malformed"))?
             }
-            None => return Err("the state's metadata is empty".to_owned()),
+            Some((&format, _)) if format < FORMAT => {
+                return Err(StoreError::unknown_format(context, WrittenEarlier(has_format(format))));
+            }
+            Some((&format, _)) => return Err(unknown(written_later(has_format(format)))),
+            None => return Err(damaged("empty")),
+        };
+        if version > supported {
+            return Err(unknown(written_later(format!("the state has cluster version {version}"))));
+        }
+        let meta = match postcard::take_from_bytes(body) {
+            Ok((meta, [])) if version >= ClusterVersion::OLDEST => Self { version, ..meta },
+            _ => return Err(damaged("malformed")),
         };
         if meta.compacted > meta.revision {
-            return Err(format!(
-                "the compacted revision {} is newer than revision {}",
-                meta.compacted, meta.revision
-            ));
+            let Self { compacted, revision, .. } = meta;
+            let what = format!("the compacted revision {compacted} is newer than revision {revision}");
+            return Err(StoreError::corrupt(context, what));
         }
         Ok(meta)
     }
@@ -89,6 +112,8 @@ impl Meta {
 ///
 /// It covers effects, not just commands. So it reveals a node that applies the same command differently, or applies one
 /// that other nodes recognise as a retry, even if the keys end up equal. It does not resist deliberate collisions.
+///
+/// The hash also chooses the ids of leases, so it is state. Its function must not change within a cluster version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chain(pub(crate) u64);
 

@@ -13,6 +13,7 @@
 //! | `leases` | leases, which remove their keys when they end |
 //! | `access` | whether a user may carry out an operation |
 //! | `meta` | the state other than keys and sessions, and the state hash |
+//! | `mark` | keeping other releases away from data that they do not understand |
 //! | `view`, `reader`, `reading` | concurrent reads |
 //! | `history` | reading changes by revision, for watches |
 //! | `open` | reading the state from its store at the start |
@@ -32,6 +33,7 @@ mod execute;
 pub(crate) mod history;
 mod install;
 pub(crate) mod leases;
+pub(crate) mod mark;
 pub(crate) mod meta;
 mod open;
 mod overlap;
@@ -46,11 +48,12 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft::core::{Entry, Index, Payload, SnapshotMeta};
+use raft::core::{Configuration, Entry, Index, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
 use raft::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
 };
+use raft::transport::handshake::Protocols;
 
 pub(crate) use range::Page;
 pub use range::ReadError;
@@ -65,11 +68,13 @@ use crate::store::directory::StoreDir;
 use crate::store::row::Position;
 use crate::store::versions::Versions;
 use crate::store::{StoreError, StoreKind};
+use crate::version::{ClusterVersion, decode_raise, written_later};
 use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
 use execute::{LeaseChange, Outcome};
 use install::Install;
 use leases::Leases;
+use mark::VersionMark;
 use meta::Meta;
 use open::Loaded;
 use sessions::{Admission, SMALL_RESPONSE_BYTES, Sessions};
@@ -81,6 +86,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 /// Hashed for each operation that was executed. A retry that a session answers does not add it.
 const EXECUTED: u64 = 0xE0;
+/// Hashed for an entry that raises the cluster version, before the version.
+const RAISED: u64 = 0xE1;
 
 /// A step of this size takes a few milliseconds.
 const STEP_BYTES: usize = 1 << 20;
@@ -116,9 +123,19 @@ impl KvOptions {
     }
 }
 
+/// The decoded payload of an entry.
+enum Action<'a> {
+    Noop,
+    Configuration(&'a Configuration),
+    Command(Command),
+    /// Raises the cluster version.
+    Raise(ClusterVersion),
+}
+
 /// The replicated key-value state.
 pub struct KvStateMachine {
     store_dir: Arc<StoreDir>,
+    mark: VersionMark,
     shared: Arc<Shared>,
     cleanup: Arc<StoreCleanup>,
     limits: SessionLimits,
@@ -142,9 +159,19 @@ impl KvStateMachine {
     /// restore the state from a snapshot and the log, or from a peer.
     ///
     /// # Errors
-    /// The disk failed, or a newer version wrote the files.
+    /// The disk failed, or another release wrote the files in a format that this one does not know.
     pub fn open(disk: SharedDisk, options: KvOptions) -> Result<(Self, KvReader), StateMachineError> {
-        let open::Opened { store_dir, loaded, lost } = open::open(disk, options.dir, options.store)?;
+        Self::open_up_to(ClusterVersion::NEWEST, disk, options)
+    }
+
+    /// Like [`open`](Self::open), as a release that supports only cluster versions up to `supported`.
+    pub(crate) fn open_up_to(
+        supported: ClusterVersion,
+        disk: SharedDisk,
+        options: KvOptions,
+    ) -> Result<(Self, KvReader), StateMachineError> {
+        let open::Opened { store_dir, loaded, lost } =
+            open::open(disk, options.dir, options.store, supported)?;
         let Loaded { meta, sessions, leases, auth, versions } = loaded;
         let leases = Leases::new(leases, &versions.index, meta.revision);
         let published = Published::of(&meta, sessions.len(), leases.hash(), auth.clone());
@@ -152,11 +179,13 @@ impl KvStateMachine {
         let hashes = Arc::new(StateHashes::default());
         hashes.reset(meta.applied.index, meta.chain.0);
         let store_dir = Arc::new(store_dir);
+        let mark = VersionMark::new(&store_dir, supported);
         let KvOptions { step_bytes, dead_bytes_min, .. } = options;
         let cleanup = StoreCleanup::new(store_dir.clone(), shared.clone(), step_bytes, dead_bytes_min);
         let machine = Self {
             hashes,
             store_dir,
+            mark: mark.clone(),
             shared: shared.clone(),
             cleanup: Arc::new(cleanup),
             limits: options.sessions,
@@ -168,7 +197,7 @@ impl KvStateMachine {
             unsaved_bytes: 0,
             lost,
         };
-        Ok((machine, KvReader::new(shared)))
+        Ok((machine, KvReader::new(shared, mark)))
     }
 
     /// Why the store that was here before could not be used, if it was lost.
@@ -204,12 +233,17 @@ impl KvStateMachine {
     ) -> Result<Response, StoreError> {
         let (applied, index) = (self.meta.applied.index, entry.index);
         assert!(index == applied.next(), "entry {index} was handed in after entry {applied}");
+        // First, so that an entry that cannot be decoded changes nothing.
+        let action = self.decode(entry)?;
         self.meta.chain.word(entry.term.0);
+        if raft::mutant!("version-hash") {
+            self.meta.chain.word(self.mark.supported().get().into());
+        }
         // Only commands have a response that somebody waits for.
         let (mut response, mut is_complete) = (Response::Session, true);
-        match &entry.payload {
-            Payload::Noop => {}
-            Payload::Configuration(configuration) => {
+        match action {
+            Action::Noop => {}
+            Action::Configuration(configuration) => {
                 for members in [
                     &configuration.voters,
                     &configuration.voters_outgoing,
@@ -221,14 +255,10 @@ impl KvStateMachine {
                 }
                 self.meta.configuration = Some(configuration.clone());
             }
-            Payload::Command(bytes) => {
-                (response, is_complete) = match Command::decode(bytes) {
-                    Ok(command) => self.apply_command(versions, index, command, ranges_bytes_max)?,
-                    Err(error) => {
-                        (Response::Refused(Refusal::Unreadable { reason: error.to_string() }), true)
-                    }
-                };
+            Action::Command(command) => {
+                (response, is_complete) = self.apply_command(versions, index, command, ranges_bytes_max)?;
             }
+            Action::Raise(to) => self.raise(to)?,
         }
         self.meta.chain.word(outcome_code(&response));
         self.meta.chain.word(self.sessions.len() as u64);
@@ -236,6 +266,35 @@ impl KvStateMachine {
         self.unsaved_bytes += entry.size_bytes() + ENTRY_OVERHEAD_BYTES;
         // Not before it is hashed, because members have different limits.
         Ok(if is_complete { response } else { Response::Refused(Refusal::AnswerTooLarge) })
+    }
+
+    /// Decodes an entry. If that fails, the node stops. Skipping the entry would be deterministic only if all members ran the
+    /// same release.
+    fn decode<'a>(&self, entry: &'a Entry) -> Result<Action<'a>, StoreError> {
+        let payload = match &entry.payload {
+            Payload::Noop => return Ok(Action::Noop),
+            Payload::Configuration(configuration) => return Ok(Action::Configuration(configuration)),
+            Payload::Command(payload) => payload,
+        };
+        let what = match (Command::decode(payload), decode_raise(payload)) {
+            (Ok(command), _) => return Ok(Action::Command(command)),
+            (_, Some(to)) if to <= self.mark.supported() => return Ok(Action::Raise(to)),
+            (_, Some(to)) => format!("it raises the cluster version to {to}"),
+            (Err(error), None) => format!("its checksum is right, but it cannot be decoded ({error})"),
+        };
+        Err(StoreError::unknown_format(format!("apply entry {}", entry.index), written_later(what)))
+    }
+
+    /// Raises the cluster version. Members that were added since the upgrade began are not marked yet.
+    fn raise(&mut self, to: ClusterVersion) -> Result<(), StoreError> {
+        self.mark.set(to)?;
+        self.meta.chain.word(RAISED);
+        self.meta.chain.word(to.get().into());
+        if to > self.meta.version {
+            tracing::info!(version = to.get(), "the cluster version has risen");
+            self.meta.version = to;
+        }
+        Ok(())
     }
 
     /// Applies a command. Returns also whether the response is complete.
@@ -443,6 +502,10 @@ impl StateMachine for KvStateMachine {
 
     fn state_hashes(&self) -> Option<Arc<StateHashes>> {
         Some(self.hashes.clone())
+    }
+
+    fn peer_protocols(&self) -> Protocols {
+        self.mark.protocols()
     }
 
     fn condemn(&mut self, why: &str) -> Result<(), StateMachineError> {

@@ -20,6 +20,7 @@ use crate::store::engine::Engine;
 use crate::store::index::Index;
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, StoreKind, rows, summary};
+use crate::version::ClusterVersion;
 
 /// The content of a store.
 pub(super) struct Loaded {
@@ -38,11 +39,23 @@ pub(super) struct Opened {
     pub(super) lost: Option<String>,
 }
 
-pub(super) fn open(disk: SharedDisk, dir: PathBuf, kind: StoreKind) -> Result<Opened, StoreError> {
+pub(super) fn open(
+    disk: SharedDisk,
+    dir: PathBuf,
+    kind: StoreKind,
+    supported: ClusterVersion,
+) -> Result<Opened, StoreError> {
     let _on_panic = directory::condemn_on_panic(disk.clone(), dir.clone());
-    let Found { store_dir, engine } = StoreDir::open(disk, dir, kind)?;
+    let Found { store_dir, engine } = StoreDir::open(disk, dir, kind, supported)?;
+    let found = match engine.map(|engine| read_meta(&engine, supported).map(|meta| (engine, meta))) {
+        Ok(Err(error)) if !error.is_damage() => return Err(error),
+        found => found,
+    };
+    // Not earlier: a store of an unknown format stays as it is.
     let index = store_dir.take_index()?;
-    let (loaded, lost) = match engine.map(|engine| load(engine, store_dir.current().durable, index)) {
+    let durable = store_dir.current().durable;
+    let loaded = found.map(|found| found.and_then(|(engine, meta)| load(engine, meta, durable, index)));
+    let (loaded, lost) = match loaded {
         Ok(Ok(loaded)) => (loaded, None),
         Ok(Err(error)) if error.is_damage() => (empty(&store_dir)?, Some(error.to_string())),
         Ok(Err(error)) => return Err(error),
@@ -78,10 +91,13 @@ fn damaged(what: impl Into<String>) -> StoreError {
     StoreError::corrupt("open the store", what)
 }
 
-/// Reads a store. It counts as damaged if it is older than the entry that was recorded as `durable`. `index` is that of the
+fn read_meta(engine: &Engine, supported: ClusterVersion) -> Result<Meta, StoreError> {
+    Meta::decode(&read_parts(engine, rows::META)?, supported, "open the store")
+}
+
+/// Reads the rest of a store. It counts as damaged if it is older than the entry that was recorded as `durable`. `index` is that of the
 /// store at this entry, if it was saved.
-fn load(engine: Engine, durable: LogId, index: Option<Vec<u8>>) -> Result<Loaded, StoreError> {
-    let meta = Meta::decode(&read_parts(&engine, rows::META)?).map_err(damaged)?;
+fn load(engine: Engine, meta: Meta, durable: LogId, index: Option<Vec<u8>>) -> Result<Loaded, StoreError> {
     if meta.applied.index <= durable.index && meta.applied != durable {
         return Err(damaged(format!("its state is at {}, but {durable} was durable", meta.applied)));
     }

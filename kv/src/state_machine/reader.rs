@@ -8,6 +8,7 @@ use raft::core::{Index, LogId};
 
 use super::execute;
 use super::leases::Leases;
+use super::mark::VersionMark;
 use super::range::{self, Page, ReadError, State};
 use super::snapshot;
 use super::view::{Pinned, Shared};
@@ -16,6 +17,7 @@ use crate::command::{Caller, Operation, OperationResult, Range, RangeResult, Ref
 use crate::limits::PAGE_BYTES_MAX;
 use crate::store::versions::Staged;
 use crate::store::{Store, StoreError};
+use crate::version::ClusterVersion;
 
 /// Reads the latest published state. Cheap to clone. Stays valid when a snapshot is installed.
 ///
@@ -24,6 +26,7 @@ use crate::store::{Store, StoreError};
 #[derive(Clone)]
 pub struct KvReader {
     pub(super) shared: Arc<Shared>,
+    mark: Arc<VersionMark>,
 }
 
 /// Sizes of the store, for status pages and metrics.
@@ -49,8 +52,18 @@ pub struct HistoryHash {
 }
 
 impl KvReader {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+    pub(crate) fn new(shared: Arc<Shared>, mark: VersionMark) -> Self {
+        Self { shared, mark: Arc::new(mark) }
+    }
+
+    /// The cluster version that this member has applied. It never falls while the node runs.
+    #[must_use]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.shared.lock().published.version
+    }
+
+    pub(crate) fn mark(&self) -> &VersionMark {
+        &self.mark
     }
 
     /// Reads a whole range at the requested revision, or at the newest. The result can be as large as the store.

@@ -32,9 +32,13 @@ use crate::store::block::{Block, BlockBuilder};
 use crate::store::row::{Position, RowRef};
 use crate::store::versions::Versions;
 use crate::store::{StoreError, rows};
+use crate::version::{ClusterVersion, WrittenEarlier, written_later};
 
 const MAGIC: &[u8; 4] = b"rkvS";
+/// The format at cluster version 2.
 const FORMAT: u32 = 4;
+/// The format from cluster version 3 on. Only the metadata differs.
+const FORMAT_WITH_VERSION: u32 = 5;
 const BLOCK: u8 = 1;
 const END: u8 = 0;
 /// The same on every node, whatever the size of the blocks in its store. Such a block fits into one row of sled.
@@ -90,6 +94,9 @@ impl SnapshotOfState {
             None => {
                 let nothing = BTreeMap::new();
                 let sessions = if raft::mutant!("snap-sessions") { &nothing } else { &self.sessions };
+                if raft::mutant!("snap-version") {
+                    self.meta.version = ClusterVersion::OLDEST;
+                }
                 let begun = StateWriter::begin(out, &self.meta, sessions, &self.leases, &self.auth)?;
                 (begun, Position::default())
             }
@@ -133,7 +140,7 @@ impl StateWriter {
         let buffer = Vec::with_capacity(2 * BUFFER_BYTES);
         let mut stream = Self { buffer, crc: 0, builder: BlockBuilder::new(BLOCK_BYTES_MAX), blocks: 0 };
         stream.put(out, MAGIC)?;
-        stream.put(out, &FORMAT.to_le_bytes())?;
+        stream.put(out, &format_at(meta.version).to_le_bytes())?;
         // The header of the snapshot file holds the configuration. Leaving it out here makes the states of two nodes
         // equal, whether they got the configuration from an entry, from a snapshot, or when the cluster formed.
         stream.put_sized(out, &Meta { configuration: None, ..meta.clone() }.encode())?;
@@ -218,20 +225,51 @@ fn damaged(what: impl Into<String>) -> StoreError {
     StoreError::corrupt("read a snapshot", what)
 }
 
+fn format_at(version: ClusterVersion) -> u32 {
+    if version == ClusterVersion::V2 { FORMAT } else { FORMAT_WITH_VERSION }
+}
+
+/// Reads the start of a state, and returns its format. Refuses one that a release with the version `supported` does not write.
+pub(super) fn read_format(from: &mut dyn Read, supported: ClusterVersion) -> Result<u32, StoreError> {
+    let (mut magic, mut format) = ([0; 4], [0; 4]);
+    from.read_exact(&mut magic).map_err(|e| StoreError::io("read a snapshot", e))?;
+    if magic != *MAGIC {
+        return Err(damaged("it does not hold the state of a key-value store"));
+    }
+    from.read_exact(&mut format).map_err(|e| StoreError::io("read a snapshot", e))?;
+    let format = u32::from_le_bytes(format);
+    if (FORMAT..=format_at(supported)).contains(&format) {
+        return Ok(format);
+    }
+    let what = format!("its state has format {format}");
+    Err(if format < FORMAT {
+        StoreError::unknown_format("read a snapshot", WrittenEarlier(what))
+    } else {
+        StoreError::unknown_format("read a snapshot", written_later(what))
+    })
+}
+
 impl StateReader {
     /// Reads the part before the rows.
     pub(crate) fn open(from: &mut dyn Read) -> Result<(Head, Self), StoreError> {
-        let mut input = Self { crc: 0, blocks: 0, last: Position::default(), revision: 0 };
-        if input.array::<4>(from)? != *MAGIC {
-            return Err(damaged("it does not hold the state of a key-value store"));
-        }
-        let format = u32::from_le_bytes(input.array(from)?);
-        if format != FORMAT {
+        Self::open_up_to(ClusterVersion::NEWEST, from)
+    }
+
+    /// Does the same, but refuses the state of a later cluster version than `supported`.
+    pub(super) fn open_up_to(
+        supported: ClusterVersion,
+        from: &mut dyn Read,
+    ) -> Result<(Head, Self), StoreError> {
+        let format = read_format(from, supported)?;
+        let crc = crc32c::crc32c_append(crc32c::crc32c(MAGIC), &format.to_le_bytes());
+        let mut input = Self { crc, blocks: 0, last: Position::default(), revision: 0 };
+        let meta = Meta::decode(&input.sized(from, HEAD_BYTES_MAX)?, supported, "read a snapshot")?;
+        if format != format_at(meta.version) {
             return Err(damaged(format!(
-                "it has format {format}, but this version knows only {FORMAT}; use a newer raftkv"
+                "format {format} does not belong to cluster version {}",
+                meta.version
             )));
         }
-        let meta = Meta::decode(&input.sized(from, HEAD_BYTES_MAX)?).map_err(damaged)?;
         let mut sessions = BTreeMap::new();
         for _ in 0..u64::from_le_bytes(input.array(from)?) {
             let id = SessionId(u64::from_le_bytes(input.array(from)?));

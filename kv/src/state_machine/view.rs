@@ -16,6 +16,7 @@ use super::meta::Meta;
 use crate::auth::Auth;
 use crate::command::Revision;
 use crate::store::versions::Versions;
+use crate::version::ClusterVersion;
 
 /// The published part of the state's metadata.
 #[derive(Clone, Debug)]
@@ -31,6 +32,7 @@ pub(crate) struct Published {
     pub(crate) leases: u64,
     pub(crate) auth: Arc<Auth>,
     pub(crate) alarms: BTreeSet<u64>,
+    pub(crate) version: ClusterVersion,
 }
 
 impl Published {
@@ -45,6 +47,7 @@ impl Published {
             leases,
             auth,
             alarms: meta.alarms.clone(),
+            version: meta.version,
         }
     }
 }

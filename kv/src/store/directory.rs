@@ -1,13 +1,15 @@
 //! The store directory. Its file `CURRENT` names the current store, and records the last entry known to be durable in
 //! it.
 //!
-//! The file lies outside the engine and is replaced atomically: staged, synced, renamed, directory synced. It has two
+//! The file lies outside the engine and is replaced atomically: staged, synced, renamed, directory synced. It has three
 //! purposes:
 //!
 //! - It names the current store, `store.N`. So a snapshot is installed by filling a new store and renaming one file.
 //! - It records the last entry that a completed checkpoint made durable in that store. An engine that opens empty, or
 //!   with an older entry, has lost durable data, even if it looks intact. The state machine then starts from an empty
 //!   store and restores the state from a snapshot and the log, or from a peer.
+//! - Its format number is the [cluster version](crate::version) that the directory is marked for, or 1 before any mark. An
+//!   older release refuses the directory by that number. The file must stay 36 bytes long: 0.1.0 takes a longer one for damage.
 //!
 //! The file `INDEX` holds what the current store needs to open without reading all of its blocks. A node writes it when it
 //! is shut down, and removes it when it starts. After a crash or a failed read there is none, and all blocks are read. So if
@@ -16,7 +18,6 @@
 //! The engine is always flushed before `CURRENT` is written. After a crash between the two, the store is newer than its
 //! record, which is safe.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -26,6 +27,7 @@ use raft::disk::{OpenMode, SharedDisk};
 use super::StoreError;
 use super::engine::{Engine, StoreKind};
 use super::panics::OnSledPanic;
+use crate::version::{ClusterVersion, written_later};
 
 const NAME: &str = "CURRENT";
 const STAGED: &str = "CURRENT.new";
@@ -34,8 +36,11 @@ const INDEX: &str = "INDEX";
 /// because sled cannot open it. The file holds the reason, for the operator.
 const CONDEMNED: &str = "CONDEMNED";
 const MAGIC: &[u8; 4] = b"rkvC";
-const FORMAT: u32 = 1;
+/// The format before any mark.
+const UNMARKED: u32 = 1;
 const LENGTH: usize = 4 + 4 + 8 + 8 + 8 + 4;
+/// How much is read, so that a longer file of a later format is recognised.
+const READ_BYTES_MAX: usize = 4096;
 
 /// The content of the file `CURRENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +49,8 @@ pub(crate) struct Current {
     pub(crate) number: u64,
     /// The last entry known to be durable in that store.
     pub(crate) durable: LogId,
+    /// The cluster version that a release must support to open the directory.
+    pub(crate) version: ClusterVersion,
 }
 
 /// A node's store directory: chooses, creates and removes its stores.
@@ -68,7 +75,12 @@ pub(crate) struct Found {
 
 impl StoreDir {
     /// Opens the directory and its current store. Creates the directory if it does not exist.
-    pub(crate) fn open(disk: SharedDisk, dir: PathBuf, kind: StoreKind) -> Result<Found, StoreError> {
+    pub(crate) fn open(
+        disk: SharedDisk,
+        dir: PathBuf,
+        kind: StoreKind,
+        supported: ClusterVersion,
+    ) -> Result<Found, StoreError> {
         let context = |error| StoreError::io(format!("open the store directory {}", dir.display()), error);
         disk.create_dir_all(&dir).map_err(context)?;
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
@@ -76,11 +88,12 @@ impl StoreDir {
         }
         // The last process may have been killed after it replaced `CURRENT`, but before that was durable.
         disk.sync_dir(&dir).map_err(context)?;
+        let found = read(&disk, &dir, supported)?;
         kind.prepare()?;
         let condemned = disk.exists(&dir.join(CONDEMNED)).map_err(context)?;
-        let nothing = Current { number: 0, durable: LogId::ZERO };
+        let nothing = Current { number: 0, durable: LogId::ZERO, version: ClusterVersion::OLDEST };
         let mut store_dir = Self { disk, dir, kind, current: Mutex::new(nothing), created: Mutex::new(0) };
-        let engine = match store_dir.read()? {
+        let engine = match found {
             None => Err(None),
             Some(Err(damage)) => Err(Some(damage)),
             Some(Ok(current)) if condemned => {
@@ -103,31 +116,6 @@ impl StoreDir {
     /// Returns the current store's number and its last durable entry.
     pub(crate) fn current(&self) -> Current {
         *self.lock()
-    }
-
-    /// Reads the file. Returns `None` if it does not exist, and the inner error if it is damaged.
-    fn read(&self) -> Result<Option<Result<Current, String>>, StoreError> {
-        let path = self.dir.join(NAME);
-        let context = |error| StoreError::io(format!("read {}", path.display()), error);
-        if !self.disk.exists(&path).map_err(context)? {
-            return Ok(None);
-        }
-        let file = self.disk.open(&path, OpenMode::Read).map_err(context)?;
-        let mut bytes = [0; LENGTH + 1];
-        let mut length = 0;
-        while let Some(rest) = bytes.get_mut(length..).filter(|rest| !rest.is_empty()) {
-            match file.read_at(rest, length as u64).map_err(context)? {
-                0 => break,
-                read => length += read,
-            }
-        }
-        let parsed = parse(bytes.get(..length).unwrap_or_default());
-        if let Err(Damage::Newer(format)) = parsed {
-            let what =
-                format!("it has format {format}, but this version knows only {FORMAT}; use a newer raftkv");
-            return Err(context(io::Error::new(io::ErrorKind::InvalidData, what)));
-        }
-        Ok(Some(parsed.map_err(|_| format!("{} is damaged", path.display()))))
     }
 
     /// Creates an empty store with a new number.
@@ -160,7 +148,7 @@ impl StoreDir {
     /// Makes a sealed store the current one.
     pub(crate) fn switch(&self, engine: &Engine, durable: LogId) -> Result<(), StoreError> {
         let mut current = self.lock();
-        let next = Current { number: engine.number(), durable };
+        let next = Current { number: engine.number(), durable, ..*current };
         self.record(next)?;
         *current = next;
         Ok(())
@@ -188,6 +176,17 @@ impl StoreDir {
             *current = next;
         }
         Ok(current.durable)
+    }
+
+    /// Marks the directory for a cluster version, durably.
+    pub(crate) fn mark(&self, version: ClusterVersion) -> Result<(), StoreError> {
+        let mut current = self.lock();
+        if current.version < version {
+            let next = Current { version, ..*current };
+            self.record(next)?;
+            *current = next;
+        }
+        Ok(())
     }
 
     fn record(&self, current: Current) -> Result<(), StoreError> {
@@ -240,7 +239,7 @@ impl StoreDir {
         let is_valid = |bytes: &[u8]| {
             let (rest, crc) = bytes.split_last_chunk::<4>()?;
             let (index, current) = rest.split_last_chunk::<LENGTH>()?;
-            let is_current = parse(current).is_ok_and(|current| current == self.current());
+            let is_current = current[..] == encode(self.current());
             (is_current && crc32c::crc32c(index) == u32::from_le_bytes(*crc)).then_some(index.len())
         };
         Ok(is_valid(&bytes).map(|length| {
@@ -258,6 +257,37 @@ impl StoreDir {
             }
         }
         Ok(())
+    }
+}
+
+/// Reads the file `CURRENT` in `dir`. Returns `None` if it does not exist, and the inner error if it is damaged. Fails if it is
+/// marked for a newer version than `supported`.
+pub(crate) fn read(
+    disk: &SharedDisk,
+    dir: &Path,
+    supported: ClusterVersion,
+) -> Result<Option<Result<Current, String>>, StoreError> {
+    let path = dir.join(NAME);
+    let operation = || format!("read {}", path.display());
+    let context = |error| StoreError::io(operation(), error);
+    if !disk.exists(&path).map_err(context)? {
+        return Ok(None);
+    }
+    let file = disk.open(&path, OpenMode::Read).map_err(context)?;
+    let mut bytes = [0; READ_BYTES_MAX];
+    let mut length = 0;
+    while let Some(rest) = bytes.get_mut(length..).filter(|rest| !rest.is_empty()) {
+        match file.read_at(rest, length as u64).map_err(context)? {
+            0 => break,
+            read => length += read,
+        }
+    }
+    match parse(bytes.get(..length).unwrap_or_default(), supported) {
+        Ok(current) => Ok(Some(Ok(current))),
+        Err(Unusable::Damaged) => Ok(Some(Err(format!("{} is damaged", path.display())))),
+        Err(Unusable::UnknownFormat(format)) => {
+            Err(StoreError::unknown_format(operation(), written_later(format!("it has format {format}"))))
+        }
     }
 }
 
@@ -287,15 +317,16 @@ pub(crate) fn condemn_on_panic(disk: SharedDisk, dir: PathBuf) -> OnSledPanic {
     })
 }
 
-enum Damage {
-    Newer(u32),
-    Unreadable,
+enum Unusable {
+    UnknownFormat(u32),
+    Damaged,
 }
 
 fn encode(current: Current) -> Vec<u8> {
     let mut out = Vec::with_capacity(LENGTH);
     out.extend_from_slice(MAGIC);
-    out.extend_from_slice(&FORMAT.to_le_bytes());
+    let format = if current.version == ClusterVersion::V2 { UNMARKED } else { current.version.get() };
+    out.extend_from_slice(&format.to_le_bytes());
     out.extend_from_slice(&current.number.to_le_bytes());
     out.extend_from_slice(&current.durable.term.0.to_le_bytes());
     out.extend_from_slice(&current.durable.index.0.to_le_bytes());
@@ -304,7 +335,7 @@ fn encode(current: Current) -> Vec<u8> {
     out
 }
 
-fn parse(bytes: &[u8]) -> Result<Current, Damage> {
+fn parse(bytes: &[u8], supported: ClusterVersion) -> Result<Current, Unusable> {
     let fields = || {
         let (body, crc) = bytes.split_last_chunk::<4>()?;
         let (magic, rest) = body.split_first_chunk::<4>()?;
@@ -314,15 +345,17 @@ fn parse(bytes: &[u8]) -> Result<Current, Damage> {
         let (format, rest) = rest.split_first_chunk::<4>()?;
         Some((u32::from_le_bytes(*format), rest))
     };
-    let (format, rest) = fields().ok_or(Damage::Unreadable)?;
-    if format > FORMAT {
-        return Err(Damage::Newer(format));
-    }
+    let (format, rest) = fields().ok_or(Unusable::Damaged)?;
+    let version = match ClusterVersion::new(format) {
+        _ if format == UNMARKED => ClusterVersion::V2,
+        version if (ClusterVersion::V3..=supported).contains(&version) => version,
+        _ => return Err(Unusable::UnknownFormat(format)),
+    };
     let mut numbers = rest.chunks_exact(8).filter_map(|n| n.try_into().ok().map(u64::from_le_bytes));
     match (numbers.next(), numbers.next(), numbers.next(), numbers.next()) {
         (Some(number), Some(term), Some(index), None) => {
-            Ok(Current { number, durable: LogId { term: Term(term), index: Index(index) } })
+            Ok(Current { number, durable: LogId { term: Term(term), index: Index(index) }, version })
         }
-        _ => Err(Damage::Unreadable),
+        _ => Err(Unusable::Damaged),
     }
 }

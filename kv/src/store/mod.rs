@@ -72,6 +72,18 @@ impl StoreError {
         Self { context: context.into(), source: io::Error::new(io::ErrorKind::InvalidData, what.into()) }
     }
 
+    /// Creates an error for intact data that another release wrote. It must never be treated as damage.
+    pub(crate) fn unknown_format(
+        context: impl Into<String>,
+        what: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Self {
+        Self { context: context.into(), source: io::Error::new(io::ErrorKind::Unsupported, what) }
+    }
+
+    pub(crate) fn is_unknown_format(&self) -> bool {
+        self.source.kind() == io::ErrorKind::Unsupported
+    }
+
     /// Whether the data is corrupt or cut off. Otherwise the disk has failed, and the data may still be good.
     pub(crate) fn is_damage(&self) -> bool {
         matches!(self.source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)

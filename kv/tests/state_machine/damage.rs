@@ -104,7 +104,7 @@ fn a_store_with_a_damaged_file_is_rebuilt() {
 }
 
 /// Opens the directory with sled itself.
-fn with_sled<T>(dir: &Path, job: impl FnOnce(&sled::Db) -> T) -> T {
+pub(crate) fn with_sled<T>(dir: &Path, job: impl FnOnce(&sled::Db) -> T) -> T {
     let db = sled::Config::new().path(dir).flush_every_ms(None).open().unwrap();
     let result = job(&db);
     db.flush().unwrap();
@@ -113,7 +113,7 @@ fn with_sled<T>(dir: &Path, job: impl FnOnce(&sled::Db) -> T) -> T {
     result
 }
 
-fn rows(dir: &Path) -> BTreeMap<sled::IVec, sled::IVec> {
+pub(crate) fn rows(dir: &Path) -> BTreeMap<sled::IVec, sled::IVec> {
     with_sled(dir, |db| db.iter().map(Result::unwrap).collect())
 }
 

@@ -201,6 +201,16 @@ impl<R: Send + 'static> RaftHandle<R> {
         self.context.caller.connect(to, &address).await
     }
 
+    /// Whether another member supports this [protocol version](transport::handshake::Protocols) or a later one.
+    ///
+    /// # Errors
+    /// It is no member, or does not answer.
+    pub async fn supports_protocol(&self, id: NodeId, protocol: u16) -> Result<bool, Reason> {
+        let address = self.address_of(id).ok_or(Reason::NotMember(id))?;
+        let supports = self.context.caller.supports(id, &address, protocol).await;
+        supports.map_err(|error| Reason::NotReady { id, address, reason: error.to_string() })
+    }
+
     fn address_of(&self, member: NodeId) -> Option<String> {
         self.context.addresses.get(&member).cloned().or_else(|| {
             let membership = self.membership.borrow();
@@ -265,10 +275,17 @@ impl<R: Send + 'static> RaftHandle<R> {
     /// # Errors
     /// [`Reason::NotReady`].
     pub async fn probe_member(&self, id: NodeId, address: &str) -> Result<Probe, Reason> {
-        let HandleContext { cluster, clock, net, options, .. } = &*self.context;
+        let HandleContext { cluster, clock, net, options, caller, .. } = &*self.context;
         let not_ready = |reason: String| Reason::NotReady { id, address: address.to_owned(), reason };
         let probe = transport::probe(clock.as_ref(), net.as_ref(), options, self.id, address, id);
         let found = probe.await.map_err(not_ready)?;
+        if let Some(protocol) = caller.required_protocol()
+            && !caller.supports(id, address, protocol).await.map_err(|error| not_ready(error.to_string()))?
+        {
+            return Err(not_ready(
+                "it runs a release that is too old for this cluster: upgrade it".to_owned(),
+            ));
+        }
         let reason = match found.cluster {
             None if found.joining => return Ok(found),
             Some(_) if found.cluster == *cluster => return Ok(found),

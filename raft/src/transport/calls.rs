@@ -14,8 +14,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::ReadHalf;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::dial::{DialError, Dialled, dial};
-use super::handshake::{Purpose, check_accept};
+use super::dial::{DialError, Dialled, dial_offering};
+use super::handshake::{PROTOCOL_MIN, Purpose, Refusal, check_accept};
 use super::incoming_handshakes::Accepted;
 use super::support::Task;
 use super::{Shared, streams};
@@ -127,6 +127,22 @@ impl Caller {
         })
     }
 
+    /// Whether the node at `address` supports version `protocol` or a later one.
+    pub(crate) async fn supports(&self, to: NodeId, address: &str, protocol: u16) -> Result<bool, DialError> {
+        let Shared { clock, net, options, .. } = &*self.shared;
+        let hello = self.shared.hello(to, Purpose::Probe);
+        match dial_offering(&**clock, &**net, address, &hello, protocol..=u16::MAX, options).await {
+            Ok(_) => Ok(true),
+            Err(DialError::Refused(Refusal::Version { .. })) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The oldest protocol version that this node accepts, if it refuses some that it knows.
+    pub(crate) fn required_protocol(&self) -> Option<u16> {
+        Some(*self.shared.handshakes.protocols().range().start()).filter(|oldest| *oldest > PROTOCOL_MIN)
+    }
+
     /// Sends `request` to the program of member `to` and waits for the answer, however long that takes.
     pub(crate) async fn call(
         &self,
@@ -175,8 +191,7 @@ async fn send(shared: Arc<Shared>, to: NodeId, address: String, mut queue: mpsc:
 }
 
 async fn connect(shared: &Shared, to: NodeId, address: &str) -> Result<Dialled, DialError> {
-    let hello = shared.hello(to, Purpose::Requests);
-    let mut dialled = dial(&*shared.clock, &*shared.net, address, &hello, &shared.options).await?;
+    let mut dialled = shared.dial(to, address, Purpose::Requests).await?;
     check_accept(shared.record.cluster, to, shared.directory.incarnation(to), &dialled.answer)
         .map_err(DialError::Mismatch)?;
     dialled.reader.set_frame_bytes_max(shared.options.frame_bytes_max);

@@ -1,12 +1,15 @@
 //! Connects to another member, and sends the hello.
 
 use std::io;
+use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::PeerOptions;
-use super::handshake::{ANSWER_BYTES_MAX, Answer, Hello, Probe, Purpose, Refusal, encode_hello};
+use super::handshake::{
+    ANSWER_BYTES_MAX, Answer, Hello, PROTOCOL_MAX, PROTOCOL_MIN, Probe, Purpose, Refusal, encode_hello,
+};
 use crate::clock::{Clock, timeout};
 use crate::codec::{FrameError, FrameReader};
 use crate::core::NodeId;
@@ -72,12 +75,24 @@ pub(crate) async fn dial(
     hello: &Hello,
     options: &PeerOptions,
 ) -> Result<Dialled, DialError> {
+    dial_offering(clock, net, address, hello, PROTOCOL_MIN..=PROTOCOL_MAX, options).await
+}
+
+/// Like [`dial`], but offers only these protocol versions.
+pub(super) async fn dial_offering(
+    clock: &dyn Clock,
+    net: &dyn Net,
+    address: &str,
+    hello: &Hello,
+    offered: RangeInclusive<u16>,
+    options: &PeerOptions,
+) -> Result<Dialled, DialError> {
     let stream = match timeout(clock, options.connect_timeout, net.connect(address)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(DialError::Connect(error)),
         Err(_) => return Err(DialError::ConnectTimeout),
     };
-    match timeout(clock, options.handshake_timeout, greet(stream, hello)).await {
+    match timeout(clock, options.handshake_timeout, greet(stream, hello, offered)).await {
         Ok(Ok(dialled)) => match dialled.answer {
             Answer::Refuse(refusal) => Err(DialError::Refused(refusal)),
             _ => Ok(dialled),
@@ -168,11 +183,11 @@ pub async fn find(
     }
 }
 
-async fn greet(stream: BoxStream, hello: &Hello) -> Result<Dialled, DialError> {
+async fn greet(stream: BoxStream, hello: &Hello, offered: RangeInclusive<u16>) -> Result<Dialled, DialError> {
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = FrameReader::new(reader, ANSWER_BYTES_MAX);
     let mut out = BytesMut::new();
-    encode_hello(hello, &mut out).map_err(DialError::Handshake)?;
+    encode_hello(hello, offered, &mut out).map_err(DialError::Handshake)?;
     let sent = async {
         writer.write_all(&out).await?;
         writer.flush().await

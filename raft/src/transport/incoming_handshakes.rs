@@ -12,8 +12,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::PeerOptions;
 use super::handshake::{
-    AcceptedNodes, Answer, FirstFrame, HELLO_BYTES_MAX, Hello, PROTOCOL_MAX, PROTOCOL_MIN, Purpose, Refusal,
-    judge, read_hello, write_answer,
+    AcceptedNodes, Answer, FirstFrame, HELLO_BYTES_MAX, Hello, Protocols, Purpose, Refusal, judge,
+    read_hello, write_answer,
 };
 use super::support::{LogLimiter, Topic};
 use crate::clock::{SharedClock, sleep, timeout};
@@ -30,6 +30,7 @@ pub(crate) struct IncomingHandshakes {
     clock: SharedClock,
     local: Identity,
     context: Bytes,
+    protocols: Protocols,
     handshake_timeout: Duration,
     pending: Arc<Semaphore>,
     log: LogLimiter,
@@ -58,10 +59,20 @@ impl IncomingHandshakes {
             clock,
             local,
             context,
+            protocols: Protocols::default(),
             handshake_timeout: options.handshake_timeout,
             pending: Arc::new(Semaphore::new(options.handshakes_max.max(1))),
             log: LogLimiter::default(),
         }
+    }
+
+    /// Accepts only these protocol versions.
+    pub(crate) fn accepting(self, protocols: Protocols) -> Self {
+        Self { protocols, ..self }
+    }
+
+    pub(crate) const fn protocols(&self) -> &Protocols {
+        &self.protocols
     }
 
     /// This node's identity.
@@ -137,16 +148,17 @@ impl IncomingHandshakes {
     ) -> Option<(Hello, Accepted)> {
         let (reader, mut writer) = tokio::io::split(stream);
         let mut reader = FrameReader::new(reader, HELLO_BYTES_MAX);
-        let (hello, protocol) = match read_hello(&mut reader).await {
+        let (hello, protocol) = match read_hello(&mut reader, &self.protocols).await {
             Ok(Some(FirstFrame::Hello(hello, protocol))) => (hello, protocol),
             Ok(Some(FirstFrame::OtherVersion { min, max })) => {
+                let (oldest, newest) = self.protocols.range().into_inner();
                 self.warn((0, "accepting", "version"), || {
                     format!(
-                        "refused {remote}: it supports protocol versions {min} to {max}, this node {PROTOCOL_MIN} to \
-                         {PROTOCOL_MAX}: upgrade the older program"
+                        "refused {remote}: it supports protocol versions {min} to {max}, this node {oldest} to \
+                         {newest}: upgrade the older program"
                     )
                 });
-                let refusal = Refusal::Version { min: PROTOCOL_MIN, max: PROTOCOL_MAX };
+                let refusal = Refusal::Version { min: oldest, max: newest };
                 let _ = write_answer(&mut writer, &Answer::Refuse(refusal)).await;
                 return None;
             }

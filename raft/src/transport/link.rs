@@ -8,7 +8,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::oneshot;
 
-use super::dial::{DialError, Dialled, dial};
+use super::dial::{DialError, Dialled};
 use super::frame::Pong;
 use super::handshake::{Purpose, Refusal, check_accept};
 use super::outbox::Outbox;
@@ -112,9 +112,8 @@ impl Link {
     }
 
     async fn connect(&self) -> Result<Dialled, DialError> {
-        let hello = self.shared.hello(self.to, Purpose::Messages);
-        let Shared { clock, net, options, record, directory, .. } = &*self.shared;
-        let dialled = dial(&**clock, &**net, &self.address, &hello, options).await?;
+        let Shared { record, directory, .. } = &*self.shared;
+        let dialled = self.shared.dial(self.to, &self.address, Purpose::Messages).await?;
         check_accept(record.cluster, self.to, directory.incarnation(self.to), &dialled.answer)
             .map_err(DialError::Mismatch)?;
         Ok(dialled)

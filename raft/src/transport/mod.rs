@@ -79,9 +79,11 @@ mod transfer;
 
 pub(crate) use calls::Caller;
 pub use calls::PeerRequest;
+use dial::{DialError, Dialled, dial_offering};
 pub use dial::{Found, find, probe};
 use directory::{Directory, ReturnLink};
 pub use handshake::Probe;
+use handshake::Protocols;
 use inbox::InboxSender;
 pub use inbox::IncomingReceiver;
 use incoming_handshakes::IncomingHandshakes;
@@ -262,6 +264,17 @@ impl Shared {
         handshake::Hello { cluster, member, incarnation, address, to, purpose }
     }
 
+    /// Connects to `to` at `address`, and completes the handshake with the protocol versions of this node.
+    async fn dial(
+        &self,
+        to: NodeId,
+        address: &str,
+        purpose: handshake::Purpose,
+    ) -> Result<Dialled, DialError> {
+        let (hello, offered) = (self.hello(to, purpose), self.handshakes.protocols().range());
+        dial_offering(&*self.clock, &*self.net, address, &hello, offered, &self.options).await
+    }
+
     /// Empties `out` and writes its content.
     ///
     /// # Errors
@@ -312,6 +325,15 @@ impl Transport {
     /// If the cluster is not formed yet: see [`formation::form`](crate::formation::form).
     #[must_use]
     pub fn start(config: TransportConfig, listener: Box<dyn Listener>) -> (Self, IncomingReceiver) {
+        Self::start_speaking(Protocols::default(), config, listener)
+    }
+
+    /// Like [`start`](Self::start), with only these protocol versions.
+    pub(crate) fn start_speaking(
+        protocols: Protocols,
+        config: TransportConfig,
+        listener: Box<dyn Listener>,
+    ) -> (Self, IncomingReceiver) {
         let TransportConfig {
             clock,
             net,
@@ -333,7 +355,8 @@ impl Transport {
         let (inbox, receiver) = inbox::channel(&options);
         let shared = Arc::new(Shared {
             worker: blocking.worker("transfers"),
-            handshakes: IncomingHandshakes::new(Arc::clone(&clock), identity, context, &options),
+            handshakes: IncomingHandshakes::new(Arc::clone(&clock), identity, context, &options)
+                .accepting(protocols),
             directory: Directory::default(),
             streams: accept::Streams::default(),
             callers: accept::Streams::default(),

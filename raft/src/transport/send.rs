@@ -8,7 +8,7 @@ use bytes::BytesMut;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 
-use super::dial::{DialError, Dialled, dial};
+use super::dial::{DialError, Dialled};
 use super::handshake::{Purpose, check_accept};
 use super::support::{TICKS, Task, Ticker, run_on, write_some};
 use super::transfer::{FileName, Frame, Reply, WINDOW};
@@ -106,8 +106,7 @@ pub(super) async fn fail(shared: Arc<Shared>, to: NodeId, file: SnapshotFile) {
 }
 
 async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
-    let hello = shared.hello(order.to, Purpose::Snapshot);
-    let dialled = dial(&*shared.clock, &*shared.net, &order.address, &hello, &shared.options).await;
+    let dialled = shared.dial(order.to, &order.address, Purpose::Snapshot).await;
     let Dialled { reader, writer, answer } = dialled.map_err(Fault::Dial)?;
     check_accept(shared.record.cluster, order.to, shared.directory.incarnation(order.to), &answer)
         .map_err(|reason| Fault::Dial(DialError::Mismatch(reason)))?;

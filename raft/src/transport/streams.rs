@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::oneshot;
 
 use super::Shared;
-use super::dial::{DialError, Dialled, dial};
+use super::dial::{DialError, Dialled};
 use super::handshake::{Purpose, check_accept};
 use super::incoming_handshakes::Accepted;
 use crate::core::NodeId;
@@ -43,9 +43,7 @@ pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
 
 /// Opens a stream to the program of member `to`.
 pub(super) async fn open(shared: &Shared, to: NodeId, address: &str) -> Result<BoxStream, DialError> {
-    let hello = shared.hello(to, Purpose::Stream);
-    let Dialled { reader, writer, answer } =
-        dial(&*shared.clock, &*shared.net, address, &hello, &shared.options).await?;
+    let Dialled { reader, writer, answer } = shared.dial(to, address, Purpose::Stream).await?;
     check_accept(shared.record.cluster, to, shared.directory.incarnation(to), &answer)
         .map_err(DialError::Mismatch)?;
     match reader.into_stream() {

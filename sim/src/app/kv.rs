@@ -1,21 +1,24 @@
 //! The key-value store as an [`App`]: complete nodes with their client ports, and clients that use the client library.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::convert::Infallible;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use kv::client::Writer;
-use kv::server::{Node, NodeSetup, ServerLimits, ServerOptions};
+use kv::server::{Node, NodeError, NodeSetup, ServerLimits, ServerOptions};
 use kv::state_machine::{KvOptions, SessionLimits};
 use kv::store::StoreKind;
+use kv::version::ClusterVersion;
 use madsim::task::JoinHandle;
 use parking_lot::Mutex;
 use raft::clock::BoxFuture;
 use raft::core::NodeId;
-use raft::node::StopReason;
+use raft::node::{Environment, StartError, StopReason};
+use tokio::sync::mpsc;
 
 use super::durable_store::{MemoryStore, SledImages};
 use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
@@ -28,7 +31,7 @@ use crate::scenario;
 use crate::workload::client::{SimClient, connect};
 use crate::workload::ledger::Ledger;
 use crate::workload::record::{Outcome, Recorder};
-use crate::workload::view::KvView;
+use crate::workload::view::{FinishRequest, KvView};
 use crate::workload::watcher::{self, SimWatch};
 
 /// The step limit of the black-box linearizability check for each key. No run should need that many; the limit ensures
@@ -75,11 +78,14 @@ impl App for KvApp {
         server.shutdown_timeout = Duration::from_millis(500);
         let setup = NodeSetup { raft: options, kv, server };
         Box::pin(async move {
-            let running = Node::start(setup, environment).await.map_err(|error| error.to_string())?;
+            let running = start_release(&context, node, is_store_damaged, setup, environment).await;
+            let (running, supported) = running.map_err(|error| error.to_string())?;
             if let Some(why) = running.lost_store().filter(|_| !is_store_damaged) {
                 context.invariants.fail(stable_storage::store_lost(id, why));
             }
-            Ok(Box::new(KvProcess(running)) as Box<dyn Process>)
+            let finish = (supported == ClusterVersion::NEWEST).then(mpsc::unbounded_channel).unzip();
+            Ok(Box::new(KvProcess { node: running, finish: finish.0, requests: finish.1.into() })
+                as Box<dyn Process>)
         })
     }
 
@@ -87,6 +93,48 @@ impl App for KvApp {
         let (recorder, ledger, last_step) = (Recorder::default(), Ledger::default(), Arc::default());
         Box::new(KvWorkload { setup, recorder, ledger, last_step })
     }
+
+    fn has_previous_release(&self) -> bool {
+        true
+    }
+}
+
+/// Starts the release that the machine has, and returns the newest cluster version that it supports. If the previous release
+/// refuses the data directory, the operator installs the current one again.
+async fn start_release(
+    context: &RunContext,
+    node: u8,
+    is_store_damaged: bool,
+    setup: NodeSetup,
+    environment: Environment,
+) -> Result<(Node, ClusterVersion), NodeError> {
+    let (id, rules) = (setup.server.id, &context.invariants);
+    // The mark is in the store's directory, and a new member gets it only with the entry.
+    let may_lack_mark = is_store_damaged || setup.raft.join;
+    if may_lack_mark && rules.rules().cluster_versions.may_be_marked() {
+        context.releases.upgrade(node);
+    }
+    if context.releases.is_previous(node) {
+        let previous = ClusterVersion::OLDEST;
+        match Box::pin(Node::start_up_to(previous, setup.clone(), environment.clone())).await {
+            Err(NodeError::Start(StartError::StateMachine(error)))
+                if error.source.kind() == ErrorKind::Unsupported =>
+            {
+                rules.check(|rules| rules.cluster_versions.refused(id, &error.to_string()));
+                context.releases.upgrade(node);
+            }
+            started => {
+                let started = started?;
+                rules.check(|rules| rules.cluster_versions.accepted(id, previous.get()));
+                return Ok((started, previous));
+            }
+        }
+    }
+    if !setup.raft.join && !environment.disk.exists(&setup.raft.data_dir.join("logs")).unwrap_or(false) {
+        // A founder raises the version by itself.
+        rules.rules().cluster_versions.attempt_began();
+    }
+    Ok((Box::pin(Node::start(setup, environment)).await?, ClusterVersion::NEWEST))
 }
 
 fn session_limits(context: &RunContext) -> SessionLimits {
@@ -102,23 +150,47 @@ fn client_addresses(context: &RunContext) -> BTreeMap<NodeId, String> {
     (1..=context.scenario.nodes).map(|id| (NodeId(u64::from(id)), format!("n{id}:client"))).collect()
 }
 
-struct KvProcess(Node);
+struct KvProcess {
+    node: Node,
+    finish: Option<mpsc::UnboundedSender<FinishRequest>>,
+    /// Served while the process waits for its end, so that the work ends with the process.
+    requests: tokio::sync::Mutex<Option<mpsc::UnboundedReceiver<FinishRequest>>>,
+}
+
+impl KvProcess {
+    async fn finish_upgrades(&self) -> Infallible {
+        if let Some(requests) = &mut *self.requests.lock().await {
+            while let Some(request) = requests.recv().await {
+                let finish = self.node.finish_upgrade();
+                tokio::spawn(async move { request.send(finish.await) });
+            }
+        }
+        std::future::pending().await
+    }
+}
 
 impl Process for KvProcess {
     fn view(&self) -> Arc<dyn View> {
         Arc::new(KvView {
-            reader: self.0.reader().clone(),
-            watches: self.0.watches().clone(),
-            raft: self.0.raft().clone(),
+            reader: self.node.reader().clone(),
+            watches: self.node.watches().clone(),
+            raft: self.node.raft().clone(),
+            finish: self.finish.clone(),
         })
     }
 
     fn stopped(&self) -> BoxFuture<'_, Arc<StopReason>> {
-        Box::pin(self.0.stopped())
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                reason = self.node.stopped() => reason,
+                never = self.finish_upgrades() => match never {},
+            }
+        })
     }
 
     fn shut_down(self: Box<Self>) -> BoxFuture<'static, Arc<StopReason>> {
-        Box::pin(self.0.shutdown())
+        Box::pin(self.node.shutdown())
     }
 }
 
@@ -172,6 +244,15 @@ impl Workload for KvWorkload {
     }
 
     fn collect(&self) -> Result<(), Failure> {
+        for node in 1..=self.setup.context.scenario.machines() {
+            let Some(view) = (self.setup.views)(node) else { continue };
+            let Some(KvView { reader, raft, .. }) = view.as_any().downcast_ref() else { continue };
+            let (index, version) = (reader.applied().index, reader.cluster_version().get());
+            self.setup
+                .context
+                .invariants
+                .check(|rules| rules.cluster_versions.applied(raft.id(), index, version));
+        }
         self.ledger.update(self.setup.context.scenario.machines(), &self.setup.views)
     }
 

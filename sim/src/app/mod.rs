@@ -39,6 +39,11 @@ pub trait App: Send + Sync + 'static {
 
     /// Creates the clients of one simulated run.
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload>;
+
+    /// Whether its nodes can behave as the previous release, so that runs can [upgrade](crate::nemesis::upgrade) them.
+    fn has_previous_release(&self) -> bool {
+        false
+    }
 }
 
 /// Storage that survives a machine's processes, but is not on its simulated disk.

@@ -394,7 +394,12 @@ impl Cluster {
         }
         let was_removed = match ended {
             Ended::OnRequest(_) => false,
-            Ended::ByItself(reason) => matches!(**reason, StopReason::Removed),
+            Ended::ByItself(reason) => {
+                // An upgrade does not wait for removed nodes. One of the previous release can still get its entry.
+                let is_too_old =
+                    matches!(&**reason, StopReason::Failed(why) if why.contains("cluster version"));
+                matches!(**reason, StopReason::Removed) || is_too_old
+            }
             Ended::DidNotStart(_) => true,
         };
         if was_removed && state == MachineState::Wiped {

@@ -4,6 +4,7 @@
 //! The rules receive the nodes' reports as events happen, and remember them across crashes, because promises outlive
 //! the process that made them. The first violation ends the run.
 
+pub mod cluster_version;
 pub mod durability;
 pub mod election_safety;
 pub mod exactly_once;
@@ -36,6 +37,7 @@ pub struct Invariants {
 /// The rules, with everything that the nodes have reported to them.
 #[derive(Default)]
 pub struct Rules {
+    pub cluster_versions: cluster_version::ClusterVersions,
     pub election_safety: election_safety::ElectionSafety,
     pub monotonic_indexes: monotonic_indexes::MonotonicIndexes,
     pub stable_storage: stable_storage::StableStorage,

@@ -7,6 +7,8 @@ mod membership;
 mod requests;
 #[cfg(madsim)]
 mod run;
+#[cfg(madsim)]
+pub mod upgrade;
 
 #[cfg(madsim)]
 pub use run::Nemesis;

@@ -3,7 +3,7 @@
 //!
 //! A plan can be saved, edited, shrunk and replayed. Regressions are stored as plans and not as seeds, because any
 //! commit can change what a seed draws. The seed in a plan still determines everything that is drawn during the run,
-//! such as delays and torn writes.
+//! such as delays, torn writes and the steps of an upgrade.
 
 mod draw;
 mod fault;
@@ -19,7 +19,11 @@ pub use fault::{Cut, DamagedFile, Fault, JobWorker, LeaderTrigger, Lost, Step, T
 use crate::scenario::Scenario;
 
 /// The version of the file format.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
+/// The oldest format that can be read. It has the same fields.
+const FORMAT_MIN: u32 = 7;
+/// From this format on, the seed of a plan also decides whether the cluster is upgraded.
+pub const FORMAT_WITH_UPGRADES: u32 = 8;
 
 /// A simulated run as data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,8 +133,8 @@ pub enum PlanError {
     Form { path: String, source: serde_json::Error },
     /// The plan has another format version.
     #[error(
-        "{path}: a plan of format {found}; this build reads format {FORMAT}. Draw it again from its seed, or use \
-         the build that wrote it"
+        "{path}: a plan of format {found}; this build reads formats {FORMAT_MIN} to {FORMAT}. Draw it again from its seed, \
+         or use the build that wrote it"
     )]
     Format { path: String, found: u32 },
     /// The plan refers to a node or client that its scenario does not have.
@@ -147,7 +151,7 @@ impl Plan {
         let form = |source| PlanError::Form { path: shown.clone(), source };
         // Check the version first, because a plan of another version may have any structure.
         let Version { format } = serde_json::from_str(&text).map_err(form)?;
-        if format != FORMAT {
+        if !(FORMAT_MIN..=FORMAT).contains(&format) {
             return Err(PlanError::Format { path: shown, found: format });
         }
         let plan: Self = serde_json::from_str(&text).map_err(form)?;

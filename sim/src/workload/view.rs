@@ -3,13 +3,19 @@
 use std::any::Any;
 
 use kv::command::Response;
+use kv::server::UpgradeError;
 use kv::state_machine::KvReader;
+use kv::version::ClusterVersion;
 use kv::watch::WatchHub;
 use raft::core::{Index, LogId};
 use raft::node::RaftHandle;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::app::View;
 use crate::app::admin::Admin;
+
+/// A request to finish an upgrade, which receives the result.
+pub type FinishRequest = oneshot::Sender<Result<ClusterVersion, UpgradeError>>;
 
 /// Direct access to a running node of the key-value store.
 pub struct KvView {
@@ -18,6 +24,8 @@ pub struct KvView {
     pub watches: WatchHub,
     /// Its consensus.
     pub raft: RaftHandle<Response>,
+    /// Takes requests to finish an upgrade. The previous release has none.
+    pub finish: Option<mpsc::UnboundedSender<FinishRequest>>,
 }
 
 impl View for KvView {

@@ -1,5 +1,6 @@
 //! Each invariant must notice when it is broken, and accept correct runs.
 
+mod cluster_version;
 mod durability;
 mod membership;
 mod stable_storage;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::rust_files;
 
 /// The required invariants and the files that check them. Checks at the end of a run are not in this list.
-const REQUIRED: [(&str, &str); 10] = [
+const REQUIRED: [(&str, &str); 11] = [
     ("election safety", "election_safety"),
     ("log matching, state-machine safety of commands", "log_agreement"),
     ("leader completeness", "leader_completeness"),
@@ -13,6 +13,7 @@ const REQUIRED: [(&str, &str); 10] = [
     ("durability on a quorum of disks", "durability"),
     ("membership safety", "membership_safety"),
     ("an empty disk is a new identity", "wiped_disk"),
+    ("the cluster version is replicated", "cluster_version"),
     ("exactly once", "exactly_once"),
     ("equal state at equal index", "state_hash"),
     ("watches report every change once and in order", "watches"),

@@ -23,9 +23,11 @@ use raft::net::{BoxStream, Listener, Net};
 use crate::client::{Client, ClientError, ClientOptions, ClientReason, Consistency, InProcess, Session};
 use crate::command::{Caller, Revision};
 use crate::state_machine::{HistoryHash, ReadError};
+use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
 use crate::wire::{Answer, Member, NodeReport, Reply, RequestBody, ServerReason};
 
+use super::UpgradeError;
 use super::backup::SavedState;
 use super::limits::{Queue, Quota, Unread};
 use super::service::{Attached, Service, Started, leader_for_member, run_on};
@@ -206,6 +208,20 @@ impl Api {
             Ok(Reply::Members(members)) => Ok(members),
             _ => Err(self.here(Reason::Stopped.into())),
         }
+    }
+
+    /// The cluster version that this member has applied, once it is running.
+    #[must_use]
+    pub fn cluster_version(&self) -> Option<ClusterVersion> {
+        self.shared.service.node().map(|node| node.reader.cluster_version())
+    }
+
+    /// See [`Node::finish_upgrade`](super::Node::finish_upgrade).
+    ///
+    /// # Errors
+    /// See [`UpgradeError`].
+    pub async fn finish_upgrade(&self) -> Result<ClusterVersion, UpgradeError> {
+        self.shared.service.finish_upgrade().await
     }
 
     /// The watches on this member, once it is running.

@@ -105,7 +105,11 @@ where
         lock.unless_panicked(opening).await.map_err(StartError::Panicked)??
     };
     let begun = Begun { options, environment, lock, identity, formed, wal_worker };
-    let wire = Transport::start(transport_config(&begun, &opened), listener);
+    let wire = Transport::start_speaking(
+        opened.machine.peer_protocols(),
+        transport_config(&begun, &opened),
+        listener,
+    );
     let raft = make_core(&begun.options, &mut opened, &begun.formed)?;
     Ok(run(begun, opened, wire, raft))
 }

@@ -9,7 +9,7 @@
 
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
@@ -17,7 +17,9 @@ use tokio::sync::mpsc;
 use crate::blocking::{SharedBlocking, Worker};
 use crate::core::{Configuration, Entry, Index, LogId, SnapshotMeta};
 use crate::snapshot::{SnapshotDir, SnapshotError, SnapshotFile, SnapshotReader, SnapshotWriter};
-use crate::state_machine::{Applied, Cleanup, InstallJob, SnapshotJob, StateMachine, StateMachineError};
+use crate::state_machine::{
+    Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateMachine, StateMachineError,
+};
 
 use super::completion::{Completion, LoadFault, StateSizes};
 use super::loading::AbortFlag;
@@ -32,6 +34,10 @@ pub(crate) struct MachineWorker<S: StateMachine> {
     checkpoint: Arc<dyn Worker>,
     snapshot: Arc<dyn Worker>,
     machine: Arc<Mutex<S>>,
+    /// Whether applying or a checkpoint has failed. Work that waits behind it must not be done (rule 2).
+    has_failed: Arc<AtomicBool>,
+    /// The checkpoint that is being written.
+    unfinished: Arc<Mutex<Option<Box<dyn CheckpointJob>>>>,
     cleanup: Option<Arc<dyn Cleanup>>,
     snapshots: Arc<SnapshotDir>,
     /// The size of the snapshot that is being written, so far.
@@ -55,6 +61,8 @@ impl<S: StateMachine> MachineWorker<S> {
             snapshot: blocking.worker("snapshot"),
             cleanup: machine.cleanup(),
             machine: Arc::new(Mutex::new(machine)),
+            has_failed: Arc::default(),
+            unfinished: Arc::default(),
             snapshots,
             snapshot_written: Arc::default(),
             formed,
@@ -71,7 +79,11 @@ impl<S: StateMachine> MachineWorker<S> {
     pub(crate) fn apply(&self, entries: Vec<Entry>, waiters: Vec<Waiter<S::Response>>) {
         assert_eq!(entries.len(), waiters.len(), "one place for a waiter per entry");
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
+        let has_failed = Arc::clone(&self.has_failed);
         self.apply.submit(Box::new(move || {
+            if has_failed.load(Ordering::Relaxed) {
+                return;
+            }
             let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
             let applied = if waiters.iter().any(Option::is_some) {
                 machine.apply(&entries).inspect(|responses| {
@@ -94,7 +106,10 @@ impl<S: StateMachine> MachineWorker<S> {
                     Completion::Applied { last, sizes, answers }
                 }
                 // The waiters are dropped, which tells them that the outcome is unknown.
-                Err(error) => failed(&error),
+                Err(error) => {
+                    has_failed.store(true, Ordering::Relaxed);
+                    failed(&error)
+                }
             };
             let _ = completions.send(completion);
         }));
@@ -104,18 +119,32 @@ impl<S: StateMachine> MachineWorker<S> {
     pub(crate) fn checkpoint(&self) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
         let worker = Arc::clone(&self.checkpoint);
+        let (unfinished, has_failed) = (Arc::clone(&self.unfinished), Arc::clone(&self.has_failed));
         self.apply.submit(Box::new(move || {
-            let mut job = machine.lock().unwrap_or_else(PoisonError::into_inner).begin_checkpoint();
+            if has_failed.load(Ordering::Relaxed) {
+                return;
+            }
+            let job = machine.lock().unwrap_or_else(PoisonError::into_inner).begin_checkpoint();
+            *unfinished.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
             let progress = completions.clone();
-            in_steps(worker, completions, move || match job.step() {
-                Ok(ControlFlow::Continue(bytes)) => {
-                    if bytes > 0 {
-                        let _ = progress.send(Completion::CheckpointWritten { bytes });
+            in_steps(worker, completions, move || {
+                let mut unfinished = unfinished.lock().unwrap_or_else(PoisonError::into_inner);
+                // It is gone if `close` has finished it.
+                let mut job = unfinished.take()?;
+                match job.step() {
+                    Ok(ControlFlow::Continue(bytes)) => {
+                        if bytes > 0 {
+                            let _ = progress.send(Completion::CheckpointWritten { bytes });
+                        }
+                        *unfinished = Some(job);
+                        None
                     }
-                    None
+                    Ok(ControlFlow::Break(last)) => Some(Completion::Checkpointed { last }),
+                    Err(error) => {
+                        has_failed.store(true, Ordering::Relaxed);
+                        Some(failed(&error))
+                    }
                 }
-                Ok(ControlFlow::Break(last)) => Some(Completion::Checkpointed { last }),
-                Err(error) => Some(failed(&error)),
             });
         }));
     }
@@ -177,13 +206,24 @@ impl<S: StateMachine> MachineWorker<S> {
         }));
     }
 
-    /// Closes the state machine after everything that was passed on before. Nobody must wait for completions any more, so
-    /// that a checkpoint that is being written ends.
+    /// Writes a last checkpoint with everything that was passed on before, and closes the state machine. So the next start
+    /// applies no entry again. Nobody must wait for completions any more, so that other jobs end.
     pub(crate) fn close(&self) {
         let (machine, checkpoints) = (Arc::clone(&self.machine), Arc::clone(&self.checkpoint));
+        let (unfinished, has_failed) = (Arc::clone(&self.unfinished), Arc::clone(&self.has_failed));
         self.apply.submit(Box::new(move || {
             checkpoints.submit(Box::new(move || {
-                machine.lock().unwrap_or_else(PoisonError::into_inner).close();
+                if has_failed.load(Ordering::Relaxed) {
+                    return;
+                }
+                let unfinished = unfinished.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
+                match save_all(&mut *machine, unfinished) {
+                    Ok(()) => machine.close(),
+                    Err(error) => {
+                        tracing::warn!(%error, "the last checkpoint failed; the log has its entries")
+                    }
+                }
             }));
         }));
     }
@@ -212,6 +252,20 @@ impl<S: StateMachine> MachineWorker<S> {
             });
         }));
     }
+}
+
+/// Finishes the checkpoint that has begun, and writes another one for the entries after it.
+fn save_all<S: StateMachine>(
+    machine: &mut S,
+    unfinished: Option<Box<dyn CheckpointJob>>,
+) -> Result<(), StateMachineError> {
+    if let Some(mut job) = unfinished {
+        job.run()?;
+    }
+    if machine.unsaved_bytes() > 0 {
+        machine.begin_checkpoint().run()?;
+    }
+    Ok(())
 }
 
 /// Runs `step` as one job after another, until it returns a result or the node has stopped.
@@ -336,7 +390,12 @@ fn snapshot_failed(error: &SnapshotError) -> String {
 }
 
 fn machine_failed(error: &StateMachineError) -> String {
-    format!("the state machine: {error}; the node stops: check the disk and start it again")
+    let advice = match error.source.kind() {
+        // The error says which program to use.
+        ErrorKind::Unsupported => "",
+        _ => ": check the disk and start it again",
+    };
+    format!("the state machine: {error}; the node stops{advice}")
 }
 
 fn failed(error: &StateMachineError) -> Completion {

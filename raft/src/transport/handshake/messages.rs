@@ -1,21 +1,17 @@
 //! The messages of the handshake and their encoding.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::Refusal;
+use super::{Protocols, Refusal};
 use crate::codec::{FrameError, FrameReader, decode_body, encode_frame};
 use crate::core::NodeId;
 use crate::identity::ClusterRecord;
 use crate::snapshot::Origin;
-
-/// The oldest protocol version that this program supports.
-pub const PROTOCOL_MIN: u16 = 1;
-/// The newest protocol version that this program supports.
-pub const PROTOCOL_MAX: u16 = 1;
 
 /// "raftkvpr". Distinguishes peers of other versions from other programs.
 pub(super) const MAGIC: u64 = u64::from_be_bytes(*b"raftkvpr");
@@ -132,9 +128,13 @@ pub struct Probe {
     pub context: Bytes,
 }
 
-/// Appends a hello as a frame.
-pub(crate) fn encode_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), FrameError> {
-    let preamble = Preamble { magic: MAGIC, protocol_min: PROTOCOL_MIN, protocol_max: PROTOCOL_MAX };
+/// Appends a hello as a frame, which offers these protocol versions.
+pub(crate) fn encode_hello(
+    hello: &Hello,
+    offered: RangeInclusive<u16>,
+    out: &mut BytesMut,
+) -> Result<(), FrameError> {
+    let preamble = Preamble { magic: MAGIC, protocol_min: *offered.start(), protocol_max: *offered.end() };
     encode_frame(&(preamble, hello), HELLO_BYTES_MAX, out)
 }
 
@@ -151,14 +151,14 @@ pub(crate) enum FirstFrame {
 ///
 /// # Errors
 /// It is not a hello.
-pub(super) fn decode_hello(body: &[u8]) -> Result<FirstFrame, FrameError> {
+pub(super) fn decode_hello(body: &[u8], accepted: RangeInclusive<u16>) -> Result<FirstFrame, FrameError> {
     let (preamble, rest) = postcard::take_from_bytes::<Preamble>(body).map_err(FrameError::Body)?;
     let Preamble { magic, protocol_min, protocol_max } = preamble;
     if magic != MAGIC {
         return Err(FrameError::Body(postcard::Error::DeserializeBadEncoding));
     }
-    let protocol = protocol_max.min(PROTOCOL_MAX);
-    if protocol < protocol_min.max(PROTOCOL_MIN) {
+    let protocol = protocol_max.min(*accepted.end());
+    if protocol < protocol_min.max(*accepted.start()) {
         return Ok(FirstFrame::OtherVersion { min: protocol_min, max: protocol_max });
     }
     Ok(FirstFrame::Hello(decode_body(rest)?, protocol))
@@ -170,9 +170,10 @@ pub(super) fn decode_hello(body: &[u8]) -> Result<FirstFrame, FrameError> {
 /// It is not a hello, or the stream broke.
 pub(crate) async fn read_hello<R: AsyncRead + Unpin>(
     reader: &mut FrameReader<R>,
+    accepted: &Protocols,
 ) -> Result<Option<FirstFrame>, FrameError> {
     match reader.read_body().await? {
-        Some(body) => decode_hello(body).map(Some),
+        Some(body) => decode_hello(body, accepted.range()).map(Some),
         None => Ok(None),
     }
 }

@@ -19,6 +19,7 @@
 //! which node it is ([`probe`](super::probe)).
 
 mod messages;
+mod protocols;
 mod refusal;
 #[cfg(test)]
 mod tests;
@@ -31,11 +32,12 @@ use crate::core::NodeId;
 use crate::identity::{ClusterId, Identity};
 use crate::mutant;
 use crate::snapshot::Origin;
+pub use messages::Probe;
 pub(crate) use messages::{
     ANSWER_BYTES_MAX, Answer, FirstFrame, HELLO_BYTES_MAX, Hello, Purpose, encode_hello, read_hello,
     write_answer,
 };
-pub use messages::{PROTOCOL_MAX, PROTOCOL_MIN, Probe};
+pub use protocols::{PROTOCOL_MAX, PROTOCOL_MIN, Protocols};
 pub use refusal::Refusal;
 
 /// How many nodes that are not in this node's configuration may send messages to it.

@@ -205,7 +205,7 @@ fn the_dialler_checks_the_identity_of_its_peer() {
         (accept(78, 2, 22, 1), "is in cluster"),
         (accept(77, 3, 33, 1), "n3 is at that address"),
         (accept(77, 2, 23, 1), "wrong incarnation"),
-        (accept(77, 2, 22, 2), "protocol 2"),
+        (accept(77, 2, 22, 3), "protocol 3"),
         (Answer::Formed(record()), "does not match"),
     ] {
         let error = check_accept(77, NodeId(2), 22, &answer).unwrap_err();
@@ -219,6 +219,12 @@ fn negotiates_a_version_also_with_newer_nodes() {
         let preamble = Preamble { magic, protocol_min: min, protocol_max: max };
         postcard::to_stdvec(&(preamble, hello())).unwrap()
     };
+    assert_eq!(decode_hello(&encode(1, 9, MAGIC), 1..=2).unwrap(), FirstFrame::Hello(hello(), 2));
+    assert_eq!(
+        decode_hello(&encode(1, 1, MAGIC), 2..=2).unwrap(),
+        FirstFrame::OtherVersion { min: 1, max: 1 }
+    );
+    let decode_hello = |body: &[u8]| decode_hello(body, 1..=1);
     assert_eq!(decode_hello(&encode(1, 9, MAGIC)).unwrap(), FirstFrame::Hello(hello(), 1));
     assert_eq!(decode_hello(&encode(2, 9, MAGIC)).unwrap(), FirstFrame::OtherVersion { min: 2, max: 9 });
     assert_eq!(decode_hello(&encode(0, 0, MAGIC)).unwrap(), FirstFrame::OtherVersion { min: 0, max: 0 });

@@ -110,7 +110,7 @@ async fn a_peer_with_another_version_learns_the_supported_ones() {
     let (reader, _writer) = tokio::io::split(stream);
     let mut reader = crate::codec::FrameReader::new(reader, HELLO_BYTES_MAX);
     let answer = reader.read::<handshake::Answer>().await.unwrap().unwrap();
-    assert_eq!(answer, handshake::Answer::Refuse(Refusal::Version { min: 1, max: 1 }));
+    assert_eq!(answer, handshake::Answer::Refuse(Refusal::Version { min: 1, max: 2 }));
     assert_eq!(lines.with("protocol versions 7 to 9").len(), 1);
 }
 
@@ -199,7 +199,7 @@ async fn invalid_bytes_close_only_their_own_connection() {
     let (one, mut two) = harness.pair().await;
     let (lines, _guard) = Lines::listen();
     let mut hello_bytes = BytesMut::new();
-    encode_hello(&hello(3, 2), &mut hello_bytes).unwrap();
+    encode_hello(&hello(3, 2), 1..=2, &mut hello_bytes).unwrap();
     let mut oversized = BytesMut::from(&hello_bytes[..]);
     oversized[2] = 1;
     let garbage: [&[u8]; 6] = [
@@ -227,7 +227,7 @@ async fn an_incomplete_or_slow_handshake_times_out() {
     let harness = Harness::new();
     let _one = harness.node(1).await;
     let mut bytes = BytesMut::new();
-    encode_hello(&hello(2, 1), &mut bytes).unwrap();
+    encode_hello(&hello(2, 1), 1..=2, &mut bytes).unwrap();
     let limit = PeerOptions::default().handshake_timeout;
 
     let mut half = raw(&harness, "n1").await;
