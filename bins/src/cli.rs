@@ -17,6 +17,7 @@ use kv::command::LeaseId;
 use raft::core::NodeId;
 
 use crate::config::{ConfigError, LogFormat, MemberFlag, Overrides, check_address};
+use crate::upgrade::{UpgradeArgs, VERSION};
 
 use etcd::EtcdArgs;
 pub(crate) use etcd::as_for_etcd;
@@ -52,7 +53,7 @@ pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:23800,127.0.0.1:23810,127.
 /// Exit codes: 0 success, 1 negative answer (no such key, a compare did not hold), 2 error (nothing was done), 3
 /// unknown outcome.
 #[derive(Debug, Parser)]
-#[command(name = "raftkv", version, about, max_term_width = 110)]
+#[command(name = "raftkv", version = VERSION.as_str(), about, max_term_width = 110)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalArgs,
@@ -181,6 +182,8 @@ pub(crate) enum Command {
     Leader(LeaderArgs),
     /// Create, renew and end leases, which remove their keys when they end
     Lease(LeaseArgs),
+    /// Finish an upgrade to a new release
+    Upgrade(UpgradeArgs),
     /// Inspect a node's log
     Wal(WalArgs),
     /// Save, verify and restore backups

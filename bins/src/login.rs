@@ -16,7 +16,7 @@ use raft::clock::{BoxFuture, Clock, RealClock, sleep};
 use raft::net::{BoxStream, Net};
 use tonic::Code;
 use tonic::codegen::Service;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::Failure;
 use crate::cli::{GlobalArgs, User};
@@ -45,6 +45,14 @@ impl Service<Uri> for Connector {
     }
 }
 
+/// A connection for gRPC clients. It is opened by the first request.
+pub(crate) fn channel(global: &GlobalArgs, endpoint: &str, timeout: Duration) -> Result<Channel, Failure> {
+    // The connector adds TLS.
+    let server = Endpoint::from_shared(format!("http://{endpoint}"));
+    let server = server.map_err(|error| Failure::Definite(format!("{endpoint}: {error}")))?;
+    Ok(server.timeout(timeout).connect_with_connector_lazy(Connector(net(global)?)))
+}
+
 /// Whether a request was refused because the user's token has ended. A command that runs for long then needs
 /// [`new_client`].
 pub(crate) fn has_ended(error: &ClientError) -> bool {
@@ -66,16 +74,12 @@ pub(crate) async fn new_client(global: &GlobalArgs) -> Result<Client, Failure> {
 /// Gets a token for the user of a command. It is empty without a user, or if the cluster needs none.
 pub(crate) async fn log_in(global: &GlobalArgs) -> Result<Bytes, Failure> {
     let Some(User { name, password }) = &global.user else { return Ok(Bytes::new()) };
-    let net = net(global)?;
     let deadline = RealClock.now() + global.timeout;
     let mut last = ClientReason::NoEndpoints;
     for (endpoint, left) in global.endpoints.iter().zip((1..=global.endpoints.len() as u32).rev()) {
-        // The connector adds TLS.
-        let server = Endpoint::from_shared(format!("http://{endpoint}"));
-        let server = server.map_err(|error| Failure::Definite(format!("{endpoint}: {error}")))?;
         // A node that does not answer must leave time for the others.
         let timeout = deadline.since(RealClock.now()) / left;
-        let client = server.timeout(timeout).connect_with_connector_lazy(Connector(net.clone()));
+        let client = channel(global, endpoint, timeout)?;
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
         match AuthClient::new(client).authenticate(request).await {
             Ok(answer) => return Ok(etcd::token(&answer.into_inner().token)),

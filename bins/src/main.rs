@@ -23,6 +23,7 @@ mod snapshot;
 mod status;
 mod table;
 mod tls;
+mod upgrade;
 mod wal;
 mod watch;
 
@@ -136,6 +137,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Member(args) => member::member(args, global).await,
         Command::Leader(args) => member::leader(args, global).await,
         Command::Lease(args) => lease::lease(args, global).await,
+        Command::Upgrade(args) => upgrade::upgrade(args, global).await,
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,
         Command::Bench(args) => bench::bench(args, global).await,
@@ -201,6 +203,7 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
+    etcd::set_commit(upgrade::COMMIT);
     allocator::keep_memory_small();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

@@ -252,6 +252,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         peers = %config.peer_listen,
         data_dir = %config.data_dir.display(),
         version = env!("CARGO_PKG_VERSION"),
+        commit = crate::upgrade::COMMIT,
         "starting"
     );
     let node = tokio::select! {

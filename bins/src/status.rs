@@ -15,6 +15,7 @@ use crate::diagnosis::{no_leader, nobody_answers};
 use crate::json::json_id;
 use crate::member::{lease_json, lease_text};
 use crate::table::aligned;
+use crate::upgrade::{self, Releases};
 
 pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let client = client(global, process_seed())?;
@@ -23,10 +24,11 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         return Err(Failure::Definite(nobody_answers(&global.endpoints)));
     }
     answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
+    let releases = upgrade::releases(&answers, global).await?;
     if global.json {
-        print_json(&json(&answers))?;
+        print_json(&json(&answers, &releases))?;
     } else {
-        print(table(&answers).trim_end().as_bytes())?;
+        print(table(&answers, &releases).trim_end().as_bytes())?;
         if leader(&answers).is_none() {
             print(no_leader(&answers, &client.members().await?).as_bytes())?;
         }
@@ -50,7 +52,7 @@ fn role(report: &NodeReport) -> &'static str {
     report.role.name()
 }
 
-fn json(answers: &[Answer]) -> Value {
+fn json(answers: &[Answer], releases: &Releases) -> Value {
     let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
     let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
     let node = |answer: &Answer| match &answer.report {
@@ -61,6 +63,9 @@ fn json(answers: &[Answer]) -> Value {
             "endpoint": answer.endpoint,
             "id": json_id(r.id),
             "version": r.version,
+            "commit_id": releases.get(&r.id).map(|it| &it.commit),
+            "cluster_version": releases.get(&r.id).map(|it| it.cluster_version),
+            "cluster_version_max": releases.get(&r.id).map(|it| it.cluster_version_max),
             "role": role(r),
             "term": r.term,
             "leader": r.leader.map(json_id),
@@ -96,10 +101,21 @@ fn json(answers: &[Answer]) -> Value {
     })
 }
 
-fn table(answers: &[Answer]) -> String {
+fn table(answers: &[Answer], releases: &Releases) -> String {
     let header = [
-        "node", "endpoint", "role", "term", "commit", "applied", "revision", "log", "snapshot", "disk",
+        "node",
+        "endpoint",
+        "role",
+        "term",
+        "commit",
+        "applied",
+        "revision",
+        "log",
+        "snapshot",
+        "disk",
         "free",
+        "release",
+        "cluster-version",
     ]
     .map(String::from);
     let mut rows = vec![header.to_vec()];
@@ -117,6 +133,10 @@ fn table(answers: &[Answer]) -> String {
                 size(r.snapshot_bytes),
                 r.disk_bytes.map_or_else(|| "-".to_owned(), size),
                 r.free_bytes.map_or_else(|| "-".to_owned(), size),
+                releases
+                    .get(&r.id)
+                    .map_or_else(|| r.version.clone(), |it| format!("{}+{}", it.release, it.commit)),
+                releases.get(&r.id).map_or_else(|| "-".to_owned(), |it| it.cluster_version.to_string()),
             ],
             Err(error) => vec![
                 answer.id.map_or_else(|| "-".to_owned(), |id| id.to_string()),
@@ -141,7 +161,8 @@ fn table(answers: &[Answer]) -> String {
         }
         text.extend(short_of_space(report));
     }
-    for line in leader(answers).map(remarks).unwrap_or_default() {
+    for line in leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade::remark(releases))
+    {
         text.push_str(&line);
         text.push('\n');
     }
@@ -209,6 +230,14 @@ fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn json(answers: &[Answer]) -> Value {
+        super::json(answers, &Releases::new())
+    }
+
+    fn table(answers: &[Answer]) -> String {
+        super::table(answers, &Releases::new())
+    }
 
     fn report(id: u64, role: RoleName, term: u64) -> Answer {
         let report = NodeReport { id, role, term, log_bytes: 64 << 20, ..NodeReport::default() };

@@ -245,7 +245,7 @@ impl Cluster {
         self.start_with(id, command);
     }
 
-    fn start_with(&mut self, id: usize, mut command: Command) {
+    pub(crate) fn start_with(&mut self, id: usize, mut command: Command) {
         let log = self.dir.path().join(format!("node{id}.log"));
         let log = std::fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
         command.args(["serve", "--stop-with-stdin", "--config"]).arg(self.config(id));

@@ -82,6 +82,8 @@ fn needs(path: &str) -> Needs {
         ("etcdserverpb.Cluster", "MemberList") => Needs::User,
         ("etcdserverpb.Maintenance", "Alarm" | "Status") => Needs::User,
         ("etcdserverpb.Maintenance", "Defragment" | "Hash" | "HashKV" | "Snapshot") => Needs::RootOfMember,
+        ("raftkvpb.Upgrade", "Release") => Needs::Nothing,
+        ("raftkvpb.Upgrade", "Finish") => Needs::RootOfMember,
         _ => Needs::Root,
     }
 }

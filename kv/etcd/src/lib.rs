@@ -9,6 +9,7 @@
 //! | `access` | finds the user that sent a request |
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` | the services |
 //! | `health` | the health check that all gRPC services share |
+//! | `upgrade` | raftkv's own service for upgrades |
 //! | `queue` | what locks and elections have in common |
 //! | `gateway`, `websocket` | the services as JSON over HTTP |
 //! | `pages`, `metrics` | `/version`, `/health`, `/metrics` and other pages for operators |
@@ -46,6 +47,7 @@ mod services;
 mod stream;
 mod unary;
 mod unread;
+mod upgrade;
 mod watch;
 mod websocket;
 
@@ -58,6 +60,7 @@ use ::kv::server::{FrontEnd, MakeFrontEnd};
 
 pub use http_options::HttpOptions;
 pub use metrics::Metrics;
+pub use upgrade::set_commit;
 
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.
 pub const ETCD_VERSION: &str = "3.6.5";

@@ -16,6 +16,7 @@ use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use kv::server::{Api, Counts};
+use kv::version::ClusterVersion;
 use kv::wire::NodeReport;
 use prometheus::process_collector::ProcessCollector;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
@@ -31,6 +32,7 @@ use tonic::{Code, Status};
 
 use crate::ETCD_VERSION;
 use crate::proto::DESCRIPTORS;
+use crate::upgrade::commit;
 use peers::{Peers, show_ids};
 
 /// The paths of all methods. Clients can send others, which must not become labels: each label stays in memory.
@@ -233,6 +235,13 @@ impl Metrics {
         let version = "The version of etcd that the API corresponds to.";
         families.push(label("etcd_server_version", version, "server_version", ETCD_VERSION));
         families.push(label("raftkv_version", "The version of raftkv.", "version", &report.version));
+        families.push(label("raftkv_commit", "The commit that raftkv was built from.", "commit", commit()));
+        let gauge =
+            |name, help, version: ClusterVersion| family(name, help, MetricType::GAUGE, version.get().into());
+        let help = "The newest cluster version that this member supports.";
+        families.push(gauge("raftkv_cluster_version_max", help, ClusterVersion::NEWEST));
+        let help = "The cluster version that this member has applied.";
+        families.extend(api.cluster_version().map(|version| gauge("raftkv_cluster_version", help, version)));
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
             tracing::warn!(%error, "the metrics are incomplete");

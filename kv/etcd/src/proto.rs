@@ -27,6 +27,11 @@ pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
 }
 
+/// raftkv's own service for upgrades.
+pub mod raftkvpb {
+    include!(concat!(env!("OUT_DIR"), "/raftkvpb.rs"));
+}
+
 /// The health check that all gRPC services share.
 pub mod grpc {
     pub mod health {

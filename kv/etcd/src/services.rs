@@ -27,8 +27,10 @@ use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
+use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
+use crate::upgrade::Upgrade;
 use crate::{unary, watch};
 
 /// The maximum size of a message. It may be larger than the limit on keys and values.
@@ -122,6 +124,7 @@ where
         Some("etcdserverpb.Watch") => {
             watch::call(&api, options.progress_interval, request).unwrap_or_else(Status::into_http)
         }
+        Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
         Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),
         Some("grpc.health.v1.Health") => {

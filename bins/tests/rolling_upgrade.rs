@@ -1,0 +1,234 @@
+//! Upgrades a real cluster from the previous release under writes, a watch and a lease: forward, back, forward, finish.
+//!
+//! `RAFTKV_PREVIOUS` is the path of that release's program. `.ci/upgrade` builds it and runs this test; `cargo test` does not.
+
+mod common;
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use common::{Cluster, PATIENCE, client, code, eventually, now, run, sleep_ms, stderr, stdout};
+use etcd::proto::etcdserverpb::PutRequest;
+use etcd::proto::etcdserverpb::kv_client::KvClient;
+use kv::client::{Consistency, Writer};
+use kv::command::{KeyRange, Operation, Put, Range};
+use kv::watch::WatchRequest;
+use raft::clock::Monotonic;
+use tonic::transport::Endpoint;
+
+/// Writes must never pause for longer.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+const LEASE_TTL: Duration = Duration::from_secs(5);
+
+fn start_previous(cluster: &mut Cluster, id: usize) {
+    let program = std::env::var_os("RAFTKV_PREVIOUS").expect("RAFTKV_PREVIOUS names the previous release");
+    cluster.start_with(id, Command::new(program));
+}
+
+/// What the clients have seen.
+#[derive(Default)]
+struct Load {
+    is_over: AtomicBool,
+    /// The key of each acknowledged revision.
+    acknowledged: Mutex<BTreeMap<u64, Bytes>>,
+    /// When the writes of each of the two writers were acknowledged.
+    times: [Mutex<Vec<Monotonic>>; 2],
+}
+
+impl Load {
+    fn acknowledge(&self, writer: usize, revision: u64, key: Bytes) {
+        assert_eq!(self.acknowledged.lock().unwrap().insert(revision, key), None, "revision {revision}");
+        self.times[writer].lock().unwrap().push(now());
+    }
+
+    async fn goes_on(&self) -> bool {
+        sleep_ms(10).await;
+        !self.is_over.load(Ordering::Relaxed)
+    }
+
+    async fn write_in_session(&self, endpoints: &[String]) {
+        let session = client(endpoints, 1).session(PATIENCE).await.unwrap();
+        let mut number = 0;
+        while self.goes_on().await {
+            number += 1;
+            let key = Bytes::from(format!("native/{number}"));
+            self.acknowledge(0, session.put(key.clone(), key.clone()).await.unwrap(), key);
+        }
+    }
+
+    /// Writes through each member in turn, so that both releases forward to each other.
+    async fn write_like_etcd(&self, endpoints: &[String]) {
+        let connect = |endpoint| Endpoint::from_shared(format!("http://{endpoint}")).unwrap().connect_lazy();
+        let mut clients: Vec<_> = endpoints.iter().map(connect).map(KvClient::new).collect();
+        let mut number = 0;
+        while self.goes_on().await {
+            number += 1;
+            let key = Bytes::from(format!("etcd/{number}"));
+            let put = PutRequest { key: key.clone(), value: key.clone(), ..PutRequest::default() };
+            // Like a real client, it does not wait for a member that is still starting.
+            let put = clients[number % endpoints.len()].put(put);
+            if let Ok(Ok(done)) = raft::clock::timeout(&raft::clock::RealClock, PAUSE_MAX / 4, put).await {
+                self.acknowledge(1, done.into_inner().header.unwrap().revision as u64, key);
+            }
+        }
+    }
+
+    async fn keep_a_lease(&self, endpoints: &[String]) {
+        let client = client(endpoints, 2);
+        let session = client.session(PATIENCE).await.unwrap();
+        let lease = session.grant_lease(None, LEASE_TTL).await.unwrap();
+        session
+            .operate(Operation::Put(Put { lease: Some(lease), ..Put::new("leased", "leased") }))
+            .await
+            .unwrap();
+        while self.goes_on().await {
+            assert!(client.keep_lease_alive(lease).await.unwrap().is_some(), "the lease has ended");
+            sleep_ms(200).await;
+        }
+        assert!(client.get("leased").await.unwrap().is_some());
+        eventually("the lease ends", || async { client.get("leased").await.unwrap().is_none() }).await;
+    }
+
+    /// Every revision has one event. Returns their keys, up to the end of the lease.
+    async fn watch(&self, endpoints: &[String]) -> BTreeMap<u64, Bytes> {
+        let all = WatchRequest { from: Some(2), ..WatchRequest::new(KeyRange::From("a".into())) };
+        let mut watch = client(endpoints, 3).watch(all).await.unwrap();
+        let mut seen = BTreeMap::new();
+        loop {
+            for event in watch.next().await.unwrap() {
+                assert_eq!(event.kv.mod_revision, seen.len() as u64 + 2, "every event once, in order");
+                if event.is_deletion() {
+                    return seen;
+                }
+                seen.insert(event.kv.mod_revision, event.kv.key);
+            }
+        }
+    }
+
+    async fn run(&self, endpoints: &[String]) {
+        let writes =
+            async { tokio::join!(self.write_in_session(endpoints), self.write_like_etcd(endpoints)) };
+        let (_, (), seen) = tokio::join!(writes, self.keep_a_lease(endpoints), self.watch(endpoints));
+        let all = Range::of(KeyRange::From("a".into()));
+        let stored = client(endpoints, 4).range(all, Consistency::Linearizable).await.unwrap().kvs;
+        let stored: BTreeMap<_, _> = stored.into_iter().map(|pair| (pair.mod_revision, pair.value)).collect();
+        for (revision, key) in self.acknowledged.lock().unwrap().iter() {
+            assert_eq!(
+                (stored.get(revision), seen.get(revision)),
+                (Some(key), Some(key)),
+                "revision {revision}"
+            );
+        }
+        for times in &self.times {
+            let times = times.lock().unwrap();
+            let longest = times.windows(2).map(|pair| pair[1].since(pair[0])).max().unwrap();
+            println!("{} writes, longest pause {longest:?}", times.len());
+            assert!(longest <= PAUSE_MAX, "writes paused for {longest:?}");
+        }
+    }
+}
+
+/// Waits until a member runs this release, and has applied writes that came after its start.
+fn wait_for(cluster: &Cluster, id: usize, release: &str) {
+    let revision =
+        |id| cluster.node_status(id).filter(|status| status["version"] == release)?["revision"].as_u64();
+    let statuses = (1..=3).filter_map(|id| cluster.node_status(id));
+    let newest = statuses.filter_map(|status| status["revision"].as_u64()).max().unwrap_or(0);
+    run(eventually("the member catches up", || async { revision(id) > Some(newest + 20) }));
+}
+
+fn forward(cluster: &mut Cluster, id: usize) {
+    cluster.stop(id);
+    cluster.start(id);
+    wait_for(cluster, id, env!("CARGO_PKG_VERSION"));
+}
+
+fn back(cluster: &mut Cluster, id: usize) {
+    cluster.stop(id);
+    start_previous(cluster, id);
+    wait_for(cluster, id, "0.1.0");
+}
+
+fn expect_refusal(cluster: &Cluster, cause: &str) {
+    let output = cluster.raftkv(&["upgrade", "finish"]);
+    assert!(code(&output) == 2 && stderr(&output).contains(cause), "{cause}: {}", stderr(&output));
+}
+
+fn lead(cluster: &Cluster, id: usize) {
+    if cluster.json(&["status"])["leader"] != id {
+        cluster.json(&["leader", "transfer", &id.to_string()]);
+    }
+}
+
+#[test]
+fn a_cluster_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
+    let mut cluster = Cluster::configured();
+    (1..=3).for_each(|id| start_previous(&mut cluster, id));
+    cluster.wait_for_leader();
+    let (load, endpoints) = (Arc::new(Load::default()), cluster.endpoints.clone());
+    let clients = std::thread::spawn({
+        let load = Arc::clone(&load);
+        move || run(load.run(&endpoints))
+    });
+    expect_refusal(&cluster, "member 1 runs an older release");
+    forward(&mut cluster, 2);
+    lead(&cluster, 2);
+    forward(&mut cluster, 1);
+    lead(&cluster, 3);
+    expect_refusal(&cluster, "member 3 runs an older release");
+    let status = stdout(&cluster.raftkv(&["status"]));
+    assert!(status.contains("0.1.0+38be29ae") && status.contains("upgrade node 3"), "{status}");
+    forward(&mut cluster, 3);
+    // The previous release must read snapshots of this one, too.
+    (1..=3).for_each(|id| cluster.take_snapshot(id));
+    lead(&cluster, 1);
+    cluster.stop(3);
+    expect_refusal(&cluster, "member 3 does not answer");
+    std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
+    [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id));
+    [1, 3, 2].into_iter().for_each(|id| forward(&mut cluster, id));
+    assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 2);
+    let output = cluster.raftkv(&["upgrade", "finish"]);
+    assert_eq!(stdout(&output), "the cluster version is 3\n", "{}", stderr(&output));
+
+    cluster.stop(2);
+    start_previous(&mut cluster, 2);
+    run(eventually("the previous release refuses to start", || ready(cluster.ended(2) == Some(2))));
+    assert!(cluster.log(2).contains("use a newer raftkv"), "{}", cluster.log(2));
+    cluster.start(2);
+    wait_for(&cluster, 2, env!("CARGO_PKG_VERSION"));
+    load.is_over.store(true, Ordering::Relaxed);
+    assert!(clients.join().is_ok(), "{}", cluster.logs());
+    for id in 1..=3 {
+        let status = cluster.node_status(id).unwrap();
+        assert!(status["cluster_version"] == 3 && status["diverged"].is_null(), "{status}");
+    }
+    assert!(!cluster.logs().contains("the store is lost"), "{}", cluster.logs());
+
+    let spare = cluster.spare(4);
+    start_previous(&mut cluster, 4);
+    let is_refused =
+        || stderr(&cluster.raftkv(&["member", "add", &spare])).contains("too old for this cluster");
+    run(eventually("a new member of the previous release is refused", || async { is_refused() }));
+}
+
+#[test]
+fn both_releases_form_a_cluster_of_the_older_version() {
+    let mut cluster = Cluster::configured();
+    cluster.start(1);
+    start_previous(&mut cluster, 2);
+    cluster.start(3);
+    cluster.wait_for_leader();
+    let gave_up = |id| cluster.log(id).contains("member 2 runs an older release");
+    run(eventually("the founders leave the version as it is", || async { gave_up(1) && gave_up(3) }));
+    cluster.stop(1);
+    start_previous(&mut cluster, 1);
+    cluster.json(&["put", "--exactly-once", "a", "1"]);
+    let has_it = || cluster.node_status(1).is_some_and(|status| status["revision"] == 2);
+    run(eventually("a founder can go back", || async { has_it() }));
+}
