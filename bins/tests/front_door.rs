@@ -2,11 +2,11 @@
 
 mod common;
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use common::single::{Single, http};
-use common::{code, patient, raftkv, run};
+use common::{PATIENCE, code, patient, raftkv, run};
 use etcd::proto::etcdserverpb::RangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 
@@ -73,4 +73,46 @@ fn connections_for_metrics_lock_out_neither_clients_nor_monitoring() {
     let _idle: Vec<TcpStream> = (0..200).map(half_request).collect();
     assert_eq!(http(&node.metrics, "GET /health", "", "").status, 200);
     assert_eq!(node.post("kv/range", "", KEY).status, 200);
+}
+
+#[test]
+fn half_a_request_is_closed_and_an_idle_connection_stays() {
+    let node = Single::started(&[]);
+    let open = |sent: &str| {
+        let mut stream = TcpStream::connect(&node.client).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(sent.as_bytes()).unwrap();
+        stream
+    };
+    let mut idle = open("GET /version HTTP/1.1\r\n\r\n");
+    for mut half in ["P", "PRI * HTTP/2.0\r\n", "GET /version HTTP/1.1\r\nHo"].map(open) {
+        half.read_to_end(&mut Vec::new()).unwrap();
+    }
+    idle.write_all(b"GET /version HTTP/1.1\r\nConnection: close\r\n\r\n").unwrap();
+    assert_eq!(std::io::read_to_string(idle).unwrap().matches("etcdserver").count(), 2);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_large_json_request_takes_at_most_ten_times_its_size() {
+    let node = Single::started(&[]);
+    let status = format!("/proc/{}/status", node.process.as_ref().unwrap().child.id());
+    let peak_bytes = || {
+        let status = std::fs::read_to_string(&status).unwrap();
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+        kib.unwrap().trim().parse::<usize>().unwrap() << 10
+    };
+    assert_eq!(node.post("kv/range", "", KEY).status, 200);
+    let before = peak_bytes();
+    for (field, element, count, expected) in [
+        ("unknown", r#"{"a":0},"#, 500_000, "header"),
+        ("success", "{},     ", 500_000, "too many operations"),
+        ("compare", "{},     ", 500_000, "too many operations"),
+    ] {
+        let json = format!(r#"{{"{field}":[{}{{}}]}}"#, element.repeat(count));
+        let answer = node.post("kv/txn", "", &json);
+        assert!(answer.body.contains(expected), "{answer:?}");
+        let grown = peak_bytes() - before;
+        assert!(grown < 10 * json.len(), "{field}: {grown} bytes");
+    }
 }

@@ -16,6 +16,7 @@ pub mod state_machine;
 pub mod store;
 #[cfg(test)]
 mod testing;
+pub mod text;
 pub mod version;
 pub mod watch;
 pub mod wire;

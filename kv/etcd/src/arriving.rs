@@ -1,11 +1,12 @@
 //! Requests that have arrived only in part.
 //!
-//! A request is in memory as a whole before it is handled. Clients that send large ones slowly could fill the memory, so
-//! these requests share a fixed space, and must arrive in time. Small requests always have space.
+//! A request is in memory as a whole before it is handled. Clients that send slowly could fill the memory, so such
+//! requests share a fixed space, and must arrive in time. A small request that arrives at once needs no space. For small
+//! ones that pause, each connection has some space of its own, which other clients cannot use up.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,17 +20,25 @@ use tonic::codegen::StdError;
 
 use crate::error::Error;
 use crate::services::message_bytes_max;
+use crate::unary::PREFIX_BYTES;
 
 const SMALL_BYTES: usize = 64 << 10;
 const SPACE_BYTES: usize = 256 << 20;
+const CONNECTION_SPACE_BYTES: usize = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// These requests are streams of small messages, each of which is handled at once.
 const STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
 
-/// The space for large requests that are arriving.
+/// A stream keeps the buffer of its largest message. Beyond this size, that takes space until the stream ends.
+const STREAM_BUFFER_BYTES: usize = 4 << 10;
+
+/// The space for requests that are arriving.
 #[derive(Clone)]
-pub(crate) struct Arrivals(Arc<Shared>);
+pub(crate) struct Arrivals {
+    shared: Arc<Shared>,
+    of_connection: Arc<Semaphore>,
+}
 
 struct Shared {
     space: Arc<Semaphore>,
@@ -49,49 +58,120 @@ impl Arrivals {
         timeout: impl Fn() -> BoxFuture<'static, ()> + Send + Sync + 'static,
     ) -> Self {
         let (space, timeout) = (Arc::new(Semaphore::new(bytes)), Box::new(timeout));
-        Self(Arc::new(Shared { space, message_bytes_max, timeout }))
+        let shared = Arc::new(Shared { space, message_bytes_max, timeout });
+        Self { shared, of_connection: Arc::new(Semaphore::new(CONNECTION_SPACE_BYTES)) }
+    }
+
+    /// The same shared space, for another connection.
+    pub(crate) fn for_connection(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            of_connection: Arc::new(Semaphore::new(CONNECTION_SPACE_BYTES)),
+        }
     }
 
     /// The body of a request that is sent to `path`.
     pub(crate) fn receive<B>(&self, path: &str, body: B) -> Arriving<B> {
-        let arrivals = (!STREAMS.contains(&path)).then(|| self.clone());
-        Arriving { body, arrivals, bytes: 0, place: None }
+        let stream = STREAMS.contains(&path).then_some([0; PREFIX_BYTES]);
+        Arriving { body, arrivals: self.clone(), stream, bytes: 0, held: None, timeout: None }
     }
 }
 
 /// The body of a request. It occupies space until it is dropped.
 pub(crate) struct Arriving<B = Incoming> {
     body: B,
-    /// `None` for a stream of messages.
-    arrivals: Option<Arrivals>,
+    arrivals: Arrivals,
+    /// For a stream of messages: the flag and length with which the current one begins.
+    stream: Option<[u8; PREFIX_BYTES]>,
+    /// How much has arrived of the request, or of the stream's current message.
     bytes: usize,
-    /// The space and the timeout of a large request.
-    place: Option<(OwnedSemaphorePermit, BoxFuture<'static, ()>)>,
+    held: Option<OwnedSemaphorePermit>,
+    /// Begins when the request or message first pauses.
+    timeout: Option<BoxFuture<'static, ()>>,
 }
 
 impl<B> Arriving<B> {
     fn count(&mut self, data: &[u8]) -> Result<(), Status> {
-        let Some(Arrivals(shared)) = &self.arrivals else { return Ok(()) };
-        // A gRPC message begins with a flag and its length. JSON begins with other bytes.
+        if let Some(prefix) = self.stream {
+            return self.count_messages(prefix, data);
+        }
+        // A gRPC message begins with a flag and its length. JSON begins with other bytes, or with `{` in UTF-16.
         if self.bytes == 0
-            && let Some(&[0 | 1, a, b, c, d]) = data.first_chunk()
-            && u32::from_be_bytes([a, b, c, d]) as usize > shared.message_bytes_max
+            && let Some(prefix @ [0 | 1, second, ..]) = data.first_chunk::<PREFIX_BYTES>()
+            && *second != b'{'
         {
-            return Err(Error::REQUEST_TOO_LARGE.into());
+            self.framed_bytes(*prefix)?;
         }
         self.bytes += data.len();
-        if self.bytes <= SMALL_BYTES {
+        if self.bytes > SMALL_BYTES { self.hold() } else { Ok(()) }
+    }
+
+    /// The size of the message that begins with `prefix`, if that is allowed.
+    fn framed_bytes(&self, [_, length @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Status> {
+        let length = u32::from_be_bytes(length) as usize;
+        if length > self.arrivals.shared.message_bytes_max {
+            return Err(Error::REQUEST_TOO_LARGE.into());
+        }
+        Ok(PREFIX_BYTES + length)
+    }
+
+    fn count_messages(&mut self, mut prefix: [u8; PREFIX_BYTES], mut data: &[u8]) -> Result<(), Status> {
+        while let Some((first, rest)) = data.split_first() {
+            if let Some(byte) = prefix.get_mut(self.bytes) {
+                (*byte, data) = (*first, rest);
+                self.bytes += 1;
+                if self.bytes < PREFIX_BYTES {
+                    continue;
+                }
+            }
+            let whole = self.framed_bytes(prefix)?;
+            let taken = data.len().min(whole - self.bytes);
+            data = &data[taken..];
+            self.bytes += taken;
+            if self.bytes > STREAM_BUFFER_BYTES {
+                self.hold()?;
+            }
+            if self.bytes == whole {
+                (self.bytes, self.timeout) = (0, None);
+            }
+        }
+        self.stream = Some(prefix);
+        Ok(())
+    }
+
+    /// Takes space for what has arrived.
+    fn hold(&mut self) -> Result<(), Status> {
+        let held = self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        if self.bytes <= held {
             return Ok(());
         }
-        let missing = self.bytes - self.place.as_ref().map_or(0, |(space, _)| space.num_permits());
-        let missing = u32::try_from(missing).map_err(|_| Error::REQUEST_TOO_LARGE)?;
-        let more = Arc::clone(&shared.space).try_acquire_many_owned(missing);
-        let more = more.map_err(|_| Error::TOO_MANY_REQUESTS)?;
-        match &mut self.place {
-            Some((space, _)) => space.merge(more),
-            None => self.place = Some((more, (shared.timeout)())),
+        let take = |space: &Arc<Semaphore>, bytes: usize| {
+            Arc::clone(space).try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+        };
+        if let Some(permit) = &mut self.held
+            && let Some(more) = take(permit.semaphore(), self.bytes - held)
+        {
+            permit.merge(more);
+            return Ok(());
         }
+        let own = (self.bytes <= SMALL_BYTES).then(|| take(&self.arrivals.of_connection, self.bytes));
+        let permit = own.flatten().or_else(|| take(&self.arrivals.shared.space, self.bytes));
+        self.held = Some(permit.ok_or(Error::TOO_MANY_REQUESTS)?);
         Ok(())
+    }
+
+    /// Waits for more bytes. Returns the error if the request may not wait any longer.
+    fn poll_pause(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        if self.stream.is_some() && self.bytes == 0 {
+            return Poll::Pending;
+        }
+        if let Err(status) = self.hold() {
+            return Poll::Ready(status);
+        }
+        let timeout = self.timeout.get_or_insert_with(&self.arrivals.shared.timeout);
+        ready!(timeout.as_mut().poll(cx));
+        self.timeout = None;
+        Poll::Ready(Error::TIMED_OUT.into())
     }
 }
 
@@ -108,12 +188,7 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-            if let Some((_, timeout)) = &mut self.place
-                && timeout.as_mut().poll(cx).is_ready()
-            {
-                return Poll::Ready(Some(Err(Status::from(Error::TIMED_OUT).into())));
-            }
-            return Poll::Pending;
+            return self.poll_pause(cx).map(|status| Some(Err(status.into())));
         };
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
@@ -149,7 +224,17 @@ mod tests {
         arrivals: &Arrivals,
         path: &str,
     ) -> Arriving<impl Body<Data = Bytes, Error = Infallible> + Unpin> {
-        let sent = stream::iter([Ok(Frame::data(Bytes::from(vec![0; BYTES])))]);
+        paused(arrivals, path, &[&[0; BYTES]])
+    }
+
+    /// A request that has sent these parts and will send nothing more.
+    fn paused(
+        arrivals: &Arrivals,
+        path: &str,
+        parts: &[&[u8]],
+    ) -> Arriving<impl Body<Data = Bytes, Error = Infallible> + Unpin + use<>> {
+        let parts: Vec<_> = parts.iter().map(|part| Ok(Frame::data(Bytes::copy_from_slice(part)))).collect();
+        let sent = stream::iter(parts);
         arrivals.receive(path, StreamBody::new(sent.chain(stream::pending())))
     }
 
@@ -193,5 +278,38 @@ mod tests {
         let mut watch = half_sent(&arrivals, STREAMS[0]);
         assert!(watch.frame().now_or_never().unwrap().unwrap().is_ok());
         assert!(watch.frame().now_or_never().is_none(), "a stream may wait for its next message");
+    }
+
+    /// Reads what has arrived. Returns the error, or nothing if the request waits for more.
+    fn outcome(body: &mut (impl Body<Error = StdError> + Unpin)) -> String {
+        let error = body.collect().now_or_never().and_then(Result::err);
+        error.map(|error| error.downcast::<Status>().unwrap().message().to_owned()).unwrap_or_default()
+    }
+
+    #[test]
+    fn small_requests_and_messages_of_streams_must_arrive_in_time_too() {
+        let arrivals = Arrivals::with(0, 300, || std::future::ready(()).boxed());
+        for (path, parts, expected) in [
+            ("/", &[][..], "etcdserver: request timed out"),
+            ("/", &[&b"{"[..]], "etcdserver: request timed out"),
+            (STREAMS[1], &[b"\0\0\0", b"\0\x02a", b"b\0\0\0\0\0"], ""),
+            (STREAMS[1], &[b"\0\0\0\0\x02ab\0"], "etcdserver: request timed out"),
+            (STREAMS[1], &[b"\0\0\0\0\0\0\0\0", b"\x02\0"], "etcdserver: request is too large"),
+        ] {
+            assert_eq!(outcome(&mut paused(&arrivals, path, parts)), expected, "{parts:?}");
+        }
+    }
+
+    #[test]
+    fn many_small_requests_that_pause_hurt_only_their_connection() {
+        let arrivals = Arrivals::with(SMALL_BYTES, BYTES, || std::future::pending().boxed());
+        let half = [&[0, 0, 1, 0, 0][..], &[0; SMALL_BYTES - PREFIX_BYTES]].concat();
+        for path in ["/", STREAMS[0]] {
+            let fit = CONNECTION_SPACE_BYTES / SMALL_BYTES + 1;
+            let mut waiting: Vec<_> = (0..fit).map(|_| paused(&arrivals, path, &[&half])).collect();
+            assert!(waiting.iter_mut().all(|request| outcome(request).is_empty()));
+            assert_eq!(outcome(&mut paused(&arrivals, path, &[&half])), "etcdserver: too many requests");
+            assert_eq!(outcome(&mut paused(&arrivals.for_connection(), path, &[&half])), "");
+        }
     }
 }

@@ -16,7 +16,7 @@ use raft::net::{BoxStream, FilteredStream, ReadFilter};
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// The first bytes of an HTTP/2 connection.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A frame begins with its length (3 bytes), kind, flags and stream (4 bytes).
 const FRAME_HEADER_BYTES: usize = 9;

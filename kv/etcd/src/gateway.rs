@@ -4,36 +4,40 @@
 //! fields come from the messages' definitions, so no message needs code of its own. 64-bit numbers are strings, bytes
 //! are in base64, and fields with their default value are left out.
 
+mod from_json;
+#[cfg(test)]
+mod tests;
+mod to_json;
+
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
-use http::{HeaderMap, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
-use kv::server::Unread;
-use prost_reflect::prost::Message;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
-    SerializeOptions,
-};
+use kv::server::Api;
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::arriving::Arriving;
-use crate::background;
-use crate::error::Error;
+use crate::deadline::{self, Deadline};
 use crate::proto::DESCRIPTORS;
 use crate::services::Services;
-use crate::{CertificateName, websocket};
+use crate::unary::{self, PREFIX_BYTES};
+use crate::{background, websocket};
+pub(crate) use from_json::from_json;
+pub(crate) use to_json::to_json;
 
 /// The maximum size of a request's JSON. Base64 takes a third more than the bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// From this size on, a translation takes so long that other requests should not wait for it.
-const LARGE_BYTES: usize = 64 << 10;
+const LARGE_BYTES: usize = 16 << 10;
 
 /// How many large translations run at the same time. Others wait.
 static PLACES: Semaphore = Semaphore::const_new(2);
@@ -125,20 +129,25 @@ const ROUTES: [(&str, &[(&str, &str)]); 8] = [
     ),
 ];
 
+/// The definitions of all messages and services.
+pub(crate) fn descriptors() -> DescriptorPool {
+    match DescriptorPool::decode(DESCRIPTORS) {
+        Ok(pool) => pool,
+        Err(error) => panic!("the definitions that the build wrote are invalid: {error}"),
+    }
+}
+
 /// Translates between JSON and the services.
 pub(crate) struct Gateway {
     services: Services,
-    unread: Unread,
+    api: Api,
     /// By path, without the version.
     methods: BTreeMap<&'static str, MethodDescriptor>,
 }
 
 impl Gateway {
-    pub(crate) fn new(services: Services, unread: Unread) -> Self {
-        let pool = match DescriptorPool::decode(DESCRIPTORS) {
-            Ok(pool) => pool,
-            Err(error) => panic!("the definitions that the build wrote are invalid: {error}"),
-        };
+    pub(crate) fn new(services: Services, api: Api) -> Self {
+        let pool = descriptors();
         let methods = ROUTES.iter().flat_map(|(service, paths)| {
             let Some(service) = pool.get_service_by_name(service) else {
                 panic!("there is no service {service}")
@@ -150,7 +159,7 @@ impl Gateway {
                 }
             })
         });
-        Self { services, unread, methods: methods.collect() }
+        Self { services, api, methods: methods.collect() }
     }
 
     /// Answers a request, or returns it if its path is not one of the API.
@@ -167,7 +176,7 @@ impl Gateway {
         };
         Ok(match *request.method() {
             Method::GET if method.is_server_streaming() && websocket::is_wanted(request.headers()) => {
-                self.stream(method, request)
+                self.stream(method, request).unwrap_or_else(|status| refused(&status))
             }
             Method::POST => self.call(method, request).await.unwrap_or_else(|status| refused(&status)),
             Method::OPTIONS => text(StatusCode::OK, ""),
@@ -176,30 +185,27 @@ impl Gateway {
     }
 
     /// Answers a request for a stream over WebSocket.
-    fn stream(&self, method: &MethodDescriptor, mut request: Request<Arriving>) -> Response<Body> {
-        let mut call = grpc_request(method, request.headers());
-        if let Some(token) = websocket::token(request.headers()) {
-            call = call.header(header::AUTHORIZATION, token);
-        }
+    fn stream(
+        &self,
+        method: &MethodDescriptor,
+        mut request: Request<Arriving>,
+    ) -> Result<Response<Body>, Status> {
+        let Some(upgrade) = websocket::Upgrade::of(&mut request) else {
+            return Ok(text(StatusCode::BAD_REQUEST, "the header Sec-WebSocket-Key is missing\n"));
+        };
+        let mut deadline = deadline::start(&self.api, request.headers())?;
+        let token = websocket::token(request.headers()).and_then(|token| HeaderValue::from_str(token).ok());
+        let mut call = grpc_request(method, request.into_parts().0)?;
+        call.headers_mut().extend(token.map(|token| (header::AUTHORIZATION, token)));
         let (services, input, output) = (self.services.clone(), method.input(), method.output());
-        let certificate = request.extensions().get::<CertificateName>().cloned();
         let call = move |requests| async move {
-            let mut call = match call.body(requests) {
-                Ok(call) => call,
-                Err(error) => return refused(&Status::internal(error.to_string())).into_body(),
-            };
-            if let Some(certificate) = certificate {
-                call.extensions_mut().insert(certificate);
-            }
-            let (parts, body) = services.call(call).await.into_parts();
-            match check(&parts.headers) {
-                Ok(()) => lines(output, body).into_body(),
+            let response = deadline::before(&mut deadline, services.call(call.map(|()| requests))).await;
+            match response.and_then(checked) {
+                Ok(body) => lines(output, body, deadline).into_body(),
                 Err(status) => Body::new(Full::from(last_line(&status))),
             }
         };
-        let encode = move |json: &[u8]| encode(&input, json);
-        websocket::accept(&mut request, REQUEST_BYTES_MAX, encode, call)
-            .unwrap_or_else(|| text(StatusCode::BAD_REQUEST, "the header Sec-WebSocket-Key is missing\n"))
+        Ok(upgrade.accept(move |json| encode(input.clone(), json), call))
     }
 
     async fn call(
@@ -207,21 +213,10 @@ impl Gateway {
         method: &MethodDescriptor,
         request: Request<Arriving>,
     ) -> Result<Response<Body>, Status> {
-        let (parts, body) = request.into_parts();
-        let json = Limited::new(body, REQUEST_BYTES_MAX).collect().await.map_err(|error| {
-            let is_too_large = error.is::<LengthLimitError>();
-            if is_too_large { Error::REQUEST_TOO_LARGE.into() } else { Status::from_error(error) }
-        })?;
-        let (json, kind) = (json.to_bytes(), method.input());
-        let messages = translate(json.len(), move || encode(&kind, &json)).await?;
-        let call = grpc_request(method, &parts.headers);
-        let mut call = call.body(Full::new(messages)).map_err(|error| Status::internal(error.to_string()))?;
-        *call.extensions_mut() = parts.extensions;
-        let response = self.services.call(call).await;
-        let (parts, body) = response.into_parts();
-        check(&parts.headers)?;
+        let mut deadline = deadline::start(&self.api, request.headers())?;
+        let body = deadline::before(&mut deadline, self.forward(method, request)).await??;
         if method.is_server_streaming() {
-            return Ok(lines(method.output(), body));
+            return Ok(lines(method.output(), body, deadline));
         }
         let body = body.collect().await?;
         if let Some(trailers) = body.trailers() {
@@ -230,20 +225,40 @@ impl Gateway {
         let mut bytes = BytesMut::from(body.to_bytes());
         let message = next_message(&mut bytes).ok_or_else(|| Status::internal("the answer is empty"))?;
         // Large answers wait for their translation.
-        let _counted = self.unread.count(message.len());
-        let json = decode(method.output(), message).await?;
+        let _counted = self.api.unread().count(message.len());
+        let json = decode(method.output(), message, ["", ""]).await?;
         Ok(answer(StatusCode::OK, Body::new(Full::new(json.into()))))
+    }
+
+    /// Translates a request and passes it to its service. Returns the body of the response.
+    async fn forward(&self, method: &MethodDescriptor, request: Request<Arriving>) -> Result<Body, Status> {
+        let (parts, mut body) = request.into_parts();
+        let json = unary::receive(&mut body, REQUEST_BYTES_MAX).await?;
+        let messages = encode(method.input(), json).await?;
+        // The body holds the request's share of memory, also while that waits for its translation.
+        drop(body);
+        checked(self.services.call(grpc_request(method, parts)?.map(|()| Full::new(messages))).await)
     }
 }
 
-/// A request for a method, from the same user.
-fn grpc_request(method: &MethodDescriptor, headers: &HeaderMap) -> http::request::Builder {
+/// A gRPC request for a method, from the same user. A header `Grpc-Metadata-NAME` stands for the metadata `NAME`.
+fn grpc_request(method: &MethodDescriptor, json: Parts) -> Result<Request<()>, Status> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let request = Request::post(path).header(header::CONTENT_TYPE, "application/grpc");
-    match headers.get(header::AUTHORIZATION) {
-        Some(user) => request.header(header::AUTHORIZATION, user),
-        None => request,
+    let mut request = Request::post(path).body(()).map_err(|error| Status::internal(error.to_string()))?;
+    let headers = request.headers_mut();
+    for (name, value) in &json.headers {
+        // gRPC reserves the names that begin with `grpc-`.
+        let metadata = name.as_str().strip_prefix("grpc-metadata-").filter(|name| !name.starts_with("grpc-"));
+        if let Some(name) = metadata.and_then(|name| HeaderName::try_from(name).ok()) {
+            headers.append(name, value.clone());
+        }
     }
+    if let Some(token) = json.headers.get(header::AUTHORIZATION) {
+        headers.insert(header::AUTHORIZATION, token.clone());
+    }
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    *request.extensions_mut() = json.extensions;
+    Ok(request)
 }
 
 /// Runs a translation of `bytes` bytes. A large one gets a thread of its own.
@@ -254,63 +269,13 @@ async fn translate<T: Send + 'static>(
     if bytes < LARGE_BYTES { job() } else { background::run(&PLACES, job).await? }
 }
 
-/// Reads the messages of a request, which follow each other without separators, and encodes them for gRPC. A request
-/// that is empty stands for one message with default values.
-fn encode(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
-    let json = if json.trim_ascii().is_empty() { b"{}" } else { json };
-    let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
-    // etcd ignores fields that it does not know.
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let mut encoded = BytesMut::new();
-    for value in serde_json::Deserializer::from_slice(json).into_iter::<serde_json::Value>() {
-        let mut value = value.map_err(invalid)?;
-        if let Some(error) = misspelt(kind, &value) {
-            return Err(Status::invalid_argument(error));
-        }
-        let read = |value| DynamicMessage::deserialize_with_options(kind.clone(), value, &options);
-        let message = read(value.clone()).or_else(|error| {
-            // Some programs divide Base64 into lines.
-            join_lines(&mut value);
-            read(value).map_err(|_| error)
-        });
-        let message = message.map_err(invalid)?.encode_to_vec();
-        encoded.put_u8(0);
-        encoded.put_u32(u32::try_from(message.len()).map_err(|_| Status::invalid_argument("too large"))?);
-        encoded.put_slice(&message);
-    }
-    Ok(encoded.freeze())
-}
-
-/// Finds a text that should name a value of an enumeration, but does not. Without this check, it would stand for the first
-/// value, such as the permission to read.
-fn misspelt(kind: &MessageDescriptor, value: &serde_json::Value) -> Option<String> {
-    value.as_object()?.iter().find_map(|(name, value)| {
-        let field = kind.get_field_by_json_name(name).or_else(|| kind.get_field_by_name(name))?;
-        let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        values.iter().find_map(|value| match field.kind() {
-            Kind::Message(kind) => misspelt(&kind, value),
-            Kind::Enum(kind) => {
-                let text = value.as_str().filter(|text| kind.get_value_by_name(text).is_none())?;
-                Some(format!("unknown value {text:?} for {name}"))
-            }
-            _ => None,
-        })
-    })
-}
-
-/// Removes line breaks from all texts.
-fn join_lines(value: &mut serde_json::Value) {
-    match value {
-        serde_json::Value::String(text) => text.retain(|c| !matches!(c, '\r' | '\n')),
-        serde_json::Value::Array(values) => values.iter_mut().for_each(join_lines),
-        serde_json::Value::Object(fields) => fields.values_mut().for_each(join_lines),
-        _ => {}
-    }
+/// The JSON of a request as gRPC messages.
+async fn encode(kind: MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
+    translate(json.len(), move || from_json(&kind, &json)).await
 }
 
 /// Takes the next message from gRPC's framing, if it is complete.
 fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
-    const PREFIX_BYTES: usize = 5;
     let length = bytes.get(1..PREFIX_BYTES)?.try_into().ok().map(u32::from_be_bytes)? as usize;
     if bytes.len() < PREFIX_BYTES + length {
         return None;
@@ -319,18 +284,18 @@ fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
     Some(bytes.split_to(length).freeze())
 }
 
-/// A message as JSON.
-async fn decode(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-    let bytes = message.len();
-    let decode = move || {
-        let message = DynamicMessage::decode(kind, message).map_err(|error| internal(&error))?;
-        let mut json = serde_json::Serializer::new(Vec::new());
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        message.serialize_with_options(&mut json, &options).map_err(|error| internal(&error))?;
-        Ok(json.into_inner())
-    };
-    translate(bytes, decode).await
+/// A message as JSON, between the two texts of `around`.
+async fn decode(
+    kind: MessageDescriptor,
+    message: Bytes,
+    around: [&'static str; 2],
+) -> Result<Vec<u8>, Status> {
+    translate(message.len(), move || to_json(&kind, &message, around)).await
+}
+
+/// The body of a gRPC response, unless its headers hold an error.
+fn checked(response: Response<Body>) -> Result<Body, Status> {
+    check(response.headers()).map(|()| response.into_body())
 }
 
 /// Returns the error that the headers or trailers of a gRPC response hold.
@@ -342,21 +307,26 @@ fn check(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 /// Streams messages, each as a line `{"result": …}`. An error is the last line.
-fn lines(kind: MessageDescriptor, body: Body) -> Response<Body> {
-    let state = Some((body, BytesMut::new()));
+fn lines(kind: MessageDescriptor, body: Body, deadline: Deadline) -> Response<Body> {
+    let state = Some((body, BytesMut::new(), deadline));
     let lines = stream::unfold(state, move |state| {
         let kind = kind.clone();
         async move {
-            let (mut body, mut received) = state?;
+            let (mut body, mut received, mut deadline) = state?;
             loop {
                 if let Some(message) = next_message(&mut received) {
-                    let line = match decode(kind.clone(), message).await {
-                        Ok(message) => [b"{\"result\":", &message[..], b"}\n"].concat(),
+                    let line = match decode(kind.clone(), message, ["{\"result\":", "}\n"]).await {
+                        Ok(line) => line,
                         Err(status) => return Some((last_line(&status), None)),
                     };
-                    return Some((line, Some((body, received))));
+                    return Some((line, Some((body, received, deadline))));
                 }
-                let frame = match body.frame().await? {
+                let frame = tokio::select! {
+                    biased;
+                    status = &mut deadline => Err(status),
+                    frame = body.frame() => frame?,
+                };
+                let frame = match frame {
                     Ok(frame) => frame,
                     Err(status) => return Some((last_line(&status), None)),
                 };
@@ -377,6 +347,7 @@ fn lines(kind: MessageDescriptor, body: Body) -> Response<Body> {
 fn last_line(status: &Status) -> Vec<u8> {
     let http = http_status(status.code());
     let error = json!({ "error": {
+        "code": status.code() as i32,
         "grpc_code": status.code() as i32,
         "http_code": http.as_u16(),
         "message": status.message(),
@@ -423,26 +394,5 @@ fn http_status(code: Code) -> StatusCode {
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc;
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn others_go_on_during_a_large_translation() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async {
-            let (sender, receiver) = mpsc::channel();
-            let waits =
-                move || receiver.recv_timeout(Duration::from_secs(60)).map_err(|_| Status::unknown(""));
-            let other = async { sender.send(7).unwrap() };
-            let (translated, ()) = futures_util::future::join(translate(LARGE_BYTES, waits), other).await;
-            assert_eq!(translated.unwrap(), 7);
-        });
     }
 }

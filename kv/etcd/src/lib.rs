@@ -4,8 +4,8 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `server`, `http_options`, `authority`, `arriving`, `unread`, `joined_writes` | HTTP connections |
-//! | `services`, `codec`, `unary` | finds the service of a gRPC request, and decodes it |
+//! | `server`, `http_options`, `authority`, `head_timeout`, `arriving`, `unread`, `joined_writes` | HTTP connections |
+//! | `services`, `codec`, `unary`, `txn_size`, `deadline` | finds the service of a gRPC request, and decodes it |
 //! | `access` | finds the user that sent a request |
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` | the services |
 //! | `health` | the health check that all gRPC services share |
@@ -26,9 +26,11 @@ mod cluster;
 mod codec;
 mod convert;
 pub mod database;
+mod deadline;
 mod election;
 mod error;
 mod gateway;
+mod head_timeout;
 mod header;
 mod health;
 mod http_options;
@@ -45,6 +47,7 @@ mod queue;
 mod server;
 mod services;
 mod stream;
+mod txn_size;
 mod unary;
 mod unread;
 mod upgrade;

@@ -52,7 +52,8 @@ impl Pages {
 
     fn version(&self) -> Response<Body> {
         let cluster = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(cluster, _)| cluster);
-        let version = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": format!("{cluster}.0") });
+        let cluster = format!("{cluster}.0");
+        let version = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": cluster });
         let mut response = text(StatusCode::OK, version.to_string());
         let json = http::HeaderValue::from_static("application/json");
         response.headers_mut().insert(http::header::CONTENT_TYPE, json);
@@ -95,6 +96,7 @@ impl Pages {
 
     async fn probe(&self, path: &str, checks: &[&str], query: &str) -> Response<Body> {
         let has = |option: &str| query.split('&').any(|given| given == option);
+        let is_verbose = query.split('&').any(|given| given.split('=').next() == Some("verbose"));
         let (mut status, mut results) = (StatusCode::OK, String::new());
         // The page of a single check runs it in any case.
         for check in checks.iter().filter(|check| path.ends_with(*check) || !has(&format!("exclude={check}")))
@@ -114,7 +116,7 @@ impl Pages {
             }
         }
         match status {
-            StatusCode::OK if has("verbose") => text(status, results + "ok\n"),
+            StatusCode::OK if is_verbose => text(status, results + "ok\n"),
             StatusCode::OK => text(status, "ok\n"),
             _ => text(status, results),
         }

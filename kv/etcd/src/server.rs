@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::{Request, Response, StatusCode, Version, header};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use kv::server::{Api, FrontEnd, Port};
 use raft::clock::BoxFuture;
-use raft::net::{BoxStream, Remote};
+use raft::net::{BoxStream, FilteredStream, Remote};
 use tonic::body::Body;
 
 use crate::arriving::{Arrivals, Arriving};
 use crate::authority::repaired;
 use crate::gateway::{Gateway, text};
+use crate::head_timeout::{ActiveRequest, HEAD_TIMEOUT, HeadTimeout, Requests};
 use crate::joined_writes::JoinedWrites;
 use crate::metrics::Metrics;
 use crate::pages::Pages;
@@ -61,7 +63,7 @@ impl Server {
     pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
         let arrivals = Arrivals::new(api.clone());
         let services = Services::new(api, options);
-        let gateway = Gateway::new(services.clone(), api.unread().clone());
+        let gateway = Gateway::new(services.clone(), api.clone());
         let pages = Pages::new(api.clone(), metrics.clone());
         Self {
             shared: Arc::new(Shared { api: api.clone(), http, arrivals, services, gateway, pages, metrics }),
@@ -71,6 +73,7 @@ impl Server {
     fn client(&self, from: &Remote, port: Port) -> Client {
         let serves_keys = port == Port::Clients;
         Client {
+            arrivals: self.shared.arrivals.for_connection(),
             name: from.name().map(|name| CertificateName(name.into())),
             may_use_grpc: serves_keys && !self.is_exclusive(from),
             may_use_gateway: serves_keys && self.shared.http.gateway,
@@ -79,9 +82,10 @@ impl Server {
     }
 }
 
-/// What follows from a client's certificate, and from the address to which it has connected.
+/// A connection's space for requests, and what follows from its certificate and from the address that accepted it.
 #[derive(Clone)]
 struct Client {
+    arrivals: Arrivals,
     name: Option<CertificateName>,
     may_use_grpc: bool,
     may_use_gateway: bool,
@@ -106,7 +110,7 @@ impl Shared {
         client: &Client,
     ) -> impl Future<Output = Response<Body>> + use<> {
         let (parts, body) = request.into_parts();
-        let body = self.arrivals.receive(parts.uri.path(), body);
+        let body = client.arrivals.receive(parts.uri.path(), body);
         let mut request = Request::from_parts(parts, body);
         // A browser shows its certificate for every web page that asks. Only listed origins may act as that user.
         if let Some(name) = &client.name
@@ -144,6 +148,38 @@ impl Shared {
     }
 }
 
+fn connection_builder() -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    // Programs keep idle connections open.
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(STREAMS_MAX)
+        // Programs may cancel all their requests at once.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_local_error_reset_streams(None)
+        .max_header_list_size(HEADERS_BYTES_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(PROBE_AFTER)
+        .keep_alive_timeout(PROBE_TIMEOUT);
+    builder
+}
+
+/// Keeps an HTTP/1 request active until its response is sent.
+fn until_sent(active: Option<ActiveRequest>, response: Response<Body>) -> Response<Body> {
+    let Some(active) = active else { return response };
+    // Unlike `map_frame`, this keeps the body's length.
+    response.map(|body| {
+        Body::new(body.map_err(move |error| {
+            let _ = &active;
+            error
+        }))
+    })
+}
+
 impl FrontEnd for Server {
     fn is_exclusive(&self, from: &Remote) -> bool {
         self.shared.http.http_only.iter().any(|address| from.listen_address() == Some(address))
@@ -160,53 +196,50 @@ impl FrontEnd for Server {
         let client = self.client(&from, port);
         let answers = Answers::new(shared.api.unread().clone());
         Box::pin(async move {
-            let after = AfterHttp::default();
+            let after = AfterHttp::new(answers.clone());
+            let requests = Requests::default();
             let service = service_fn(|mut request: Request<Incoming>| {
                 // HTTP/2 never continues with another protocol.
-                if request.version() < Version::HTTP_2 {
+                let active = (request.version() < Version::HTTP_2).then(|| {
                     request.extensions_mut().insert(after.clone());
-                }
+                    requests.begin()
+                });
                 let answers = answers.clone();
                 let response = shared.answer(request, &client);
-                response.map(move |response| Ok::<_, Infallible>(answers.send(response)))
+                response.map(move |response| Ok::<_, Infallible>(until_sent(active, answers.send(response))))
             });
-            let mut builder = auto::Builder::new(TokioExecutor::new());
-            // Programs keep idle connections open.
-            builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
-            builder
-                .http2()
-                .timer(TokioTimer::new())
-                .auto_date_header(false)
-                .max_concurrent_streams(STREAMS_MAX)
-                // Programs may cancel all their requests at once.
-                .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-                .max_local_error_reset_streams(None)
-                .max_header_list_size(HEADERS_BYTES_MAX)
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .keep_alive_interval(PROBE_AFTER)
-                .keep_alive_timeout(PROBE_TIMEOUT);
+            let api = shared.api.clone();
+            let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
+            let stream = Box::new(FilteredStream::new(stream, head_timeout));
+            let builder = connection_builder();
             let stream = JoinedWrites::new(repaired(stream));
             let mut connection =
                 pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
             let (api, all_answers) = (&shared.api, shared.api.unread());
             let (pause, others_wait) = (|| api.sleep(CHECK_INTERVAL), || all_answers.is_awaited());
-            let ended = tokio::select! {
+            let serving = async {
+                let ended = tokio::select! {
+                    biased;
+                    ended = poll_fn(|cx| stream.poll_joined(cx, connection.as_mut())) => ended,
+                    () = draining => {
+                        connection.as_mut().graceful_shutdown();
+                        connection.await
+                    }
+                };
+                if let Err(error) = ended {
+                    tracing::debug!(%error, "an HTTP connection ended");
+                }
+                // The rest of the connection is a single request.
+                let _active = requests.begin();
+                after.clone().run().await;
+            };
+            tokio::select! {
                 biased;
-                ended = poll_fn(|cx| stream.poll_joined(cx, connection.as_mut())) => ended,
+                () = serving => {}
                 () = answers.until_stuck(pause, others_wait) => {
                     tracing::warn!(%from, "closed a connection: the client reads a large answer too slowly");
-                    return;
                 }
-                () = draining => {
-                    connection.as_mut().graceful_shutdown();
-                    connection.await
-                }
-            };
-            if let Err(error) = ended {
-                tracing::debug!(%error, "an HTTP connection ended");
             }
-            after.clone().run().await;
         })
     }
 }

@@ -31,7 +31,7 @@ use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::upgrade::Upgrade;
-use crate::{unary, watch};
+use crate::{deadline, txn_size, unary, watch};
 
 /// The maximum size of a message. It may be larger than the limit on keys and values.
 pub(crate) fn message_bytes_max(api: &Api) -> usize {
@@ -98,9 +98,17 @@ where
         Some("Range") => unary::call(request, bytes_max, |range| Kv(api).range(range)),
         Some("Put") => unary::call(request, bytes_max, |put| Kv(api).put(put)),
         Some("DeleteRange") => unary::call(request, bytes_max, |delete| Kv(api).delete_range(delete)),
-        Some("Txn") => unary::call(request, bytes_max, |txn| Kv(api).txn(txn)),
+        Some("Txn") => {
+            let operations_max = api.txn_operations_max();
+            let check = move |txn: &[u8]| txn_size::check(txn, operations_max);
+            unary::call_checked(request, bytes_max, check, |txn| Kv(api).txn(txn))
+        }
         Some("Compact") => unary::call(request, bytes_max, |compact| Kv(api).compact(compact)),
-        _ => Box::pin(dispatch_others(api, options, request).map(Ok)),
+        // Locks and campaigns can wait for ever. The methods above end in time by themselves, and need no timer.
+        _ => Box::pin(async move {
+            let mut deadline = deadline::start(&api, request.headers())?;
+            deadline::before(&mut deadline, dispatch_others(api, options, request)).await
+        }),
     }
 }
 

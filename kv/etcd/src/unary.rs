@@ -47,12 +47,30 @@ where
     Out: Message + 'static,
     F: Future<Output = Result<Out, Status>> + Send,
 {
+    call_checked(request, bytes_max, |_| Ok(()), method)
+}
+
+/// Like [`call`]. `check` can refuse the message before it is decoded.
+pub(crate) fn call_checked<B, In, Out, F>(
+    request: Request<B>,
+    bytes_max: usize,
+    check: impl FnOnce(&[u8]) -> Result<(), Status> + Send + 'static,
+    method: impl FnOnce(In) -> F + Send + 'static,
+) -> BoxFuture<'static, Result<Response<Body>, Status>>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+    In: Message + Default,
+    Out: Message + 'static,
+    F: Future<Output = Result<Out, Status>> + Send,
+{
     let (is_gzip, body) = (is_gzip(request.headers()), request.into_body());
     Box::pin(async move {
         let is_gzip = is_gzip?;
         let framed = receive(body, PREFIX_BYTES + bytes_max).await?;
-        let message = method(decode(framed, is_gzip, bytes_max)?).await?;
-        answer(message).await
+        let message = unframe(framed, is_gzip, bytes_max)?;
+        check(&message)?;
+        let answered = method(In::decode(message).map_err(|error| Status::internal(error.to_string()))?);
+        answer(answered.await?).await
     })
 }
 
@@ -72,7 +90,7 @@ pub(crate) fn is_gzip(headers: &HeaderMap) -> Result<bool, Status> {
 }
 
 /// Copies the body, so that a small request does not keep the buffer of its connection in memory.
-async fn receive(
+pub(crate) async fn receive(
     body: impl http_body::Body<Data = Bytes, Error: Into<StdError>>,
     bytes_max: usize,
 ) -> Result<Bytes, Status> {
@@ -88,21 +106,16 @@ async fn receive(
     Ok(all.into())
 }
 
-fn decode<M: Message + Default>(mut framed: Bytes, is_gzip: bool, bytes_max: usize) -> Result<M, Status> {
+fn unframe(mut framed: Bytes, is_gzip: bool, bytes_max: usize) -> Result<Bytes, Status> {
     let (flag, length) = (framed.try_get_u8(), framed.try_get_u32());
     if length.map(|length| length as usize) != Ok(framed.len()) {
         return Err(Status::internal("the request must be exactly one complete message"));
     }
-    let message = match flag {
-        Ok(0) => framed,
-        Ok(1) if is_gzip => unzip(&framed, bytes_max)?,
-        _ => {
-            return Err(Status::internal(
-                "the message's compression does not match the header grpc-encoding",
-            ));
-        }
-    };
-    M::decode(message).map_err(|error| Status::internal(error.to_string()))
+    match flag {
+        Ok(0) => Ok(framed),
+        Ok(1) if is_gzip => unzip(&framed, bytes_max),
+        _ => Err(Status::internal("the message's compression does not match the header grpc-encoding")),
+    }
 }
 
 fn unzip(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {

@@ -55,6 +55,11 @@ impl Answers {
         })
     }
 
+    /// Counts an answer that is sent in one piece, until the result is dropped.
+    pub(crate) fn count_if_large(&self, bytes: usize) -> Option<Counted> {
+        (bytes > PIECE_BYTES).then(|| self.count(bytes))
+    }
+
     fn count(&self, bytes: usize) -> Counted {
         self.large.fetch_add(1, Ordering::Relaxed);
         Counted { answers: self.clone(), _unread: self.all.count(bytes) }
@@ -98,7 +103,7 @@ struct Sending {
 }
 
 /// A large answer, or a large part of one, as long as it is in memory.
-struct Counted {
+pub(crate) struct Counted {
     answers: Answers,
     _unread: UnreadAnswer,
 }

@@ -7,18 +7,28 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, SinkExt, StreamExt, stream};
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tonic::Status;
 use tonic::body::Body;
+
+use crate::unread::Answers;
+
+/// The maximum size of a client's message. The largest valid one holds two keys.
+const MESSAGE_BYTES_MAX: usize = 128 << 10;
+
+/// Each connection has a buffer of this size.
+const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// Whether the client wants to continue with WebSocket.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
@@ -33,17 +43,24 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&str> {
 
 /// What a connection continues with when it leaves HTTP. The server runs this as a part of the connection, which so counts
 /// toward the limit on connections, and is closed with the others.
-#[derive(Clone, Default)]
-pub(crate) struct AfterHttp(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+#[derive(Clone)]
+pub(crate) struct AfterHttp {
+    session: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
+    answers: Answers,
+}
 
 impl AfterHttp {
+    pub(crate) fn new(answers: Answers) -> Self {
+        Self { session: Arc::default(), answers }
+    }
+
     fn set(&self, session: BoxFuture<'static, ()>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
+        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
     }
 
     /// Returns when the connection has ended.
     pub(crate) async fn run(self) {
-        let session = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let session = self.session.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(session) = session {
             session.await;
         }
@@ -53,67 +70,103 @@ impl AfterHttp {
 /// The messages of the client.
 pub(crate) type Requests = StreamBody<stream::BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
 
-/// Accepts the request, unless it lacks a key. The connection then continues with WebSocket. `encode` translates a message of the
-/// client, and `call` returns the answers, one in each frame.
-pub(crate) fn accept<B, F>(
-    request: &mut Request<B>,
-    message_bytes_max: usize,
-    encode: impl Fn(&[u8]) -> Result<Bytes, Status> + Send + Sync + 'static,
-    call: impl FnOnce(Requests) -> F + Send + 'static,
-) -> Option<Response<Body>>
-where
-    F: Future<Output = Body> + Send,
-{
-    let after = request.extensions_mut().remove::<AfterHttp>()?;
-    let key = derive_accept_key(request.headers().get(header::SEC_WEBSOCKET_KEY)?.as_bytes());
-    let has_token = token(request.headers()).is_some();
-    let upgraded = hyper::upgrade::on(request);
-    let session = async move {
-        let Ok(mut upgraded) = upgraded.await.map(TokioIo::new) else { return };
-        // The connection may still hold back the answer to the request.
-        let Ok(()) = upgraded.flush().await else { return };
-        let config = WebSocketConfig::default().max_message_size(Some(message_bytes_max));
-        let socket = WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config));
-        let (mut answers, mut messages) = socket.await.split();
-        let (sender, mut requests) = mpsc::channel(1);
-        let reading = async {
-            while let Some(Ok(message)) = messages.next().await {
-                if message.is_text() || message.is_binary() {
-                    let Ok(request) = encode(&message.into_data()) else { return };
-                    if sender.send(Ok(Frame::data(request))).await.is_err() {
+/// A client's request to continue with WebSocket.
+pub(crate) struct Upgrade {
+    after: AfterHttp,
+    upgraded: OnUpgrade,
+    response: Response<Body>,
+}
+
+impl Upgrade {
+    /// `None` if the request lacks a key.
+    pub(crate) fn of<B>(request: &mut Request<B>) -> Option<Self> {
+        let after = request.extensions_mut().remove::<AfterHttp>()?;
+        let key = derive_accept_key(request.headers().get(header::SEC_WEBSOCKET_KEY)?.as_bytes());
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        let headers = response.headers_mut();
+        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+        headers.extend(key.parse().map(|key| (header::SEC_WEBSOCKET_ACCEPT, key)));
+        if token(request.headers()).is_some() {
+            headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+        }
+        Some(Self { after, upgraded: hyper::upgrade::on(request), response })
+    }
+
+    /// Returns the response, after which the connection continues with WebSocket. `encode` translates a message of the
+    /// client, and `call` returns the answers, one in each frame.
+    pub(crate) fn accept<E, F>(
+        self,
+        encode: impl Fn(Bytes) -> E + Send + Sync + 'static,
+        call: impl FnOnce(Requests) -> F + Send + 'static,
+    ) -> Response<Body>
+    where
+        E: Future<Output = Result<Bytes, Status>> + Send,
+        F: Future<Output = Body> + Send,
+    {
+        let Self { after, upgraded, response } = self;
+        let unread = after.answers.clone();
+        let session = async move {
+            let Ok(mut upgraded) = upgraded.await.map(TokioIo::new) else { return };
+            // The connection may still hold back the answer to the request.
+            let Ok(()) = upgraded.flush().await else { return };
+            let config = WebSocketConfig::default()
+                .read_buffer_size(READ_BUFFER_BYTES)
+                .max_frame_size(Some(MESSAGE_BYTES_MAX))
+                .max_message_size(Some(MESSAGE_BYTES_MAX));
+            let socket = WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config));
+            let (mut answers, mut messages) = socket.await.split();
+            let (sender, mut requests) = mpsc::channel(1);
+            let reading = async {
+                loop {
+                    let message = messages.next().await?;
+                    let request = match message {
+                        Ok(message) if message.is_text() || message.is_binary() => {
+                            encode(message.into_data()).await
+                        }
+                        Ok(_) => continue,
+                        Err(error) => Err(Status::invalid_argument(error.to_string())),
+                    };
+                    match request {
+                        Ok(request) => sender.send(Ok(Frame::data(request))).await.ok()?,
+                        Err(status) => return Some(refusal(&status)),
+                    }
+                }
+            };
+            let requests = stream::poll_fn(move |cx| requests.poll_recv(cx)).boxed();
+            let writing = async {
+                let mut lines = call(StreamBody::new(requests)).await;
+                while let Some(Ok(line)) = lines.frame().await {
+                    let mut line = line.into_data().unwrap_or_default();
+                    line.truncate(line.trim_ascii_end().len());
+                    let _counted = unread.count_if_large(line.len());
+                    let Ok(text) = line.try_into() else { return };
+                    if answers.send(Message::Text(text)).await.is_err() {
                         return;
                     }
                 }
-            }
+            };
+            // If the client has left, its watches end.
+            let refused = tokio::select! {
+                biased;
+                refused = reading => refused,
+                () = writing => None,
+            };
+            let _ = answers.send(Message::Close(refused)).await;
+            let _ = answers.close().await;
         };
-        let requests = stream::poll_fn(move |cx| requests.poll_recv(cx)).boxed();
-        let writing = async {
-            let mut lines = call(StreamBody::new(requests)).await;
-            while let Some(Ok(line)) = lines.frame().await {
-                let line = line.into_data().unwrap_or_default();
-                let Ok(text) = std::str::from_utf8(line.trim_ascii_end()) else { return };
-                if answers.send(Message::text(text)).await.is_err() {
-                    return;
-                }
-            }
-        };
-        // If the client has left, its watches end.
-        tokio::select! {
-            biased;
-            () = reading => {}
-            () = writing => {}
-        }
-        let _ = answers.close().await;
-    };
-    after.set(session.boxed());
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = response.headers_mut();
-    headers.insert(header::CONNECTION, header::HeaderValue::from_static("upgrade"));
-    headers.insert(header::UPGRADE, header::HeaderValue::from_static("websocket"));
-    headers.extend(key.parse().map(|key| (header::SEC_WEBSOCKET_ACCEPT, key)));
-    if has_token {
-        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, header::HeaderValue::from_static("Bearer"));
+        after.set(session.boxed());
+        response
     }
-    Some(response)
+}
+
+/// Tells the client why its message was refused.
+fn refusal(status: &Status) -> CloseFrame {
+    const REASON_BYTES_MAX: usize = 123;
+    let reason = status.message();
+    CloseFrame {
+        code: CloseCode::Policy,
+        reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into(),
+    }
 }

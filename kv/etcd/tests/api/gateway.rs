@@ -106,6 +106,7 @@ fn operators_can_ask_for_version_and_health() {
         let (status, version) = send(&address, "GET", "/version", "").await;
         let version: serde_json::Value = serde_json::from_str(&version).unwrap();
         assert!(status == 200 && version["etcdserver"].as_str().unwrap().starts_with("3.6."), "{version}");
+        assert_eq!((&version["etcdcluster"], &version["storage"]), (&"3.6.0".into(), &"3.6.0".into()));
         // A read waits for the first leader, a health check does not.
         let (status, answer) = send(&address, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
         assert_eq!(status, 200, "{answer}");
@@ -118,7 +119,7 @@ fn operators_can_ask_for_version_and_health() {
         let page = "/readyz?verbose&exclude=data_corruption";
         assert_eq!(send(&address, "GET", page, "").await, (200, verbose));
         let verbose = "[+]data_corruption ok\nok\n".to_owned();
-        assert_eq!(send(&address, "GET", "/readyz/data_corruption?verbose", "").await, (200, verbose));
+        assert_eq!(send(&address, "GET", "/readyz/data_corruption?verbose=true", "").await, (200, verbose));
         assert_eq!(send(&address, "GET", "/livez/linearizable_read", "").await.0, 404);
     });
 }
@@ -145,6 +146,9 @@ fn a_stream_can_use_websocket() {
         send(&address, "POST", "/v3/kv/put", &put("YmF6")).await;
         let event = socket.next().await.unwrap().unwrap().into_text().unwrap();
         assert!(event.contains(r#""watch_id":"6""#) && event.contains(r#""value":"YmF6""#), "{event}");
+        socket.send(r#"{"create_request":[]}"#.into()).await.unwrap();
+        let reason = socket.next().await.unwrap().unwrap().into_text().unwrap();
+        assert!(reason.starts_with("create_request must be an object"), "{reason}");
     });
 }
 
@@ -165,5 +169,48 @@ fn a_websocket_counts_as_a_connection() {
         sockets.pop();
         // The server notices a little later that the client has left.
         while open().await.is_err() {}
+    });
+}
+
+#[test]
+fn a_request_ends_at_its_timeout() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let address = cluster.address(1);
+        let lock = |lease| format!(r#"{{"name":"bG9jaw==","lease":{lease}}}"#);
+        for lease in [1, 2] {
+            send(&address, "POST", "/v3/lease/grant", &format!(r#"{{"ID":{lease},"TTL":3600}}"#)).await;
+        }
+        assert_eq!(send(&address, "POST", "/v3/lock/lock", &lock(1)).await.0, 200);
+        let soon = "Grpc-Timeout: 300m\r\n";
+        assert_eq!(send_with(soon, &address, "POST", "/v3/lock/lock", &lock(2)).await.0, 504);
+        let watch = r#"{"create_request":{"key":"Zm9v"}}"#;
+        let (_, lines) = send_with(soon, &address, "POST", "/v3/watch", watch).await;
+        assert!(lines.lines().last().unwrap().contains(r#""code":4"#), "{lines}");
+        assert_eq!(send_with("Grpc-Timeout: 5\r\n", &address, "POST", "/v3/watch", watch).await.0, 400);
+    });
+}
+
+#[test]
+fn a_token_can_be_sent_as_metadata() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let address = cluster.address(1);
+        let root = r#"{"name":"root","password":"pw","user":"root","role":"root"}"#;
+        for path in ["user/add", "user/grant", "enable"] {
+            assert_eq!(send(&address, "POST", &format!("/v3/auth/{path}"), root).await.0, 200);
+        }
+        let (_, answer) = send(&address, "POST", "/v3/auth/authenticate", root).await;
+        let token = serde_json::from_str::<serde_json::Value>(&answer).unwrap()["token"].take();
+        for (name, status) in
+            [("Grpc-Metadata-Token", 200), ("grpc-metadata-authorization", 200), ("Token", 400)]
+        {
+            // The second header would make the service expect a compressed message.
+            let headers =
+                format!("{name}: {}\r\nGrpc-Metadata-Grpc-Encoding: x\r\n", token.as_str().unwrap());
+            let (answered, answer) =
+                send_with(&headers, &address, "POST", "/v3/kv/range", r#"{"key":"aw=="}"#).await;
+            assert_eq!(answered, status, "{name}: {answer}");
+        }
     });
 }

@@ -174,6 +174,12 @@ impl Api {
         self.shared.service.options.requests.request_bytes_max
     }
 
+    /// The maximum number of operations in each branch of a transaction, and of its comparisons.
+    #[must_use]
+    pub fn txn_operations_max(&self) -> usize {
+        self.shared.service.options.requests.txn_operations_max
+    }
+
     /// The counts of this member since its start.
     #[must_use]
     pub fn counts(&self) -> Counts {
