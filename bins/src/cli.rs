@@ -16,7 +16,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kv::command::LeaseId;
 use raft::core::NodeId;
 
-use crate::config::{ConfigError, LogFormat, MemberFlag, Overrides, check_address};
+use crate::config::{ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, check_address};
 use crate::upgrade::{UpgradeArgs, VERSION};
 
 use etcd::EtcdArgs;
@@ -286,6 +286,17 @@ impl ServeArgs {
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         let default = || self.names_members().then(|| self.etcd.default_data_dir());
         self.data_dir.clone().or_else(default)
+    }
+
+    /// The configuration from the file and the flags. `member` is this node if it is in a cluster already.
+    pub(crate) fn node_config(
+        &self,
+        log_format: Option<LogFormat>,
+        member: Option<NodeId>,
+    ) -> Result<NodeConfig, ConfigError> {
+        let mut config = NodeConfig::load(self.config.as_deref(), self.overrides(log_format, member)?)?;
+        self.etcd.restrict(&mut config.tls)?;
+        Ok(config)
     }
 
     /// The flags that override the file. `member` is this node if it is in a cluster already.

@@ -230,7 +230,7 @@ async fn stdin_ends() {
 pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let (args, log_format) = args.with_config_file(global.log_format)?;
     let member = args.data_dir().map(|dir| member_id::of(&dir)).transpose()?.flatten();
-    let config = NodeConfig::load(args.config.as_deref(), args.overrides(log_format, member)?)?;
+    let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
     args.etcd.log_flags_without_effect(&config.tls);

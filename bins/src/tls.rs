@@ -1,15 +1,22 @@
 //! TLS, with certificates from files.
 //!
-//! The files may change while a node runs: new connections use the new certificates. If the new files are broken, the
+//! The files may change while a node runs: new connections use the new certificates, and accepted ones end if their
+//! certificate is revoked. If the new files are broken, the
 //! old certificates stay in use, and the log says what is wrong.
 
 mod authorities;
+mod ciphers;
+mod pem;
+mod restrictions;
 mod self_signed;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -17,8 +24,8 @@ use std::time::Duration;
 use raft::clock::{self, RealClock};
 use raft::net::{BoxStream, Remote};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, ClientConfig, ServerConfig, SupportedProtocolVersion};
 use serde::Deserialize;
@@ -27,13 +34,17 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
 use x509_parser::parse_x509_certificate;
 
-use authorities::{Authorities, OLD_VERSION, has_old_version};
+use crate::units::in_file;
+use authorities::{Authorities, OLD_VERSION, SHORT_KEY, has_old_version, has_short_key};
+use restrictions::{Restrictions, common_name};
 use self_signed::AnyServer;
 
 /// How often to check whether the files have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Files in PEM format.
+const KEY_KINDS: &str = "P-256, P-384, Ed25519, or RSA with at least 2048 bits";
+
+/// Files in PEM format, and how they are used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TlsFiles {
@@ -43,11 +54,26 @@ pub(crate) struct TlsFiles {
     pub(crate) key: Option<PathBuf>,
     /// The authorities that must have signed the certificates of the other side.
     pub(crate) ca: Option<PathBuf>,
-    /// Whether to ignore the name in a client's certificate. Otherwise it is the client's user name.
+    /// The certificate that this side shows when it connects, if that is not `cert`.
+    pub(crate) client_cert: Option<PathBuf>,
+    /// The key of that certificate.
+    pub(crate) client_key: Option<PathBuf>,
+    /// The certificates of the other side that are revoked.
+    pub(crate) crl: Option<PathBuf>,
+    /// If there are any, the other side's certificate must have one of these common names.
     #[serde(default)]
+    pub(crate) allowed_names: Vec<String>,
+    /// If there are any, the other side's certificate must be valid for one of these hosts.
+    #[serde(default)]
+    pub(crate) allowed_hosts: Vec<String>,
+    /// If there are any, only these cipher suites are offered.
+    #[serde(default)]
+    pub(crate) cipher_suites: Vec<String>,
+    /// Whether to ignore the name in a client's certificate. Otherwise it is the client's user name.
+    #[serde(default, deserialize_with = "in_file::boolean")]
     pub(crate) ignore_names: bool,
     /// The versions of TLS that are offered.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "in_file::word::<_, Versions, _>")]
     pub(crate) versions: Versions,
     /// If this is set, the node creates its own certificate, valid for this many years, and accepts any certificate of a
     /// server.
@@ -56,14 +82,14 @@ pub(crate) struct TlsFiles {
 }
 
 /// Versions of TLS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Versions {
     /// 1.2 and 1.3.
     #[default]
     All,
-    #[serde(rename = "1.2")]
+    #[value(name = "1.2", alias = "TLS1.2")]
     Only12,
-    #[serde(rename = "1.3")]
+    #[value(name = "1.3", alias = "TLS1.3")]
     Only13,
 }
 
@@ -83,6 +109,9 @@ struct Contents {
     cert: Option<Vec<u8>>,
     key: Option<Vec<u8>>,
     ca: Option<Vec<u8>>,
+    client_cert: Option<Vec<u8>>,
+    client_key: Option<Vec<u8>>,
+    crl: Option<Vec<u8>>,
 }
 
 /// Certificates that are ready for use.
@@ -91,12 +120,15 @@ struct Loaded {
     acceptor: Option<TlsAcceptor>,
     /// Opens TLS connections, if this side can check servers.
     connector: Option<TlsConnector>,
+    restrictions: Arc<Restrictions>,
 }
 
 /// The current certificates for connections of clients, or for those between members.
 pub(crate) struct Credentials {
     files: TlsFiles,
     loaded: RwLock<Loaded>,
+    /// How often `loaded` was replaced.
+    renewals: AtomicU64,
 }
 
 impl TlsFiles {
@@ -113,97 +145,164 @@ impl TlsFiles {
             let Some(path) = path else { return Ok(None) };
             std::fs::read(path).map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
-        Ok(Contents { cert: read(&self.cert)?, key: read(&self.key)?, ca: read(&self.ca)? })
+        Ok(Contents {
+            cert: read(&self.cert)?,
+            key: read(&self.key)?,
+            ca: read(&self.ca)?,
+            client_cert: read(&self.client_cert)?,
+            client_key: read(&self.client_key)?,
+            crl: read(&self.crl)?,
+        })
     }
 
     fn load(&self, contents: &Contents) -> Result<Loaded, String> {
-        let identity = match (&contents.cert, &contents.key) {
-            (Some(cert), Some(key)) => Some(self.identity(cert, key)?),
-            (None, None) => None,
+        let own = Identity::load((&self.cert, &contents.cert), (&self.key, &contents.key))?;
+        let as_client = Identity::load(
+            (&self.client_cert, &contents.client_cert),
+            (&self.client_key, &contents.client_key),
+        )?;
+        let restrictions = Arc::new(self.restrictions(contents)?);
+        let authorities = contents.ca.as_ref().map(|ca| self.authorities(ca, &restrictions)).transpose()?;
+        let provider = Arc::new(self.provider()?);
+        let acceptor =
+            own.as_ref().map(|own| self.acceptor(&provider, own, authorities.clone())).transpose()?;
+        let connector = self.connector(provider, as_client.or(own), authorities)?;
+        Ok(Loaded { acceptor, connector, restrictions })
+    }
+
+    /// The algorithms, with only the cipher suites that the operator allows.
+    fn provider(&self) -> Result<CryptoProvider, String> {
+        let mut cipher_suites = ciphers::offered(&self.cipher_suites);
+        cipher_suites.retain(|suite| self.versions.supported().contains(&suite.version()));
+        let unsupported = ciphers::unsupported(&self.cipher_suites).join(", ");
+        if cipher_suites.is_empty() {
+            let listed = self.cipher_suites.join(", ");
+            return Err(format!(
+                "no cipher suite of TLS 1.2 is supported among {listed}; add one with ECDHE and with GCM or CHACHA20 to \
+                 --cipher-suites (`cipher_suites`)"
+            ));
+        }
+        if !unsupported.is_empty() {
+            tracing::warn!("these cipher suites are not supported, so they are not offered: {unsupported}");
+        }
+        Ok(CryptoProvider { cipher_suites, ..provider() })
+    }
+
+    /// The allowed versions of TLS for which there is a cipher suite.
+    fn versions(&self, provider: &CryptoProvider) -> Vec<&'static SupportedProtocolVersion> {
+        let allowed = self.versions.supported().iter().copied();
+        allowed
+            .filter(|version| provider.cipher_suites.iter().any(|suite| suite.version() == *version))
+            .collect()
+    }
+
+    fn acceptor(
+        &self,
+        provider: &Arc<CryptoProvider>,
+        own: &Identity,
+        authorities: Option<Authorities>,
+    ) -> Result<TlsAcceptor, String> {
+        let server = ServerConfig::builder_with_provider(Arc::clone(provider));
+        let server =
+            server.with_protocol_versions(&self.versions(provider)).map_err(|error| error.to_string())?;
+        let builder = match authorities {
+            Some(authorities) => {
+                let verifier =
+                    authorities.of_clients().map_err(|error| format!("{}: {error}", name(&self.ca)))?;
+                server.with_client_cert_verifier(verifier)
+            }
+            None => server.with_no_client_auth(),
+        };
+        let mut config = builder.with_cert_resolver(own.0.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+
+    /// `None` if this side cannot check servers.
+    fn connector(
+        &self,
+        provider: Arc<CryptoProvider>,
+        own: Option<Identity>,
+        authorities: Option<Authorities>,
+    ) -> Result<Option<TlsConnector>, String> {
+        let verifier = match (authorities, self.self_signed_years) {
+            (Some(authorities), _) => {
+                authorities.of_servers().map_err(|error| format!("{}: {error}", name(&self.ca)))?
+            }
+            (None, Some(_)) => Arc::new(AnyServer(Arc::clone(&provider))),
+            (None, None) => return Ok(None),
+        };
+        let versions = self.versions(&provider);
+        let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions);
+        let builder =
+            client.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
+        let config = match own {
+            Some(Identity(own)) => builder.with_client_cert_resolver(own),
+            None => builder.with_no_client_auth(),
+        };
+        Ok(Some(TlsConnector::from(Arc::new(config))))
+    }
+
+    fn restrictions(&self, contents: &Contents) -> Result<Restrictions, String> {
+        let revoked = contents.crl.as_deref().map(pem::revoked_serials).transpose();
+        let revoked_serials =
+            revoked.map_err(|error| format!("{} {error}", name(&self.crl)))?.unwrap_or_default();
+        let hosts = self.allowed_hosts.iter().map(|host| {
+            ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+                .map_err(|_| format!("the allowed host {host:?} is neither a DNS name nor an IP address"))
+        });
+        let hosts = hosts.collect::<Result<_, _>>()?;
+        Ok(Restrictions { revoked_serials, common_names: self.allowed_names.clone(), hosts })
+    }
+
+    fn authorities(&self, ca: &[u8], restrictions: &Arc<Restrictions>) -> Result<Authorities, String> {
+        let certificates = pem::certificates(ca).map_err(|error| format!("{} {error}", name(&self.ca)))?;
+        if certificates.iter().any(has_short_key) {
+            tracing::warn!("an authority in {} {SHORT_KEY}; what it has signed is refused", name(&self.ca));
+        }
+        Authorities::new(certificates, Arc::clone(restrictions))
+            .map_err(|error| format!("{}: {error}", name(&self.ca)))
+    }
+}
+
+/// The path of a file, and its content.
+type File<'a> = (&'a Option<PathBuf>, &'a Option<Vec<u8>>);
+
+/// A chain of certificates, and the key of the first one.
+struct Identity(Arc<SingleCertAndKey>);
+
+impl Identity {
+    fn load((cert_path, cert): File<'_>, (key_path, key): File<'_>) -> Result<Option<Self>, String> {
+        let (cert, key) = match (cert, key) {
+            (Some(cert), Some(key)) => (cert, key),
+            (None, None) => return Ok(None),
             _ => return Err("a certificate and its key are needed together".to_owned()),
         };
-        let authorities = contents.ca.as_ref().map(|ca| self.authorities(ca)).transpose()?;
-        let acceptor = match &identity {
-            Some((chain, key)) => {
-                let server = ServerConfig::builder_with_provider(provider());
-                let server = server.with_protocol_versions(self.versions.supported());
-                let server = server.map_err(|error| self.unusable(&error))?;
-                let builder = match &authorities {
-                    Some(authorities) => {
-                        let verifier = authorities.clone().of_clients();
-                        let verifier = verifier.map_err(|error| format!("{}: {error}", name(&self.ca)))?;
-                        server.with_client_cert_verifier(verifier)
-                    }
-                    None => server.with_no_client_auth(),
-                };
-                let config = builder.with_single_cert(chain.clone(), key.clone_key());
-                let mut config = config.map_err(|error| self.unusable(&error))?;
-                config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-                Some(TlsAcceptor::from(Arc::new(config)))
-            }
-            None => None,
-        };
-        let verifier = match authorities {
-            Some(authorities) => {
-                Some(authorities.of_servers().map_err(|error| format!("{}: {error}", name(&self.ca)))?)
-            }
-            None => self.self_signed_years.map(|_| Arc::new(AnyServer(provider())) as _),
-        };
-        let connector = match verifier {
-            Some(verifier) => {
-                let client = ClientConfig::builder_with_provider(provider());
-                let client = client.with_protocol_versions(self.versions.supported());
-                let client = client.map_err(|error| self.unusable(&error))?;
-                let builder = client.dangerous().with_custom_certificate_verifier(verifier);
-                let config = match identity {
-                    Some((chain, key)) => {
-                        builder.with_client_auth_cert(chain, key).map_err(|error| self.unusable(&error))?
-                    }
-                    None => builder.with_no_client_auth(),
-                };
-                Some(TlsConnector::from(Arc::new(config)))
-            }
-            None => None,
-        };
-        Ok(Loaded { acceptor, connector })
-    }
-
-    fn unusable(&self, error: &rustls::Error) -> String {
-        format!("{} with the key {} is not usable: {error}", name(&self.cert), name(&self.key))
-    }
-
-    fn identity(&self, cert: &[u8], key: &[u8]) -> Result<Identity, String> {
-        let chain = certificates(cert, &self.cert)?;
+        let (cert_path, key_path) = (name(cert_path), name(key_path));
+        let chain = pem::certificates(cert).map_err(|error| format!("{cert_path} {error}"))?;
         for certificate in &chain {
             if has_old_version(certificate) {
-                return Err(format!("{} {OLD_VERSION}", name(&self.cert)));
+                return Err(format!("{cert_path} {OLD_VERSION}"));
             }
             if let Ok((_, certificate)) = parse_x509_certificate(certificate)
                 && !certificate.validity().is_valid()
             {
                 let validity = certificate.validity();
                 tracing::warn!(
-                    file = name(&self.cert),
+                    file = cert_path,
                     "a certificate is valid from {} to {}, but not now: others will refuse it",
                     validity.not_before,
                     validity.not_after
                 );
             }
         }
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|error| format!("{} contains no private key: {error}", name(&self.key)))?;
+        let key = pem::key(key).map_err(|error| format!("{key_path} {error}"))?;
         if provider().key_provider.load_private_key(key.clone_key()).is_err() {
-            return Err(format!(
-                "{} has a kind of key that is not supported; use P-256, P-384, Ed25519, or RSA with at least 2048 bits",
-                name(&self.key)
-            ));
+            return Err(format!("{key_path} has a kind of key that is not supported; use {KEY_KINDS}"));
         }
-        Ok((chain, key))
-    }
-
-    fn authorities(&self, ca: &[u8]) -> Result<Authorities, String> {
-        let certificates = certificates(ca, &self.ca)?;
-        Authorities::new(certificates).map_err(|error| format!("{}: {error}", name(&self.ca)))
+        let certified = CertifiedKey::from_der(chain, key, &provider())
+            .map_err(|error| format!("{cert_path} with the key {key_path} is not usable: {error}"))?;
+        Ok(Some(Self(Arc::new(certified.into()))))
     }
 }
 
@@ -211,20 +310,8 @@ impl TlsFiles {
     deprecated,
     reason = "it has no post-quantum algorithms, but the one that does takes minutes to compile"
 )]
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-/// A chain of certificates, and the key of the first one.
-type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-fn certificates(pem: &[u8], path: &Option<PathBuf>) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match certificates {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(format!("{} contains no certificate in PEM format", name(path))),
-        Err(error) => Err(format!("{} is not in PEM format: {error}", name(path))),
-    }
+fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 fn name(path: &Option<PathBuf>) -> String {
@@ -235,7 +322,7 @@ impl Credentials {
     /// Reads the files.
     pub(crate) fn load(files: TlsFiles) -> Result<Arc<Self>, String> {
         let loaded = files.load(&files.read()?)?;
-        Ok(Arc::new(Self { files, loaded: RwLock::new(loaded) }))
+        Ok(Arc::new(Self { files, loaded: RwLock::new(loaded), renewals: AtomicU64::new(0) }))
     }
 
     /// Reads the files again whenever they change.
@@ -256,6 +343,7 @@ impl Credentials {
         match read.as_ref().map_err(Clone::clone).and_then(|contents| self.files.load(contents)) {
             Ok(loaded) => {
                 *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+                self.renewals.fetch_add(1, Ordering::Release);
                 tracing::info!(cert = name(&self.files.cert), "new connections use the new certificates");
             }
             Err(reason) => tracing::warn!("the old certificates stay in use: {reason}"),
@@ -263,13 +351,15 @@ impl Credentials {
     }
 
     /// Accepts a connection. The handshake begins when the stream is first read.
-    pub(crate) fn accept(&self, stream: BoxStream, remote: &Remote) -> BoxStream {
+    pub(crate) fn accept(self: &Arc<Self>, stream: BoxStream, remote: &Remote) -> BoxStream {
+        let renewals = self.renewals.load(Ordering::Acquire);
         let acceptor = self.loaded.read().unwrap_or_else(PoisonError::into_inner).acceptor.clone();
         match acceptor {
             Some(acceptor) => {
                 let handshake = Box::new(acceptor.accept(stream));
                 let remote = (!self.files.ignore_names).then(|| remote.clone());
-                Box::new(Accepted::Handshake { handshake, remote })
+                let state = State::Handshake { handshake, remote };
+                Box::new(Accepted { state, credentials: Arc::clone(self), renewals })
             }
             None => stream,
         }
@@ -301,6 +391,19 @@ fn explain(error: io::Error) -> io::Error {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 "no trusted authority has signed the certificate of the other side".to_owned()
             }
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+                "the certificate of the other side is not valid yet; compare the clocks".to_owned()
+            }
+            CertificateError::Revoked => "the certificate of the other side is revoked".to_owned(),
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => format!(
+                "the certificate of the other side is signed in a way that is not supported; sign it with SHA-256, \
+                 SHA-384 or SHA-512, and with {KEY_KINDS}"
+            ),
+            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => format!(
+                "the certificate of the other side has the wrong extendedKeyUsage (servers need serverAuth, clients \
+                 clientAuth, and members both): {reason}"
+            ),
             reason => format!("the certificate of the other side is not valid: {reason}"),
         },
         rustls::Error::General(reason) => reason.clone(),
@@ -310,13 +413,6 @@ fn explain(error: io::Error) -> io::Error {
         reason => reason.to_string(),
     };
     io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {reason}"))
-}
-
-/// The common name in a certificate.
-fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, certificate) = parse_x509_certificate(certificate).ok()?;
-    let name = certificate.subject().iter_common_name().next()?;
-    Some(name.as_str().ok()?.to_owned())
 }
 
 /// The client's end of a connection.
@@ -348,7 +444,14 @@ impl AsyncWrite for Opened {
 }
 
 /// The server's end of a connection.
-enum Accepted {
+struct Accepted {
+    state: State,
+    credentials: Arc<Credentials>,
+    /// The client's certificate was checked after this many renewals.
+    renewals: u64,
+}
+
+enum State {
     Handshake {
         handshake: Box<Accept<BoxStream>>,
         /// Gets the name in the client's certificate.
@@ -361,26 +464,43 @@ enum Accepted {
 impl Accepted {
     /// Completes the handshake, if necessary.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut TlsStream<BoxStream>>>> {
-        if let Self::Handshake { handshake, remote } = self {
-            *self = match ready!(Pin::new(handshake).poll(cx)) {
+        if let State::Handshake { handshake, remote } = &mut self.state {
+            self.state = match ready!(Pin::new(handshake).poll(cx)) {
                 Ok(stream) => {
                     let certificates = stream.get_ref().1.peer_certificates();
                     let name = certificates.and_then(|chain| common_name(chain.first()?));
                     if let (Some(remote), Some(name)) = (remote, name) {
                         remote.prove(name);
                     }
-                    Self::Open(Box::new(stream))
+                    State::Open(Box::new(stream))
                 }
                 Err(error) => {
-                    *self = Self::Failed;
+                    self.state = State::Failed;
                     return Poll::Ready(Err(explain(error)));
                 }
             };
         }
-        match self {
-            Self::Open(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
+        if let Err(error) = self.check_again() {
+            self.state = State::Failed;
+            return Poll::Ready(Err(explain(io::Error::other(error))));
+        }
+        match &mut self.state {
+            State::Open(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
             _ => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
         }
+    }
+
+    /// Fails if the files have changed, and now revoke the client's certificate.
+    fn check_again(&mut self) -> Result<(), rustls::Error> {
+        let renewals = self.credentials.renewals.load(Ordering::Acquire);
+        if std::mem::replace(&mut self.renewals, renewals) != renewals
+            && let State::Open(stream) = &self.state
+            && let Some([certificate, intermediates @ ..]) = stream.get_ref().1.peer_certificates()
+        {
+            let loaded = self.credentials.loaded.read().unwrap_or_else(PoisonError::into_inner);
+            return loaded.restrictions.check(certificate, intermediates);
+        }
+        Ok(())
     }
 }
 
@@ -405,191 +525,5 @@ impl AsyncWrite for Accepted {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_open(cx))?.poll_shutdown(cx)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    use super::*;
-
-    /// A key that only some programs support.
-    const P_521: &str = "-----BEGIN PRIVATE KEY-----
-MIHuAgEAMBAGByqGSM49AgEGBSuBBAAjBIHWMIHTAgEBBEIAHGwlS3bhn5g2Ij+0
-K2xRHVMp6e8b+OEfeND0yV6YsV1pZ+qcWS4k9GvB6yRi/+7S29U9i9gVMqIBS/Dq
-K6ox12qhgYkDgYYABAECZS/taMtUfLb07Q/9IDfr0dxslB2mnNBtgk5iu4z4ffOZ
-NhauYB8xdC4jm2Qt4CMMXbX5da4HVynA/YEEE2EkEQHWZ+c3kAJ28evy14u2MfAE
-xawWE+tmZuqaA4St4Eg70GV6dzTivX6QGXUXmra85LV29JVebDq3IMiw5KuXid4a
-tQ==
------END PRIVATE KEY-----
-";
-
-    /// Files of an authority, and of what it has signed.
-    struct Authority {
-        dir: tempfile::TempDir,
-        issuer: Issuer<'static, KeyPair>,
-    }
-
-    impl Authority {
-        fn new() -> Self {
-            let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
-            let mut params = CertificateParams::default();
-            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-            let ca = params.self_signed(&key).unwrap();
-            std::fs::write(dir.path().join("ca"), ca.pem()).unwrap();
-            Self { dir, issuer: Issuer::new(params, key) }
-        }
-
-        /// Writes a certificate for localhost.
-        fn sign(&self, name: &str, last_year: i32) -> TlsFiles {
-            let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
-            params.distinguished_name.push(DnType::CommonName, name);
-            params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
-            let key = KeyPair::generate().unwrap();
-            let cert = params.signed_by(&key, &self.issuer).unwrap();
-            let path = |kind: &str| Some(self.dir.path().join(format!("{name}.{kind}")));
-            let files = TlsFiles {
-                cert: path("cert"),
-                key: path("key"),
-                ca: Some(self.dir.path().join("ca")),
-                ..TlsFiles::default()
-            };
-            std::fs::write(files.cert.as_ref().unwrap(), cert.pem()).unwrap();
-            std::fs::write(files.key.as_ref().unwrap(), key.serialize_pem()).unwrap();
-            files
-        }
-    }
-
-    /// Connects the two, and lets the client send some bytes. Returns what the server read, the client's name, and the
-    /// client's error, if any.
-    async fn exchange(
-        server: &Credentials,
-        client: &Credentials,
-    ) -> (Result<String, String>, Option<String>, String) {
-        let (near, far) = tokio::io::duplex(1 << 16);
-        let remote = Remote::at("test");
-        let mut accepted = server.accept(Box::new(far), &remote);
-        let send = async {
-            let mut stream = client.connect(Box::new(near), "localhost").await?;
-            stream.write_all(b"hello").await?;
-            stream.shutdown().await?;
-            // With TLS 1.3, the client hears of a refusal when it reads.
-            stream.read_to_end(&mut Vec::new()).await
-        };
-        let receive = async {
-            let mut read = String::new();
-            let read =
-                accepted.read_to_string(&mut read).await.map(|_| read).map_err(|error| error.to_string());
-            let _ = accepted.shutdown().await;
-            drop(accepted);
-            read
-        };
-        let (sent, received) = tokio::join!(send, receive);
-        (received, remote.name().map(str::to_owned), sent.err().map(|e| e.to_string()).unwrap_or_default())
-    }
-
-    #[tokio::test]
-    async fn the_server_knows_the_name_in_the_clients_certificate() {
-        let authority = Authority::new();
-        let server = Credentials::load(authority.sign("server", 4000)).unwrap();
-        let client = Credentials::load(authority.sign("alice", 4000)).unwrap();
-        let (read, name, _) = exchange(&server, &client).await;
-        assert_eq!((read.as_deref(), name.as_deref()), (Ok("hello"), Some("alice")));
-        let anonymous = TlsFiles { ignore_names: true, ..server.files.clone() };
-        let (read, name, _) = exchange(&Credentials::load(anonymous).unwrap(), &client).await;
-        assert_eq!((read.as_deref(), name), (Ok("hello"), None));
-    }
-
-    #[tokio::test]
-    async fn both_sides_learn_why_a_connection_fails() {
-        let authority = Authority::new();
-        let server = Credentials::load(authority.sign("server", 4000)).unwrap();
-        let expired = Credentials::load(authority.sign("late", 2020)).unwrap();
-        let (read, name, error) = exchange(&server, &expired).await;
-        assert!(read.unwrap_err().contains("the certificate of the other side has expired"));
-        assert!(name.is_none() && error.contains("CertificateExpired"), "{error}");
-
-        let stranger =
-            TlsFiles { ca: Some(authority.dir.path().join("ca")), ..Authority::new().sign("x", 4000) };
-        // The files of the other authority are gone with it.
-        assert!(Credentials::load(stranger).is_err_and(|error| error.contains("cannot read")));
-        let other = Authority::new();
-        let stranger = TlsFiles { ca: Some(authority.dir.path().join("ca")), ..other.sign("x", 4000) };
-        let (read, ..) = exchange(&server, &Credentials::load(stranger).unwrap()).await;
-        assert!(read.unwrap_err().contains("no trusted authority"));
-
-        let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let (key, files) = (KeyPair::generate().unwrap(), authority.sign("ca-true", 4000));
-        std::fs::write(
-            files.cert.as_ref().unwrap(),
-            params.signed_by(&key, &authority.issuer).unwrap().pem(),
-        )
-        .unwrap();
-        std::fs::write(files.key.as_ref().unwrap(), key.serialize_pem()).unwrap();
-        let is_authority = Credentials::load(files).unwrap();
-        let (read, ..) = exchange(&server, &is_authority).await;
-        assert!(read.unwrap_err().contains("basicConstraints=CA:FALSE"));
-        let (_, _, error) = exchange(&is_authority, &server).await;
-        assert!(error.contains("basicConstraints=CA:FALSE"), "{error}");
-
-        let nobody = TlsFiles { ca: Some(authority.dir.path().join("ca")), ..TlsFiles::default() };
-        let (read, ..) = exchange(&server, &Credentials::load(nobody).unwrap()).await;
-        assert!(read.unwrap_err().contains("has sent no certificate"));
-
-        let plain = Credentials::load(TlsFiles::default()).unwrap();
-        let (read, ..) = exchange(&server, &plain).await;
-        assert!(read.unwrap_err().contains("does not use TLS"));
-    }
-
-    #[test]
-    fn the_supported_kinds_of_keys_are_named() {
-        let authority = Authority::new();
-        let files = authority.sign("server", 4000);
-        std::fs::write(files.key.as_ref().unwrap(), P_521).unwrap();
-        assert!(Credentials::load(files).is_err_and(|error| error.contains("use P-256")));
-    }
-
-    #[tokio::test]
-    async fn a_certificate_can_be_its_own_authority() {
-        let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
-        let path = |name: &str| Some(dir.path().join(name));
-        std::fs::write(dir.path().join("key"), key.serialize_pem()).unwrap();
-        let files = |name: &str, last_year| {
-            let mut params = CertificateParams::new([name.to_owned()]).unwrap();
-            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-            params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
-            std::fs::write(dir.path().join(name), params.self_signed(&key).unwrap().pem()).unwrap();
-            TlsFiles { cert: path(name), key: path("key"), ca: path(name), ..TlsFiles::default() }
-        };
-        let good = Credentials::load(files("localhost", 4000)).unwrap();
-        assert_eq!(exchange(&good, &good).await.0.as_deref(), Ok("hello"));
-        let expired = Credentials::load(files("localhost", 2020)).unwrap();
-        assert!(exchange(&expired, &expired).await.2.contains("has expired"));
-        let misnamed = Credentials::load(files("elsewhere", 4000)).unwrap();
-        let (_, _, error) = exchange(&misnamed, &misnamed).await;
-        assert!(error.contains("certificate of the other side is not valid"), "{error}");
-    }
-
-    #[tokio::test]
-    async fn new_files_are_used_unless_they_are_broken() {
-        let authority = Authority::new();
-        let server = Credentials::load(authority.sign("server", 4000)).unwrap();
-        let client = Credentials::load(authority.sign("alice", 4000)).unwrap();
-        let cert = server.files.cert.clone().unwrap();
-        std::fs::write(&cert, "broken").unwrap();
-        server.renew(&server.files.read());
-        assert_eq!(exchange(&server, &client).await.0.as_deref(), Ok("hello"));
-        // A certificate for another key is just as broken: the operator replaces one file after the other.
-        let other = authority.sign("other", 4000);
-        std::fs::copy(other.cert.unwrap(), &cert).unwrap();
-        server.renew(&server.files.read());
-        assert_eq!(exchange(&server, &client).await.0.as_deref(), Ok("hello"));
-        authority.sign("server", 2020);
-        server.renew(&server.files.read());
-        let (_, _, error) = exchange(&server, &client).await;
-        assert!(error.contains("has expired"), "the new certificate is in use: {error}");
     }
 }

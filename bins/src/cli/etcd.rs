@@ -21,6 +21,7 @@ use crate::config::{Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
+use tls::TlsArgs;
 
 const HEADING: &str = "Options of etcd";
 
@@ -49,43 +50,6 @@ pub(crate) struct EtcdArgs {
     /// Where only metrics and health are served, besides the address for clients
     #[arg(long, value_name = "URL")]
     listen_metrics_urls: Option<String>,
-    /// Encrypt connections of clients with a certificate that this member makes itself
-    #[arg(long, value_parser = go_bool, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
-    auto_tls: Option<bool>,
-    /// Likewise between members. They do not check who the others are
-    #[arg(long, value_parser = go_bool, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
-    peer_auto_tls: Option<bool>,
-    /// How long these certificates are valid [default: 1]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100), value_name = "YEARS")]
-    self_signed_cert_validity: Option<u32>,
-    /// The certificate for clients
-    #[arg(long, value_name = "FILE")]
-    cert_file: Option<PathBuf>,
-    /// The key of that certificate
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
-    /// Clients need a certificate of this authority
-    #[arg(long, value_name = "FILE")]
-    trusted_ca_file: Option<PathBuf>,
-    #[arg(long, hide = true, value_parser = go_bool, num_args = 0..=1, default_missing_value = "true")]
-    client_cert_auth: Option<bool>,
-    /// The certificate for other members
-    #[arg(long, value_name = "FILE")]
-    peer_cert_file: Option<PathBuf>,
-    /// The key of that certificate
-    #[arg(long, value_name = "FILE")]
-    peer_key_file: Option<PathBuf>,
-    /// Other members need a certificate of this authority
-    #[arg(long, value_name = "FILE")]
-    peer_trusted_ca_file: Option<PathBuf>,
-    #[arg(long, hide = true, value_parser = go_bool, num_args = 0..=1, default_missing_value = "true")]
-    peer_client_cert_auth: Option<bool>,
-    /// The oldest version of TLS that is offered
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "TLS1.2|TLS1.3")]
-    tls_min_version: Option<TlsVersion>,
-    /// The newest version of TLS that is offered
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "TLS1.2|TLS1.3")]
-    tls_max_version: Option<TlsVersion>,
     /// Whether the retention is a time or a number of revisions
     #[arg(long, value_enum, hide_possible_values = true, value_name = "periodic|revision")]
     auto_compaction_mode: Option<CompactionMode>,
@@ -114,6 +78,8 @@ pub(crate) struct EtcdArgs {
     #[arg(long, value_parser = log_level, value_name = "debug|info|warn|error")]
     log_level: Option<String>,
     #[command(flatten)]
+    tls: TlsArgs,
+    #[command(flatten)]
     http: HttpArgs,
     #[command(flatten)]
     without_effect: WithoutEffect,
@@ -123,15 +89,6 @@ pub(crate) struct EtcdArgs {
 enum ClusterState {
     New,
     Existing,
-}
-
-/// A version of TLS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum TlsVersion {
-    #[value(name = "TLS1.2")]
-    Tls12,
-    #[value(name = "TLS1.3")]
-    Tls13,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -284,16 +241,7 @@ impl EtcdArgs {
         if let Some(bytes) = self.max_request_bytes.filter(|bytes| possible_request_bytes(*bytes) != *bytes) {
             tracing::warn!("--max-request-bytes is {bytes}, but {} is used", possible_request_bytes(bytes));
         }
-        for (wanted, files, whom) in [
-            (self.cert_file.is_some() || self.auto_tls == Some(true), &tls.clients, "clients"),
-            (self.peer_cert_file.is_some() || self.peer_auto_tls == Some(true), &tls.peers, "members"),
-        ] {
-            if wanted && files.is_none() {
-                tracing::warn!(
-                    "connections of {whom} are not encrypted: none of the URLs for them begins with https"
-                );
-            }
-        }
+        self.tls.warn(tls);
     }
 
     /// Adds these options to the others. If `names_members`, they also say who the members are. `member` is this node if
@@ -317,10 +265,15 @@ impl EtcdArgs {
             txn_operations: self.max_txn_ops,
             snapshot_entries: self.snapshot_count,
             keep: self.compaction()?,
-            tls: self.tls(&others, names_members)?,
             ..others
         };
+        let settings = Overrides { tls: self.tls.files(&settings, names_members)?, ..settings };
         if names_members { self.members(settings, member) } else { Ok(settings) }
+    }
+
+    /// Adds the flags that restrict TLS.
+    pub(crate) fn restrict(&self, tls: &mut Tls) -> Result<(), ConfigError> {
+        self.tls.restrict(tls)
     }
 
     /// Whether any of the options is about the members.
@@ -458,9 +411,7 @@ mod tests {
 
     /// The configuration of a node that is already this member of a cluster.
     fn config_of(line: &str, member: Option<NodeId>) -> Result<NodeConfig, String> {
-        let args = serve(line);
-        let overrides = args.overrides(None, member).map_err(|error| error.to_string())?;
-        NodeConfig::load(None, overrides).map_err(|error| error.to_string())
+        serve(line).node_config(None, member).map_err(|error| error.to_string())
     }
 
     const CLUSTER: &str =
@@ -496,6 +447,7 @@ mod tests {
              --initial-advertise-peer-urls=https://10.0.0.1:2380 {} \
              --initial-cluster-token=token --initial-cluster-state=existing --cert-file=c --key-file=k \
              --client-cert-auth=true --trusted-ca-file=ca --tls-min-version=TLS1.3 --peer-cert-file=pc --peer-key-file=pk \
+             --peer-cert-allowed-cn=a,b --peer-crl-file=crl --cipher-suites=A,B, --peer-client-cert-file=cc --peer-client-key-file=ck \
              --peer-client-cert-auth --peer-trusted-ca-file=pca --auto-compaction-mode=periodic \
              --auto-compaction-retention=1h30m --quota-backend-bytes=8589934592 --snapshot-count=5000 \
              --heartbeat-interval=250 --election-timeout=1250 --max-txn-ops=1000 --log-level=warn --pre-vote \
@@ -514,7 +466,15 @@ mod tests {
             (clients.ca, clients.ignore_names, clients.versions),
             (Some("ca".into()), false, Versions::Only13)
         );
-        assert_eq!(config.tls.peers.unwrap().key, Some("pk".into()));
+        let peers = config.tls.peers.unwrap();
+        assert_eq!(
+            [peers.key, peers.crl, peers.client_cert],
+            ["pk", "crl", "cc"].map(|path| Some(path.into()))
+        );
+        assert_eq!(
+            [peers.allowed_names, peers.cipher_suites, clients.cipher_suites],
+            [["a", "b"], ["A", "B"], ["A", "B"]]
+        );
         assert_eq!(config.log_level, "warn");
         assert_eq!(config.client_listen, "https://10.0.0.1:2379,http://127.0.0.1:2379");
     }
@@ -545,11 +505,9 @@ mod tests {
     #[test]
     fn some_flags_can_only_be_turned_off() {
         serve("--force-new-cluster=false --proxy off --cors=* --host-whitelist * --discovery-srv=");
-        for (line, expected) in [
-            ("--force-new-cluster", "raftkv snapshot restore"),
-            ("--proxy=on", "there is no proxy"),
-            ("--client-crl-file=/f", "revoked certificates are not supported"),
-        ] {
+        for (line, expected) in
+            [("--force-new-cluster", "raftkv snapshot restore"), ("--proxy=on", "there is no proxy")]
+        {
             let error = Cli::try_parse_from(["raftkv", "serve", line]).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");
         }
@@ -580,6 +538,19 @@ mod tests {
             ("--listen-client-urls http://0.0.0.0:2379", "--advertise-client-urls is missing"),
             ("--name a --id 1", "either by --id and --member"),
             ("--cert-file c", "--cert-file and --key-file are needed together"),
+            ("--client-crl-file f", "--client-crl-file needs --trusted-ca-file"),
+            (
+                "--peer-auto-tls --listen-peer-urls https://h:1 --peer-cert-allowed-cn a",
+                "needs --peer-trusted-ca-file",
+            ),
+            (
+                "--cert-file c --key-file k --trusted-ca-file a --client-cert-allowed-hostname h",
+                "and a URL with https",
+            ),
+            (
+                "--peer-client-cert-file c",
+                "--peer-client-cert-file and --peer-client-key-file are needed together",
+            ),
             ("--client-cert-auth", "--client-cert-auth needs --trusted-ca-file"),
             ("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "is newer than --tls-max-version"),
             ("--listen-peer-urls https://h:1", "there is no certificate"),

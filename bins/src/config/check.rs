@@ -122,6 +122,18 @@ impl Tls {
             if files.cert.is_none() || files.key.is_none() {
                 return Some(format!("tls.{kind} needs both a certificate (`cert`) and its key (`key`)"));
             }
+            let is_restricted =
+                files.crl.is_some() || !files.allowed_names.is_empty() || !files.allowed_hosts.is_empty();
+            if is_restricted && files.ca.is_none() {
+                return Some(format!(
+                    "tls.{kind} needs an authority (`ca`) for `crl`, `allowed_names` and `allowed_hosts`"
+                ));
+            }
+        }
+        if self.clients.as_ref().is_some_and(|files| files.client_cert.is_some()) {
+            return Some(
+                "`client_cert` belongs to tls.peers: a node does not connect to its clients".to_owned(),
+            );
         }
         let peers = self.peers.as_ref();
         peers

@@ -14,10 +14,12 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
 use x509_parser::parse_x509_certificate;
+use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
 use super::provider;
+use super::restrictions::Restrictions;
 
 /// Says of a certificate why the TLS library refuses it, and what to do.
 pub(super) const OLD_VERSION: &str = "has an old version of X.509, but version 3 is needed: sign it again with an extension \
@@ -26,6 +28,15 @@ pub(super) const OLD_VERSION: &str = "has an old version of X.509, but version 3
 /// The same of an authority's certificate that a client or a server shows.
 const IS_AUTHORITY: &str = "is that of an authority: sign it again with the extension `basicConstraints=CA:FALSE`, or add it \
                             to the trusted authorities";
+
+/// The same of a key that Go accepts.
+pub(super) const SHORT_KEY: &str = "has an RSA key with fewer than 2048 bits: make a longer one";
+
+pub(super) fn has_short_key(certificate: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
+    let Ok(PublicKey::RSA(key)) = parsed.public_key().parsed() else { return false };
+    key.modulus.iter().skip_while(|byte| **byte == 0).count() < 2048 / 8
+}
 
 /// Whether a certificate has version 1 or 2 of X.509. OpenSSL makes such certificates if it gets no extensions.
 pub(super) fn has_old_version(certificate: &CertificateDer<'_>) -> bool {
@@ -37,27 +48,39 @@ pub(super) fn has_old_version(certificate: &CertificateDer<'_>) -> bool {
 pub(super) struct Authorities {
     certificates: Arc<[CertificateDer<'static>]>,
     store: Arc<RootCertStore>,
+    restrictions: Arc<Restrictions>,
 }
 
 impl Authorities {
-    pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Self, Error> {
+    pub(super) fn new(
+        certificates: Vec<CertificateDer<'static>>,
+        restrictions: Arc<Restrictions>,
+    ) -> Result<Self, Error> {
         let mut store = RootCertStore::empty();
         for certificate in &certificates {
             store.add(certificate.clone())?;
         }
-        Ok(Self { certificates: certificates.into(), store: Arc::new(store) })
+        Ok(Self { certificates: certificates.into(), store: Arc::new(store), restrictions })
     }
 
     /// Checks the certificates of clients.
     pub(super) fn of_clients(self) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
-        let signed = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.store), provider());
-        Ok(Arc::new(Verifier { signed: signed.build()?, trusted: self.certificates }))
+        let signed = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.store), provider().into());
+        Ok(Arc::new(Verifier {
+            signed: signed.build()?,
+            trusted: self.certificates,
+            restrictions: self.restrictions,
+        }))
     }
 
     /// Checks the certificates of servers.
     pub(super) fn of_servers(self) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
-        let signed = WebPkiServerVerifier::builder_with_provider(Arc::clone(&self.store), provider());
-        Ok(Arc::new(Verifier { signed: signed.build()?, trusted: self.certificates }))
+        let signed = WebPkiServerVerifier::builder_with_provider(Arc::clone(&self.store), provider().into());
+        Ok(Arc::new(Verifier {
+            signed: signed.build()?,
+            trusted: self.certificates,
+            restrictions: self.restrictions,
+        }))
     }
 }
 
@@ -66,6 +89,7 @@ struct Verifier<V: ?Sized> {
     /// Checks certificates that an authority has signed.
     signed: Arc<V>,
     trusted: Arc<[CertificateDer<'static>]>,
+    restrictions: Arc<Restrictions>,
 }
 
 impl<V: ?Sized> Verifier<V> {
@@ -77,6 +101,7 @@ impl<V: ?Sized> Verifier<V> {
             let fault = match parsed {
                 Some((_, parsed)) if parsed.version() != X509Version::V3 => OLD_VERSION,
                 Some((_, parsed)) if parsed.is_ca() => IS_AUTHORITY,
+                _ if has_short_key(certificate) => SHORT_KEY,
                 _ => return Ok(false),
             };
             return Err(Error::General(format!("the certificate of the other side {fault}")));
@@ -101,10 +126,10 @@ impl ClientCertVerifier for Verifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if self.trusts(certificate, now)? {
-            return Ok(ClientCertVerified::assertion());
+        if !self.trusts(certificate, now)? {
+            self.signed.verify_client_cert(certificate, intermediates, now)?;
         }
-        self.signed.verify_client_cert(certificate, intermediates, now)
+        self.restrictions.check(certificate, intermediates).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -141,9 +166,10 @@ impl ServerCertVerifier for Verifier<WebPkiServerVerifier> {
     ) -> Result<ServerCertVerified, Error> {
         if self.trusts(certificate, now)? {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-            return Ok(ServerCertVerified::assertion());
+        } else {
+            self.signed.verify_server_cert(certificate, intermediates, name, ocsp, now)?;
         }
-        self.signed.verify_server_cert(certificate, intermediates, name, ocsp, now)
+        self.restrictions.check(certificate, intermediates).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -190,7 +216,8 @@ uKl/+GbUHOkO+AIgRr6I3X9X27GC5BP5e+vV1JY2IKSN35wKxVwfiDQatWc=
     fn a_certificate_of_an_old_version_is_named_as_such() {
         let key = rcgen::KeyPair::generate().unwrap();
         let ca = rcgen::CertificateParams::default().self_signed(&key).unwrap();
-        let verifier = Authorities::new(vec![ca.der().clone()]).unwrap().of_clients().unwrap();
+        let verifier =
+            Authorities::new(vec![ca.der().clone()], Arc::default()).unwrap().of_clients().unwrap();
         let certificate = CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap();
         let error = verifier.verify_client_cert(&certificate, &[], UnixTime::now()).unwrap_err();
         assert!(error.to_string().contains("sign it again with an extension file"), "{error}");

@@ -41,7 +41,6 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
             "experimental-compaction-sleep-interval",
         ],
     ),
-    ("only TLS 1.2 and 1.3 with secure ciphers are offered", &["cipher-suites"]),
     ("only version 3 of the API is served", &["enable-v2", "experimental-enable-v2v3", "v2-deprecation"]),
     (
         "raftkv has its own versions",
@@ -159,22 +158,6 @@ const ONLY_OFF: &[(&[&str], &str, &[&str])] = &[
             "discovery-token",
             "discovery-user",
         ],
-    ),
-    (&[], "lists of revoked certificates are not supported", &["client-crl-file", "peer-crl-file"]),
-    (
-        &[],
-        "all certificates of the authority are accepted; use one only for this purpose",
-        &[
-            "client-cert-allowed-cn",
-            "client-cert-allowed-hostname",
-            "peer-cert-allowed-cn",
-            "peer-cert-allowed-hostname",
-        ],
-    ),
-    (
-        &[],
-        "members always show the certificate of --peer-cert-file",
-        &["peer-client-cert-file", "peer-client-key-file"],
     ),
 ];
 

@@ -2,27 +2,112 @@
 
 use std::path::PathBuf;
 
-use super::{EtcdArgs, TlsVersion, wrong};
-use crate::config::{ConfigError, Overrides, Tls};
-use crate::tls::{TlsFiles, Versions};
+use clap::{Args, ValueEnum};
 
-impl EtcdArgs {
+use super::wrong;
+use crate::config::{ConfigError, Overrides, Tls, listen_addresses};
+use crate::tls::{TlsFiles, Versions};
+use crate::units;
+
+#[derive(Clone, Debug, Default, Args)]
+pub(super) struct TlsArgs {
+    /// Encrypt connections of clients with a certificate that this member makes itself
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    auto_tls: Option<bool>,
+    /// Likewise between members. They do not check who the others are
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    peer_auto_tls: Option<bool>,
+    /// How long these certificates are valid [default: 1]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(0..=100), value_name = "YEARS")]
+    self_signed_cert_validity: Option<u32>,
+    /// The certificate for clients
+    #[arg(long, value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Clients need a certificate of this authority
+    #[arg(long, value_name = "FILE")]
+    trusted_ca_file: Option<PathBuf>,
+    #[arg(long, hide = true, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true")]
+    client_cert_auth: Option<bool>,
+    /// The certificate for other members
+    #[arg(long, value_name = "FILE")]
+    peer_cert_file: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE")]
+    peer_key_file: Option<PathBuf>,
+    /// Other members need a certificate of this authority
+    #[arg(long, value_name = "FILE")]
+    peer_trusted_ca_file: Option<PathBuf>,
+    #[arg(long, hide = true, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true")]
+    peer_client_cert_auth: Option<bool>,
+    /// The oldest version of TLS that is offered
+    #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "TLS1.2|TLS1.3")]
+    tls_min_version: Option<TlsVersion>,
+    /// The newest version of TLS that is offered
+    #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "TLS1.2|TLS1.3")]
+    tls_max_version: Option<TlsVersion>,
+    /// The cipher suites that are offered [default: all]
+    #[arg(long, num_args = 0..=1, value_name = "NAME,..")]
+    cipher_suites: Option<String>,
+    /// The revoked certificates of clients
+    #[arg(long, value_name = "FILE")]
+    client_crl_file: Option<PathBuf>,
+    /// The revoked certificates of members
+    #[arg(long, value_name = "FILE")]
+    peer_crl_file: Option<PathBuf>,
+    /// A client's certificate must have one of these common names
+    #[arg(long, value_name = "NAME,..")]
+    client_cert_allowed_cn: Option<String>,
+    /// A client's certificate must be valid for one of these hosts
+    #[arg(long, value_name = "HOST,..")]
+    client_cert_allowed_hostname: Option<String>,
+    /// A member's certificate must have one of these common names
+    #[arg(long, value_name = "NAME,..")]
+    peer_cert_allowed_cn: Option<String>,
+    /// A member's certificate must be valid for one of these hosts
+    #[arg(long, value_name = "HOST,..")]
+    peer_cert_allowed_hostname: Option<String>,
+    /// The certificate with which this member connects to others [default: that of --peer-cert-file]
+    #[arg(long, value_name = "FILE")]
+    peer_client_cert_file: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE")]
+    peer_client_key_file: Option<PathBuf>,
+}
+
+/// A version of TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum TlsVersion {
+    #[value(name = "TLS1.2")]
+    Tls12,
+    #[value(name = "TLS1.3")]
+    Tls13,
+}
+
+fn list(text: &Option<String>) -> Vec<String> {
+    text.iter().flat_map(|text| units::items(text)).map(str::to_owned).collect()
+}
+
+impl TlsArgs {
     /// The certificates. As in etcd, they are only for URLs that begin with https.
-    pub(super) fn tls(&self, others: &Overrides, names_members: bool) -> Result<Tls, ConfigError> {
+    pub(super) fn files(&self, others: &Overrides, names_members: bool) -> Result<Tls, ConfigError> {
         let is_encrypted = |urls: &[&Option<String>]| {
-            let mut urls = urls.iter().copied().flatten().flat_map(|urls| urls.split(','));
-            !names_members || urls.any(|url| !url.trim().starts_with("http://"))
+            // A mistake in the URLs is reported later.
+            let has_tls = |urls: &String| {
+                listen_addresses(urls).map_or(true, |urls| urls.iter().any(|url| !url.is_plain))
+            };
+            !names_members || urls.iter().copied().flatten().any(has_tls)
         };
-        let clients = [&others.client_listen, &self.http.listen_client_http_urls, &self.listen_metrics_urls];
         let made =
             |wanted: Option<bool>, given: Option<TlsFiles>, whom: &str| match (&given, &others.data_dir) {
                 (None, Some(data_dir)) if wanted == Some(true) => {
                     let path = |name: &str| Some(data_dir.join("fixtures").join(whom).join(name));
-                    let self_signed_years = Some(self.self_signed_cert_validity.unwrap_or(1));
+                    let self_signed_years = Some(self.self_signed_cert_validity.unwrap_or(1).max(1));
                     Ok(Some(TlsFiles {
                         cert: path("cert.pem"),
                         key: path("key.pem"),
-                        versions: self.tls_versions()?,
                         self_signed_years,
                         ..TlsFiles::default()
                     }))
@@ -33,31 +118,53 @@ impl EtcdArgs {
                 ),
                 _ => Ok(given),
             };
-        let (for_clients, for_peers) = (self.client_tls()?, self.peer_tls()?);
+        let clients =
+            given("", (&self.cert_file, &self.key_file, &self.trusted_ca_file), self.client_cert_auth)?;
+        // In etcd, only this flag turns the name in a certificate into a user.
+        let clients =
+            clients.map(|files| TlsFiles { ignore_names: self.client_cert_auth != Some(true), ..files });
+        let peers = (&self.peer_cert_file, &self.peer_key_file, &self.peer_trusted_ca_file);
+        let peers = given("peer-", peers, self.peer_client_cert_auth)?;
+        let client_urls = [&others.client_listen, &others.http_listen, &others.metrics_listen];
         Ok(Tls {
-            clients: made(self.auto_tls, for_clients, "client")?.filter(|_| is_encrypted(&clients)),
-            peers: made(self.peer_auto_tls, for_peers, "peer")?
-                .filter(|_| is_encrypted(&[&others.peer_listen])),
+            clients: made(self.auto_tls, clients, "client")?.filter(|_| is_encrypted(&client_urls)),
+            peers: made(self.peer_auto_tls, peers, "peer")?.filter(|_| is_encrypted(&[&others.peer_listen])),
         })
     }
 
-    fn client_tls(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let files = (&self.cert_file, &self.key_file, &self.trusted_ca_file);
-        let tls = tls("", files, self.client_cert_auth)?;
-        // In etcd, only this flag turns the name in a certificate into a user.
-        let ignore_names = self.client_cert_auth != Some(true);
-        let versions = self.tls_versions()?;
-        Ok(tls.map(|files| TlsFiles { ignore_names, versions, ..files }))
+    /// Adds the flags that restrict TLS, whether the certificates come from flags or from a configuration file.
+    pub(super) fn restrict(&self, tls: &mut Tls) -> Result<(), ConfigError> {
+        let (versions, cipher_suites) = (self.versions()?, list(&self.cipher_suites));
+        for files in [&mut tls.clients, &mut tls.peers].into_iter().flatten() {
+            if versions != Versions::All {
+                files.versions = versions;
+            }
+            if !cipher_suites.is_empty() {
+                files.cipher_suites.clone_from(&cipher_suites);
+            }
+        }
+        match (&self.peer_client_cert_file, &self.peer_client_key_file, &mut tls.peers) {
+            (None, None, _) => {}
+            (Some(cert), Some(key), Some(files)) => {
+                (files.client_cert, files.client_key) = (Some(cert.clone()), Some(key.clone()));
+            }
+            (Some(_), Some(_), None) => {
+                return wrong("--peer-client-cert-file needs --peer-cert-file, and a URL with https".into());
+            }
+            _ => {
+                return wrong(
+                    "--peer-client-cert-file and --peer-client-key-file are needed together".into(),
+                );
+            }
+        }
+        let of_clients =
+            (&self.client_crl_file, &self.client_cert_allowed_cn, &self.client_cert_allowed_hostname);
+        restrict_certificates(("client", "--trusted-ca-file"), of_clients, &mut tls.clients)?;
+        let of_peers = (&self.peer_crl_file, &self.peer_cert_allowed_cn, &self.peer_cert_allowed_hostname);
+        restrict_certificates(("peer", "--peer-trusted-ca-file"), of_peers, &mut tls.peers)
     }
 
-    fn peer_tls(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let files = (&self.peer_cert_file, &self.peer_key_file, &self.peer_trusted_ca_file);
-        let tls = tls("peer-", files, self.peer_client_cert_auth)?;
-        let versions = self.tls_versions()?;
-        Ok(tls.map(|files| TlsFiles { versions, ..files }))
-    }
-
-    fn tls_versions(&self) -> Result<Versions, ConfigError> {
+    fn versions(&self) -> Result<Versions, ConfigError> {
         match (self.tls_min_version, self.tls_max_version) {
             (Some(TlsVersion::Tls13), Some(TlsVersion::Tls12)) => {
                 wrong("--tls-min-version is newer than --tls-max-version".to_owned())
@@ -67,11 +174,50 @@ impl EtcdArgs {
             _ => Ok(Versions::All),
         }
     }
+
+    /// Warns of certificates that are not used.
+    pub(super) fn warn(&self, tls: &Tls) {
+        for (wanted, files, whom) in [
+            (self.cert_file.is_some() || self.auto_tls == Some(true), &tls.clients, "clients"),
+            (self.peer_cert_file.is_some() || self.peer_auto_tls == Some(true), &tls.peers, "members"),
+        ] {
+            if wanted && files.is_none() {
+                tracing::warn!(
+                    "connections of {whom} are not encrypted: none of the URLs for them begins with https"
+                );
+            }
+        }
+    }
+}
+
+/// Adds a revocation list and the allowed names. They mean nothing unless an authority vouches for the other side.
+fn restrict_certificates(
+    (whom, ca_flag): (&str, &str),
+    (crl, names, hosts): (&Option<PathBuf>, &Option<String>, &Option<String>),
+    files: &mut Option<TlsFiles>,
+) -> Result<(), ConfigError> {
+    let (names, hosts) = (list(names), list(hosts));
+    let flags = [
+        ("crl-file", crl.is_some()),
+        ("cert-allowed-cn", !names.is_empty()),
+        ("cert-allowed-hostname", !hosts.is_empty()),
+    ];
+    let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+    let Some(files) = files.as_mut().filter(|files| files.ca.is_some()) else {
+        return wrong(format!("--{whom}-{flag} needs {ca_flag}, and a URL with https"));
+    };
+    files.crl = crl.clone().or(files.crl.take());
+    for (given, list) in [(names, &mut files.allowed_names), (hosts, &mut files.allowed_hosts)] {
+        if !given.is_empty() {
+            *list = given;
+        }
+    }
+    Ok(())
 }
 
 type Files<'a> = (&'a Option<PathBuf>, &'a Option<PathBuf>, &'a Option<PathBuf>);
 
-fn tls(
+fn given(
     prefix: &str,
     (cert, key, ca): Files<'_>,
     auth: Option<bool>,

@@ -1,0 +1,73 @@
+//! Keeps stored bytes from controlling a terminal, and asks for passwords.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+use std::io::{self, IsTerminal};
+
+/// Escapes control characters other than those in `kept`, and bytes that are not UTF-8. JSON stays valid.
+fn escaped(bytes: &[u8], kept: &[char]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            let _ = match c {
+                _ if !c.is_control() || kept.contains(&c) => text.write_char(c),
+                '\t' | '\n' | '\r' => write!(text, "{}", c.escape_default()),
+                ..' ' => write!(text, "\\x{:02x}", u32::from(c)),
+                _ => write!(text, "\\u{:04x}", u32::from(c)),
+            };
+        }
+        for byte in chunk.invalid() {
+            let _ = write!(text, "\\x{byte:02x}");
+        }
+    }
+    text
+}
+
+fn for_stdout<'a>(bytes: &'a [u8], kept: &[char]) -> Cow<'a, [u8]> {
+    static IS_TERMINAL: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| io::stdout().is_terminal());
+    if *IS_TERMINAL { escaped(bytes, kept).into_bytes().into() } else { bytes.into() }
+}
+
+/// Lines as stdout shows them. A pipe or file gets the bytes unchanged.
+pub(crate) fn lines(bytes: &[u8]) -> Cow<'_, [u8]> {
+    for_stdout(bytes, &['\t', '\n'])
+}
+
+/// Like [`lines`], for a key. On a terminal it cannot pass for several columns or rows.
+pub(crate) fn key(bytes: &[u8]) -> Cow<'_, [u8]> {
+    for_stdout(bytes, &[])
+}
+
+/// An error message, which may quote keys and names.
+pub(crate) fn message(text: &str) -> String {
+    escaped(text.as_bytes(), &['\t', '\n'])
+}
+
+/// Asks for a password without showing it. Scripts give it as the first line of stdin instead.
+pub(crate) fn password(user: &str, stdin_has_data: bool) -> io::Result<String> {
+    let terminal = console::Term::stderr();
+    if terminal.is_term() && (stdin_has_data || io::stdin().is_terminal()) {
+        terminal.write_str(&format!("Password of {user}: "))?;
+        return terminal.read_secure_line();
+    }
+    if stdin_has_data || io::stdin().is_terminal() {
+        return Err(io::Error::other("stderr is not a terminal on which to ask"));
+    }
+    let line = io::stdin().lines().next().unwrap_or_else(|| Err(io::Error::other("stdin is empty")))?;
+    Ok(line.trim_start_matches(kv::text::BYTE_ORDER_MARK).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_that_a_terminal_obeys_is_left() {
+        let key = b"\x1b[2Ja\tb\r\n\x7f\xc2\x9b\x9b\xc3\xa4";
+        assert_eq!(escaped(key, &[]), r"\x1b[2Ja\tb\r\n\u007f\u009b\x9bä");
+        assert_eq!(message("a\tb\n\x07"), "a\tb\n\\x07");
+        let json = serde_json::json!("\u{1b}\u{7f}\u{9b}");
+        let shown = escaped(json.to_string().as_bytes(), &[]);
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), json);
+    }
+}
