@@ -4,6 +4,8 @@ mod etcd;
 mod lease;
 mod member;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 use std::fmt;
@@ -12,11 +14,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use kv::command::LeaseId;
 use raft::core::NodeId;
 
-use crate::config::{ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, check_address};
+use crate::config::{
+    ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text, split_url,
+};
+use crate::units;
 use crate::upgrade::{UpgradeArgs, VERSION};
 
 use etcd::EtcdArgs;
@@ -77,11 +82,11 @@ pub(crate) struct GlobalArgs {
         value_name = "HOST:PORT,.."
     )]
     pub(crate) endpoints: Vec<String>,
-    /// Give up after this many seconds
+    /// Give up after this many seconds, or a time such as 500ms
     #[arg(long, global = true, help_heading = GLOBAL, default_value = "5", value_parser = seconds, value_name = "SECONDS")]
     pub(crate) timeout: Duration,
-    /// A user with the role `root`, if the cluster has authentication enabled
-    #[arg(long, global = true, help_heading = GLOBAL, env = "RAFTKV_USER", hide_env_values = true, value_name = "NAME:PASSWORD")]
+    /// A user with the role `root`, if authentication is enabled; asks for the password if that is left out
+    #[arg(long, global = true, help_heading = GLOBAL, env = "RAFTKV_USER", hide_env_values = true, value_name = "NAME[:PASSWORD]")]
     pub(crate) user: Option<User>,
     /// The token that authenticates the user.
     #[arg(skip)]
@@ -99,7 +104,7 @@ pub(crate) struct GlobalArgs {
     #[arg(long = "key", global = true, help_heading = GLOBAL, env = "RAFTKV_KEY", hide_env_values = true, value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
     /// Format of the log on stderr; RUST_LOG sets the level
-    #[arg(long, global = true, help_heading = GLOBAL, value_enum, hide_possible_values = true, value_name = "text|json")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_enum, ignore_case = true, hide_possible_values = true, value_name = "text|json")]
     pub(crate) log_format: Option<LogFormat>,
 }
 
@@ -107,7 +112,8 @@ pub(crate) struct GlobalArgs {
 #[derive(Clone)]
 pub(crate) struct User {
     pub(crate) name: String,
-    pub(crate) password: String,
+    /// `None` until the user was asked for it.
+    pub(crate) password: Option<String>,
 }
 
 impl fmt::Debug for User {
@@ -120,8 +126,11 @@ impl FromStr for User {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, password) = text.split_once(':').ok_or("write it as NAME:PASSWORD")?;
-        Ok(Self { name: name.to_owned(), password: password.to_owned() })
+        let (name, password) = text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest)));
+        if text.is_empty() {
+            return Err("write it as NAME, or NAME:PASSWORD");
+        }
+        Ok(Self { name: name.to_owned(), password: password.map(str::to_owned) })
     }
 }
 
@@ -149,8 +158,40 @@ fn reject<T>(_: &str) -> Result<T, String> {
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
-    check_address("an endpoint", text).map_err(|error| error.to_string())?;
+    if !text.trim().is_empty() {
+        check_address("an endpoint", split_url(text).1).map_err(|error| error.to_string())?;
+    }
     Ok(text.to_owned())
+}
+
+impl GlobalArgs {
+    /// Turns endpoints that are URLs into addresses. Their scheme must agree with `--cacert`, which turns on TLS.
+    pub(crate) fn remove_schemes(&mut self) -> Result<(), String> {
+        self.endpoints.retain(|endpoint| !endpoint.trim().is_empty());
+        for endpoint in &mut self.endpoints {
+            *endpoint = match (split_url(endpoint), &self.tls_ca) {
+                ((Some(Scheme::Https), _), None) => {
+                    return Err(format!(
+                        "{endpoint} needs --cacert, the authority of the server's certificate"
+                    ));
+                }
+                ((Some(Scheme::Http), _), Some(_)) => {
+                    return Err(format!(
+                        "{endpoint} means no TLS, but --cacert asks for it; write https://, or leave out --cacert"
+                    ));
+                }
+                ((_, address), _) => address.to_owned(),
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The definition of `raftkv serve`, with the global options.
+pub(crate) fn serve_command() -> clap::Command {
+    let mut cli = Cli::command();
+    cli.build();
+    cli.find_subcommand("serve").cloned().unwrap_or(cli)
 }
 
 /// The subcommands.
@@ -193,6 +234,11 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Whether this command reads its data from stdin.
+    pub(crate) fn reads_stdin(&self) -> bool {
+        matches!(self, Self::Txn(_) | Self::Put(PutArgs { value: None, .. }))
+    }
+
     /// Whether this command talks to a cluster that is already running.
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
@@ -245,6 +291,9 @@ pub(crate) struct ServeArgs {
     /// Shut down when stdin closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) stop_with_stdin: bool,
+    /// Print the versions of etcd's API and of raftkv
+    #[arg(long)]
+    pub(crate) version: bool,
     #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
 }
@@ -258,10 +307,9 @@ impl ServeArgs {
     ) -> Result<(Self, Option<LogFormat>), ConfigError> {
         let Some(path) = self.etcd.config_file.clone() else { return Ok((self, log_format)) };
         let wrong = |message: &str| ConfigError::Value(format!("{}: {message}", path.display()));
-        let text = std::fs::read_to_string(&path)
-            .map_err(|source| ConfigError::Read { path: path.clone(), source })?;
-        let flags = etcd::flags_of_file(&text).map_err(|message| wrong(&message))?;
-        let args = ["raftkv", "serve"].into_iter().map(str::to_owned).chain(flags);
+        let file =
+            etcd::flags_of_file(&read_text(&path)?, &serve_command()).map_err(|message| wrong(&message))?;
+        let args = ["raftkv", "serve"].into_iter().map(str::to_owned).chain(file.flags);
         let cli = Cli::try_parse_from(args).map_err(|error| {
             let message = error.to_string();
             let line = message.lines().next().unwrap_or_default();
@@ -270,7 +318,7 @@ impl ServeArgs {
         let Command::Serve(mut args) = cli.command else {
             return Err(wrong("it does not configure a server"));
         };
-        args.etcd.config_file = Some(path);
+        (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
         let args = Self { config: self.config, stop_with_stdin: self.stop_with_stdin, ..*args };
         Ok((args, cli.global.log_format))
     }
@@ -474,7 +522,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65536))]
     pub(crate) connections: Option<u32>,
     /// Size of a value in bytes [with `catch-up`: 2048, with `steady`: 1024]
-    #[arg(long, default_value_t = 256, default_value_ifs([("kind", "catch-up", "2048"), ("kind", "steady", "1024")]), value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
+    #[arg(long, default_value_t = 256, default_value_ifs([("kind", "catch-up", "2048"), ("kind", "steady", "1024")]), value_parser = value_size)]
     pub(crate) value_size: u32,
     /// Duration of the measurement [with `steady`: 120]
     #[arg(long, default_value = "10", default_value_if("kind", "steady", "120"), value_parser = seconds, value_name = "SECONDS")]
@@ -519,90 +567,22 @@ pub(crate) struct BenchArgs {
     pub(crate) global: GlobalArgs,
 }
 
+fn value_size(text: &str) -> Result<u32, String> {
+    Some(units::bytes(text)?)
+        .filter(|bytes| *bytes <= 1 << 20)
+        .ok_or_else(|| "it must be at most 1MiB".to_owned())
+}
+
 /// A number of seconds, or 0.
 fn seconds_or_zero(text: &str) -> Result<Duration, String> {
-    if text == "0" { Ok(Duration::ZERO) } else { seconds(text) }
+    if units::duration(text, units::SECOND)?.is_zero() { Ok(Duration::ZERO) } else { seconds(text) }
 }
 
-/// A number of seconds, which may have a fraction.
+/// A number of seconds, which may have a fraction, or a time with a unit.
 fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| "not a number of seconds".to_owned())?;
-    if !(0.001..=86_400.0).contains(&seconds) {
+    let time = units::duration(text, units::SECOND)?;
+    if !(0.001..=86_400.0).contains(&time.as_secs_f64()) {
         return Err("it must be between 0.001 and 86400 seconds".to_owned());
     }
-    Ok(Duration::from_secs_f64(seconds))
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-
-    #[test]
-    fn the_command_line_definition_is_valid() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn the_transaction_example_in_the_help_can_be_parsed() {
-        let example = TXN_HELP.split('\'').nth(1).unwrap();
-        assert_eq!(crate::json::parse_txn(example).unwrap().compares.len(), 1);
-    }
-
-    #[test]
-    fn global_options_are_accepted_before_and_after_the_subcommand() {
-        for line in [
-            "raftkv --endpoints a:1,b:2 get k",
-            "raftkv get --endpoints a:1,b:2 k",
-            "raftkv get k --endpoints a:1,b:2",
-        ] {
-            let cli = Cli::parse_from(line.split(' '));
-            let Command::Get(get) = cli.command else { panic!("{line}") };
-            assert_eq!(
-                (get.key.as_str(), cli.global.endpoints),
-                ("k", vec!["a:1".to_owned(), "b:2".to_owned()])
-            );
-        }
-    }
-
-    #[test]
-    fn impossible_arguments_are_usage_errors() {
-        let lines = [
-            "raftkv",
-            "raftkv get",
-            "raftkv del a b --prefix",
-            "raftkv bench put --clients 0",
-            "raftkv bench put --seconds -1",
-            "raftkv get k --endpoints http://h:1",
-            "raftkv serve --member nonsense",
-            "raftkv serve --member 1=http://h:1,h:2",
-            "raftkv local --base-port 65530",
-            "raftkv compact soon",
-            "raftkv watch a b --prefix",
-            "raftkv watch a --from-revision 0",
-            "raftkv get k --any --serializable",
-            "raftkv member",
-            "raftkv member add 4",
-            "raftkv member add 4=a:1",
-            "raftkv member add 4=a:1,b",
-            "raftkv member add 4=a:1,b:2 --wait -1",
-            "raftkv member remove n4",
-            "raftkv member replace 4=a:1,b:2",
-            "raftkv leader transfer x",
-            "raftkv leader lease on --duration-ms 1",
-            "raftkv leader lease on --drift-ppm 1000000",
-            "raftkv lease grant 0",
-            "raftkv lease grant 10 --id 0",
-            "raftkv lease ttl lease",
-            "raftkv put k v --lease 0",
-            "raftkv snapshot save",
-            "raftkv snapshot restore f",
-            "raftkv snapshot restore f --data-dir d --bump-revision -1",
-        ];
-        for line in lines {
-            let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
-            assert_eq!(error.exit_code(), 2, "{line}");
-        }
-    }
+    Ok(time)
 }

@@ -17,6 +17,7 @@ use crate::cli::{
 };
 use crate::json;
 use crate::net::NodeNet;
+use crate::terminal;
 use crate::tls::{Credentials, TlsFiles};
 
 /// Exit code of a negative answer: no such key, or a compare did not hold.
@@ -82,9 +83,9 @@ fn write(parts: &[&[u8]]) -> Result<(), Failure> {
     written.and_then(|()| out.flush()).map_err(Failure::Output)
 }
 
-/// Prints a line of bytes.
+/// Prints a line of bytes. On a terminal, control characters are escaped.
 pub(crate) fn print(line: &[u8]) -> Result<(), Failure> {
-    write(&[line, b"\n"])
+    write(&[&terminal::lines(line), b"\n"])
 }
 
 pub(crate) fn print_json(value: &Value) -> Result<(), Failure> {
@@ -173,7 +174,7 @@ pub(crate) async fn del(args: DelArgs, global: &GlobalArgs) -> Result<ExitCode, 
     } else {
         print(count.to_string().as_bytes())?;
         for kv in &prev_kvs {
-            print(&[&kv.key, b"\t".as_slice(), &kv.value].concat())?;
+            print(&[&*terminal::key(&kv.key), b"\t".as_slice(), &kv.value].concat())?;
         }
     }
     Ok(yes_if(count > 0))
@@ -207,9 +208,9 @@ pub(crate) async fn range(args: RangeArgs, global: &GlobalArgs) -> Result<ExitCo
     } else {
         for kv in &result.kvs {
             let line = if args.keys_only {
-                kv.key.to_vec()
+                terminal::key(&kv.key).into_owned()
             } else {
-                [&kv.key, b"\t".as_slice(), &kv.value].concat()
+                [&*terminal::key(&kv.key), b"\t".as_slice(), &kv.value].concat()
             };
             print(&line)?;
         }
@@ -218,8 +219,9 @@ pub(crate) async fn range(args: RangeArgs, global: &GlobalArgs) -> Result<ExitCo
 }
 
 pub(crate) async fn txn(args: TxnArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let mut text = String::new();
-    std::io::stdin().lock().read_to_string(&mut text).map_err(Failure::Input)?;
+    let mut input = Vec::new();
+    std::io::stdin().lock().read_to_end(&mut input).map_err(Failure::Input)?;
+    let text = kv::text::decode(&input).map_err(Failure::Input)?;
     let txn = json::parse_txn(&text).map_err(Failure::Definite)?;
     let done = operate(global, args.write, Operation::Txn(txn)).await?;
     let OperationResult::Txn { succeeded, results } = done.result else { return Err(unexpected()) };

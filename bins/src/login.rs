@@ -19,9 +19,10 @@ use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::Failure;
-use crate::cli::{GlobalArgs, User};
+use crate::cli::{Command, GlobalArgs, User};
 use crate::commands::{client, is_outage, net, process_seed};
 use crate::net::NodeNet;
+use crate::terminal;
 
 /// The pause before a command authenticates again.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -71,6 +72,16 @@ pub(crate) async fn new_client(global: &GlobalArgs) -> Result<Client, Failure> {
     }
 }
 
+/// Gets the password if `--user` has none: from `RAFTKV_PASSWORD`, the terminal, or stdin.
+pub(crate) fn ask_for_password(global: &mut GlobalArgs, command: &Command) -> Result<(), Failure> {
+    let Some(User { name, password: password @ None }) = &mut global.user else { return Ok(()) };
+    let given = std::env::var("RAFTKV_PASSWORD").or_else(|_| terminal::password(name, command.reads_stdin()));
+    *password = Some(given.map_err(|error| {
+        Failure::Definite(format!("cannot read the password of {name:?}: {error}; set RAFTKV_PASSWORD"))
+    })?);
+    Ok(())
+}
+
 /// Gets a token for the user of a command. It is empty without a user, or if the cluster needs none.
 pub(crate) async fn log_in(global: &GlobalArgs) -> Result<Bytes, Failure> {
     let Some(User { name, password }) = &global.user else { return Ok(Bytes::new()) };
@@ -80,7 +91,8 @@ pub(crate) async fn log_in(global: &GlobalArgs) -> Result<Bytes, Failure> {
         // A node that does not answer must leave time for the others.
         let timeout = deadline.since(RealClock.now()) / left;
         let client = channel(global, endpoint, timeout)?;
-        let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
+        let request =
+            AuthenticateRequest { name: name.clone(), password: password.clone().unwrap_or_default() };
         match AuthClient::new(client).authenticate(request).await {
             Ok(answer) => return Ok(etcd::token(&answer.into_inner().token)),
             // Authentication is disabled.

@@ -30,6 +30,7 @@ mod wal;
 mod watch;
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
@@ -111,6 +112,8 @@ async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Fail
     if !command.needs_cluster() {
         return dispatch(command, global).await;
     }
+    global.remove_schemes().map_err(Failure::Definite)?;
+    login::ask_for_password(global, &command)?;
     let result = match login::log_in(global).await {
         Ok(token) => {
             global.token = token;
@@ -157,26 +160,26 @@ fn report(message: &str, code: u8, json: bool) -> ExitCode {
         // If stdout is closed, the exit code still reports the outcome.
         let _ = commands::print_json(&serde_json::json!({ "error": message, "outcome": outcome }));
     } else {
-        eprintln!("raftkv: {message}");
+        eprintln!("raftkv: {}", terminal::message(message));
     }
     ExitCode::from(code)
 }
 
 /// The arguments of this process. A server also takes etcd's environment variables, and its flags with one dash.
+/// Under the name `etcd`, this program is a server.
 fn arguments() -> Vec<OsString> {
-    let args: Vec<OsString> = std::env::args_os().collect();
+    let mut args: Vec<OsString> = std::env::args_os().collect();
+    let is_etcd = args.first().is_some_and(|program| Path::new(program).file_name() == Some("etcd".as_ref()));
+    // A subcommand still works, because commands that start nodes run this program with one.
+    if is_etcd && args.get(1).is_none_or(|arg| arg.as_encoded_bytes().starts_with(b"-")) {
+        args.insert(1, "serve".into());
+    }
     if args.get(1).is_none_or(|arg| arg != "serve") {
         return args;
     }
-    let mut cli = Cli::command();
-    // This adds the global options to the subcommand.
-    cli.build();
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    match cli.find_subcommand("serve") {
-        Some(serve) => cli::as_for_etcd(args, variables, serve),
-        None => args,
-    }
+    cli::as_for_etcd(args, variables, &cli::serve_command())
 }
 
 /// Parses the arguments of this process.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Read;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -227,7 +228,24 @@ async fn stdin_ends() {
     while stdin.read(&mut ignored).await.is_ok_and(|n| n > 0) {}
 }
 
+/// Tells systemd that the node runs, if systemd has started this process. A service of the type `notify` needs it.
+fn notify_ready() -> std::io::Result<()> {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let address = match socket.as_encoded_bytes() {
+        #[cfg(target_os = "linux")]
+        [b'@', name @ ..] => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(&socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
+}
+
 pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    if args.version {
+        // Scripts look for etcd's first line.
+        let versions =
+            format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+        return crate::commands::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
+    }
     let (args, log_format) = args.with_config_file(global.log_format)?;
     let member = args.data_dir().map(|dir| member_id::of(&dir)).transpose()?.flatten();
     let config = args.node_config(log_format, member)?;
@@ -264,8 +282,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         node = Node::start(setup, environment) => node.map_err(|e| Failure::Definite(e.to_string()))?,
     };
     tracing::info!(id = config.id.0, "running");
-    // Does nothing unless systemd has started this process. A service of the type `notify` needs it.
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+    if let Err(error) = notify_ready() {
         tracing::warn!(%error, "cannot tell systemd that this node is running");
     }
     let reason = tokio::select! {

@@ -10,7 +10,7 @@ use crate::Failure;
 use crate::cli::{GlobalArgs, WatchArgs};
 use crate::commands::{client, is_outage, key_range, print, print_json, process_seed};
 use crate::json::{insert_bytes, key_value};
-use crate::login;
+use crate::{login, terminal};
 
 pub(crate) async fn watch(args: WatchArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let client: Client = client(global, process_seed())?;
@@ -45,11 +45,9 @@ pub(crate) async fn watch(args: WatchArgs, global: &GlobalArgs) -> Result<ExitCo
 
 /// The fields of an event, separated by tabs.
 fn event_text(event: &WatchEvent) -> Vec<u8> {
-    let mut fields: Vec<&[u8]> = if event.is_deletion() {
-        vec![b"delete", &event.kv.key]
-    } else {
-        vec![b"put", &event.kv.key, &event.kv.value]
-    };
+    let key = terminal::key(&event.kv.key);
+    let mut fields: Vec<&[u8]> =
+        if event.is_deletion() { vec![b"delete", &key] } else { vec![b"put", &key, &event.kv.value] };
     fields.extend(event.prev_kv.as_ref().map(|kv| kv.value.as_ref()));
     fields.join(&b'\t')
 }

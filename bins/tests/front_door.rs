@@ -116,3 +116,33 @@ fn a_large_json_request_takes_at_most_ten_times_its_size() {
         assert!(grown < 10 * json.len(), "{field}: {grown} bytes");
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn under_the_name_etcd_it_is_a_server_that_notifies_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+    use std::process::Command;
+
+    let mut node = Single::new();
+    let etcd = node.path("etcd");
+    std::os::unix::fs::symlink(common::RAFTKV, &etcd).unwrap();
+    for flag in ["--version", "-version"] {
+        assert!(
+            common::stdout(&Command::new(&etcd).arg(flag).output().unwrap())
+                .starts_with("etcd Version: 3.6.")
+        );
+    }
+    let notices = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&etcd).unwrap()).unwrap();
+    notices.set_read_timeout(Some(PATIENCE)).unwrap();
+    // Images set such a variable.
+    node.start_with(
+        Command::new(&etcd).env("NOTIFY_SOCKET", format!("@{etcd}")).env("ETCD_VERSION", "3"),
+        &[],
+    );
+    let mut notice = [0; 7];
+    notices.recv(&mut notice).unwrap();
+    assert_eq!(&notice, b"READY=1");
+    let txn = raftkv(&patient(&["txn", "--endpoints", &format!("http://{}", node.client)]), "\u{FEFF}{}");
+    assert_eq!(common::stdout(&txn), "SUCCESS\n");
+}

@@ -230,7 +230,7 @@ fn a_configuration_file_of_etcd_replaces_all_flags() {
     let text = format!(
         "name: from-file\ndata-dir: {}\nlisten-client-urls: http://{client}\nadvertise-client-urls: http://{client}\n\
          listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\ninitial-cluster: from-file={peer}\n\
-         discovery:\nlog-outputs: [stderr]\nclient-transport-security:\n  cert-file:\n  auto-tls: false\n",
+         discovery:\ncert_file: c\nclient-transport-security:\n  cert-file:\n  auto-tls: no\n",
         data.display()
     );
     std::fs::write(&path, text).unwrap();
@@ -239,10 +239,11 @@ fn a_configuration_file_of_etcd_replaces_all_flags() {
     servers.wait(0);
     assert_eq!(servers.members(0)[0]["name"], "from-file");
     assert!(data.join("identity").exists());
+    assert!(servers.log(0).lines().any(|line| line.contains("WARN") && line.contains("`cert_file`")));
 
-    std::fs::write(&path, "name: a\nmistake: 1\n").unwrap();
+    std::fs::write(&path, "name: a\nauto-tls: perhaps\n").unwrap();
     let refused = stderr(&raftkv(&["serve", &file], ""));
-    assert!(refused.contains("etcd.conf.yml: ") && refused.contains("'--mistake'"), "{refused}");
+    assert!(refused.contains("etcd.conf.yml: ") && refused.contains("neither true nor false"), "{refused}");
 }
 
 /// Writes the files of an authority, and a certificate for loopback that it has signed.
@@ -328,6 +329,13 @@ fn commands_authenticate_their_user() {
         |user: &[&str]| raftkv(&patient(&[&["get", "key", "--endpoints", &endpoint], user].concat()), "");
     let allowed = get(&["--user", "root:secret"]);
     assert_eq!(stdout(&allowed), "value\n", "{}", stderr(&allowed));
+    let mut without_password = patient(&["get", "key", "--endpoints", &endpoint, "--user", "root"]);
+    assert_eq!(stdout(&raftkv(&without_password, "secret\r\n")), "value\n");
+    let from_variable =
+        Command::new(RAFTKV).args(&without_password).env("RAFTKV_PASSWORD", "secret").output();
+    assert_eq!(stdout(&from_variable.unwrap()), "value\n");
+    without_password[0] = "put";
+    assert!(stderr(&raftkv(&without_password, "")).contains("set RAFTKV_PASSWORD"), "stdin is for the value");
     for (user, expected) in [
         (&["--user", "root:wrong"][..], "the user \"root\" or its password is wrong"),
         (&[], "a request needs a user; give one with --user or RAFTKV_USER"),

@@ -8,7 +8,7 @@ mod http;
 mod inert;
 mod tls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,11 +17,17 @@ use clap::{Args, Command, ValueEnum};
 use kv::server::AutoCompaction;
 use raft::core::NodeId;
 
-use crate::config::{Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES, Tls, check_address};
+use crate::config::{
+    Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES, TICK, Tls, check_address, split_url,
+};
+use crate::units;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
 use tls::TlsArgs;
+
+/// etcd takes shorter intervals than a tick of raftkv. They are rounded up.
+const HEARTBEAT_MS_MIN: u64 = TICK.as_millis() as u64;
 
 const HEADING: &str = "Options of etcd";
 
@@ -32,6 +38,9 @@ pub(crate) struct EtcdArgs {
     /// etcd's configuration file, which replaces all these options
     #[arg(long, value_name = "FILE")]
     pub(crate) config_file: Option<PathBuf>,
+    /// The keys in that file that are no flags.
+    #[arg(skip)]
+    pub(crate) unknown_keys: Vec<String>,
     /// This member's name [default: default]
     #[arg(long)]
     name: Option<String>,
@@ -39,7 +48,7 @@ pub(crate) struct EtcdArgs {
     #[arg(long, value_name = "NAME=URL,..")]
     initial_cluster: Option<String>,
     /// `existing` joins a cluster, after `etcdctl member add`
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "new|existing")]
+    #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,
     /// Where other members reach this one [default: http://localhost:2380]
     #[arg(long, value_name = "URL")]
@@ -51,25 +60,31 @@ pub(crate) struct EtcdArgs {
     #[arg(long, value_name = "URL")]
     listen_metrics_urls: Option<String>,
     /// Whether the retention is a time or a number of revisions
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "periodic|revision")]
+    #[arg(
+        long,
+        value_enum,
+        ignore_case = true,
+        hide_possible_values = true,
+        value_name = "periodic|revision"
+    )]
     auto_compaction_mode: Option<CompactionMode>,
     /// How much history to keep: hours, a time such as 30m, or a number of revisions; 0 for all
     #[arg(long)]
     auto_compaction_retention: Option<String>,
     /// Entries between two snapshots
-    #[arg(long, value_name = "ENTRIES")]
+    #[arg(long, value_parser = units::count::<u64>, value_name = "ENTRIES")]
     snapshot_count: Option<u64>,
     /// Time between two heartbeats
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_parser = units::milliseconds::<u64>, value_name = "MS")]
     heartbeat_interval: Option<u64>,
     /// Time without a leader before an election
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_parser = units::milliseconds::<u64>, value_name = "MS")]
     election_timeout: Option<u64>,
     /// Largest request
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_parser = units::bytes::<u64>, value_name = "BYTES")]
     max_request_bytes: Option<u64>,
     /// Operations in one transaction
-    #[arg(long, value_name = "OPERATIONS")]
+    #[arg(long, value_parser = units::count::<usize>, value_name = "OPERATIONS")]
     max_txn_ops: Option<usize>,
     /// How often watches without events report their progress, such as 5s
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "TIME")]
@@ -97,17 +112,10 @@ enum CompactionMode {
     Revision,
 }
 
-fn go_bool(text: &str) -> Result<bool, String> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("it must be true or false".to_owned()),
-    }
-}
-
 fn log_level(text: &str) -> Result<String, String> {
-    match text {
-        "debug" | "info" | "warn" | "error" => Ok(text.to_owned()),
+    match text.to_ascii_lowercase().as_str() {
+        level @ ("debug" | "info" | "warn" | "error") => Ok(level.to_owned()),
+        "warning" => Ok("warn".to_owned()),
         "dpanic" | "panic" | "fatal" => Ok("error".to_owned()),
         _ => Err("known levels: debug, info, warn, error".to_owned()),
     }
@@ -115,7 +123,7 @@ fn log_level(text: &str) -> Result<String, String> {
 
 /// Options that etcd's server does not have. So variables such as `ETCD_ENDPOINTS` and `ETCD_ID` are meant for other
 /// programs.
-const OTHER_FLAGS: [&str; 15] = [
+const OTHER_FLAGS: [&str; 16] = [
     "cacert",
     "cert",
     "client-listen",
@@ -131,7 +139,16 @@ const OTHER_FLAGS: [&str; 15] = [
     "stop-with-stdin",
     "timeout",
     "user",
+    "version",
 ];
+
+/// The flags of a command that etcd's server has too.
+fn flags_of_etcd(command: &Command) -> BTreeSet<String> {
+    let flags = command
+        .get_arguments()
+        .flat_map(|arg| arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default()));
+    flags.filter(|flag| !OTHER_FLAGS.contains(flag)).map(str::to_owned).collect()
+}
 
 /// Adds a flag for each variable of the environment that stands for one, if the flag is not given. Flags may begin with one
 /// dash, as in all Go programs. A flag with an empty value counts as not given. `command` is the subcommand that the
@@ -141,16 +158,11 @@ pub(crate) fn as_for_etcd(
     variables: impl Iterator<Item = (String, String)>,
     command: &Command,
 ) -> Vec<OsString> {
-    let flags = command.get_arguments().flat_map(|arg| {
-        let (long, aliases) = (arg.get_long(), arg.get_all_aliases().unwrap_or_default());
-        long.into_iter().chain(aliases).map(str::to_owned).collect::<Vec<_>>()
-    });
-    let flags: std::collections::BTreeSet<String> =
-        flags.filter(|flag| !OTHER_FLAGS.contains(&flag.as_str())).collect();
+    let flags = flags_of_etcd(command);
     let name_of = |arg: &str| arg.split_once('=').map_or(arg, |(name, _)| name).to_owned();
     for arg in &mut args {
         let flag = arg.to_str().and_then(|arg| arg.strip_prefix('-')).map(name_of);
-        if flag.is_some_and(|flag| flags.contains(&flag)) {
+        if flag.is_some_and(|flag| flags.contains(&flag) || flag == "version") {
             *arg = [OsString::from("-"), std::mem::take(arg)].into_iter().collect();
         }
     }
@@ -187,12 +199,10 @@ fn wrong<T>(message: String) -> Result<T, ConfigError> {
 
 /// The address in the first URL of a list.
 fn address(flag: &str, urls: &str) -> Result<String, ConfigError> {
-    let url = urls.split(',').next().unwrap_or_default().trim();
-    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    let Some(address) = address else {
+    let url = units::items(urls).next().unwrap_or_default();
+    let (Some(_), address) = split_url(url) else {
         return wrong(format!("--{flag}: {url:?} is not a URL such as http://10.0.0.1:2380"));
     };
-    let address = address.trim_end_matches('/');
     check_address(&format!("--{flag}"), address)?;
     Ok(address.to_owned())
 }
@@ -203,37 +213,17 @@ fn possible_request_bytes(bytes: u64) -> u64 {
     bytes.clamp(*REQUEST_BYTES.start(), *REQUEST_BYTES.end())
 }
 
-/// A time as Go writes it, such as `1h30m`. A plain number means hours.
-fn go_duration(text: &str) -> Option<Duration> {
-    if let Ok(hours) = text.parse::<u64>() {
-        return Some(Duration::from_secs(hours.checked_mul(3600)?));
-    }
-    let (mut rest, mut total) = (text, Duration::ZERO);
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, unit) = rest.split_at(digits);
-        let end = unit.find(|c: char| c.is_ascii_digit()).unwrap_or(unit.len());
-        let (unit, after) = unit.split_at(end);
-        let seconds = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        total += Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?;
-        rest = after;
-    }
-    Some(total)
-}
+/// In etcd's options, a plain number of time means hours.
+const HOUR: Duration = Duration::from_secs(3600);
 
 impl EtcdArgs {
     /// Logs which flags have no effect.
     pub(crate) fn log_flags_without_effect(&self, tls: &Tls) {
         if let Some(path) = &self.config_file {
             tracing::info!("{} is used, so all flags and variables of etcd are ignored", path.display());
+        }
+        for key in &self.unknown_keys {
+            tracing::warn!("the key `{key}` of the configuration file is unknown; it is ignored, as in etcd");
         }
         for (flag, reason) in &self.without_effect.0 {
             tracing::warn!("--{flag} is accepted but has no effect: {reason}");
@@ -258,11 +248,17 @@ impl EtcdArgs {
             http_listen: self.http.listen_client_http_urls.clone(),
             http: self.http.options(),
             metrics_listen: self.listen_metrics_urls.clone(),
-            heartbeat_ms: self.heartbeat_interval.or(is_timed.then_some(100)),
-            election_ms: self.election_timeout.or(is_timed.then_some(1000)),
+            heartbeat_ms: self
+                .heartbeat_interval
+                .map(|ms| ms.max(HEARTBEAT_MS_MIN))
+                .or(is_timed.then_some(100)),
+            election_ms: self
+                .election_timeout
+                .map(|ms| ms.max(3 * HEARTBEAT_MS_MIN))
+                .or(is_timed.then_some(1000)),
             watch_progress_ms: self.watch_progress()?,
             request_bytes: self.max_request_bytes.map(possible_request_bytes),
-            txn_operations: self.max_txn_ops,
+            txn_operations: self.max_txn_ops.filter(|operations| *operations > 0),
             snapshot_entries: self.snapshot_count,
             keep: self.compaction()?,
             ..others
@@ -300,7 +296,11 @@ impl EtcdArgs {
                 "give the members either by --id and --member, or by --name and --initial-cluster".into(),
             );
         }
-        if self.advertise_client_urls.is_none() && settings.client_listen.is_some() {
+        // etcd asks for it only on the command line.
+        if self.advertise_client_urls.is_none()
+            && settings.client_listen.is_some()
+            && self.config_file.is_none()
+        {
             return wrong(
                 "--advertise-client-urls is missing: the URL at which clients reach this member".into(),
             );
@@ -364,8 +364,8 @@ impl EtcdArgs {
     fn compaction(&self) -> Result<Option<AutoCompaction>, ConfigError> {
         let Some(retention) = &self.auto_compaction_retention else { return Ok(None) };
         let keep = match self.auto_compaction_mode {
-            Some(CompactionMode::Revision) => retention.parse().ok().map(AutoCompaction::Revisions),
-            _ => go_duration(retention).map(AutoCompaction::Period),
+            Some(CompactionMode::Revision) => units::count(retention).ok().map(AutoCompaction::Revisions),
+            _ => units::duration(retention, HOUR).ok().map(AutoCompaction::Period),
         };
         match keep {
             Some(keep) => Ok(Some(keep)),
@@ -379,7 +379,7 @@ impl EtcdArgs {
     /// As in etcd, 0 stands for the default.
     fn watch_progress(&self) -> Result<Option<u64>, ConfigError> {
         let Some(interval) = &self.watch_progress_notify_interval else { return Ok(None) };
-        match go_duration(interval).map(|interval| u64::try_from(interval.as_millis())) {
+        match units::duration(interval, HOUR).ok().map(|interval| u64::try_from(interval.as_millis())) {
             Some(Ok(interval_ms)) => Ok(Some(interval_ms).filter(|interval_ms| *interval_ms > 0)),
             _ => wrong(format!(
                 "--watch-progress-notify-interval is {interval:?}; it must be a time such as 5s"
@@ -613,14 +613,15 @@ mod tests {
     }
 
     #[test]
-    fn times_are_written_as_in_go() {
-        for (text, seconds) in
-            [("1", 3600), ("0", 0), ("5m", 300), ("1h30m", 5400), ("90s", 90), ("5000000000ns", 5)]
-        {
-            assert_eq!(go_duration(text), Some(Duration::from_secs(seconds)), "{text}");
-        }
-        for text in ["x", "5x", "-1h", "m"] {
-            assert_eq!(go_duration(text), None, "{text}");
-        }
+    fn values_can_be_written_in_many_ways() {
+        let plain = "--max-request-bytes 2097152 --heartbeat-interval 100 --election-timeout 2000 --snapshot-count 100000 \
+                     --auto-compaction-mode revision --auto-compaction-retention 1000000 --log-level warn --auto-tls=true \
+                     --listen-client-urls https://h:1 --advertise-client-urls https://h:1 --tls-min-version TLS1.3";
+        let typed = "--max-request-bytes 2MiB --heartbeat-interval 100ms --election-timeout 2s --snapshot-count 1e+05 \
+                     --auto-compaction-mode Revision --auto-compaction-retention 1e+06 --log-level WARN --auto-tls=Yes \
+                     --listen-client-urls https://h:1 --advertise-client-urls HTTPS://h:1/, --tls-min-version tls1.3 \
+                     --force-new-cluster=No --max-txn-ops 0 --initial-cluster-state NEW";
+        assert_eq!(config(typed).unwrap(), config(plain).unwrap());
+        assert!(config("--heartbeat-interval 1 --election-timeout 5").is_ok(), "etcd starts with these");
     }
 }

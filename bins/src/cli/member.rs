@@ -146,9 +146,14 @@ pub(crate) enum LeaderLeaseCommand {
 #[derive(Debug, Args)]
 pub(crate) struct LeaseOnArgs {
     /// Length of the lease; no other leader can be elected before it expires
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(10..=60_000), value_name = "MS")]
+    #[arg(long, default_value_t = 500, value_parser = lease_duration_ms, value_name = "MS")]
     pub(crate) duration_ms: u32,
     /// How much faster one node's clock may run than another's, in millionths
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(0..=500_000), value_name = "PPM")]
     pub(crate) drift_ppm: u32,
+}
+
+fn lease_duration_ms(text: &str) -> Result<u32, String> {
+    let ms = Some(crate::units::milliseconds(text)?);
+    ms.filter(|ms| (10..=60_000).contains(ms)).ok_or_else(|| "it must be between 10ms and 60s".to_owned())
 }

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use super::ConfigError;
+use crate::units;
 
 /// A member's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,19 +23,44 @@ pub(crate) struct ListenAddress<'a> {
     pub(crate) needs_tls: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scheme {
+    Http,
+    Https,
+}
+
+/// Splits `http://HOST:PORT/` into its scheme and address. An unknown scheme remains a part of the address.
+pub(crate) fn split_url(text: &str) -> (Option<Scheme>, &str) {
+    let text = text.trim().trim_end_matches('/');
+    match text.split_once("://") {
+        Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => (Some(Scheme::Http), address),
+        Some((scheme, address)) if scheme.eq_ignore_ascii_case("https") => (Some(Scheme::Https), address),
+        _ => (None, text),
+    }
+}
+
+/// The address of a member, without `http://`.
+pub(super) fn member_address(what: &str, text: &str) -> Result<String, ConfigError> {
+    let (scheme, address) = split_url(text);
+    if scheme == Some(Scheme::Https) {
+        let message = format!(
+            "{what} is {text:?}; leave out https://, because the settings for certificates turn on TLS"
+        );
+        return Err(ConfigError::Value(message));
+    }
+    check_address(what, address).map(|()| address.to_owned())
+}
+
 /// Reads one or more addresses to listen on, separated by commas. Each is `HOST:PORT`, or a URL such as
 /// `http://HOST:PORT`, which also says whether to use TLS.
 pub(crate) fn listen_addresses(text: &str) -> Result<Vec<ListenAddress<'_>>, String> {
     let mut addresses = Vec::new();
-    for item in text.split(',') {
-        let item = item.trim();
-        let (address, is_plain, needs_tls) = match item.split_once("://") {
-            None => (item, false, false),
-            Some(("http", address)) => (address, true, false),
-            Some(("https", address)) => (address, false, true),
-            Some(_) => return Err(format!("{item:?} is not a URL with http or https")),
-        };
-        let address = address.trim_end_matches('/');
+    for item in units::items(text) {
+        let (scheme, address) = split_url(item);
+        if address.contains("://") {
+            return Err(format!("{item:?} is not a URL with http or https"));
+        }
+        let (is_plain, needs_tls) = (scheme == Some(Scheme::Http), scheme == Some(Scheme::Https));
         if !is_address(address) {
             return Err(format!("{item:?} is neither HOST:PORT nor a URL with a port"));
         }
@@ -44,7 +70,7 @@ pub(crate) fn listen_addresses(text: &str) -> Result<Vec<ListenAddress<'_>>, Str
             addresses.push(address);
         }
     }
-    Ok(addresses)
+    if addresses.is_empty() { Err("there is no address".to_owned()) } else { Ok(addresses) }
 }
 
 /// `ID=PEER,CLIENT`: a member on the command line.
@@ -61,11 +87,10 @@ impl FromStr for MemberFlag {
         let form = "a member is given as ID=PEER_ADDRESS,CLIENT_ADDRESS";
         let (id, addresses) = text.split_once('=').ok_or(form)?;
         let (peer, client) = addresses.split_once(',').ok_or(form)?;
-        let id = id.parse().map_err(|_| format!("{form}, and {id:?} is not a number"))?;
-        for (what, address) in [("peer", peer), ("client", client)] {
-            check_address(&format!("the {what} address"), address).map_err(|error| error.to_string())?;
-        }
-        Ok(Self { id, addresses: Addresses { peer: peer.to_owned(), client: client.to_owned() } })
+        let id = id.trim().parse().map_err(|_| format!("{form}, and {id:?} is not a number"))?;
+        let address = |what, text| member_address(what, text).map_err(|error| error.to_string());
+        let (peer, client) = (address("the peer address", peer)?, address("the client address", client)?);
+        Ok(Self { id, addresses: Addresses { peer, client } })
     }
 }
 

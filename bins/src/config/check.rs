@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::NodeId;
 
+use super::addresses::member_address;
 use super::{
     Addresses, ConfigError, DiskLimits, Limits, NodeConfig, REQUEST_BYTES, TICK_MS, Timeouts, Tls,
-    check_address, listen_addresses,
+    listen_addresses,
 };
 
 impl NodeConfig {
@@ -156,15 +157,15 @@ pub(super) fn check_members(
     }
     let mut members = BTreeMap::new();
     let mut taken = BTreeSet::new();
-    for (id, addresses) in listed {
+    for (id, mut addresses) in listed {
         if id == 0 {
             return wrong("a member has id 0; ids begin at 1".into());
         }
-        for (key, address) in [("peer", &addresses.peer), ("client", &addresses.client)] {
+        for (key, address) in [("peer", &mut addresses.peer), ("client", &mut addresses.client)] {
             if by_name && address.is_empty() {
                 continue;
             }
-            check_address(&format!("the {key} address of member {id}"), address)?;
+            *address = member_address(&format!("the {key} address of member {id}"), address)?;
             if !taken.insert(address.clone()) {
                 return wrong(format!("the address {address} is listed twice among the members"));
             }

@@ -6,20 +6,27 @@ use std::time::Duration;
 use kv::server::AutoCompaction;
 use serde::Deserialize;
 
+use crate::units::in_file::{bytes, count, milliseconds, seconds};
+
 /// Timeouts, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Timeouts {
     /// Without a leader, a follower starts an election after this time, or after up to twice as long.
+    #[serde(deserialize_with = "milliseconds")]
     pub(crate) election_ms: u64,
     /// How often a leader sends heartbeats.
+    #[serde(deserialize_with = "milliseconds")]
     pub(crate) heartbeat_ms: u64,
     /// The longest random delay before an election when the connection to the leader has broken, or when a quorum is
     /// connected without a leader.
+    #[serde(deserialize_with = "milliseconds")]
     pub(crate) failover_ms: u64,
     /// How long running requests may take to finish when the node shuts down.
+    #[serde(deserialize_with = "milliseconds")]
     pub(crate) shutdown_ms: u64,
     /// How often a watch without events reports its progress, if the client wants that.
+    #[serde(deserialize_with = "milliseconds")]
     pub(crate) watch_progress_ms: u64,
 }
 
@@ -43,53 +50,77 @@ pub(crate) const REQUEST_BYTES: RangeInclusive<u64> = 1 << 10..=8 << 20;
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Limits {
     /// Largest request, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) request_bytes: u64,
     /// Operations in one transaction.
+    #[serde(deserialize_with = "count")]
     pub(crate) txn_operations: usize,
     /// Client connections. The limit on open files lowers it.
+    #[serde(deserialize_with = "count")]
     pub(crate) connections: usize,
     /// Concurrent requests on one connection.
+    #[serde(deserialize_with = "count")]
     pub(crate) requests_per_connection: usize,
     /// Concurrent commands in the whole node.
+    #[serde(deserialize_with = "count")]
     pub(crate) proposals: usize,
     /// Bytes of concurrent commands in the whole node.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) proposal_bytes: u64,
     /// Bytes of uncommitted commands in the leader's log.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) uncommitted_bytes: u64,
     /// Bytes of committed commands that are not applied.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) unapplied_bytes: u64,
     /// Applied log that stays in memory for slow followers, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) retain_log_bytes: u64,
     /// A checkpoint of the store begins after this many applied bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) checkpoint_bytes: Option<u64>,
     /// A snapshot is written when this many bytes of log were applied since the last one, but not before the log is as
     /// large as the next snapshot. `snapshot_entries` must be reached, too.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) snapshot_log_bytes: Option<u64>,
     /// A snapshot is written only after this many applied entries.
+    #[serde(deserialize_with = "count")]
     pub(crate) snapshot_entries: Option<u64>,
     /// Applied log that always stays on disk, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) keep_log_bytes: Option<u64>,
     /// How long the log on disk is kept for a member that does not answer, in seconds.
+    #[serde(deserialize_with = "seconds")]
     pub(crate) keep_log_seconds: u32,
     /// Concurrent reads in the whole node.
+    #[serde(deserialize_with = "count")]
     pub(crate) reads: usize,
     /// Bytes of snapshots sent to other nodes per second; 0 for no limit.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) snapshot_bytes_per_second: u64,
     /// Bytes of log verified in the background per second; 0 to turn it off.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) scrub_bytes_per_second: u64,
     /// The store's cache, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) cache_bytes: u64,
     /// Size of a log segment, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) segment_bytes: Option<u64>,
     /// Writes are refused while fewer than a quorum of voters have more free disk space than this, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) free_low_bytes: Option<u64>,
     /// The same for all commands, including deletes and compaction.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) free_critical_bytes: Option<u64>,
     /// Disk space reserved so that a node can start when its disk is full, in bytes.
+    #[serde(deserialize_with = "bytes")]
     pub(crate) ballast_bytes: Option<u64>,
     /// Older revisions are deleted every few minutes; 0 to keep all.
+    #[serde(deserialize_with = "count")]
     pub(crate) keep_revisions: u64,
     /// Revisions are deleted when they have been out of date for this long, in seconds; 0 to keep all.
+    #[serde(deserialize_with = "seconds")]
     pub(crate) keep_revisions_seconds: u64,
 }
 

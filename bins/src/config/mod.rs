@@ -20,7 +20,8 @@ use raft::core::NodeId;
 use serde::Deserialize;
 
 use crate::tls::TlsFiles;
-pub(crate) use addresses::{Addresses, MemberFlag, check_address, listen_addresses};
+use crate::units::in_file;
+pub(crate) use addresses::{Addresses, MemberFlag, Scheme, check_address, listen_addresses, split_url};
 use check::check_members;
 pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
@@ -41,12 +42,13 @@ pub(crate) enum ConfigError {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
+    #[serde(default, deserialize_with = "in_file::count")]
     id: Option<u64>,
     data_dir: Option<PathBuf>,
     peer_listen: Option<String>,
     client_listen: Option<String>,
     metrics_listen: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "in_file::boolean")]
     join: bool,
     #[serde(default)]
     members: Vec<MemberEntry>,
@@ -54,10 +56,11 @@ struct File {
     timeouts: Timeouts,
     #[serde(default)]
     limits: Limits,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "in_file::word::<_, StoreChoice, _>")]
     store: StoreChoice,
     #[serde(default)]
     tls: Tls,
+    #[serde(default, deserialize_with = "in_file::word::<_, LogFormat, _>")]
     log_format: Option<LogFormat>,
 }
 
@@ -74,14 +77,14 @@ pub(crate) struct Tls {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MemberEntry {
+    #[serde(deserialize_with = "in_file::count")]
     id: u64,
     peer: String,
     client: String,
 }
 
 /// The storage engine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum StoreChoice {
     /// The embedded database sled.
     #[default]
@@ -89,8 +92,7 @@ pub(crate) enum StoreChoice {
 }
 
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum LogFormat {
     /// Human-readable.
     #[default]
@@ -195,11 +197,7 @@ impl NodeConfig {
     pub(crate) fn load(path: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let file = match path {
             None => File::default(),
-            Some(path) => {
-                let text = std::fs::read_to_string(path)
-                    .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-                parse(path, &text)?
-            }
+            Some(path) => parse(path, &read_text(path)?)?,
         };
         Self::resolve(file, overrides)
     }
@@ -300,7 +298,26 @@ const TICK_MS: u64 = 10;
 /// Length of a node's tick.
 pub(crate) const TICK: Duration = Duration::from_millis(TICK_MS);
 
+/// Reads a configuration file in any usual encoding.
+pub(crate) fn read_text(path: &Path) -> Result<String, ConfigError> {
+    let text = std::fs::read(path)
+        .and_then(|bytes| Ok(kv::text::decode(&bytes)?.replace("\r\n", "\n").replace('\r', "\n")));
+    text.map_err(|source| ConfigError::Read { path: path.to_owned(), source })
+}
+
+/// Adds the quotes that TOML wants around values such as `64MiB`, `5s` and `yes`.
+fn with_quotes(text: &str) -> String {
+    let quoted = |line: &str| {
+        let (key, value) = line.split('#').next()?.split_once('=')?;
+        let value = value.trim();
+        let is_bare = !value.is_empty() && value.chars().all(|c| c.is_alphanumeric() || " .".contains(c));
+        (is_bare && line.parse::<toml::Table>().is_err()).then(|| format!("{key}= \"{value}\""))
+    };
+    text.lines().map(|line| quoted(line).unwrap_or_else(|| line.to_owned()) + "\n").collect()
+}
+
 fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
+    let text = &if text.parse::<toml::Table>().is_ok() { text.to_owned() } else { with_quotes(text) };
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         // Replaces serde's terms by those of a configuration file.

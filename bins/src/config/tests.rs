@@ -88,7 +88,7 @@ fn the_error_for_an_unknown_key_shows_its_line_and_the_valid_keys() {
 fn each_mistake_has_a_one_line_error() {
     let cases = [
         ("id = 1", "there are no members"),
-        ("id = \"one\"", "node.toml:1: invalid type"),
+        ("id = \"one\"", "node.toml:1: \"one\" is not a whole number"),
         ("id = ", "node.toml:1:"),
         (&GOOD.replace("id = 2\n[[", "[["), "the node has no id"),
         (&GOOD.replace("id = 2\n[[", "id = 9\n[["), "node 9 is not among the members (1, 2)"),
@@ -97,7 +97,7 @@ fn each_mistake_has_a_one_line_error() {
         (&GOOD.replace("10.0.0.1:23801", "10.0.0.2:23801"), "is listed twice among the members"),
         (&GOOD.replace("10.0.0.1:23801", "10.0.0.1"), "it must be HOST:PORT"),
         (&GOOD.replace("client = \"10.0.0.1:23800\"", ""), "missing key `client`"),
-        (&format!("store = \"rocks\"\n{GOOD}"), "unknown variant `rocks`"),
+        (&format!("store = \"rocks\"\n{GOOD}"), "unknown value `rocks`"),
         (&format!("peer_listen = \"a:1\"\nclient_listen = \"a:1\"\n{GOOD}"), "are both a:1"),
         (&format!("{GOOD}[timeouts]\nelection_ms = 100\n"), "at least three times"),
         (&format!("{GOOD}[limits]\nrequest_bytes = 1\n"), "limits.request_bytes is 1"),
@@ -131,4 +131,29 @@ fn each_mistake_has_a_one_line_error() {
 fn an_address_to_listen_on_can_be_named_twice() {
     let found = listen_addresses("http://h:1, http://h:1/,https://h:2").unwrap();
     assert_eq!(found.iter().map(|found| found.address).collect::<Vec<_>>(), ["h:1", "h:2"]);
+}
+
+#[test]
+fn a_file_means_the_same_however_it_was_typed_and_saved() {
+    let plain = "id = 1\njoin = true\nlog_format = \"json\"\n\
+                 members = [{ id = 1, peer = \"a:1\", client = \"a:2\" }, { id = 2, peer = \"b:1\", client = \"b:2\" }]\n\
+                 [timeouts]\nelection_ms = 5000\n\
+                 [limits]\ncache_bytes = 67108864\nsegment_bytes = 8388608\nkeep_log_seconds = 120\nreads = 10000\n";
+    let typed = "id = \"1\"\njoin = Yes\nlog_format = \"JSON\"\nstore = Sled\n\
+                 members = [{ id = 1, peer = \"http://a:1\", client = \" a:2\" }, { id = 2, peer = \"b:1\", client = \"b:2/\" }]\n\
+                 [timeouts]\nelection_ms = \"5s\"\n\
+                 [limits]\ncache_bytes = 64 MiB # more\nsegment_bytes = 8.388608e+06\nkeep_log_seconds = 2m\nreads = 1e4\n";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load = |bytes: &[u8]| {
+        std::fs::write(&file, bytes).unwrap();
+        NodeConfig::load(Some(file.path()), Overrides::default()).map_err(|error| error.to_string())
+    };
+    let expected = load(plain.as_bytes()).unwrap();
+    let windows = format!("\u{FEFF}{}", typed.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [typed.as_bytes(), windows.as_bytes(), &utf16] {
+        assert_eq!(load(bytes).unwrap(), expected);
+    }
+    let error = load(typed.replace("64 MiB", "64M").as_bytes()).unwrap_err();
+    assert!(error.contains(":9: \"64M\" is ambiguous"), "{error}");
 }

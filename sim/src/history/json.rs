@@ -41,10 +41,16 @@ pub enum Fault {
 
 impl History {
     /// Reads a history. Blank lines are skipped.
-    pub fn read(input: impl BufRead) -> Result<Self, ReadError> {
+    pub fn read(mut input: impl BufRead) -> Result<Self, ReadError> {
         let mut history = Self::default();
-        for (line, text) in (1..).zip(input.lines()) {
-            let read = text.map_err(Fault::from).and_then(|text| history.read_line(&text));
+        let mut bytes = Vec::new();
+        let text = input.read_to_end(&mut bytes).and_then(|_| kv::text::decode(&bytes));
+        let text = text.map_err(|error| {
+            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            ReadError { line: valid.matches('\n').count() as u64 + 1, fault: error.into() }
+        })?;
+        for (line, text) in (1..).zip(text.lines().flat_map(|line| line.split('\r'))) {
+            let read = history.read_line(text.trim_start_matches(kv::text::BYTE_ORDER_MARK));
             read.map_err(|fault| ReadError { line, fault })?;
         }
         Ok(history)
@@ -56,7 +62,7 @@ impl History {
         }
         let line = Line(serde_json::from_str(text)?);
         let process = line.field("process", "a whole number, 0 or greater", Value::as_u64)?;
-        match line.text("type", "invoke, ok, fail or info")? {
+        match line.text("type", "invoke, ok, fail or info")?.to_ascii_lowercase().as_str() {
             "invoke" => self.invoke(process, line.request()?),
             "fail" => self.fail(process),
             "info" => self.info(process),

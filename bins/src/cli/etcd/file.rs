@@ -1,28 +1,95 @@
 //! The configuration file of etcd, which is written in YAML. Its keys have the names of flags.
 
-use yaml_rust2::{Yaml, YamlLoader};
+use std::collections::BTreeMap;
+
+use clap::Command;
+use yaml_rust2::Yaml;
+use yaml_rust2::parser::{Event, EventReceiver, Parser};
+use yaml_rust2::scanner::TScalarStyle;
+use yaml_rust2::yaml::Hash;
+
+/// Builds the first document as etcd reads it. Unlike the library's loader, it lets the last of two equal keys win,
+/// merges the keys of `<<`, and ignores the case of keys.
+#[derive(Default)]
+struct Loader {
+    /// The lists and maps that have begun: the anchor of each, and its elements, or its keys and values in turn.
+    open: Vec<(usize, Vec<Yaml>)>,
+    anchors: BTreeMap<usize, Yaml>,
+    document: Option<Yaml>,
+}
+
+impl EventReceiver for Loader {
+    fn on_event(&mut self, event: Event) {
+        let (anchor, node) = match event {
+            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                return self.open.push((anchor, Vec::new()));
+            }
+            Event::SequenceEnd | Event::MappingEnd => {
+                let Some((anchor, nodes)) = self.open.pop() else { return };
+                (
+                    anchor,
+                    if event == Event::MappingEnd { Yaml::Hash(map(&nodes)) } else { Yaml::Array(nodes) },
+                )
+            }
+            Event::Scalar(text, TScalarStyle::Plain, anchor, _) if text.eq_ignore_ascii_case("null") => {
+                (anchor, Yaml::Null)
+            }
+            Event::Scalar(text, TScalarStyle::Plain, anchor, None) => (anchor, Yaml::from_str(&text)),
+            Event::Scalar(text, _, anchor, _) => (anchor, Yaml::String(text)),
+            Event::Alias(anchor) => (0, self.anchors.get(&anchor).cloned().unwrap_or(Yaml::BadValue)),
+            _ => return,
+        };
+        if anchor > 0 {
+            self.anchors.insert(anchor, node.clone());
+        }
+        match self.open.last_mut() {
+            Some((_, nodes)) => nodes.push(node),
+            None => self.document = Some(node),
+        }
+    }
+}
+
+fn map(keys_and_values: &[Yaml]) -> Hash {
+    let mut map = Hash::new();
+    for [key, value] in keys_and_values.as_chunks().0 {
+        let key = self::value("", key).unwrap_or_default().to_ascii_lowercase();
+        if key != "<<" {
+            map.insert(Yaml::String(key), value.clone());
+            continue;
+        }
+        let merged = value.as_vec().map_or(std::slice::from_ref(value), Vec::as_slice);
+        for (key, value) in merged.iter().filter_map(Yaml::as_hash).flatten() {
+            map.entry(key.clone()).or_insert_with(|| value.clone());
+        }
+    }
+    map
+}
 
 /// The flag for a key in a section of the file.
 fn flag_in(section: &str, key: &str) -> String {
     match (section, key) {
         ("client-transport-security", "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
+        ("client-transport-security", "crl-file") => format!("client-{key}"),
         ("client-transport-security", _) => key.to_owned(),
         ("peer-transport-security", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
         ("peer-transport-security", _) => format!("peer-{key}"),
         ("socket-options", _) => format!("socket-{key}"),
+        ("discovery-config", _) => format!("discovery-{}", key.trim_start_matches("discovery-")),
         _ => format!("{section}-{key}"),
     }
 }
 
 /// The value of a flag; empty if it is not set.
 fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
+    // In the file, times are numbers of nanoseconds.
+    let unit = if flag.ends_with("watch-progress-notify-interval") { "ns" } else { "" };
     match yaml {
         Yaml::Null => Ok(String::new()),
-        Yaml::String(text) | Yaml::Real(text) => Ok(text.clone()),
+        // A block of text ends with a line break.
+        Yaml::String(text) => Ok(text.trim_end_matches('\n').to_owned()),
         Yaml::Boolean(value) => Ok(value.to_string()),
-        // In the file, times are numbers of nanoseconds.
-        Yaml::Integer(value) if flag.ends_with("watch-progress-notify-interval") => Ok(format!("{value}ns")),
-        Yaml::Integer(value) => Ok(value.to_string()),
+        Yaml::Real(value) => Ok(format!("{value}{unit}")),
+        Yaml::Integer(value) => Ok(format!("{value}{unit}")),
         Yaml::Array(items) => {
             let items: Result<Vec<_>, _> = items.iter().map(|item| value(flag, item)).collect();
             Ok(items?.join(","))
@@ -31,38 +98,86 @@ fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
     }
 }
 
-/// The flags that mean the same as the text of a configuration file. Keys without a value are left out.
-pub(crate) fn flags(text: &str) -> Result<Vec<String>, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|error| error.to_string())?;
-    let Some(document) = documents.first().filter(|document| !document.is_null()) else {
-        return Ok(Vec::new());
-    };
-    let name = |key: &Yaml| key.as_str().map(str::to_owned).ok_or("a key is not a name");
-    let mut flags = Vec::new();
-    let mut add = |flag: &str, yaml: &Yaml| {
-        let value = value(flag, yaml)?;
-        if !value.is_empty() {
-            flags.push(format!("--{flag}={value}"));
+/// What a configuration file says.
+#[derive(Debug, Default)]
+pub(crate) struct FileFlags {
+    /// The flags that mean the same. Keys without a value are left out.
+    pub(crate) flags: Vec<String>,
+    /// The keys that are no flags. etcd ignores them, so files keep those of older versions.
+    pub(crate) unknown_keys: Vec<String>,
+}
+
+/// Reads the text of a configuration file. `serve` has the flags that it can set.
+pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
+    let mut loader = Loader::default();
+    // The library wants a space after a colon, and etcd also takes a tab.
+    Parser::new_from_str(&text.replace(":\t", ": \t"))
+        .load(&mut loader, false)
+        .map_err(|error| error.to_string())?;
+    let mut file = FileFlags::default();
+    let Some(document) = loader.document.filter(|document| !document.is_null()) else { return Ok(file) };
+    let mut known = super::flags_of_etcd(serve);
+    known.extend(["id", "member", "peer-listen", "client-listen"].map(str::to_owned));
+    let mut add = |key: String, flag: &str, yaml: &Yaml| {
+        let value = value(flag, yaml);
+        if value.as_ref().is_ok_and(String::is_empty) {
+            return Ok(());
+        }
+        if known.contains(flag) {
+            file.flags.push(format!("--{flag}={}", value?));
+        } else {
+            file.unknown_keys.push(key);
         }
         Ok::<_, String>(())
     };
     for (key, yaml) in document.as_hash().ok_or("it must have lines like `name: infra0`")? {
-        let key = name(key)?;
-        match yaml {
-            Yaml::Hash(section) => {
-                for (inner, yaml) in section {
-                    add(&flag_in(&key, &name(inner)?), yaml)?;
-                }
-            }
-            _ => add(&key, yaml)?,
+        let key = key.as_str().unwrap_or_default();
+        let Yaml::Hash(section) = yaml else {
+            add(key.to_owned(), key, yaml)?;
+            continue;
+        };
+        for (inner, yaml) in section {
+            let inner = inner.as_str().unwrap_or_default();
+            add(format!("{key}.{inner}"), &flag_in(key, inner), yaml)?;
         }
     }
-    Ok(flags)
+    Ok(file)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    fn flags(text: &str) -> Result<Vec<String>, String> {
+        super::flags(text, &crate::cli::serve_command()).map(|file| file.flags)
+    }
+
+    #[test]
+    fn a_file_is_read_as_leniently_as_etcd_reads_it() {
+        let text = "
+files: &files {cert-file: c, key-file: k, old: {a: [{}]}}
+name: first
+Name:\tsecond
+wal-dir: NULL
+user: etcd
+7: seven
+peer-transport-security:
+  key-file: own
+  <<: *files
+initial-cluster: >
+  a=http://a:1,
+  b=http://b:1
+---
+name: third
+";
+        let file = super::flags(text, &crate::cli::serve_command()).unwrap();
+        let cluster = "--initial-cluster=a=http://a:1, b=http://b:1";
+        assert_eq!(file.flags, ["--name=second", "--peer-cert-file=c", "--peer-key-file=own", cluster]);
+        assert!(
+            ["user", "7", "peer-transport-security.old"]
+                .iter()
+                .all(|key| file.unknown_keys.contains(&(*key).into()))
+        );
+        assert_eq!(flags("{\r\n\t\"name\": \"json\"\r\n}").unwrap(), ["--name=json"]);
+    }
 
     #[test]
     fn keys_are_flags() {

@@ -3,7 +3,7 @@
 use clap::Args;
 use etcd::HttpOptions;
 
-use super::go_bool;
+use crate::units;
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct HttpArgs {
@@ -11,7 +11,7 @@ pub(super) struct HttpArgs {
     #[arg(long, value_name = "URL")]
     pub(super) listen_client_http_urls: Option<String>,
     /// Serve the API as JSON and over WebSocket, too [default: true]
-    #[arg(long, value_parser = go_bool, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     enable_grpc_gateway: Option<bool>,
     /// The origins whose web pages may read answers [default: *]
     #[arg(long, value_parser = origins, value_name = "URL,..")]
@@ -26,7 +26,7 @@ pub(super) struct HttpArgs {
 struct Allowed(Vec<String>);
 
 fn allowed(text: &str, item: impl Fn(&str) -> Result<String, String>) -> Result<Allowed, String> {
-    let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let items = units::items(text);
     if items.clone().any(|item| item == "*") {
         return Ok(Allowed::default());
     }

@@ -5,6 +5,8 @@ use clap::builder::ValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
+use crate::units;
+
 /// Flags that are accepted with any value, and why they change nothing.
 const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     (
@@ -51,7 +53,12 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     ("the cost is fixed", &["bcrypt-cost"]),
     ("the first election does not wait", &["initial-election-tick-advance"]),
     ("the limit is fixed", &["max-concurrent-streams"]),
-    ("the log goes to stderr", &["enable-log-rotation", "log-outputs", "log-rotation-config-json"]),
+    ("--log-level sets the level", &["debug", "log-package-levels"]),
+    ("clients are served from the start", &["experimental-wait-cluster-ready-timeout"]),
+    (
+        "the log goes to stderr",
+        &["enable-log-rotation", "log-output", "log-outputs", "log-rotation-config-json"],
+    ),
     ("the log is in the data directory", &["wal-dir"]),
     (
         "the log is kept for each follower while that is cheaper than a snapshot",
@@ -77,7 +84,14 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     ),
     ("there are no such features", &["feature-gates"]),
     ("there is no Go runtime to profile", &["enable-pprof"]),
-    ("there is no bbolt", &["backend-bbolt-freelist-type", "experimental-txn-mode-write-with-shared-buffer"]),
+    (
+        "there is no bbolt",
+        &[
+            "backend-bbolt-freelist-type",
+            "experimental-backend-bbolt-freelist-type",
+            "experimental-txn-mode-write-with-shared-buffer",
+        ],
+    ),
     (
         "there is no discovery",
         &[
@@ -87,7 +101,9 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
             "discovery-insecure-transport",
             "discovery-keepalive-time",
             "discovery-keepalive-timeout",
+            "discovery-proxy",
             "discovery-request-timeout",
+            "discovery-srv-name",
         ],
     ),
     (
@@ -131,19 +147,14 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     ("writes stop when the disk is nearly full", &["quota-backend-bytes"]),
 ];
 
-/// How Go writes `false`.
-const FALSE: &[&str] = &["false", "0", "f", "F", "FALSE", "False"];
-
-/// Flags that are accepted only with a value that turns them off: those values, and what to do instead.
-const ONLY_OFF: &[(&[&str], &str, &[&str])] = &[
+/// Flags that are accepted only when they are turned off, and what to do instead.
+const ONLY_OFF: &[(&str, &[&str])] = &[
     (
-        FALSE,
         "it is not supported; start a new cluster from a backup, with `raftkv snapshot restore`",
         &["force-new-cluster"],
     ),
-    (&["off"], "there is no proxy", &["proxy"]),
+    ("there is no proxy", &["proxy"]),
     (
-        &[],
         "there is no discovery; list the members with --initial-cluster",
         &[
             "discovery",
@@ -152,19 +163,21 @@ const ONLY_OFF: &[(&[&str], &str, &[&str])] = &[
             "discovery-endpoints",
             "discovery-key",
             "discovery-password",
-            "discovery-proxy",
             "discovery-srv",
-            "discovery-srv-name",
             "discovery-token",
             "discovery-user",
         ],
     ),
 ];
 
-/// Accepts nothing and the values in `off`.
-fn only(off: &'static [&'static str], otherwise: &'static str) -> ValueParser {
+/// Accepts an empty value, and those that mean false.
+fn only_off(otherwise: &'static str) -> ValueParser {
     ValueParser::new(move |text: &str| {
-        if text.is_empty() || off.contains(&text) { Ok(text.to_owned()) } else { Err(otherwise) }
+        if text.is_empty() || units::boolean(text) == Ok(false) {
+            Ok(text.to_owned())
+        } else {
+            Err(otherwise)
+        }
     })
 }
 
@@ -180,10 +193,10 @@ impl Args for WithoutEffect {
         for flag in WITHOUT_EFFECT.iter().flat_map(|(_, flags)| *flags) {
             command = command.arg(arg(flag));
         }
-        for (off, otherwise, flags) in ONLY_OFF {
+        for (otherwise, flags) in ONLY_OFF {
             for flag in *flags {
                 command =
-                    command.arg(arg(flag).default_missing_value("true").value_parser(only(off, otherwise)));
+                    command.arg(arg(flag).default_missing_value("true").value_parser(only_off(otherwise)));
             }
         }
         command
