@@ -120,7 +120,11 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
         client_scheme: if config.tls.clients.is_some() { "https" } else { "http" },
         progress_interval: std::time::Duration::from_millis(config.timeouts.watch_progress_ms),
     };
-    server.front_end = Some(etcd::restricted_front_end(options, config.http.clone(), metrics));
+    let (front_end, auth) = (etcd::restricted_front_end(options, config.http.clone(), metrics), config.auth);
+    server.front_end = Some(Arc::new(move |api| {
+        api.set_auth_settings(auth);
+        front_end(api)
+    }));
     let data_dir = config.data_dir.clone();
     server.process = ProcessMetrics {
         cpu_us: Some(cpu_us),

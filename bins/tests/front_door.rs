@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use common::single::{Single, http};
-use common::{PATIENCE, code, patient, raftkv, run};
+use common::{PATIENCE, code, eventually, patient, raftkv, run};
 use etcd::proto::etcdserverpb::RangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 
@@ -145,4 +145,23 @@ fn under_the_name_etcd_it_is_a_server_that_notifies_an_abstract_socket() {
     assert_eq!(&notice, b"READY=1");
     let txn = raftkv(&patient(&["txn", "--endpoints", &format!("http://{}", node.client)]), "\u{FEFF}{}");
     assert_eq!(common::stdout(&txn), "SUCCESS\n");
+}
+
+#[test]
+fn the_flags_for_tokens_and_passwords_take_effect() {
+    let node = Single::started(&["--auth-token=jwt,priv-key=/key,ttl=1s", "--bcrypt-cost=5"]);
+    let root = r#"{"name":"root","password":"pw","user":"root","role":"root"}"#;
+    for path in ["auth/user/add", "auth/user/grant", "auth/enable"] {
+        assert_eq!(node.post(path, "", root).status, 200);
+    }
+    let answer: serde_json::Value =
+        serde_json::from_str(&node.post("auth/authenticate", "", root).body).unwrap();
+    let token = format!("Authorization: {}\r\n", answer["token"].as_str().unwrap());
+    run(eventually("the token ends although it is used", || async {
+        node.post("kv/range", &token, KEY).status == 401
+    }));
+    assert!(node.log().contains("no effect: priv-key"), "{}", node.log());
+    let segments = std::fs::read_dir(node.path("data/logs")).unwrap();
+    let mut logs = segments.filter_map(|segment| std::fs::read(segment.unwrap().path()).ok());
+    assert!(logs.any(|log| log.windows(7).any(|bytes| bytes.starts_with(b"$2") && bytes.ends_with(b"$05$"))));
 }

@@ -3,6 +3,7 @@
 //! They set the same settings as the configuration file. A variable is the flag of the same name, if that is not given:
 //! `ETCD_DATA_DIR` stands for `--data-dir`.
 
+mod auth;
 mod file;
 mod http;
 mod inert;
@@ -21,6 +22,7 @@ use crate::config::{
     Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES, TICK, Tls, check_address, split_url,
 };
 use crate::units;
+use auth::AuthArgs;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
@@ -94,6 +96,8 @@ pub(crate) struct EtcdArgs {
     log_level: Option<String>,
     #[command(flatten)]
     tls: TlsArgs,
+    #[command(flatten)]
+    auth: AuthArgs,
     #[command(flatten)]
     http: HttpArgs,
     #[command(flatten)]
@@ -231,6 +235,7 @@ impl EtcdArgs {
         if let Some(bytes) = self.max_request_bytes.filter(|bytes| possible_request_bytes(*bytes) != *bytes) {
             tracing::warn!("--max-request-bytes is {bytes}, but {} is used", possible_request_bytes(bytes));
         }
+        self.auth.warn();
         self.tls.warn(tls);
     }
 
@@ -246,6 +251,7 @@ impl EtcdArgs {
         let settings = Overrides {
             log_level: self.log_level.clone(),
             http_listen: self.http.listen_client_http_urls.clone(),
+            auth: self.auth.settings(),
             http: self.http.options(),
             metrics_listen: self.listen_metrics_urls.clone(),
             heartbeat_ms: self
@@ -405,7 +411,7 @@ mod tests {
         }
     }
 
-    fn config(line: &str) -> Result<NodeConfig, String> {
+    pub(super) fn config(line: &str) -> Result<NodeConfig, String> {
         config_of(line, None)
     }
 

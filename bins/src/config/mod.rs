@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcd::HttpOptions;
+use kv::auth::AuthSettings;
 use kv::server::AutoCompaction;
 use raft::core::NodeId;
 use serde::Deserialize;
@@ -122,6 +123,7 @@ pub(crate) struct Overrides {
     /// More addresses for clients, where only HTTP is served.
     pub(crate) http_listen: Option<String>,
     pub(crate) http: HttpOptions,
+    pub(crate) auth: AuthSettings,
     pub(crate) members: Vec<MemberFlag>,
     pub(crate) join: bool,
     pub(crate) log_format: Option<LogFormat>,
@@ -180,6 +182,7 @@ pub(crate) struct NodeConfig {
     /// Where only metrics and other pages for operators are served.
     pub(crate) metrics_listen: Option<String>,
     pub(crate) http: HttpOptions,
+    pub(crate) auth: AuthSettings,
     pub(crate) members: BTreeMap<NodeId, Addresses>,
     /// Whether to join an existing cluster instead of forming one.
     pub(crate) join: bool,
@@ -228,6 +231,7 @@ impl NodeConfig {
             client_listen: flags.client_listen.or(file.client_listen).unwrap_or_else(|| own.client.clone()),
             metrics_listen: flags.metrics_listen.or(file.metrics_listen),
             http: flags.http,
+            auth: flags.auth,
             members,
             join: flags.join || file.join,
             timeouts,

@@ -49,8 +49,6 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
         &["downgrade-check-time", "experimental-downgrade-check-time", "next-cluster-version-compatible"],
     ),
     ("silent clients are probed after a minute", &["grpc-keepalive-interval", "grpc-keepalive-timeout"]),
-    ("the cluster stores its tokens itself", &["auth-token", "auth-token-ttl"]),
-    ("the cost is fixed", &["bcrypt-cost"]),
     ("the first election does not wait", &["initial-election-tick-advance"]),
     ("the limit is fixed", &["max-concurrent-streams"]),
     ("--log-level sets the level", &["debug", "log-package-levels"]),

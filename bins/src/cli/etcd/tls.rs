@@ -17,8 +17,8 @@ pub(super) struct TlsArgs {
     /// Likewise between members. They do not check who the others are
     #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     peer_auto_tls: Option<bool>,
-    /// How long these certificates are valid [default: 1]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(0..=100), value_name = "YEARS")]
+    /// How long these certificates are valid, at most 100 years [default: 1]
+    #[arg(long, value_parser = units::count::<u32>, value_name = "YEARS")]
     self_signed_cert_validity: Option<u32>,
     /// The certificate for clients
     #[arg(long, value_name = "FILE")]
@@ -104,7 +104,7 @@ impl TlsArgs {
             |wanted: Option<bool>, given: Option<TlsFiles>, whom: &str| match (&given, &others.data_dir) {
                 (None, Some(data_dir)) if wanted == Some(true) => {
                     let path = |name: &str| Some(data_dir.join("fixtures").join(whom).join(name));
-                    let self_signed_years = Some(self.self_signed_cert_validity.unwrap_or(1).max(1));
+                    let self_signed_years = Some(self.self_signed_cert_validity.unwrap_or(1).clamp(1, 100));
                     Ok(Some(TlsFiles {
                         cert: path("cert.pem"),
                         key: path("key.pem"),
@@ -175,8 +175,11 @@ impl TlsArgs {
         }
     }
 
-    /// Warns of certificates that are not used.
+    /// Warns of settings that are not used.
     pub(super) fn warn(&self, tls: &Tls) {
+        if self.cipher_suites.is_some() && *tls == Tls::default() {
+            tracing::warn!("--cipher-suites has no effect: no connection uses TLS");
+        }
         for (wanted, files, whom) in [
             (self.cert_file.is_some() || self.auto_tls == Some(true), &tls.clients, "clients"),
             (self.peer_cert_file.is_some() || self.peer_auto_tls == Some(true), &tls.peers, "members"),
