@@ -14,6 +14,9 @@
 //! | `snapshots` | a snapshot, with damage; or a whole file | rejected, or the original state; installing never panics |
 //! | `core` | inputs of one member, and messages of its peers | invariants hold; a refused message changes nothing |
 //!
+//! The targets `json`, `http2` and `etcd_backups` are in `kv/etcd/src/fuzz.rs`, beside the private parsers that they
+//! call. The tests of that crate run their corpus.
+//!
 //! `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test fuzz_corpus` writes the seeds of the corpus.
 
 mod commands;

@@ -245,23 +245,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-
-    /// Returns the bytes that the server reads if `sent` arrives in pieces of `piece` bytes.
-    fn received(sent: &[u8], piece: usize) -> Vec<u8> {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async {
-            let (mut client, server) = tokio::io::duplex(piece);
-            let mut server = repaired(Box::new(server));
-            let mut received = Vec::new();
-            let sending = async {
-                client.write_all(sent).await.unwrap();
-                drop(client);
-            };
-            futures_util::future::join(sending, async { server.read_to_end(&mut received).await.unwrap() })
-                .await;
-            received
-        })
-    }
+    use crate::fuzz::received;
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = u32::try_from(payload.len()).unwrap().to_be_bytes();

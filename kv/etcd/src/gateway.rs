@@ -275,7 +275,7 @@ async fn encode(kind: MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
 }
 
 /// Takes the next message from gRPC's framing, if it is complete.
-fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
+pub(crate) fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
     let length = bytes.get(1..PREFIX_BYTES)?.try_into().ok().map(u32::from_be_bytes)? as usize;
     if bytes.len() < PREFIX_BYTES + length {
         return None;

@@ -29,6 +29,9 @@ pub mod database;
 mod deadline;
 mod election;
 mod error;
+#[cfg(any(test, feature = "fuzz"))]
+#[doc(hidden)]
+pub mod fuzz;
 mod gateway;
 mod head_timeout;
 mod header;

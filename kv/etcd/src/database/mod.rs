@@ -19,6 +19,8 @@
 use crate::proto::authpb;
 
 mod export;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod import;
 mod pages;
 mod reader;

@@ -22,6 +22,8 @@ pub(super) struct Database {
     pub(super) path: PathBuf,
     file: Box<dyn File>,
     header: Header,
+    /// How many pages the file holds, whatever its header says.
+    pages: u64,
 }
 
 /// The content of a header.
@@ -123,7 +125,8 @@ impl Database {
         let headers = [first, second].into_iter().filter_map(|page| Header::parse(&page));
         let header = headers.max_by_key(|header| header.transaction);
         let header = header.ok_or_else(|| damaged(path, 0, "it has no valid header"))?;
-        Ok(Self { path: path.to_owned(), file, header })
+        let pages = file.len().map_err(at)? / header.page_bytes;
+        Ok(Self { path: path.to_owned(), file, header, pages })
     }
 
     pub(super) fn file(&self) -> &dyn File {
@@ -139,6 +142,9 @@ impl Database {
         let pages = u64::from(u32_at(&head, 12).unwrap_or_default()) + 1;
         if id.saturating_add(pages) > self.header.pages || u64_at(&head, 0) != Some(id) {
             return Err(wrong("another page was expected"));
+        }
+        if id.saturating_add(pages) > self.pages {
+            return Err(wrong("the file ends early"));
         }
         let bytes = usize::try_from(pages * self.header.page_bytes);
         let mut page = vec![0; bytes.map_err(|_| wrong("a page is too large"))?];
@@ -168,7 +174,7 @@ impl Database {
     }
 
     fn pairs_from(&self, root: Option<Page>) -> Pairs<'_> {
-        Pairs { database: self, open: root.into_iter().map(|page| (page, 0)).collect() }
+        Pairs { database: self, open: root.into_iter().map(|page| (page, 0)).collect(), visited: 0 }
     }
 
     /// All pairs of a bucket in order. There are none if the bucket does not exist.
@@ -196,6 +202,8 @@ pub(super) struct Pairs<'a> {
     database: &'a Database,
     /// The pages from the root to the current leaf, each with the number of its next element.
     open: Vec<(Page, usize)>,
+    /// How many pages were read. In a tree, that is at most once each.
+    visited: u64,
 }
 
 impl Pairs<'_> {
@@ -214,7 +222,16 @@ impl Pairs<'_> {
         match element {
             Element::Pair(pair) => Ok(Some(pair)),
             Element::Page(id) => {
-                self.open.push((self.database.page(id)?, 0));
+                let page = self.database.page(id)?;
+                self.visited += page.bytes.len() as u64 / self.database.header.page_bytes;
+                if self.visited > self.database.pages {
+                    return Err(damaged(
+                        &self.database.path,
+                        page.at,
+                        "a page is in the tree more than once",
+                    ));
+                }
+                self.open.push((page, 0));
                 Ok(None)
             }
         }

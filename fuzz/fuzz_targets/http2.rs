@@ -1,0 +1,6 @@
+//! See `kv/etcd/src/fuzz.rs`.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    etcd::fuzz::http2(bytes);
+});
