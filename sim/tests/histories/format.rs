@@ -68,3 +68,14 @@ fn unusual_strings_survive_writing_and_reading() {
     history.write(&mut written).unwrap();
     assert_eq!(History::read(&written[..]).unwrap().operations(), history.operations());
 }
+
+#[test]
+fn a_history_means_the_same_however_it_was_saved() {
+    let expected = History::read(format!("{PUT}\n{OK}").as_bytes()).unwrap();
+    // Files that were joined have a byte order mark each.
+    let windows = format!("\u{FEFF}{PUT}\r\n\u{FEFF}{}\r\n", OK.replace("ok", "OK"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [windows.as_bytes(), &utf16, format!("{PUT}\r{OK}").as_bytes()] {
+        assert_eq!(History::read(bytes).unwrap().operations(), expected.operations());
+    }
+}
