@@ -23,7 +23,16 @@ pub trait Blocking: Send + Sync + 'static {
     /// Creates a worker. `name` says what it is for (`wal`, `apply`, `checkpoint`, `reads`). It names the thread, and
     /// selects the delays in simulation.
     fn worker(&self, name: &'static str) -> Arc<dyn Worker>;
+
+    /// Use [`worker`](Self::worker).
+    #[deprecated(since = "0.2.0", note = "renamed to `worker`")]
+    fn lane(&self, name: &'static str) -> Arc<dyn Worker> {
+        self.worker(name)
+    }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `Worker`")]
+pub use Worker as Lane;
 
 /// A [`Blocking`] that several parts of a node share.
 pub type SharedBlocking = Arc<dyn Blocking>;

@@ -118,11 +118,7 @@ pub enum IdentityError {
         what: &'static str,
     },
     /// Another version of this program wrote the file.
-    #[error(
-        "identity file {} has format version {found}, but this program supports {FORMAT}: use the version that wrote \
-         it, or a newer one",
-        path.display()
-    )]
+    #[error("identity file {} {}", path.display(), crate::release::unknown_format(*found, FORMAT))]
     Format {
         /// The file.
         path: PathBuf,
@@ -444,6 +440,11 @@ mod tests {
         let now: String = encode(&formed()).iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(now, hex, "the format changed without a new version");
         assert_eq!(decode(&file(), &bytes).unwrap(), formed());
+    }
+
+    #[test]
+    fn the_identity_of_a_restored_member_does_not_change() {
+        crate::golden_bytes::check_with("identity-1", |identity| encode(&identity));
     }
 
     #[test]

@@ -24,7 +24,11 @@
 
 pub mod core;
 mod coverage;
+#[cfg(all(test, feature = "node"))]
+#[path = "../tests/common/golden_bytes.rs"]
+mod golden_bytes;
 mod mutants;
+mod renamed;
 
 #[cfg(feature = "node")]
 pub mod blocking;
@@ -35,6 +39,9 @@ pub mod codec;
 #[cfg(feature = "node")]
 pub mod disk;
 #[cfg(feature = "node")]
+#[deprecated(since = "0.2.0", note = "renamed to `node`")]
+pub mod driver;
+#[cfg(feature = "node")]
 pub mod formation;
 #[cfg(feature = "node")]
 pub mod identity;
@@ -44,6 +51,8 @@ pub mod machine;
 pub mod net;
 #[cfg(feature = "node")]
 pub mod node;
+#[cfg(feature = "node")]
+mod release;
 #[cfg(feature = "node")]
 pub mod snapshot;
 #[cfg(feature = "node")]

@@ -212,6 +212,13 @@ pub trait StateMachine: Send + 'static {
     /// Hashes of the state, if the state machine keeps any. Nodes compare them, and a node that differs from a quorum
     /// stops. Called once, at the start.
     fn state_hashes(&self) -> Option<Arc<StateHashes>> {
+        #[expect(deprecated, reason = "a state machine may implement the method under its old name")]
+        self.hash_trail()
+    }
+
+    /// Use [`state_hashes`](Self::state_hashes).
+    #[deprecated(since = "0.2.0", note = "renamed to `state_hashes`")]
+    fn hash_trail(&self) -> Option<Arc<StateHashes>> {
         None
     }
 
@@ -233,6 +240,10 @@ pub trait StateMachine: Send + 'static {
     /// start faster. A last checkpoint comes before it, if there are [unsaved bytes](Self::unsaved_bytes).
     fn close(&mut self) {}
 }
+
+/// Use [`StateHashes`].
+#[deprecated(since = "0.2.0", note = "renamed to `StateHashes`")]
+pub type HashTrail = StateHashes;
 
 /// How many hashes are remembered.
 const HASHES_MAX: usize = 1 << 16;

@@ -147,6 +147,14 @@ pub trait Disk: Send + Sync + 'static {
         self.remove_file(path)
     }
 
+    /// Removes an empty directory. Durable only after [`sync_dir`](Self::sync_dir). By default the directory stays.
+    ///
+    /// # Errors
+    /// As the operating system reports them.
+    fn remove_dir(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Makes the names in a directory durable.
     ///
     /// # Errors
@@ -168,3 +176,22 @@ pub trait Disk: Send + Sync + 'static {
 
 /// A shared disk.
 pub type SharedDisk = Arc<dyn Disk>;
+
+/// Removes a directory with everything in it, if it exists. Not durable, and not atomic.
+///
+/// # Errors
+/// As the operating system reports them.
+pub fn remove_tree(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    if !disk.exists(dir)? {
+        return Ok(());
+    }
+    for name in disk.list(dir)? {
+        let path = dir.join(name);
+        if let Err(error) = disk.remove_file(&path) {
+            // The error for a directory differs between systems.
+            disk.list(&path).map_err(|_| error)?;
+            remove_tree(disk, &path)?;
+        }
+    }
+    disk.remove_dir(dir)
+}

@@ -128,6 +128,10 @@ impl Disk for RealDisk {
         fs::remove_file(path)
     }
 
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        fs::remove_dir(path)
+    }
+
     /// Frees the file in parts. While a file system frees much space at once, every sync waits, also that of the log.
     fn remove_large_file(&self, path: &Path) -> io::Result<()> {
         let file = fs::OpenOptions::new().write(true).open(path);

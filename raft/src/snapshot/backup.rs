@@ -83,6 +83,24 @@ pub fn verify_backup(disk: &SharedDisk, path: &Path) -> Result<SnapshotLabel, Sn
     Ok(label)
 }
 
+/// Use [`open_backup`].
+///
+/// # Errors
+/// As there.
+#[deprecated(since = "0.2.0", note = "renamed to `open_backup`")]
+pub fn open_loose(disk: &SharedDisk, path: &Path) -> Result<(SnapshotLabel, SnapshotReader), SnapshotError> {
+    open_backup(disk, path)
+}
+
+/// Use [`verify_backup`].
+///
+/// # Errors
+/// As there.
+#[deprecated(since = "0.2.0", note = "renamed to `verify_backup`")]
+pub fn verify_loose(disk: &SharedDisk, path: &Path) -> Result<SnapshotLabel, SnapshotError> {
+    verify_backup(disk, path)
+}
+
 /// Identifies the backup that a cluster was restored from. All members that form the cluster must have the same one:
 /// equal origins mean equal bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

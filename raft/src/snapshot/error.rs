@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::format::Fault;
+use super::format::{Fault, VERSION};
 use crate::core::LogId;
 
 /// A snapshot cannot be written, read or accepted.
@@ -31,10 +31,7 @@ pub enum SnapshotError {
         reason: String,
     },
     /// The file has a format that this build does not support.
-    #[error(
-        "{} has format version {found}, which this build does not support; use the build that wrote it",
-        .path.display()
-    )]
+    #[error("{} {}", .path.display(), crate::release::unknown_format(*.found, VERSION))]
     UnknownFormat {
         /// The file.
         path: PathBuf,
@@ -74,10 +71,10 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Whether the file was readable, but its content is invalid.
+    /// Whether the file was readable, but its content is invalid. An unknown format is not damage.
     #[must_use]
     pub const fn is_damage(&self) -> bool {
-        matches!(self, Self::Corrupt { .. } | Self::UnknownFormat { .. })
+        matches!(self, Self::Corrupt { .. })
     }
 
     pub(super) fn in_file(fault: Fault, path: &Path, offset: u64, expected: u128) -> Self {
@@ -114,6 +111,7 @@ impl From<SnapshotError> for io::Error {
     fn from(error: SnapshotError) -> Self {
         let kind = match &error {
             SnapshotError::Io { source, .. } => source.kind(),
+            SnapshotError::UnknownFormat { .. } => io::ErrorKind::Unsupported,
             _ => io::ErrorKind::InvalidData,
         };
         Self::new(kind, error)

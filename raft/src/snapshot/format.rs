@@ -23,7 +23,7 @@ pub(super) const FRAME_HEAD_BYTES: usize = 17;
 /// The length of the footer frame.
 pub(super) const FOOTER_BYTES: usize = FRAME_HEAD_BYTES + 12;
 
-const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 1;
 const MAGIC: [u8; 8] = *b"raftkvSN";
 const KIND_HEADER: u8 = 1;
 const KIND_DATA: u8 = 2;

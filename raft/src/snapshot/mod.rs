@@ -38,6 +38,8 @@ use crate::core::{Index, LogId, SnapshotMeta};
 use crate::disk::{OpenMode, SharedDisk};
 
 pub use backup::{FrameCheck, NO_CLUSTER, Origin, SnapshotLabel, open_backup, restore_dir, verify_backup};
+#[expect(deprecated, reason = "their old paths")]
+pub use backup::{open_loose, verify_loose};
 pub use error::SnapshotError;
 pub use reader::{ChunkReader, SnapshotReader};
 pub use writer::{SnapshotReceiver, SnapshotWriter};
@@ -377,6 +379,20 @@ impl Folder {
         state.replaced = used;
         unused
     }
+}
+
+/// Refuses a snapshot in `dir` that has an unknown format. Changes nothing, and leaves all other faults to
+/// [`SnapshotDir::open`].
+pub(crate) fn check_format(disk: &SharedDisk, dir: &Path) -> Result<(), SnapshotError> {
+    if !disk.exists(dir).during("access", dir)? {
+        return Ok(());
+    }
+    for name in disk.list(dir).during("list", dir)?.iter().filter(|name| name.ends_with(SUFFIX)) {
+        if let Err(error @ SnapshotError::UnknownFormat { .. }) = open_backup(disk, &dir.join(name)) {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 fn name_of(last: LogId) -> String {

@@ -5,6 +5,14 @@ use std::path::{Path, PathBuf};
 
 use super::{Fault, WalIdentity};
 
+fn unknown_format(found: u32, known: u32) -> String {
+    if found == known {
+        return "was written by raftkv 0.1.0 (fc3e643); start its node with this release, which upgrades it"
+            .to_owned();
+    }
+    crate::release::unknown_format(found, known)
+}
+
 /// The log cannot be opened, or can no longer be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
@@ -59,11 +67,9 @@ pub enum WalError {
         /// This node.
         expected: WalIdentity,
     },
-    /// The log has a format that this build does not support.
-    #[error(
-        "{} has format version {found}, but this build supports {known}; use the build that wrote it",
-        .path.display()
-    )]
+    /// The log has a format that this build does not support. If both versions are equal, it is the log of fc3e643,
+    /// whose segments have no configurations: see [`StoredLog`](super::StoredLog).
+    #[error("{} {}", .path.display(), unknown_format(*.found, *.known))]
     UnknownFormat {
         /// The file.
         path: PathBuf,

@@ -124,9 +124,26 @@ pub(super) struct Files {
     pub(super) damaged_headers: Vec<DamagedHeader>,
     /// Whether the last process closed the log without having found damage.
     pub(super) was_closed: bool,
+    /// Whether segments without a configuration are accepted where there should be one.
+    pub(super) may_lack_configurations: bool,
 }
 
 impl Files {
+    /// Opens the segments in `dir` for reading. There are none if it does not exist.
+    pub(super) fn read(disk: &SharedDisk, dir: &Path) -> Result<Self, WalError> {
+        let mut files = Self::default();
+        if !disk.exists(dir).during("access", dir)? {
+            return Ok(files);
+        }
+        for name in disk.list(dir).during("list", dir)? {
+            let Some(sequence) = sequence_of(&name) else { continue };
+            let path = dir.join(name);
+            let file = disk.open(&path, OpenMode::Read).during("open", &path)?;
+            files.add(path, sequence, file)?;
+        }
+        Ok(files)
+    }
+
     /// Reads the header and the configuration of the segment at `path`.
     pub(super) fn add(&mut self, path: PathBuf, sequence: u64, file: Box<dyn File>) -> Result<(), WalError> {
         let mut bytes = vec![0; HEADER_BYTES as usize];

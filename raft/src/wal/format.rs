@@ -179,6 +179,7 @@ impl Header {
         match reader.u32() {
             Some(VERSION) if crc == found => {}
             Some(VERSION) => return Err(HeaderFault::Checksum),
+            Some(other) if crc == found => return Err(HeaderFault::Version(other)),
             Some(other) if other > VERSION_MAX || differs_only_in_version(body, found) => {
                 return Err(HeaderFault::Checksum);
             }

@@ -120,7 +120,7 @@ fn list(disk: &SharedDisk, dir: &Path) -> Result<Vec<(u64, String)>, WalError> {
 }
 
 fn read(disk: &SharedDisk, dir: &Path, segments: &[(u64, String)]) -> Result<Inspection, WalError> {
-    let mut files = Files::default();
+    let mut files = Files { may_lack_configurations: true, ..Files::default() };
     for (sequence, name) in segments {
         let path = dir.join(name);
         let file = disk.open(&path, OpenMode::Read).during("open", &path)?;

@@ -54,6 +54,7 @@ mod reader;
 mod recovery;
 mod replay;
 mod scrub;
+mod stored;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -71,6 +72,8 @@ use crate::mutant;
 pub use error::WalError;
 pub use inspect::{Inspection, SegmentContent, SegmentInspection, inspect};
 pub use reader::LogReader;
+pub(crate) use stored::check_format;
+pub use stored::{StoredLog, first_entries};
 pub use types::{Fault, Recovered, Retain, WalIdentity, WalOptions, WalStats};
 
 use error::Context;

@@ -45,7 +45,7 @@ use crate::mutant;
 use super::error::Context;
 use super::folder::{DamagedHeader, Files, Found, Segment, Unneeded};
 use super::format::{
-    HEADER_BYTES, Header, InForce, LogState, Record, Salt, decode_record, find_markers, peek_record,
+    HEADER_BYTES, Header, InForce, LogState, Record, Salt, VERSION, decode_record, find_markers, peek_record,
 };
 use super::history::History;
 use super::replay::{Replay, Scan, corrupt};
@@ -121,6 +121,7 @@ pub(super) fn scan_log(
     retain: Retain,
 ) -> Result<Option<ScannedLog>, WalError> {
     let unread_through = if files.was_closed { retain.stored.min(retain.applied) } else { Index::ZERO };
+    let may_lack_configurations = files.may_lack_configurations;
     let (mut parts, mut dead) = separate_live(files);
     for part in &parts {
         if let Part::Whole(found) = part
@@ -131,7 +132,7 @@ pub(super) fn scan_log(
         }
     }
     let Some(newest) = parts.pop() else { return Ok(None) };
-    let mut reading = Reading { retain, ..Reading::default() };
+    let mut reading = Reading { retain, may_lack_configurations, ..Reading::default() };
     let mut parts = parts.into_iter().peekable();
     while let Some(part) = parts.next() {
         let next = parts.peek().unwrap_or(&newest);
@@ -202,6 +203,7 @@ fn separate_live(files: Files) -> (Vec<Part>, Vec<Unneeded>) {
 struct Reading {
     log: Option<Replay>,
     retain: Retain,
+    may_lack_configurations: bool,
     /// The next segment does not truncate the log up to here.
     final_through: Index,
     segments: Vec<Segment>,
@@ -332,9 +334,17 @@ impl Reading {
         if log_state.hard_state.term < log.log_state.hard_state.term {
             return Err(corrupt(next, 0, "its term is lower than that of the segment before it".to_owned()));
         }
-        if log.history.newest_configuration() != configuration.as_ref() {
-            let reason = "its configuration is not the one at the end of the log before it".to_owned();
-            return Err(corrupt(next, HEADER_BYTES, reason));
+        match (log.history.newest_configuration(), configuration) {
+            (expected, found) if expected == found.as_ref() => {}
+            (_, None) if self.may_lack_configurations => {}
+            (_, None) => {
+                let path = next.path.clone();
+                return Err(WalError::UnknownFormat { path, found: VERSION, known: VERSION });
+            }
+            (_, Some(_)) => {
+                let reason = "its configuration is not the one at the end of the log before it".to_owned();
+                return Err(corrupt(next, HEADER_BYTES, reason));
+            }
         }
         log.log_state = log_state;
         if let Some(segment) = self.segments.last_mut() {

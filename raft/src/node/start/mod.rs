@@ -2,7 +2,7 @@
 //!
 //! The order matters, because a crash may have interrupted the last start after any step:
 //!
-//! 1. Lock the directory. Read the identity, or create it.
+//! 1. Lock the directory. Refuse files of an unknown format, before anything changes. Read the identity, or create it.
 //! 2. Listen. Form or join the cluster if that has not happened yet.
 //! 3. Create the log if it was never created. The identity records that it was. If the log is missing later, the start
 //!    fails, because this node may have voted and acknowledged entries in it.
@@ -12,6 +12,7 @@
 //!    node loads a snapshot while it runs (`loading`).
 
 mod error;
+mod formats;
 mod lock;
 mod open;
 mod origin;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::StartError;
 use super::lock::DataLock;
-use super::origin;
+use super::{formats, origin};
 use crate::clock::Monotonic;
 use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
@@ -42,6 +42,7 @@ pub(super) fn open_identity(
         _ => at(error),
     })?;
     let lock = DataLock::new(lock);
+    formats::check(disk, options)?;
     space::release_if_low(disk.as_ref(), dir, &options.space).map_err(at)?;
     let identity = identity::open(
         disk.as_ref(),
@@ -97,7 +98,16 @@ pub(super) fn open_storage<S: StateMachine>(
     };
     let retain =
         Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored: applied.last.index };
-    let (wal, recovered) = Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, may_cut)?;
+    formats::finish_upgrade(disk, &options.data_dir)?;
+    let open_log = || Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, may_cut);
+    let (wal, mut recovered) = match open_log() {
+        Err(error) if formats::needs_upgrade(&error) => {
+            formats::upgrade_log(disk, &options.data_dir, (wal_identity, options.wal), applied.last.index)?;
+            open_log()?
+        }
+        opened => opened?,
+    };
+    formats::recover_configuration(&mut recovered, &dir, &formed);
     log_damage(&recovered);
     if recovered.torn_bytes > 0 {
         crate::sometimes!("wal/torn-tail");
