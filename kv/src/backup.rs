@@ -2,7 +2,7 @@
 //!
 //! A backup is a snapshot file of a live cluster, as any member writes it. It holds the state at one log entry and
 //! includes everything that was acknowledged before the backup was requested. Checksums cover every byte, and no other
-//! file is needed.
+//! file is needed. Backups of all earlier releases can be inspected and restored.
 //!
 //! Restoring creates the data directory of one member of a *new* cluster:
 //!
@@ -35,6 +35,7 @@ use raft::snapshot::{
 use crate::auth::Auth;
 use crate::command::{KeyValue, LeaseId, Revision};
 use crate::limits::KEY_BYTES_MAX;
+use crate::migration::{OldBackup, OldSummary};
 use crate::state_machine::meta::{Chain, Meta};
 use crate::state_machine::snapshot::{Head, StateReader, StateWriter};
 pub use crate::store::StoreError;
@@ -363,11 +364,40 @@ fn open(disk: &SharedDisk, path: &Path) -> Result<(Backup, State, Versions<Snaps
     Ok((Backup { cluster: label.cluster, members, sessions, bytes: label.bytes, ..summary }, state, versions))
 }
 
+/// Does the same for a backup of fc3e643. Returns `None` for one of another format.
+fn open_format_1(
+    disk: &SharedDisk,
+    path: &Path,
+) -> Result<Option<(Backup, State, OldBackup<SnapshotReader>)>, BackupError> {
+    let (label, reader) = open_backup(disk, path)?;
+    let Some(old) = OldBackup::open(reader, label.meta.last).map_err(in_format_1(path))? else {
+        return Ok(None);
+    };
+    let OldSummary { meta, sessions } = old.summary();
+    let state =
+        State::from(Head { meta, sessions: BTreeMap::new(), leases: BTreeMap::new(), auth: Arc::default() });
+    let members = label.meta.configuration.members().into_iter().map(|id| id.0).collect();
+    let summary = Backup::without_keys(&state);
+    Ok(Some((
+        Backup { cluster: label.cluster, members, sessions, bytes: label.bytes, ..summary },
+        state,
+        old,
+    )))
+}
+
+fn in_format_1(path: &Path) -> impl Fn(std::io::Error) -> BackupError {
+    move |error| in_state(path)(StoreError::io("read a snapshot", error))
+}
+
 /// Reads and verifies a whole backup, and summarises its content.
 ///
 /// # Errors
 /// See [`BackupError`].
 pub fn inspect(disk: &SharedDisk, path: &Path) -> Result<Backup, BackupError> {
+    if let Some((summary, _, old)) = open_format_1(disk, path)? {
+        let (keys, versions) = old.count().map_err(in_format_1(path))?;
+        return Ok(Backup { keys, versions, ..summary });
+    }
     let (summary, state, versions) = open(disk, path)?;
     let at = in_state(path);
     let Backup { keys, versions, .. } = Backup::of(&state, versions.map(|version| version.map_err(&at)))?;
@@ -387,6 +417,20 @@ pub fn restore(
 ) -> Result<(Backup, Origin), BackupError> {
     // Nothing is written for a damaged backup.
     verify_backup(disk, path)?;
+    if let Some((summary, state, old)) = open_format_1(disk, path)? {
+        // The versions are sorted when the first one is needed. The directory is locked by then.
+        let sorted = std::iter::once_with(|| old.versions(disk, restore_dir(data_dir).join("values.tmp")));
+        let versions = sorted.flat_map(|sorted| {
+            let (versions, error) =
+                sorted.map_or_else(|error| (None, Some(Err(error))), |it| (Some(it), None));
+            versions.into_iter().flatten().chain(error)
+        });
+        let versions =
+            versions.map(|it| it.map(|(order, kv)| Version { order, kv }).map_err(in_format_1(path)));
+        let (Backup { keys, versions, .. }, origin) =
+            restore_state(disk, path, state, versions, data_dir, bump)?;
+        return Ok((Backup { keys, versions, ..summary }, origin));
+    }
     let (summary, state, versions) = open(disk, path)?;
     let at = in_state(path);
     let versions = versions.map(|version| version.map_err(&at));

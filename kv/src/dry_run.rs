@@ -101,6 +101,10 @@ fn list(ids: &BTreeSet<NodeId>) -> String {
     }
 }
 
+/// Use [`QuorumState`].
+#[deprecated(since = "0.2.0", note = "renamed to `QuorumState`")]
+pub type Standing = QuorumState;
+
 /// Why a membership change should not be made now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Danger {

@@ -11,6 +11,8 @@ pub mod command;
 pub mod dry_run;
 mod intervals;
 pub mod limits;
+mod migration;
+mod renamed;
 pub mod server;
 pub mod state_machine;
 pub mod store;

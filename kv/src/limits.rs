@@ -25,6 +25,10 @@ pub const KEY_BYTES_MAX: usize = 16 << 10;
 /// The maximum size in bytes of the pairs in one page of a range. Clients read larger ranges page by page.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
 
+/// Use [`PAGE_BYTES_MAX`].
+#[deprecated(since = "0.2.0", note = "renamed to `PAGE_BYTES_MAX`")]
+pub const RESPONSE_BYTES_MAX: usize = PAGE_BYTES_MAX;
+
 /// The maximum size in bytes of the pairs that a transaction reads with its ranges. Its whole answer is in memory, and it
 /// could read everything many times.
 pub const TXN_RANGES_BYTES_MAX: u64 = 256 << 20;

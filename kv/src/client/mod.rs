@@ -50,6 +50,10 @@ pub use read::Consistency;
 pub use session::Session;
 pub use watch::Watch;
 
+/// Use [`ClientReason`].
+#[deprecated(since = "0.2.0", note = "renamed to `ClientReason`")]
+pub type Reason = ClientReason;
+
 /// Options of a client.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {

@@ -95,6 +95,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// further one closes the oldest, so idle connections cannot lock out a health check.
 const PAGES_CONNECTIONS_MAX: usize = 64;
 
+/// Use [`ProcessMetrics`].
+#[deprecated(since = "0.2.0", note = "renamed to `ProcessMetrics`")]
+pub type ProcessMeters = ProcessMetrics;
+
 /// Measurements of the node's process. The simulator does not provide them.
 #[derive(Clone, Default)]
 pub struct ProcessMetrics {

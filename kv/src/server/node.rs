@@ -4,11 +4,13 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use raft::disk::SharedDisk;
-use raft::node::{self, Environment, NodeOptions, RaftHandle, StartError, StopReason};
+use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
+use raft::snapshot::restore_dir;
 
 use tokio::sync::mpsc;
 
 use crate::command::Response;
+use crate::migration;
 use crate::state_machine::mark::check_formats;
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::version::ClusterVersion;
@@ -60,7 +62,8 @@ pub struct Node {
 
 impl Node {
     /// Starts a node. It listens for clients at once, and returns when the node is running. The first start waits until
-    /// the cluster has formed. Drop the future to cancel.
+    /// the cluster has formed. The first start on data of fc3e643 upgrades it, and waits for a majority of the members to
+    /// do the same. Drop the future to cancel.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -94,9 +97,10 @@ impl Node {
             .map_err(|source| NodeError::Listen { address, source })?;
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
+        let migrated = kv.clone();
         let open = move || {
             let (machine, reader) = KvStateMachine::open_up_to(supported, disk, kv)?;
-            // `open` is called only once, so the slot is empty.
+            // The store is opened only once, so the slot is empty.
             let _ = slot.set((reader, machine.lost().map(str::to_owned)));
             Ok(machine)
         };
@@ -108,7 +112,7 @@ impl Node {
         });
         let (calls_in, calls) = mpsc::channel(CALLS_WAITING_MAX);
         let other_requests = options.requests.replace(calls_in);
-        let raft = node::start(options, environment, open).await?;
+        let raft = migration::start(options, environment, migrated, open).await?;
         let Some((reader, lost_store)) = opened.get().cloned() else {
             panic!("the node is running, but its state machine was never opened")
         };
@@ -151,6 +155,12 @@ impl Node {
         &self.reader
     }
 
+    /// The address on which the node listens for clients.
+    #[must_use]
+    pub fn client_address(&self) -> &str {
+        self.server.address()
+    }
+
     /// The watches on this node.
     #[must_use]
     pub fn watches(&self) -> &WatchHub {
@@ -189,8 +199,10 @@ fn check_data_dir(
     supported: ClusterVersion,
 ) -> Result<bool, StartError> {
     let dir = &options.data_dir;
-    let checked = check_formats(disk, &kv.dir, &dir.join("snapshots"), supported);
-    checked.map_err(|error| StartError::StateMachine(error.into()))?;
-    let has_log = disk.exists(&dir.join("logs"));
+    for snapshots in [dir.join("snapshots"), restore_dir(dir)] {
+        check_formats(disk, &kv.dir, &snapshots, supported)
+            .map_err(|error| StartError::StateMachine(error.into()))?;
+    }
+    let has_log = migration::has_log(disk, dir);
     Ok(!options.join && !has_log.map_err(|source| StartError::DataDir { path: dir.clone(), source })?)
 }

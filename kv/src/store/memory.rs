@@ -19,6 +19,10 @@ pub(super) const CACHE_BYTES: u64 = 2 << 10;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// Use [`MemoryDisk`].
+#[deprecated(since = "0.2.0", note = "renamed to `MemoryDisk`")]
+pub type MemoryPlatter = MemoryDisk;
+
 /// The simulated disk of one node. Clones share the same disk.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {

@@ -45,6 +45,8 @@ pub(crate) mod versions;
 
 pub use engine::{AfterFlush, StoreKind};
 pub use memory::MemoryDisk;
+#[expect(deprecated, reason = "its old path")]
+pub use memory::MemoryPlatter;
 pub use sled_engine::SledOptions;
 
 use bytes::Bytes;
