@@ -10,14 +10,20 @@ use raft::clock::{RealClock, sleep};
 use serde_json::{Value, json};
 
 use crate::Failure;
-use crate::cli::{GlobalArgs, KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
+use crate::cli::{
+    GlobalArgs, KeepAliveArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaseArgs, LeaseCommand, TtlArgs,
+};
 use crate::commands::{client, is_outage, print, print_json, process_seed};
 use crate::json::insert_bytes;
-use crate::login;
+use crate::{login, member};
 
 pub(crate) async fn lease(args: LeaseArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let client = client(global, process_seed())?;
     match args.command {
+        LeaseCommand::Leader(command) => {
+            let command = LeaderCommand::Lease(LeaderLeaseArgs { command });
+            return member::leader(LeaderArgs { command }, global).await;
+        }
         LeaseCommand::Grant(args) => {
             let lease = client.grant_lease(args.lease, args.ttl).await?;
             let seconds = args.ttl.as_secs_f64();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kv::command::LeaseId;
 
-use super::seconds;
+use super::{LeaderLeaseCommand, seconds};
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaseArgs {
@@ -29,6 +29,8 @@ pub(crate) enum LeaseCommand {
     List,
     /// Show how much time a lease has left
     Ttl(TtlArgs),
+    #[command(flatten)]
+    Leader(LeaderLeaseCommand),
 }
 
 #[derive(Debug, Args)]

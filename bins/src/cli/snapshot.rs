@@ -29,7 +29,7 @@ pub(crate) struct SaveArgs {
     /// The file to write; must not exist
     pub(crate) file: PathBuf,
     /// How long a node may take to prepare the backup
-    #[arg(long, default_value = "600", value_parser = seconds, value_name = "SECONDS")]
+    #[arg(long, alias = "patience", default_value = "600", value_parser = seconds, value_name = "SECONDS")]
     pub(crate) prepare_timeout: Duration,
 }
 
