@@ -259,6 +259,21 @@ mod tests {
         Entry { term: Term(1), index: Index(index), payload }
     }
 
+    #[test]
+    fn the_state_and_its_hash_do_not_change() {
+        let (member, command) = (NodeId(2), encode(&5_i64).unwrap());
+        let stamp = Stamp { member, session: SESSION, request: 1, ended_below: 1 };
+        let bodies = [Body::Open { member, process: 7 }, Body::Call { stamp, command: &command }];
+        let mut replica = Replica::<Sum>::new(None);
+        replica.apply(&[entry(1, 1_000, &bodies[0]), entry(2, 3_000, &bodies[1])]).unwrap();
+        let mut state = Vec::new();
+        replica.begin_snapshot().run(&mut state).unwrap();
+        crate::golden_bytes::check_text(
+            "machine-1-state",
+            &format!("{}\n", crate::golden_bytes::hex(&state)),
+        );
+    }
+
     fn add(index: u64, request: u64, number: i64) -> Entry {
         let stamp = Stamp { member: NodeId(1), session: SESSION, request, ended_below: 0 };
         entry(index, index * 1_000, &Body::Call { stamp, command: &encode(&number).unwrap() })

@@ -100,6 +100,7 @@ pub(super) fn unreadable<T>(error: &rmp_serde::decode::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::RequestError;
 
     #[derive(Serialize)]
     enum Old {
@@ -119,6 +120,13 @@ mod tests {
     #[derive(Debug, Deserialize)]
     enum Incompatible {
         Add { _priority: u8 },
+    }
+
+    #[test]
+    fn the_requests_replies_and_entries_do_not_change() {
+        crate::golden_bytes::check::<Request<'_>>("machine-1-requests");
+        crate::golden_bytes::check::<Result<Reply, RequestError>>("machine-1-replies");
+        crate::golden_bytes::check::<(u64, Body<'_>)>("machine-1-entries");
     }
 
     #[test]

@@ -310,3 +310,8 @@ fn format_version_1_is_written_and_read() {
     assert!(std::fs::read(file.path()).unwrap() == fixture, "the format changed without a new version");
     assert_eq!(read_damaged(root.path(), &name_of(file.meta.last), fixture).unwrap(), state(40));
 }
+
+#[test]
+fn the_header_of_format_version_1_does_not_change() {
+    crate::golden_bytes::check_with("snapshot-1-header", |meta| format::Sequence::new(0xc1).header(&meta));
+}

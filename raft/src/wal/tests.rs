@@ -564,3 +564,29 @@ fn a_loss_is_remembered_even_if_the_segment_is_full() {
         assert_eq!(recovered.entries.len(), 2);
     }
 }
+
+#[test]
+fn the_records_of_format_version_1_do_not_change() {
+    use format::{Attached, Header, LogState, Salt, SyncMarker};
+    crate::golden_bytes::check_with(
+        "log-1-records",
+        |(entry, hard_state, lost): (Entry, HardState, LogId)| {
+            let log_state = LogState { last: entry.log_id(), hard_state, lease_ms: 500, damage: Some(lost) };
+            let (_, configuration) = Attached::encode(None);
+            let header = Header {
+                identity: IDENTITY,
+                sequence: 5,
+                origin: false,
+                log_state,
+                discards_from: 3,
+                configuration,
+            };
+            let (mut bytes, crc) = header.encode();
+            let chain = format::put_entry(&mut bytes, crc, &entry);
+            let chain = format::put_hard_state_record(&mut bytes, chain, hard_state, entry.index);
+            let marker = SyncMarker { synced: 512, openings: 2, log_state };
+            format::put_marker(&mut bytes, chain, marker, Salt::of(&header, crc), 700);
+            bytes
+        },
+    );
+}

@@ -6,6 +6,7 @@
 
 mod conformance;
 mod disk;
+mod migration;
 mod model;
 mod snapshot;
 mod wal_crash;

@@ -1,6 +1,7 @@
 //! The transport with a network in memory, virtual time and inline workers.
 
 mod calls;
+mod formats;
 mod handshakes;
 mod members;
 mod snapshots;
