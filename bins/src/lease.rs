@@ -115,5 +115,5 @@ async fn ttl(client: &Client, args: &TtlArgs, global: &GlobalArgs) -> Result<(),
         return print_json(&answer);
     }
     print(left(&report).as_bytes())?;
-    report.keys.iter().try_for_each(|key| print(key))
+    report.keys.iter().try_for_each(|key| print(&crate::terminal::key(key)))
 }
