@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::convert;
-use crate::error::{Error, status};
+use crate::error::{Error, known, status};
 use crate::header;
 use crate::passwords;
 use crate::proto::authpb::{self, permission::Type};
@@ -54,7 +54,7 @@ impl Auth {
 
 pub(crate) fn permission(permission: Option<authpb::Permission>) -> Result<Permission, Status> {
     let permission = permission.ok_or(Error::PERMISSION_NOT_GIVEN)?;
-    let access = match permission.perm_type() {
+    let access = match known("permType", permission.perm_type)? {
         Type::Read => Access::Read,
         Type::Write => Access::Write,
         Type::Readwrite => Access::ReadWrite,
@@ -104,6 +104,7 @@ impl auth_server::Auth for Auth {
         request: Request<pb::AuthenticateRequest>,
     ) -> Answer<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
+        let _permit = self.0.login_permit().await;
         let users = self.0.auth().await.map_err(|error| status(&error))?;
         if !users.is_enabled() {
             return Err(Error::of_auth(AuthError::NotEnabled).into());
@@ -118,7 +119,6 @@ impl auth_server::Auth for Auth {
 
     async fn user_add(&self, request: Request<pb::AuthUserAddRequest>) -> Answer<pb::AuthUserAddResponse> {
         let pb::AuthUserAddRequest { name, password, options, hashed_password } = request.into_inner();
-        self.0.check(|rights| rights.root()).await.map_err(|error| status(&error))?;
         let has_password = !options.is_some_and(|options| options.no_password);
         let password =
             if has_password { Some(self.new_hash(password, &hashed_password).await?) } else { None };
@@ -144,7 +144,6 @@ impl auth_server::Auth for Auth {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Answer<pb::AuthUserChangePasswordResponse> {
         let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.into_inner();
-        self.0.check(|rights| rights.root()).await.map_err(|error| status(&error))?;
         // As in etcd, a change that gives neither leaves a hash that no password matches.
         let is_given = !password.is_empty() || !hashed_password.is_empty();
         let password =

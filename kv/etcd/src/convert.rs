@@ -10,7 +10,7 @@ use kv::command::{
 };
 use tonic::Status;
 
-use crate::error::Error;
+use crate::error::{Error, known};
 use crate::header::signed;
 use crate::proto::etcdserverpb::{self as pb, compare, range_request, request_op, response_op};
 use crate::proto::mvccpb;
@@ -122,6 +122,13 @@ pub(crate) fn txn(request: pb::TxnRequest) -> Result<Txn, Status> {
     Ok(Txn { compares, success: steps(request.success)?, failure: steps(request.failure)? })
 }
 
+/// As in etcd, a transaction may read old data if all its steps are ranges that may.
+pub(crate) fn txn_consistency(request: &pb::TxnRequest) -> Consistency {
+    let mut steps = request.success.iter().chain(&request.failure).peekable();
+    let may = |step: &pb::RequestOp| matches!(&step.request, Some(request_op::Request::RequestRange(range)) if range.serializable);
+    consistency(steps.peek().is_some() && steps.all(may))
+}
+
 fn step(step: pb::RequestOp) -> Result<TxnOperation, Status> {
     Ok(match step.request {
         // Outside transactions, a negative revision stands for the newest.
@@ -141,7 +148,8 @@ fn step(step: pb::RequestOp) -> Result<TxnOperation, Status> {
 }
 
 fn compare(request: pb::Compare) -> Result<Compare, Status> {
-    let (relation, target) = (request.result(), request.target());
+    let relation: compare::CompareResult = known("result", request.result)?;
+    let target: compare::CompareTarget = known("target", request.target)?;
     let range = key_range(request.key, request.range_end)?;
     let relation = match relation {
         compare::CompareResult::Equal => Relation::Equal,

@@ -7,9 +7,10 @@ use kv::command::{
     Compare, CompareTarget, DeleteRange, KeyRange, KeyValue, OperationResult, Put, Relation, Revision, Txn,
     TxnOperation,
 };
-use kv::server::Api;
+use kv::server::{Api, WatchPermit};
 use tonic::{Request, Response, Status};
 
+use crate::background;
 use crate::convert;
 use crate::error::status;
 use crate::header::{self, signed};
@@ -19,6 +20,7 @@ use crate::proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse, election_server,
 };
 use crate::queue::{self, Place};
+use crate::unread::Paced;
 
 /// The service.
 #[derive(Clone)]
@@ -58,6 +60,7 @@ struct Observer {
     name: Bytes,
     /// The pair that was last reported, and the revision up to which its changes are known.
     reported: Option<(KeyValue, Revision)>,
+    _permit: WatchPermit,
 }
 
 impl Observer {
@@ -124,14 +127,20 @@ impl election_server::Election for Election {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let observer = Observer { api: self.0.clone(), name: request.into_inner().name, reported: None };
-        let leaders = stream::try_unfold(observer, |mut observer| async move {
-            let (leader, revision) = observer.next().await?;
-            observer.reported = Some((leader.clone(), revision));
-            let header = Some(header::at(&observer.api, revision));
-            Ok(Some((LeaderResponse { header, kv: Some(convert::pair(leader)) }, observer)))
+        let name = request.into_inner().name;
+        let _permit = queue::permit(&self.0, &name, 0)?;
+        let observer = Observer { api: self.0.clone(), name, reported: None, _permit };
+        let leaders = stream::try_unfold(observer, |mut observer| {
+            background::detach(async move {
+                let (leader, revision) = observer.next().await?;
+                observer.reported = Some((leader.clone(), revision));
+                let header = Some(header::at(&observer.api, revision));
+                Ok(Some((LeaderResponse { header, kv: Some(convert::pair(leader)) }, observer)))
+            })
         });
-        Ok(Response::new(crate::stream::guard(leaders.boxed(), &self.0, false)))
+        let mut response = Response::new(crate::stream::guard(leaders.boxed(), &self.0, false));
+        response.extensions_mut().insert(Paced);
+        Ok(response)
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {

@@ -44,7 +44,14 @@ impl Error {
     pub(crate) const NO_LEADER: Self = Self(Code::Unavailable, "no leader");
     pub(crate) const LEADER_CHANGED: Self = Self(Code::Unavailable, "leader changed");
     pub(crate) const TIMED_OUT: Self = Self(Code::Unavailable, "request timed out");
+    const LEADER_FAILED: Self =
+        Self(Code::Unavailable, "request timed out, possibly due to previous leader failure");
     pub(crate) const STOPPED: Self = Self(Code::Unavailable, "server stopped");
+
+    pub(crate) const DOWNGRADE_TARGET: Self = Self(Code::InvalidArgument, "invalid downgrade target version");
+    pub(crate) const DOWNGRADE_FORMAT: Self =
+        Self(Code::InvalidArgument, "wrong downgrade target version format");
+    pub(crate) const NO_DOWNGRADE: Self = Self(Code::FailedPrecondition, "no inflight downgrade job");
 
     pub(crate) const PERMISSION_NOT_GIVEN: Self = Self(Code::InvalidArgument, "permission not given");
 
@@ -88,7 +95,7 @@ impl Error {
             // The request may have been done before its session ended.
             Refusal::SessionExpired { .. }
             | Refusal::ResponseForgotten { .. }
-            | Refusal::SessionFull { .. } => Self::LEADER_CHANGED,
+            | Refusal::SessionFull { .. } => Self::TIMED_OUT,
         }
     }
 
@@ -132,7 +139,7 @@ impl Error {
                 ServerReason::Invalid(_) => Self::BAD_URLS,
                 _ => Self::TIMED_OUT,
             },
-            ClientReason::AnswerNotKept { .. } => Self::LEADER_CHANGED,
+            ClientReason::AnswerNotKept { .. } => Self::LEADER_FAILED,
             _ => Self::TIMED_OUT,
         }
     }
@@ -145,6 +152,47 @@ impl From<Error> for Status {
 }
 
 /// Translates the error of a request.
+///
+/// Clients repeat a request after errors such as "leader changed". So one that may have been done always "timed out", whatever
+/// its last attempt was told.
 pub(crate) fn status(error: &ClientError) -> Status {
-    Error::of(error.reason()).into()
+    match (error, Error::of(error.reason())) {
+        (ClientError::NotDone(_), error) => error,
+        (_, error @ (Error::STOPPED | Error::ANSWER_TOO_LARGE | Error::LEADER_FAILED)) => error,
+        (_, Error::LEADER_CHANGED | Error::NO_LEADER) => Error::LEADER_FAILED,
+        _ => Error::TIMED_OUT,
+    }
+    .into()
+}
+
+/// Translates the reason why a watch is over a limit. etcd has no such limits, so the text names ours.
+pub(crate) fn over_limit(reason: &ServerReason) -> Status {
+    let code = if reason.is_temporary() { Code::ResourceExhausted } else { Code::InvalidArgument };
+    Status::new(code, format!("etcdserver: {reason}"))
+}
+
+/// Reads the value of an enumeration. The generated accessors would take an unknown one for the first.
+pub(crate) fn known<E: TryFrom<i32>>(field: &str, value: i32) -> Result<E, Status> {
+    E::try_from(value)
+        .map_err(|_| Status::invalid_argument(format!("etcdserver: unknown value {value} for {field}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_may_have_been_done_never_gets_an_error_that_invites_a_retry() {
+        let server = |reason: Reason| ClientReason::Server { endpoint: "1".into(), reason: reason.into() };
+        let text = |error: ClientError| status(&error).message().to_owned();
+        for reason in [Reason::LeadershipLost, Reason::NotLeader { leader: None }, Reason::Overloaded] {
+            assert!(
+                text(ClientError::Unknown(server(reason.clone())))
+                    .starts_with("etcdserver: request timed out")
+            );
+            assert!(!text(ClientError::NotDone(server(reason))).contains("timed out"));
+        }
+        let lost = ClientReason::AnswerNotKept { endpoint: "1".into() };
+        assert!(text(ClientError::Unknown(lost)).starts_with("etcdserver: request timed out"));
+    }
 }

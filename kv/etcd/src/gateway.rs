@@ -15,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use hyper::body::Frame;
 use kv::server::Api;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
@@ -29,6 +29,7 @@ use crate::deadline::{self, Deadline};
 use crate::proto::DESCRIPTORS;
 use crate::services::Services;
 use crate::unary::{self, PREFIX_BYTES};
+use crate::unread::Paced;
 use crate::{background, websocket};
 pub(crate) use from_json::from_json;
 pub(crate) use to_json::to_json;
@@ -198,7 +199,10 @@ impl Gateway {
         let mut call = grpc_request(method, request.into_parts().0)?;
         call.headers_mut().extend(token.map(|token| (header::AUTHORIZATION, token)));
         let (services, input, output) = (self.services.clone(), method.input(), method.output());
-        let call = move |requests| async move {
+        // A method with a single request begins when the requests have ended.
+        let requests_max = if method.is_client_streaming() { usize::MAX } else { 1 };
+        let call = move |requests: websocket::Requests| async move {
+            let requests = StreamBody::new(BodyStream::new(requests).take(requests_max));
             let response = deadline::before(&mut deadline, services.call(call.map(|()| requests))).await;
             match response.and_then(checked) {
                 Ok(body) => lines(output, body, deadline).into_body(),
@@ -216,7 +220,12 @@ impl Gateway {
         let mut deadline = deadline::start(&self.api, request.headers())?;
         let body = deadline::before(&mut deadline, self.forward(method, request)).await??;
         if method.is_server_streaming() {
-            return Ok(lines(method.output(), body, deadline));
+            let mut response = lines(method.output(), body, deadline);
+            // A renewal cannot wait in the history.
+            if method.name() != "LeaseKeepAlive" {
+                response.extensions_mut().insert(Paced);
+            }
+            return Ok(response);
         }
         let body = body.collect().await?;
         if let Some(trailers) = body.trailers() {

@@ -56,8 +56,10 @@ impl Kv {
     }
 
     pub(crate) async fn txn(self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        let consistency = convert::txn_consistency(&request);
         let txn = convert::txn(request)?;
-        let Done { revision, result } = self.0.txn(txn).await.map_err(|error| status(&error))?;
+        let Done { revision, result } =
+            self.0.txn_with(txn, consistency).await.map_err(|error| status(&error))?;
         let OperationResult::Txn { succeeded, results } = result else { return Err(unexpected()) };
         let header = Some(header::at(&self.0, revision));
         let responses = convert::txn_responses(revision, results);

@@ -7,6 +7,7 @@ use kv::server::Api;
 use kv::wire::LeaseReport;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::background;
 use crate::convert;
 use crate::error::{Error, status};
 use crate::header;
@@ -84,9 +85,15 @@ impl lease_server::Lease for Lease {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let needs_leader = stream::needs_leader(request.metadata());
         let api = self.0.clone();
-        let renewed = request.into_inner().map(move |request| {
+        let permitted = request.into_inner().then(move |request| {
             let api = api.clone();
-            async move { renew(api, request?.id).await }
+            async move { (api.renewal_permit().await, api, request) }
+        });
+        let renewed = permitted.map(|(permit, api, request)| {
+            background::detach(async move {
+                let _permit = permit;
+                renew(api, request?.id).await
+            })
         });
         Ok(Response::new(stream::guard(renewed.buffered(RENEWALS_MAX), &self.0, needs_leader)))
     }

@@ -1,6 +1,7 @@
 //! etcd's v3 API for raftkv, so that programs written for etcd run unchanged: gRPC, and JSON over HTTP.
 //!
-//! This crate only translates. [`kv::server::Api`](::kv::server::Api) does the work on any member.
+//! [`kv::server::Api`](::kv::server::Api) reads and changes the store on any member. This crate adds what only etcd's API has:
+//! HTTP, locks, elections, passwords, metrics and etcd's format for backups.
 //!
 //! | module | content |
 //! |---|---|

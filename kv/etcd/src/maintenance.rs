@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use kv::auth::Rule;
 use kv::client::Consistency;
 use kv::command::{Operation, OperationResult};
 use kv::server::Api;
@@ -18,10 +19,17 @@ use tonic::{Request, Response, Status};
 use crate::ETCD_VERSION;
 use crate::convert;
 use crate::database::Export;
-use crate::error::{Error, status};
+use crate::error::{Error, known, status};
 use crate::header::{self, member_id, signed};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{self as pb, maintenance_server};
+
+/// What etcd reports as the revision of the last compaction before the first.
+const NOT_COMPACTED: i64 = -1;
+
+/// Counts as the free space where that is not measured. It is etcd's default quota.
+const FREE_BYTES_UNKNOWN: u64 = 2 << 30;
 
 /// The service.
 #[derive(Clone)]
@@ -72,7 +80,7 @@ impl Maintenance {
         Ok(pb::HashKvResponse {
             header: self.header(),
             hash: u32::try_from(hash.hash & u64::from(u32::MAX)).unwrap_or_default(),
-            compact_revision: signed(hash.compacted),
+            compact_revision: if hash.compacted == 0 { NOT_COMPACTED } else { signed(hash.compacted) },
             hash_revision: signed(hash.revision),
         })
     }
@@ -138,9 +146,12 @@ async fn on_thread<T: Send + 'static>(
 #[tonic::async_trait]
 impl maintenance_server::Maintenance for Maintenance {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
-        let request = request.into_inner();
-        let member = request.member_id;
-        let members = match (request.action(), request.alarm()) {
+        let pb::AlarmRequest { action, member_id: member, alarm } = request.into_inner();
+        let (action, alarm) = (known("action", action)?, known("alarm", alarm)?);
+        if action != AlarmAction::Get {
+            self.0.admit(Rule::Root).await.map_err(|error| status(&error))?;
+        }
+        let members = match (action, alarm) {
             (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => self.alarmed().await?,
             (AlarmAction::Activate, pb::AlarmType::Nospace) => {
                 self.set_alarm(member, true).await?;
@@ -184,7 +195,8 @@ impl maintenance_server::Maintenance for Maintenance {
             db_size_in_use: bytes,
             is_learner: report.learners.contains(&report.id),
             storage_version: "3.6.0".to_owned(),
-            db_size_quota: 0,
+            // There is no quota, but tools compare the size with it. The data can grow until the disk is full.
+            db_size_quota: bytes.saturating_add(signed(report.free_bytes.unwrap_or(FREE_BYTES_UNKNOWN))),
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
     }
@@ -236,7 +248,12 @@ impl maintenance_server::Maintenance for Maintenance {
             let part = pb::SnapshotResponse { header, remaining_bytes, blob, version };
             Ok(Some((part, (parts, writing, remaining_bytes))))
         });
-        Ok(Response::new(parts.boxed()))
+        let api = self.0.clone();
+        let while_root = move |part: Result<pb::SnapshotResponse, Status>| {
+            api.check_here(|rights| rights.root()).map_err(Error::of_auth)?;
+            part
+        };
+        Ok(Response::new(parts.map(while_root).boxed()))
     }
 
     async fn move_leader(
@@ -254,9 +271,17 @@ impl maintenance_server::Maintenance for Maintenance {
 
     async fn downgrade(
         &self,
-        _: Request<pb::DowngradeRequest>,
+        request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        Err(Status::unimplemented("raftkv has no older version of etcd to return to"))
+        // No older version of etcd can run on these files, so no version is a valid target.
+        let pb::DowngradeRequest { action, version } = request.into_inner();
+        let numbers: Option<Vec<u64>> = version.split('.').map(|number| number.parse().ok()).collect();
+        let error = match (known("action", action)?, numbers.as_deref()) {
+            (DowngradeAction::Cancel, _) => Error::NO_DOWNGRADE,
+            (_, Some([_, _] | [_, _, _])) => Error::DOWNGRADE_TARGET,
+            _ => Error::DOWNGRADE_FORMAT,
+        };
+        Err(error.into())
     }
 }
 

@@ -12,12 +12,12 @@ use kv::command::{
     Compare, CompareTarget, DeleteRange, Direction, Filter, KeyRange, KeyValue, LeaseId, Operation,
     OperationResult, Order, OrderBy, Put, Range, Relation, Revision, Txn, TxnOperation, TxnResult,
 };
-use kv::server::Api;
+use kv::server::{Api, WatchPermit};
 use kv::watch::{WatchError, WatchRequest};
 use tonic::Status;
 
 use crate::convert;
-use crate::error::{Error, status};
+use crate::error::{Error, over_limit, status};
 use crate::kv::unexpected;
 
 /// The time to live of a lease that is granted for a request without one.
@@ -52,6 +52,11 @@ fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
+/// Counts a request that waits in the queue of `name`, or observes it, as a watch.
+pub(crate) fn permit(api: &Api, name: &[u8], value_bytes: usize) -> Result<WatchPermit, Status> {
+    api.watch_permit(&KeyRange::Prefix(prefix(name)), value_bytes).map_err(|reason| over_limit(&reason))
+}
+
 async fn granted(api: &Api) -> Result<LeaseId, Status> {
     let granted = api.operate(Operation::GrantLease { lease: None, ttl_ms: TTL_MS }).await;
     match granted.map_err(|error| status(&error))?.result {
@@ -69,7 +74,7 @@ pub(crate) async fn first(api: &Api, name: &[u8]) -> Result<(Option<KeyValue>, R
 }
 
 /// Waits for the next change of some keys after a revision. Returns the new pair; one without a version was deleted.
-/// Returns `None` if the history was compacted meanwhile.
+/// Returns `None` if the history was compacted meanwhile. Fails as soon as the caller may not read the keys any more.
 pub(crate) async fn next_change(
     api: &Api,
     range: KeyRange,
@@ -77,8 +82,16 @@ pub(crate) async fn next_change(
     no_put: bool,
 ) -> Result<Option<KeyValue>, Status> {
     let hub = api.watches().ok_or(Error::NO_LEADER)?;
-    let mut watcher = hub.watch(&WatchRequest { from: Some(after + 1), no_put, ..WatchRequest::new(range) });
-    match watcher.next().await {
+    let request = WatchRequest { from: Some(after + 1), no_put, ..WatchRequest::new(range) };
+    let mut watcher = hub.watch(&request).sharing(&api.past_reads());
+    let next = tokio::select! {
+        biased;
+        next = watcher.next() => next,
+        error = api.until_refused(|rights| rights.read(&request.range)) => return Err(Error::of_auth(error).into()),
+    };
+    // The users that this member knows now are at least as new as the change.
+    api.check_here(|rights| rights.read(&request.range)).map_err(Error::of_auth)?;
+    match next {
         Ok(batch) => Ok(batch.events().next().map(|event| event.kv.clone())),
         Err(WatchError::Compacted { .. }) => Ok(None),
         Err(WatchError::Stopped) => Err(Error::STOPPED.into()),
@@ -94,6 +107,7 @@ impl Place {
         lease: i64,
         value: Bytes,
     ) -> Result<(Self, Revision), Status> {
+        let _permit = permit(api, name, value.len())?;
         let lease = match convert::lease(lease) {
             Some(lease) => lease,
             None => granted(api).await?,

@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use kv::server::{Api, FrontEnd, Port};
+use kv::server::{Api, ConnectionQuota, FrontEnd, Port};
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, FilteredStream, Remote};
 use tonic::body::Body;
@@ -74,6 +74,7 @@ impl Server {
         let serves_keys = port == Port::Clients;
         Client {
             arrivals: self.shared.arrivals.for_connection(),
+            quota: self.shared.api.connection_quota(),
             name: from.name().map(|name| CertificateName(name.into())),
             may_use_grpc: serves_keys && !self.is_exclusive(from),
             may_use_gateway: serves_keys && self.shared.http.gateway,
@@ -86,6 +87,7 @@ impl Server {
 #[derive(Clone)]
 struct Client {
     arrivals: Arrivals,
+    quota: ConnectionQuota,
     name: Option<CertificateName>,
     may_use_grpc: bool,
     may_use_gateway: bool,
@@ -112,6 +114,10 @@ impl Shared {
         let (parts, body) = request.into_parts();
         let body = client.arrivals.receive(parts.uri.path(), body);
         let mut request = Request::from_parts(parts, body);
+        // An extension costs an allocation, and the most frequent requests do not need this one.
+        if !request.uri().path().starts_with("/etcdserverpb.KV/") {
+            request.extensions_mut().insert(client.quota.clone());
+        }
         // A browser shows its certificate for every web page that asks. Only listed origins may act as that user.
         if let Some(name) = &client.name
             && request.headers().get(header::ORIGIN).is_none_or(|origin| self.http.lists_origin(origin))

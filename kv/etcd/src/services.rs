@@ -67,13 +67,9 @@ impl Services {
                     return Err(Error::NO_LEADER.into());
                 }
                 let (parts, body) = request.into_parts();
-                let allowed = async {
-                    let api = api.for_caller(access::caller(&api, &parts.headers, &parts.extensions).await?);
-                    access::check(&api, parts.uri.path()).await.map(|()| api)
-                };
                 let api = tokio::select! {
                     biased;
-                    allowed = allowed => allowed?,
+                    allowed = access::admit(&api, &parts) => allowed?,
                     () = api.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
                 };
                 dispatch(api, options, Request::from_parts(parts, body)).await
@@ -104,6 +100,9 @@ where
             unary::call_checked(request, bytes_max, check, |txn| Kv(api).txn(txn))
         }
         Some("Compact") => unary::call(request, bytes_max, |compact| Kv(api).compact(compact)),
+        None if request.uri().path() == "/grpc.health.v1.Health/List" => {
+            unary::call(request, bytes_max, move |list| Health(api.for_caller(Caller::Cluster)).list(list))
+        }
         // Locks and campaigns can wait for ever. The methods above end in time by themselves, and need no timer.
         _ => Box::pin(async move {
             let mut deadline = deadline::start(&api, request.headers())?;

@@ -3,11 +3,13 @@
 //! An answer is in memory until its client has read it. The server counts large answers, and reads no more large ranges
 //! while they take too much memory. A client that stops reading in the middle of a large answer is disconnected after a
 //! while. While other requests wait, so is one that reads very slowly.
+//!
+//! Streams of events are [`Paced`]: they take no further events while their connection has a backlog.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +31,20 @@ const SILENT_CHECKS_MAX: u32 = 6;
 /// While others wait, a client must read this much between two checks.
 const READ_BYTES_MIN: u64 = 1 << 20;
 
+/// The size of the events that the streams of one connection may hold, before they wait for the client.
+const BACKLOG_BYTES_MAX: usize = 32 << 20;
+
+/// An extension of a response whose next message can wait in the history of the store.
+#[derive(Clone, Copy)]
+pub(crate) struct Paced;
+
+/// What the [`Paced`] streams of a connection hold in memory, and those that wait for less.
+#[derive(Default)]
+struct Backlog {
+    bytes: usize,
+    waiting: Vec<Waker>,
+}
+
 /// The answers to the requests of one connection. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Answers {
@@ -37,21 +53,23 @@ pub(crate) struct Answers {
     large: Arc<AtomicUsize>,
     /// How much of them the client has read, in bytes. When it has read all of them, that counts as [`READ_BYTES_MIN`].
     read: Arc<AtomicU64>,
+    backlog: Arc<Mutex<Backlog>>,
 }
 
 impl Answers {
     /// `all` counts the answers of all connections.
     pub(crate) fn new(all: Unread) -> Self {
-        Self { all, large: Arc::default(), read: Arc::default() }
+        Self { all, large: Arc::default(), read: Arc::default(), backlog: Arc::default() }
     }
 
     /// Counts an answer until it is sent. If the client has not read earlier answers, sending may begin much later.
     pub(crate) fn send(&self, answer: Response<Body>) -> Response<Body> {
         let announced = answer.extensions().get::<Large>().map_or(0, |large| large.0);
+        let is_paced = answer.extensions().get::<Paced>().is_some();
         answer.map(|body| {
             let bytes = announced.max(known_bytes(&body));
             let counted = (bytes > PIECE_BYTES).then(|| self.count(bytes));
-            Body::new(Sending { body, rest: Bytes::new(), answers: self.clone(), counted })
+            Body::new(Sending { body, rest: Bytes::new(), answers: self.clone(), counted, is_paced })
         })
     }
 
@@ -62,7 +80,23 @@ impl Answers {
 
     fn count(&self, bytes: usize) -> Counted {
         self.large.fetch_add(1, Ordering::Relaxed);
-        Counted { answers: self.clone(), _unread: self.all.count(bytes) }
+        Counted { answers: self.clone(), _unread: self.all.count(bytes), backlog_bytes: 0 }
+    }
+
+    fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ready when a [`Paced`] stream may take its next message.
+    fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut backlog = self.backlog();
+        if backlog.bytes < BACKLOG_BYTES_MAX {
+            return Poll::Ready(());
+        }
+        if !backlog.waiting.last().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            backlog.waiting.push(cx.waker().clone());
+        }
+        Poll::Pending
     }
 
     /// Completes when the client has stopped reading in the middle of a large answer, or reads it very slowly while others
@@ -100,16 +134,24 @@ struct Sending {
     rest: Bytes,
     answers: Answers,
     counted: Option<Counted>,
+    is_paced: bool,
 }
 
 /// A large answer, or a large part of one, as long as it is in memory.
 pub(crate) struct Counted {
     answers: Answers,
     _unread: UnreadAnswer,
+    backlog_bytes: usize,
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
+        let mut backlog = self.answers.backlog();
+        backlog.bytes -= self.backlog_bytes;
+        let waiting =
+            if backlog.bytes < BACKLOG_BYTES_MAX { std::mem::take(&mut backlog.waiting) } else { Vec::new() };
+        drop(backlog);
+        waiting.into_iter().for_each(Waker::wake);
         if self.answers.large.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.answers.read.fetch_add(READ_BYTES_MIN, Ordering::Relaxed);
         }
@@ -125,6 +167,9 @@ impl http_body::Body for Sending {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.rest.is_empty() {
+            if self.is_paced && known_bytes(&self.body) == 0 {
+                ready!(self.answers.poll_room(cx));
+            }
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
                 ended => return Poll::Ready(ended),
@@ -135,8 +180,11 @@ impl http_body::Body for Sending {
             };
             let bytes = data.len().saturating_add(known_bytes(&self.body));
             self.counted = (bytes > PIECE_BYTES).then(|| self.answers.count(bytes));
-            if self.counted.is_none() {
-                return Poll::Ready(Some(Ok(Frame::data(data))));
+            let is_paced = self.is_paced;
+            let Some(counted) = &mut self.counted else { return Poll::Ready(Some(Ok(Frame::data(data)))) };
+            if is_paced {
+                counted.backlog_bytes = bytes;
+                counted.answers.backlog().bytes += bytes;
             }
             self.rest = data;
         }
@@ -257,6 +305,25 @@ mod tests {
             is_stuck(&answers, SILENT_CHECKS_MAX + 1, false, || {})
         });
         assert_eq!(stuck, [true, true, false, false]);
+    }
+
+    #[test]
+    fn streams_of_events_wait_while_their_connection_has_a_backlog() {
+        let (answers, other) = (Answers::new(Unread::new(1)), Answers::new(Unread::new(1)));
+        let stream = |answers: &Answers| {
+            let mut stream = answer(BACKLOG_BYTES_MAX / 4, true);
+            stream.extensions_mut().clear();
+            stream.extensions_mut().insert(Paced);
+            answers.send(stream).into_body()
+        };
+        let begins = |body: &mut Body| body.frame().now_or_never().is_some();
+        let mut streams = [(); 5].map(|()| stream(&answers));
+        assert_eq!(streams.each_mut().map(begins), [true, true, true, true, false]);
+        assert!(begins(&mut streams[0]), "a message that has begun goes on");
+        assert!(begins(&mut answers.send(answer(10, true)).into_body()), "other answers go on");
+        assert!(begins(&mut stream(&other)), "other connections go on");
+        streams[1] = Body::empty();
+        assert!(begins(&mut streams[4]));
     }
 
     #[test]

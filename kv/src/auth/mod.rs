@@ -8,6 +8,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod rights;
+mod rules;
 mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -22,7 +23,9 @@ use serde::{Deserialize, Serialize};
 use crate::command::{AuthChange, AuthError, Caller, KeyRange, Permission};
 
 pub use rights::Rights;
+pub use rules::Rule;
 pub use settings::{AuthSettings, TokenTtl};
+pub(crate) use token::Audience;
 
 /// The user without whom authentication cannot be enabled, and the role that allows everything.
 pub const ROOT: &str = "root";

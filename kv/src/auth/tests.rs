@@ -1,5 +1,8 @@
 use super::*;
 use crate::command::Access;
+use crate::version::ClusterVersion;
+
+pub(crate) const HERE: Audience = Audience { cluster: 1, version: ClusterVersion::V3 };
 
 /// With the users `root` and `alice`, and authentication enabled.
 pub(crate) fn enabled() -> Arc<Auth> {
@@ -27,33 +30,47 @@ fn grant(role: &str, range: KeyRange, access: Access) -> AuthChange {
 fn a_token_proves_its_caller_until_something_is_changed() {
     let auth = enabled();
     let alice = auth.caller("alice").unwrap();
-    let token = auth.sign(alice.clone(), 7);
-    let claims = auth.verify(&token).unwrap();
+    let token = auth.sign(alice.clone(), 7, HERE);
+    let claims = auth.verify(&token, HERE).unwrap();
     assert_eq!((claims.caller, claims.signed_ms), (alice, 7));
     for at in 0..token.len() {
         let mut forged = token.to_vec();
         forged[at] ^= 1;
-        assert!(auth.verify(&forged).is_err(), "byte {at}");
-        assert!(auth.verify(&token[..at]).is_err(), "cut at {at}");
+        assert!(auth.verify(&forged, HERE).is_err(), "byte {at}");
+        assert!(auth.verify(&token[..at], HERE).is_err(), "cut at {at}");
     }
     // Enabling authentication again makes a new secret.
     let mut later = auth.clone();
     later.change(AuthChange::Disable).unwrap();
-    assert_eq!(later.verify(&token), Err(AuthError::NotEnabled));
+    assert_eq!(later.verify(&token, HERE), Err(AuthError::NotEnabled));
     later.change(AuthChange::Enable { secret: Bytes::from_static(b"other") }).unwrap();
-    assert_eq!(later.verify(&token), Err(AuthError::InvalidToken));
+    assert_eq!(later.verify(&token, HERE), Err(AuthError::InvalidToken));
     let mut copy = Auth::clone(&auth);
     copy.renew_secret();
-    assert_eq!(copy.verify(&token), Err(AuthError::InvalidToken), "tokens of the original");
+    assert_eq!(copy.verify(&token, HERE), Err(AuthError::InvalidToken), "tokens of the original");
     assert_eq!(
-        auth.verify(&copy.sign(Caller::Cluster, 7)),
+        auth.verify(&copy.sign(Caller::Cluster, 7, HERE), HERE),
         Err(AuthError::InvalidToken),
         "tokens of a restored copy"
     );
     // A member that has not applied the last changes cannot say that a new token is invalid.
-    let new = later.sign(Caller::Cluster, 7);
-    assert_eq!(auth.verify(&new), Err(AuthError::Behind));
-    assert_eq!(Auth::default().verify(&new), Err(AuthError::Behind));
+    let new = later.sign(Caller::Cluster, 7, HERE);
+    assert_eq!(auth.verify(&new, HERE), Err(AuthError::Behind));
+    assert_eq!(Auth::default().verify(&new, HERE), Err(AuthError::Behind));
+}
+
+#[test]
+fn a_token_belongs_to_one_cluster_once_its_version_is_raised() {
+    let auth = enabled();
+    let (before, sibling) =
+        (Audience { version: ClusterVersion::V2, ..HERE }, Audience { cluster: 2, ..HERE });
+    let (old, new) = (auth.sign(Caller::Cluster, 7, before), auth.sign(Caller::Cluster, 7, HERE));
+    let accepts = |token: &[u8]| [before, HERE, sibling].map(|audience| auth.verify(token, audience).is_ok());
+    assert_eq!((accepts(&old), accepts(&new)), ([true, false, false], [true, true, false]));
+    // Members of the release before check exactly this.
+    let (claims, signature) = old.split_at(old.len() - 32);
+    let signer = <hmac::Hmac<sha2::Sha256> as hmac::Mac>::new_from_slice(b"secret").unwrap();
+    assert!(hmac::Mac::verify_slice(hmac::Mac::chain_update(signer, claims), signature).is_ok());
 }
 
 #[test]

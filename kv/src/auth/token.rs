@@ -3,6 +3,9 @@
 //! The secret is part of the replicated state, so a token of one member is valid on all of them, and no token needs an
 //! entry in the log. Enabling authentication makes a new secret, and so does restoring a backup: whoever runs a copy of
 //! a cluster must not be able to sign tokens for the original.
+//!
+//! All clusters that are restored from one backup get the same secret, because their members restore it independently. So the
+//! signature also covers the cluster's id, which is drawn when the cluster forms.
 
 use bytes::Bytes;
 use hmac::{Hmac, Mac};
@@ -11,6 +14,7 @@ use sha2::Sha256;
 
 use super::Auth;
 use crate::command::{AuthError, Caller};
+use crate::version::ClusterVersion;
 
 /// The length of a signature.
 const SIGNATURE_BYTES: usize = 32;
@@ -24,6 +28,20 @@ pub(crate) struct Claims {
     pub(crate) revision: u64,
     /// The cluster time at which it was signed.
     pub(crate) signed_ms: u64,
+}
+
+/// The cluster in which a token is signed or checked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Audience {
+    pub(crate) cluster: u128,
+    pub(crate) version: ClusterVersion,
+}
+
+impl Audience {
+    /// Whether all members know signatures that cover the cluster's id.
+    fn is_bound(self) -> bool {
+        self.version >= ClusterVersion::V3
+    }
 }
 
 impl Auth {
@@ -44,20 +62,23 @@ impl Auth {
     }
 
     /// Signs a token for `caller`. Authentication must be enabled.
-    pub(crate) fn sign(&self, caller: Caller, now_ms: u64) -> Bytes {
+    pub(crate) fn sign(&self, caller: Caller, now_ms: u64, audience: Audience) -> Bytes {
         assert!(self.is_enabled, "there is no secret to sign with");
         let claims = Claims { caller, revision: self.revision, signed_ms: now_ms };
         let mut token = match postcard::to_stdvec(&claims) {
             Ok(token) => token,
             Err(error) => panic!("a token cannot be encoded: {error}"),
         };
-        let signature = self.signer().chain_update(&token).finalize().into_bytes();
-        token.extend_from_slice(&signature);
+        let mut signer = self.signer().chain_update(&token);
+        if audience.is_bound() {
+            signer.update(&audience.cluster.to_be_bytes());
+        }
+        token.extend_from_slice(&signer.finalize().into_bytes());
         token.into()
     }
 
     /// Checks a token's signature, and returns what it states. The caller must check its age.
-    pub(crate) fn verify(&self, token: &[u8]) -> Result<Claims, AuthError> {
+    pub(crate) fn verify(&self, token: &[u8], audience: Audience) -> Result<Claims, AuthError> {
         let (claims, signature) =
             token.split_last_chunk::<SIGNATURE_BYTES>().ok_or(AuthError::InvalidToken)?;
         let stated: Claims = match postcard::take_from_bytes(claims) {
@@ -72,7 +93,9 @@ impl Auth {
             return Err(AuthError::NotEnabled);
         }
         let signer = self.signer().chain_update(claims);
-        signer.verify_slice(signature).map_err(|_| AuthError::InvalidToken)?;
-        Ok(stated)
+        // The member that signed it may have applied the new version before this one.
+        let is_valid = (!audience.is_bound() && signer.clone().verify_slice(signature).is_ok())
+            || signer.chain_update(audience.cluster.to_be_bytes()).verify_slice(signature).is_ok();
+        if is_valid { Ok(stated) } else { Err(AuthError::InvalidToken) }
     }
 }

@@ -4,21 +4,38 @@
 //! names the user that it asks for; [`apply`](crate::state_machine) checks what that user may do. A user sends a token, or is
 //! the one whose name is in its certificate. Everyone may read reports about nodes.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
-use raft::net::Remote;
+use raft::clock;
 
-use crate::command::{AuthError, Caller, CommandBody};
+use crate::auth::{Audience, Auth, Rule};
+use crate::command::{AuthError, Caller, Command, CommandBody, SessionId};
 use crate::wire::{RequestBody, ServerReason};
 
-use super::service::{Pending, Service};
+use super::service::{Attached, Origin, Pending, Service};
+use super::tokens::{Tokens, precision_ms};
 
-/// The other end of a connection.
-pub(super) enum Origin {
-    /// Another member, through the port for peers.
-    Member,
-    Client(Remote),
+/// The name of a request in the table of [rules](Rule).
+const fn method(body: &RequestBody) -> &'static str {
+    match body {
+        RequestBody::Propose(_) => "raftkv/Propose",
+        RequestBody::Range { .. } => "raftkv/Range",
+        RequestBody::Lease(_) => "raftkv/Lease",
+        RequestBody::Watch { .. } => "raftkv/Watch",
+        RequestBody::Status => "raftkv/Status",
+        RequestBody::LeaderStatus => "raftkv/LeaderStatus",
+        RequestBody::Members => "raftkv/Members",
+        RequestBody::Membership => "raftkv/Membership",
+        RequestBody::ChangeMembers { .. } => "raftkv/ChangeMembers",
+        RequestBody::AddMember { .. } => "raftkv/AddMember",
+        RequestBody::ExpectMember { .. } => "raftkv/ExpectMember",
+        RequestBody::TransferLeader { .. } => "raftkv/TransferLeader",
+        RequestBody::BackupBegin => "raftkv/BackupBegin",
+        RequestBody::BackupRead { .. } => "raftkv/BackupRead",
+        RequestBody::BackupEnd { .. } => "raftkv/BackupEnd",
+    }
 }
 
 impl Service {
@@ -30,7 +47,7 @@ impl Service {
         token: &[u8],
         body: &mut RequestBody,
     ) -> Result<Option<Caller>, AuthError> {
-        if matches!(body, RequestBody::Status | RequestBody::LeaderStatus | RequestBody::Members) {
+        if Rule::of(method(body)).ok_or(AuthError::PermissionDenied)? == Rule::Anyone {
             return Ok(None);
         }
         let sender = self.sender(origin, token)?;
@@ -57,7 +74,7 @@ impl Service {
         let Some(node) = self.node() else { return Ok(Caller::Anonymous) };
         let auth = node.reader.auth();
         let sender = match origin {
-            _ if !token.is_empty() => match self.tokens.check(&auth, token, node.reader.cluster_time_ms()) {
+            _ if !token.is_empty() => match node.identify(&self.tokens, &auth, token) {
                 Err(AuthError::NotEnabled) => Caller::Anonymous,
                 // The token of a member does not expire, so it must be of no use where clients connect.
                 Ok(Caller::Cluster) if matches!(origin, Origin::Client(_)) => Caller::Unknown,
@@ -109,6 +126,44 @@ impl Service {
         if !auth.is_enabled() {
             return Bytes::new();
         }
-        auth.sign(Caller::Cluster, node.reader.cluster_time_ms())
+        node.sign(&auth, Caller::Cluster)
+    }
+}
+
+impl Attached {
+    fn audience(&self) -> Audience {
+        Audience { cluster: self.raft.cluster().unwrap_or_default(), version: self.reader.cluster_version() }
+    }
+
+    /// Signs a token now. Authentication must be enabled.
+    pub(super) fn sign(&self, auth: &Auth, caller: Caller) -> Bytes {
+        auth.sign(caller, self.reader.cluster_time_ms(), self.audience())
+    }
+
+    /// Returns the caller that a token stands for, if it is valid now.
+    pub(super) fn identify(&self, tokens: &Tokens, auth: &Auth, token: &[u8]) -> Result<Caller, AuthError> {
+        tokens.check(auth, token, self.reader.cluster_time_ms(), self.audience())
+    }
+}
+
+/// Keeps cluster time close to the real time while this node leads and authentication is enabled, so that
+/// tokens age.
+pub(super) async fn advance_time(service: Weak<Service>) {
+    while let Some(strong) = service.upgrade() {
+        let pause_ms = precision_ms(strong.tokens.settings().token_ttl()) / 4;
+        // A follower's stamp is 0.
+        let cluster_time_ms = strong.stamp();
+        if let Ok(node) = strong.ready()
+            && node.reader.auth().is_enabled()
+            && cluster_time_ms >= node.reader.cluster_time_ms().saturating_add(pause_ms)
+        {
+            // No session has this id, so the command changes nothing but the time. If it is lost, the next one does that.
+            let body = CommandBody::KeepAlive { session: SessionId(0) };
+            let growth = body.growth();
+            drop(node.raft.propose_start(Command { cluster_time_ms, body }.encode(), growth));
+        }
+        let clock = Arc::clone(&strong.clock);
+        drop(strong);
+        clock::sleep(&*clock, Duration::from_millis(pause_ms.min(60_000))).await;
     }
 }

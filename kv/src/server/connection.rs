@@ -27,9 +27,8 @@ use crate::wire::{
 };
 
 use super::Phase;
-use super::admission::Origin;
 use super::limits::Queue;
-use super::service::{Answered, Pending, Service, Started, leader_for_member};
+use super::service::{Answered, Origin, Pending, Service, Started, leader_for_member};
 
 /// While this many bytes wait to be sent, no answers are added and no requests are read.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;

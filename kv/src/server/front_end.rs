@@ -16,9 +16,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::wire::WireError;
 
-use super::admission::Origin;
 use super::api::Api;
-use super::service::Service;
+use super::service::{Origin, Service};
 use super::{Phase, connection};
 
 /// Which of the server's addresses a client has connected to.

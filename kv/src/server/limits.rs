@@ -64,7 +64,12 @@ impl Queue {
 
     /// Waits for a place.
     pub(super) async fn enter(&self) -> Place {
-        match Arc::clone(&self.places).acquire_owned().await {
+        self.enter_as(1).await
+    }
+
+    /// Waits for several places. The queue must have as many.
+    pub(super) async fn enter_as(&self, places: u32) -> Place {
+        match Arc::clone(&self.places).acquire_many_owned(places).await {
             Ok(place) => place,
             Err(_) => unreachable!("the semaphore is never closed"),
         }
@@ -107,6 +112,46 @@ impl Drop for Permit {
     }
 }
 
+/// Limits the commands that cost much more than their own size.
+pub(super) struct CostlyCommands {
+    /// Those with a large answer.
+    large: Queue,
+    /// The values that commands write again. Each counts whatever its size, because it may grow until the command is applied.
+    rewrites: Queue,
+    /// The memory of all that wait or run. Other commands have their own.
+    bytes: Arc<Quota>,
+}
+
+/// So many commands with a large answer run at the same time.
+const LARGE_COMMANDS_MAX: usize = 8;
+/// So many values are written again at the same time. Of the largest size, they fit between the log and the store.
+const REWRITES_MAX: u8 = 16;
+
+impl CostlyCommands {
+    pub(super) fn new(bytes_max: u64) -> Self {
+        Self {
+            large: Queue::new(LARGE_COMMANDS_MAX),
+            rewrites: Queue::new(REWRITES_MAX.into()),
+            bytes: Quota::new("bytes of commands with large answers or effects", bytes_max),
+        }
+    }
+
+    /// Counts the memory of a command with this many bytes of keys and values.
+    pub(super) fn space(&self, bytes: usize) -> Result<Permit, ServerReason> {
+        self.bytes.take(1024 + bytes as u64)
+    }
+
+    /// Waits until a command with an answer of this size may run.
+    pub(super) async fn place_for_answer(&self, bytes: usize) -> Option<Place> {
+        if AnswerSize::of(bytes) == AnswerSize::Large { Some(self.large.enter().await) } else { None }
+    }
+
+    /// Waits until a command may write this many values again.
+    pub(super) async fn place_for_rewrites(&self, rewrites: usize) -> Place {
+        self.rewrites.enter_as(u8::try_from(rewrites).unwrap_or(u8::MAX).min(REWRITES_MAX).into()).await
+    }
+}
+
 /// Counts something that is under way until dropped.
 pub(super) struct Running<'a>(&'a AtomicU64);
 
@@ -130,7 +175,14 @@ pub(super) enum AnswerSize {
     Large,
 }
 
+/// Answers up to this size wait for nothing.
+pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
+
 impl AnswerSize {
+    pub(super) const fn of(bytes: usize) -> Self {
+        if bytes <= Self::Small.bytes_max() { Self::Small } else { Self::Large }
+    }
+
     /// The maximum size in bytes.
     pub(super) const fn bytes_max(self) -> usize {
         if matches!(self, Self::Small) { 1 << 20 } else { usize::MAX }
@@ -273,6 +325,23 @@ mod tests {
                 assert!(!unread.is_awaited());
             }
         });
+    }
+
+    #[test]
+    fn costly_commands_wait_for_each_other_and_cheap_ones_do_not() {
+        use futures_util::FutureExt;
+        let costly = CostlyCommands::new(1 << 20);
+        let large = || costly.place_for_answer(2 << 20).now_or_never();
+        let running: Vec<_> = std::iter::from_fn(large).take(100).collect();
+        assert_eq!(running.len(), LARGE_COMMANDS_MAX);
+        assert!(costly.place_for_answer(1 << 20).now_or_never().is_some());
+        let all = costly.place_for_rewrites(1_000).now_or_never().unwrap();
+        assert!(costly.place_for_rewrites(1).now_or_never().is_none());
+        assert!(costly.place_for_rewrites(0).now_or_never().is_some());
+        drop(all);
+        let running: Vec<_> =
+            std::iter::from_fn(|| costly.place_for_rewrites(1).now_or_never()).take(100).collect();
+        assert_eq!(running.len(), usize::from(REWRITES_MAX));
     }
 
     #[test]

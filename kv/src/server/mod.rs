@@ -72,11 +72,10 @@ use crate::state_machine::KvReader;
 use crate::watch::WatchHub;
 use crate::wire::{Contact, WireError};
 
-use admission::Origin;
 use limits::Queue;
-use service::Service;
+use service::{Origin, Service};
 
-pub use api::{Api, Counts, MemberState};
+pub use api::{Api, ConnectionQuota, Counts, MemberState, RequestPermit, WatchPermit};
 pub use backup::SavedState;
 pub use compaction::AutoCompaction;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
@@ -226,7 +225,7 @@ impl Server {
     /// reach this member at `own`, if that must be announced.
     pub(crate) fn serve_members(&self, mut streams: mpsc::Receiver<PeerStream>, own: Option<Contact>) {
         tokio::spawn(new_members::complete(Arc::downgrade(&self.service)));
-        tokio::spawn(tokens::advance_time(Arc::downgrade(&self.service)));
+        tokio::spawn(admission::advance_time(Arc::downgrade(&self.service)));
         if let Some(own) = own {
             tokio::spawn(announce::announce(Api::new(&self.service), self.service.options.id, own));
         }

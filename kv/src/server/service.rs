@@ -12,11 +12,13 @@ use bytes::Bytes;
 use raft::blocking::{self, Worker};
 use raft::clock::{self, BoxFuture, SharedClock};
 use raft::core::{NodeId, Reason, RequestError, RoleName};
+use raft::net::Remote;
 use raft::node::{ClusterTime, Environment, NodeStatus, RaftHandle};
 use tokio::sync::{oneshot, watch};
 
 use crate::command::{Caller, Command, CommandBody, KeyRange, Range, RangeResult, Response};
-use crate::limits::{PAGE_BYTES_MAX, range_bytes};
+use crate::limits::{PAGE_BYTES_MAX, operation_bytes, range_bytes};
+use crate::state_machine::cost::Cost;
 use crate::state_machine::reading::Step;
 use crate::state_machine::{KvReader, Page, ReadError};
 use crate::store::StoreError;
@@ -24,8 +26,7 @@ use crate::watch::WatchHub;
 use crate::wire::{NodeReport, Outcome, PeerReport, ReadMode, Reply, Request, RequestBody, ServerReason};
 
 use super::ServerOptions;
-use super::admission::Origin;
-use super::limits::{Permit, Place, Queue, Quota};
+use super::limits::{CostlyCommands, Permit, Place, Queue, Quota};
 use super::open_backups::Backups;
 use super::tokens::Tokens;
 
@@ -34,6 +35,9 @@ type Part = (Range, Option<Bytes>);
 
 /// The memory that a waiting read takes, besides its keys.
 const READ_BYTES: u64 = 1024;
+
+/// A command of a client waits like a page of a range if its answer and the values that it writes again are larger.
+const CHEAP_BYTES_MAX: usize = 256 << 10;
 
 /// The leader that a refusal names.
 fn leader_in(outcome: &Outcome) -> Option<NodeId> {
@@ -45,6 +49,13 @@ fn leader_in(outcome: &Outcome) -> Option<NodeId> {
 /// for clients: that of a load balancer, or `localhost`.
 pub(super) fn leader_for_member(outcome: &Outcome) -> Option<String> {
     leader_in(outcome).map(|leader| leader.0.to_string())
+}
+
+/// The other end of a connection.
+pub(super) enum Origin {
+    /// Another member, through the port for peers.
+    Member,
+    Client(Remote),
 }
 
 /// The state that all connections of a server share.
@@ -65,12 +76,19 @@ pub(super) struct Service {
     pub(super) tokens: Tokens,
     proposals: Queue,
     proposal_bytes: Arc<Quota>,
+    pub(super) costly: CostlyCommands,
     reads: Queue,
     read_bytes: Arc<Quota>,
+    /// Watches wait for long, so they do not take the memory of reads.
+    watch_bytes: Arc<Quota>,
+    /// Everyone may ask for a status, so only one at a time gets the worker to measure the data directory.
+    measurements: Queue,
     /// How many times this node has seen a new leader.
     pub(super) leader_changes: AtomicU64,
     /// Held while this server changes the membership.
     pub(super) changing: tokio::sync::Mutex<()>,
+    /// Held while a new cluster raises its version.
+    pub(super) founding: tokio::sync::Mutex<()>,
 }
 
 /// The running node behind a server.
@@ -105,7 +123,7 @@ pub(super) enum Pending {
     },
     /// Any other request.
     Other { id: u64, outcome: BoxFuture<'static, Outcome> },
-    /// A read of a page. Its answer can be large.
+    /// A read of a page, or a costly command. Its answer can be large.
     Page { id: u64, page: BoxFuture<'static, (Outcome, Option<Place>)> },
 }
 
@@ -155,10 +173,14 @@ impl Service {
             tokens: Tokens::default(),
             proposals: Queue::new(limits.proposals_max),
             proposal_bytes: Quota::new("bytes of commands", limits.proposal_bytes_max),
+            costly: CostlyCommands::new(limits.proposal_bytes_max),
+            measurements: Queue::new(1),
             reads: Queue::new(limits.reads_max),
             read_bytes: Quota::new("bytes of reads", limits.proposal_bytes_max),
+            watch_bytes: Quota::new("bytes of watches", limits.proposal_bytes_max),
             leader_changes: AtomicU64::new(0),
             changing: tokio::sync::Mutex::new(()),
+            founding: tokio::sync::Mutex::new(()),
             options,
         })
     }
@@ -247,10 +269,49 @@ impl Service {
             Ok(reader) => reader,
             Err(error) => return Started::Ended(Err(ServerReason::Auth(error).into())),
         };
+        // The commands of members have waited there.
+        if let (Origin::Client(_), RequestBody::Propose(CommandBody::Operate { operation, .. })) =
+            (origin, &body)
+            && let Some(cost) = self.node().map(|node| node.reader.cost(operation))
+            && cost.answer_bytes + cost.rewritten_bytes > CHEAP_BYTES_MAX
+        {
+            return match self.costly.space(operation_bytes(operation)) {
+                Ok(space) => self.start_costly(id, (timeout_ms, pages), body, (cost, space)),
+                Err(reason) => Started::Ended(Err(reason.into())),
+            };
+        }
         match (self.start_admitted(id, timeout_ms, body, pages), reader) {
             (Started::Pending(pending), Some(reader)) => Started::Pending(self.admit_again(pending, reader)),
             (started, _) => started,
         }
+    }
+
+    /// Starts a command that costs much more than its size, when its connection and the node have a place for it.
+    fn start_costly(
+        self: &Arc<Self>,
+        id: u64,
+        (timeout_ms, pages): (u32, &Queue),
+        body: RequestBody,
+        (cost, space): (Cost, Permit),
+    ) -> Started {
+        let (service, pages) = (Arc::clone(self), pages.clone());
+        let page = Box::pin(async move {
+            let entered = service.in_time(timeout_ms, async {
+                let page = pages.enter().await;
+                let answer = service.costly.place_for_answer(cost.answer_bytes).await;
+                (page, (space, answer, service.costly.place_for_rewrites(cost.rewrites).await))
+            });
+            let (page, _permits) = match entered.await {
+                Ok(entered) => entered,
+                Err(reason) => return (Err(reason.into()), None),
+            };
+            let outcome = match service.start_admitted(id, timeout_ms, body, &pages) {
+                Started::Ended(outcome) => outcome,
+                Started::Pending(pending) => pending.await.outcome,
+            };
+            (outcome, Some(page))
+        });
+        Started::Pending(Pending::Page { id, page })
     }
 
     /// Starts a request whose sender may send it.
@@ -329,11 +390,7 @@ impl Service {
     }
 
     /// Waits for a place in a queue, as long as the client waits for its answer.
-    async fn in_time(
-        &self,
-        timeout_ms: u32,
-        place: impl Future<Output = Place>,
-    ) -> Result<Place, ServerReason> {
+    async fn in_time<T>(&self, timeout_ms: u32, place: impl Future<Output = T>) -> Result<T, ServerReason> {
         let place = clock::timeout(&*self.clock, Duration::from_millis(timeout_ms.into()), place).await;
         place
             .map_err(|_| ServerReason::Overloaded { what: format!("the request waited for {timeout_ms} ms") })
@@ -354,6 +411,11 @@ impl Service {
     /// Counts the memory of a read that may have to wait.
     pub(super) fn space_for_read(&self, bytes: usize) -> Result<Permit, ServerReason> {
         self.read_bytes.take(READ_BYTES + bytes as u64)
+    }
+
+    /// Counts the memory of a waiting watch.
+    pub(super) fn space_for_watch(&self, bytes: usize) -> Result<Permit, ServerReason> {
+        self.watch_bytes.take(READ_BYTES + bytes as u64)
     }
 
     /// Waits until a read may run.
@@ -496,6 +558,7 @@ impl Service {
         report.revision = node.reader.revision();
         report.compacted = node.reader.compacted();
         if let Some(measure) = self.options.process.disk_bytes.clone() {
+            let _place = self.measurements.enter().await;
             report.disk_bytes = run_on(&self.worker, move || measure()).await.ok().flatten();
         }
         Reply::Status(Box::new(report))

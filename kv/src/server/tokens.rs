@@ -5,21 +5,18 @@
 //! last seen a token.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use raft::clock;
 
-use super::service::Service;
-use crate::auth::{Auth, AuthSettings, TokenTtl};
-use crate::command::{AuthError, Caller, Command, CommandBody, SessionId};
+use crate::auth::{Audience, Auth, AuthSettings, TokenTtl};
+use crate::command::{AuthError, Caller};
 
 /// The maximum number of tokens whose last use a member remembers. Further ones end as if they were not used.
 const USED_MAX: usize = 100_000;
 
 /// How far cluster time may lag. A token gets this much more, so that it never ends early.
-fn precision_ms(ttl: TokenTtl) -> u64 {
+pub(super) fn precision_ms(ttl: TokenTtl) -> u64 {
     (ttl.ms() / 50).max(200)
 }
 
@@ -77,39 +74,26 @@ impl Tokens {
     }
 
     /// Returns the caller that a token stands for, if it is valid.
-    pub(super) fn check(&self, auth: &Auth, token: &[u8], now_ms: u64) -> Result<Caller, AuthError> {
-        let claims = auth.verify(token)?;
+    pub(super) fn check(
+        &self,
+        auth: &Auth,
+        token: &[u8],
+        now_ms: u64,
+        audience: Audience,
+    ) -> Result<Caller, AuthError> {
+        let claims = auth.verify(token, audience)?;
         // Members sign a new token for each request. They may be behind in cluster time.
         let is_valid = claims.caller == Caller::Cluster || self.lock().renew(token, claims.signed_ms, now_ms);
         if is_valid { Ok(claims.caller) } else { Err(AuthError::InvalidToken) }
     }
 }
 
-/// Keeps cluster time close to the real time while this node leads and authentication is enabled.
-pub(super) async fn advance_time(service: Weak<Service>) {
-    while let Some(strong) = service.upgrade() {
-        let pause_ms = precision_ms(strong.tokens.settings().token_ttl()) / 4;
-        // A follower's stamp is 0.
-        let cluster_time_ms = strong.stamp();
-        if let Ok(node) = strong.ready()
-            && node.reader.auth().is_enabled()
-            && cluster_time_ms >= node.reader.cluster_time_ms().saturating_add(pause_ms)
-        {
-            // No session has this id, so the command changes nothing but the time. If it is lost, the next one does that.
-            let body = CommandBody::KeepAlive { session: SessionId(0) };
-            let growth = body.growth();
-            drop(node.raft.propose_start(Command { cluster_time_ms, body }.encode(), growth));
-        }
-        let clock = Arc::clone(&strong.clock);
-        drop(strong);
-        clock::sleep(&*clock, Duration::from_millis(pause_ms.min(60_000))).await;
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
-    use crate::auth::tests::enabled;
+    use crate::auth::tests::{HERE, enabled};
 
     const TTL: Duration = Duration::from_secs(100);
 
@@ -123,8 +107,8 @@ mod tests {
     fn a_token_lives_while_it_is_used() {
         let (auth, tokens) = (enabled(), tokens(TokenTtl::Idle(TTL)));
         let root = auth.caller("root").unwrap();
-        let (used, unused) = (auth.sign(root.clone(), 0), auth.sign(root.clone(), 1));
-        let check = |token: &[u8], seconds: u64| tokens.check(&auth, token, seconds * 1_000);
+        let (used, unused) = (auth.sign(root.clone(), 0, HERE), auth.sign(root.clone(), 1, HERE));
+        let check = |token: &[u8], seconds: u64| tokens.check(&auth, token, seconds * 1_000, HERE);
         for seconds in [0, 10, 110, 210, 310] {
             assert_eq!(check(&used, seconds), Ok(root.clone()), "after {seconds} s");
         }
@@ -132,14 +116,15 @@ mod tests {
         assert_eq!(check(&used, 413), Err(AuthError::InvalidToken));
         assert!(tokens.lock().used_ms.is_empty(), "expired tokens are forgotten");
         // A member that is behind in cluster time may ask a leader that is not.
-        assert_eq!(check(&auth.sign(Caller::Cluster, 0), 900), Ok(Caller::Cluster));
+        assert_eq!(check(&auth.sign(Caller::Cluster, 0, HERE), 900), Ok(Caller::Cluster));
     }
 
     #[test]
     fn a_token_with_a_fixed_life_ends_although_it_is_used() {
         let (auth, tokens) = (enabled(), tokens(TokenTtl::Fixed(TTL)));
-        let token = auth.sign(auth.caller("root").unwrap(), 0);
-        let valid = [0, 50, 100, 103].map(|seconds| tokens.check(&auth, &token, seconds * 1_000).is_ok());
+        let token = auth.sign(auth.caller("root").unwrap(), 0, HERE);
+        let valid =
+            [0, 50, 100, 103].map(|seconds| tokens.check(&auth, &token, seconds * 1_000, HERE).is_ok());
         assert_eq!(valid, [true, true, true, false]);
     }
 

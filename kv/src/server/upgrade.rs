@@ -275,6 +275,7 @@ pub(super) async fn answer_calls(
 /// Brings a cluster that this member has just formed to the newest version. Gives up if another founder runs an older release:
 /// then the operator decides.
 pub(super) async fn begin_at_newest(service: Arc<Service>) {
+    let _founding = service.founding.lock().await;
     let Some(node) = service.node() else { return };
     let (mut leadership, mut stopping) = (node.leadership.clone(), service.stopping());
     let raised = async {

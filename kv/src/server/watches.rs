@@ -26,7 +26,7 @@ impl Service {
     ) -> Result<Started, ServerReason> {
         self.options.requests.check_read(&request.range)?;
         self.check_connected()?;
-        let space = self.space_for_read(range_bytes(&request.range))?;
+        let space = self.space_for_watch(range_bytes(&request.range))?;
         let watcher = self.ready()?.watches.watch(request);
         let service = Arc::clone(self);
         let outcome = Box::pin(async move {

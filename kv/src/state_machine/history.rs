@@ -29,9 +29,9 @@ impl KvReader {
         Ok(History { view })
     }
 
-    /// Calls `alarm` whenever new changes can be read. It must return soon, because it delays the next entries. Only
-    /// the first call has an effect.
-    pub(crate) fn set_alarm(&self, alarm: impl Fn() + Send + Sync + 'static) {
+    /// Calls `alarm` whenever new changes can be read, with the revision of the users and roles. It must return soon,
+    /// because it delays the next entries. Only the first call has an effect.
+    pub(crate) fn set_alarm(&self, alarm: impl Fn(u64) + Send + Sync + 'static) {
         self.shared.set_alarm(Box::new(alarm));
     }
 }

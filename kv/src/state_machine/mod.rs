@@ -12,6 +12,7 @@
 //! | `sessions` | client sessions, which make commands apply exactly once (§6.3) |
 //! | `leases` | leases, which remove their keys when they end |
 //! | `access` | whether a user may carry out an operation |
+//! | `cost` | estimates the answer and the rows of a command before it is proposed |
 //! | `meta` | the state other than keys and sessions, and the state hash |
 //! | `mark` | keeping other releases away from data that they do not understand |
 //! | `view`, `reader`, `reading` | concurrent reads |
@@ -29,6 +30,7 @@
 mod access;
 mod checkpoint;
 mod cleanup;
+pub(crate) mod cost;
 mod execute;
 pub(crate) mod history;
 mod install;
@@ -83,6 +85,9 @@ use view::{Published, Shared};
 
 /// Added to [`StateMachine::unsaved_bytes`] for each entry, besides its own size: the overhead of its row in memory.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
+
+/// The same for each row, if the rows of an entry are larger than the entry.
+const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// Hashed for each operation that was executed. A retry that a session answers does not add it.
 const EXECUTED: u64 = 0xE0;
@@ -239,6 +244,7 @@ impl KvStateMachine {
         if raft::mutant!("version-hash") {
             self.meta.chain.word(self.mark.supported().get().into());
         }
+        let unsaved_before = self.unsaved_bytes;
         // Only commands have a response that somebody waits for.
         let (mut response, mut is_complete) = (Response::Session, true);
         match action {
@@ -263,7 +269,9 @@ impl KvStateMachine {
         self.meta.chain.word(outcome_code(&response));
         self.meta.chain.word(self.sessions.len() as u64);
         self.meta.applied = entry.log_id();
-        self.unsaved_bytes += entry.size_bytes() + ENTRY_OVERHEAD_BYTES;
+        // Its rows are counted already. A short entry can write many, or keep a large value.
+        self.unsaved_bytes =
+            self.unsaved_bytes.max(unsaved_before + entry.size_bytes() + ENTRY_OVERHEAD_BYTES);
         // Not before it is hashed, because members have different limits.
         Ok(if is_complete { response } else { Response::Refused(Refusal::AnswerTooLarge) })
     }
@@ -356,6 +364,7 @@ impl KvStateMachine {
         }
         for row in changes {
             self.meta.chain.row((&row).into());
+            self.unsaved_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
             let (before, lease) = (versions.insert(&row), row.stamp.lease);
             if before != lease && !(lease.is_none() && raft::mutant!("ttl-keeps-key")) {
                 self.shared.leases().attach(row.key, before, lease);

@@ -70,8 +70,8 @@ impl View {
     }
 }
 
-/// Called when new changes are visible.
-type Alarm = Box<dyn Fn() + Send + Sync>;
+/// Called when new changes are visible, with the revision of the users and roles.
+type Alarm = Box<dyn Fn(u64) + Send + Sync>;
 
 /// The [`View`] and the [`Leases`], each behind its lock.
 pub(crate) struct Shared {
@@ -94,7 +94,8 @@ impl Shared {
     /// Says that new changes are visible.
     pub(super) fn announce(&self) {
         if let Some(alarm) = self.alarm.get() {
-            alarm();
+            let users_revision = self.lock().published.auth.revision();
+            alarm(users_revision);
         }
     }
 

@@ -52,7 +52,7 @@ impl WatchEvent {
     }
 
     /// The approximate size in memory, in bytes.
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         let pair = |kv: &KeyValue| kv.key.len() + kv.value.len() + size_of::<KeyValue>();
         pair(&self.kv) + self.prev_kv.as_ref().map_or(0, pair)
     }

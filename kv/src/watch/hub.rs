@@ -1,18 +1,19 @@
 //! The hub of one member, and the watchers that wait for it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft::blocking::{self, Worker};
-use raft::clock::SharedClock;
-use tokio::sync::Notify;
+use raft::clock::{self, SharedClock};
+use tokio::sync::{Notify, oneshot};
 
 use super::event::{WatchBatch, WatchError, WatchRequest};
 use super::groups::{Found, Groups, Previous, Taken, WatcherId, shared};
 use super::interests::Interest;
-use super::past::Pages;
+use super::past::{Loan, Pages, PastReads};
 use super::turns::Turns;
 use crate::command::{Refusal, Revision};
 use crate::state_machine::KvReader;
@@ -23,6 +24,10 @@ use crate::store::StoreError;
 const CHANGES: usize = 1024;
 /// Up to this many past changes are read at once, without waiting for the worker, if they are in memory.
 const FEW: usize = 256;
+/// The hub reads previous pairs of about this size before it passes them on. It never divides a revision.
+const PREVIOUS_BYTES_MAX: usize = 4 << 20;
+/// How long a page with a very large revision stays in memory, for other watchers that need it.
+const OVERSIZED_KEPT: Duration = Duration::from_secs(2);
 
 /// Called when the store cannot be read.
 type Fail = Box<dyn Fn(&StoreError) + Send + Sync>;
@@ -55,6 +60,11 @@ struct Alarm {
     changed: Notify,
     /// For others that wait for changes.
     applied: Notify,
+    /// For those that wait for changes of users and roles, and the last revision of these.
+    users_changed: Notify,
+    users_revision: AtomicU64,
+    /// An oversized page was read.
+    oversized: Notify,
 }
 
 impl Drop for Inner {
@@ -79,7 +89,10 @@ impl WatchHub {
     ) -> Self {
         let alarm = Arc::new(Alarm::default());
         let rung = Arc::clone(&alarm);
-        reader.set_alarm(move || {
+        reader.set_alarm(move |users_revision| {
+            if rung.users_revision.swap(users_revision, Ordering::Relaxed) != users_revision {
+                rung.users_changed.notify_waiters();
+            }
             rung.applied.notify_waiters();
             if rung.is_on.load(Ordering::Relaxed) {
                 rung.changed.notify_one();
@@ -88,14 +101,14 @@ impl WatchHub {
         let state = State { groups: Groups::new(kept_bytes_max), is_stopped: false };
         let inner = Arc::new(Inner {
             reader,
-            turns: Turns::new(clock),
+            turns: Turns::new(Arc::clone(&clock)),
             worker,
             fail: Box::new(fail),
             state: Mutex::new(state),
             pages: Pages::default(),
             alarm: Arc::clone(&alarm),
         });
-        tokio::spawn(run(Arc::downgrade(&inner), alarm));
+        tokio::spawn(run(Arc::downgrade(&inner), alarm, clock));
         Self { inner }
     }
 
@@ -112,12 +125,17 @@ impl WatchHub {
         drop(state);
         // The log of recent events may go back further than the history.
         let refused = self.inner.history(after).err().map(|error| (error, after));
-        Watcher { hub: Arc::clone(&self.inner), id, interest, started_at: newest, refused }
+        Watcher { hub: Arc::clone(&self.inner), id, interest, started_at: newest, refused, reads: None }
     }
 
     /// Notifies its waiters after each group of changes.
     pub(crate) fn applied(&self) -> &Notify {
         &self.inner.alarm.applied
+    }
+
+    /// Notifies its waiters after a change of users and roles.
+    pub(crate) fn users_changed(&self) -> &Notify {
+        &self.inner.alarm.users_changed
     }
 
     /// Ends all watches with [`WatchError::Stopped`].
@@ -133,9 +151,16 @@ impl WatchHub {
 }
 
 /// Finds events for the watchers until the hub is dropped.
-async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>) {
+async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>, clock: SharedClock) {
     loop {
-        alarm.changed.notified().await;
+        tokio::select! {
+            biased;
+            () = alarm.oversized.notified() => {
+                tokio::spawn(forget_oversized(hub.clone(), Arc::clone(&clock)));
+                continue;
+            }
+            () = alarm.changed.notified() => {}
+        }
         loop {
             let Some(hub) = hub.upgrade() else { return };
             if !hub.find_events().await {
@@ -147,7 +172,34 @@ async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>) {
     }
 }
 
+/// Frees the oversized page after a while, unless another one has replaced it.
+async fn forget_oversized(hub: Weak<Inner>, clock: SharedClock) {
+    let Some(page) = hub.upgrade().map(|hub| hub.pages.oversized()) else { return };
+    clock::sleep(&*clock, OVERSIZED_KEPT).await;
+    if let Some(hub) = hub.upgrade() {
+        hub.pages.forget_oversized(&page);
+    }
+}
+
 impl Inner {
+    /// Finds or reads the page of the history after a revision.
+    fn page(&self, history: &History, interest: &Interest, after: Revision) -> Result<Loan, WatchError> {
+        let loan = self.pages.get(history, interest, after, || self.alarm.oversized.notify_one());
+        loan.map_err(|error| self.failed(&error))
+    }
+
+    /// Does the same on the worker.
+    async fn page_from_worker(
+        self: Arc<Self>,
+        history: History,
+        interest: Interest,
+        after: Revision,
+    ) -> Result<Loan, WatchError> {
+        let worker = Arc::clone(&self.worker);
+        let read = blocking::run_on(&*worker, move || self.page(&history, &interest, after));
+        read.await.ok_or(WatchError::Stopped)?
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -186,7 +238,10 @@ impl Inner {
             };
             // Previous values may be on disk.
             match blocking::run_on(&*self.worker, move || read_previous(&history, lacking)).await {
-                Some(Ok(found)) => previous.extend(found),
+                Some(Ok((found, stopped_after))) => {
+                    previous.extend(found);
+                    through_max = stopped_after.unwrap_or(through_max);
+                }
                 Some(Err(error)) => {
                     self.failed(&error);
                     return false;
@@ -204,7 +259,7 @@ impl Inner {
         let mut found = Found::new();
         for changes in changes.chunks(CHANGES) {
             let lacking = self.lock().groups.lacking(changes, &Previous::new());
-            let previous = read_previous(history, lacking)?;
+            let (previous, _) = read_previous(history, lacking)?;
             self.lock().groups.find(changes, &previous, &mut found);
         }
         let found = shared(found).collect();
@@ -271,13 +326,21 @@ enum Next {
     Many { history: History, after: Revision },
 }
 
-/// Reads the previous pairs of some changes.
-fn read_previous(history: &History, changes: Vec<(Bytes, Revision)>) -> Result<Previous, StoreError> {
-    let pairs = changes.into_iter().map(|(key, revision)| {
+/// Reads the previous pairs of some changes. If they are too large together, also returns the last revision that has them.
+fn read_previous(
+    history: &History,
+    changes: Vec<(Bytes, Revision)>,
+) -> Result<(Previous, Option<Revision>), StoreError> {
+    let (mut previous, mut bytes, mut last) = (Previous::new(), 0, 0);
+    for (key, revision) in changes {
+        if revision > last && bytes >= PREVIOUS_BYTES_MAX {
+            return Ok((previous, Some(last)));
+        }
         let before = history.before(&key, revision)?;
-        Ok(((key, revision), before))
-    });
-    pairs.collect()
+        (bytes, last) = (bytes + before.as_ref().map_or(0, |pair| pair.value.len()), revision);
+        previous.insert((key, revision), before);
+    }
+    Ok((previous, None))
 }
 
 /// One watch. Dropping it ends the watch.
@@ -288,9 +351,17 @@ pub struct Watcher {
     started_at: Revision,
     /// Why the watch cannot begin after this revision.
     refused: Option<(WatchError, Revision)>,
+    reads: Option<PastReads>,
 }
 
 impl Watcher {
+    /// Takes turns with other watchers when it reads the history.
+    #[must_use]
+    pub fn sharing(mut self, reads: &PastReads) -> Self {
+        self.reads = Some(reads.clone());
+        self
+    }
+
     /// Waits for the next events. A batch has about 1 MiB at most, but never only a part of a revision. If the future
     /// is dropped early, the next call returns the same events.
     ///
@@ -321,7 +392,7 @@ impl Watcher {
                 Taken::Nothing => continue,
                 Taken::Events(batch) => batch,
                 Taken::Past(after) => {
-                    let page = self.past(after).await?;
+                    let Some(page) = self.past(after).await?.take(after) else { continue };
                     self.hub.lock().groups.caught_up(self.id, page.through);
                     if page.parts.is_empty() {
                         continue;
@@ -336,19 +407,29 @@ impl Watcher {
     }
 
     /// Reads a part of the history after a revision. It may have no events.
-    async fn past(&self, after: Revision) -> Result<WatchBatch, WatchError> {
+    async fn past(&self, after: Revision) -> Result<Loan, WatchError> {
         let history = self.hub.history(after)?;
         let is_quick = !self.interest.prev_kv
             && history.is_in_memory(after)
             && history.count(after, history.newest()) <= FEW;
-        let page = if is_quick {
-            self.hub.pages.get(&history, &self.interest, after)
-        } else {
-            let (hub, interest) = (Arc::clone(&self.hub), self.interest.clone());
-            let read = move || hub.pages.get(&history, &interest, after);
-            blocking::run_on(&*self.hub.worker, read).await.ok_or(WatchError::Stopped)?
-        };
-        page.map_err(|error| self.hub.failed(&error))
+        if is_quick {
+            return self.hub.page(&history, &self.interest, after);
+        }
+        let (hub, interest) = (Arc::clone(&self.hub), self.interest.clone());
+        let Some(reads) = &self.reads else { return hub.page_from_worker(history, interest, after).await };
+        // The wait must not keep compacted history.
+        drop(history);
+        let _of_stream = reads.stream.acquire().await;
+        let (connection, (sender, receiver)) = (Arc::clone(&reads.connection), oneshot::channel());
+        // A stream whose client does not read is not polled. So it must not hold what other streams wait for.
+        tokio::spawn(async move {
+            let _of_connection = connection.acquire().await;
+            if !sender.is_closed() {
+                let history = hub.history(after);
+                let _ = sender.send(async { hub.page_from_worker(history?, interest, after).await }.await);
+            }
+        });
+        receiver.await.unwrap_or(Err(WatchError::Stopped))
     }
 
     /// The newest revision when the watch began. A watch without a first revision reports what comes after it.

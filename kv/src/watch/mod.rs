@@ -41,3 +41,4 @@ mod turns;
 
 pub use event::{SharedEvents, WatchBatch, WatchError, WatchEvent, WatchRequest};
 pub use hub::{WatchHub, WatchProgress, Watcher};
+pub use past::PastReads;

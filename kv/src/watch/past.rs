@@ -2,12 +2,16 @@
 //!
 //! Slow watchers fall behind together, and after a member failed, many watchers continue elsewhere from about the same
 //! revision. So the last pages are kept, and watchers with equal interests share them, wherever they are on a page.
+//!
+//! A watcher whose client does not read may never take the page that was read for it. So it gets only a [`Loan`], and reads the
+//! page again if that has left the cache meanwhile.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
 use super::event::{SharedEvents, WatchBatch, WatchEvent};
 use super::groups::BATCH_BYTES_MAX;
@@ -17,55 +21,126 @@ use crate::state_machine::history::History;
 use crate::store::StoreError;
 use crate::store::row::RowRef;
 
-/// The number of pages that are kept. Each has about [`BATCH_BYTES_MAX`] at most.
+/// The number of pages that are kept, besides one that is oversized.
 const PAGES_MAX: usize = 16;
+/// Only a single revision with many changes makes a page larger than this. It is then *oversized*.
+const PAGE_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
+/// A watcher may hold a page up to this size before it takes it.
+const HELD_BYTES_MAX: usize = 16 << 10;
+/// How many pages are read at the same time for one stream, and for one connection.
+const READS_MAX: usize = 2;
 /// A page ends after this many changes of any key, so that the next watcher gets its turn.
 const CHANGES_MAX: usize = 50_000;
 
+/// Limits how many watchers of a client read the history at the same time, so that other reads of the store get their turn.
+#[derive(Clone, Debug)]
+pub struct PastReads {
+    pub(super) stream: Arc<Semaphore>,
+    pub(super) connection: Arc<Semaphore>,
+}
+
+impl Default for PastReads {
+    fn default() -> Self {
+        Self { stream: Arc::new(Semaphore::new(READS_MAX)), connection: Arc::new(Semaphore::new(READS_MAX)) }
+    }
+}
+
+impl PastReads {
+    /// The limit for another stream of the same connection. One task must poll all watchers of a stream.
+    pub(crate) fn for_stream(&self) -> Self {
+        Self { stream: Arc::new(Semaphore::new(READS_MAX)), connection: Arc::clone(&self.connection) }
+    }
+}
+
 /// The events of one interest in a part of the history.
-struct Page {
+pub(super) struct Page {
     interest: Interest,
     /// The page has all events after this revision, up to `through`.
     after: Revision,
     through: Revision,
     parts: Vec<Arc<SharedEvents>>,
+    bytes: usize,
 }
 
-impl Page {
-    fn events_after(&self, revision: Revision) -> WatchBatch {
-        let parts = self.parts.iter().filter_map(|part| part.after(revision)).collect();
-        WatchBatch { parts, through: self.through }
+/// A page for a watcher.
+pub(super) enum Loan {
+    Small(Arc<Page>),
+    Large(Weak<Page>),
+}
+
+impl Loan {
+    fn of(page: &Arc<Page>) -> Self {
+        if page.bytes <= HELD_BYTES_MAX {
+            Self::Small(Arc::clone(page))
+        } else {
+            Self::Large(Arc::downgrade(page))
+        }
+    }
+
+    /// The events after a revision, up to the end of the page. There may be none. Returns `None` if the page is gone.
+    pub(super) fn take(self, after: Revision) -> Option<WatchBatch> {
+        let page = match self {
+            Self::Small(page) => page,
+            Self::Large(page) => page.upgrade()?,
+        };
+        let parts = page.parts.iter().filter_map(|part| part.after(after)).collect();
+        Some(WatchBatch { parts, through: page.through })
     }
 }
 
 /// The last pages.
 #[derive(Default)]
 pub(super) struct Pages {
-    kept: Mutex<VecDeque<Page>>,
+    kept: Mutex<Kept>,
+}
+
+#[derive(Default)]
+struct Kept {
+    newest_first: VecDeque<Arc<Page>>,
+    oversized: Option<Arc<Page>>,
 }
 
 impl Pages {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Page>> {
+    fn lock(&self) -> MutexGuard<'_, Kept> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The events after a revision, up to the end of a page. There may be none.
+    /// The page that continues after a revision. Calls `on_oversized` if it has read an oversized one.
     pub(super) fn get(
         &self,
         history: &History,
         interest: &Interest,
         after: Revision,
-    ) -> Result<WatchBatch, StoreError> {
+        on_oversized: impl FnOnce(),
+    ) -> Result<Loan, StoreError> {
         let continues =
-            |page: &&Page| (page.after..page.through).contains(&after) && page.interest == *interest;
-        if let Some(page) = self.lock().iter().find(continues) {
-            return Ok(page.events_after(after));
+            |page: &&Arc<Page>| (page.after..page.through).contains(&after) && page.interest == *interest;
+        let kept = self.lock();
+        if let Some(page) = kept.newest_first.iter().chain(&kept.oversized).find(continues) {
+            return Ok(Loan::of(page));
         }
-        let page = read(history, interest, after)?;
-        let (batch, mut kept) = (page.events_after(after), self.lock());
-        kept.truncate(PAGES_MAX - 1);
-        kept.push_front(page);
-        Ok(batch)
+        drop(kept);
+        let page = Arc::new(read(history, interest, after)?);
+        let (loan, mut kept) = (Loan::of(&page), self.lock());
+        if page.bytes > PAGE_BYTES_MAX {
+            kept.oversized = Some(page);
+            on_oversized();
+        } else {
+            kept.newest_first.truncate(PAGES_MAX - 1);
+            kept.newest_first.push_front(page);
+        }
+        Ok(loan)
+    }
+
+    /// The oversized page that is kept now.
+    pub(super) fn oversized(&self) -> Weak<Page> {
+        self.lock().oversized.as_ref().map(Arc::downgrade).unwrap_or_default()
+    }
+
+    /// Frees the oversized page, if it is still this one.
+    pub(super) fn forget_oversized(&self, page: &Weak<Page>) {
+        let forgotten = self.lock().oversized.take_if(|kept| Arc::as_ptr(kept) == page.as_ptr());
+        drop(forgotten);
     }
 }
 
@@ -86,11 +161,26 @@ fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page,
         ControlFlow::Continue(())
     })?;
     if interest.prev_kv {
-        for event in &mut found {
-            event.prev_kv = history.before(&event.kv.key, event.kv.mod_revision)?;
-        }
+        through = add_previous(history, &mut found)?.unwrap_or(through);
     }
-    Ok(Page { interest: interest.clone(), after, through, parts: SharedEvents::divide(found) })
+    let bytes = found.iter().map(WatchEvent::bytes).sum();
+    Ok(Page { interest: interest.clone(), after, through, parts: SharedEvents::divide(found), bytes })
+}
+
+/// Adds the previous pairs to events. Those can be much larger than the events, above all for deletions. If they fill the page,
+/// this drops the events of later revisions, and returns the last revision that is left.
+fn add_previous(history: &History, events: &mut Vec<WatchEvent>) -> Result<Option<Revision>, StoreError> {
+    let (mut last, mut bytes) = (0, 0);
+    for (count, event) in events.iter_mut().enumerate() {
+        let revision = event.kv.mod_revision;
+        if revision > last && bytes >= BATCH_BYTES_MAX {
+            events.truncate(count);
+            return Ok(Some(last));
+        }
+        event.prev_kv = history.before(&event.kv.key, revision)?;
+        (last, bytes) = (revision, bytes + event.bytes());
+    }
+    Ok(None)
 }
 
 fn pair(row: RowRef<'_>) -> KeyValue {

@@ -13,9 +13,11 @@ use super::*;
 use crate::command::{
     Command, CommandBody, DeleteRange, KeyRange, Operation, Put, Response, Revision, Txn, TxnOperation,
 };
-use crate::state_machine::{KvOptions, KvStateMachine};
+use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
 use crate::testing::{TestClock, run};
+
+mod memory;
 
 /// Runs jobs at once, and counts them.
 #[derive(Clone, Default)]
@@ -31,6 +33,7 @@ impl Worker for Inline {
 /// A member without consensus: it applies the entries that it is given.
 struct Member {
     machine: KvStateMachine,
+    reader: KvReader,
     hub: WatchHub,
     worker: Inline,
     _dir: tempfile::TempDir,
@@ -46,13 +49,13 @@ impl Member {
         let fail = |error: &crate::store::StoreError| panic!("{error}");
         let worker = Inline::default();
         let hub = WatchHub::new(
-            reader,
+            reader.clone(),
             std::sync::Arc::new(TestClock),
             std::sync::Arc::new(worker.clone()),
             kept_bytes_max,
             fail,
         );
-        Self { machine, hub, worker, _dir: dir }
+        Self { machine, reader, hub, worker, _dir: dir }
     }
 
     /// Applies one command. Returns the new revision.

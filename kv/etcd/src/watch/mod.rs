@@ -17,9 +17,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 
+use crate::unread::Paced;
 use crate::{stream, unary};
 use message::Responses;
 use watches::Watches;
+
+/// A request that is this much over the limit on keys and values ends the whole stream, and not only its own watch.
+const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// Answers the service's only method. A watch without events reports its progress after each `progress_interval`, if the
 /// client wants that.
@@ -35,7 +39,10 @@ where
     let (parts, body) = request.into_parts();
     let compression = unary::is_gzip(&parts.headers)?.then_some(CompressionEncoding::Gzip);
     let needs_leader = stream::needs_leader(&MetadataMap::from_headers(parts.headers));
-    let requests = Streaming::new_request(ProstDecoder::default(), body, compression, None);
+    let bytes_max = api.request_bytes_max() + REQUEST_OVERHEAD_BYTES;
+    let requests = Streaming::new_request(ProstDecoder::default(), body, compression, Some(bytes_max));
     let responses = stream::guard(Watches::new(api.clone(), requests, progress_interval), api, needs_leader);
-    Ok(unary::response(Body::new(Responses::new(responses))))
+    let mut response = unary::response(Body::new(Responses::new(responses)));
+    response.extensions_mut().insert(Paced);
+    Ok(response)
 }

@@ -11,15 +11,15 @@ use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::{AbortHandle, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
-use kv::command::{KeyRange, Revision};
-use kv::server::Api;
-use kv::watch::{SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
+use kv::command::{AuthError, KeyRange, Revision};
+use kv::server::{Api, WatchPermit};
+use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
 use tokio::sync::Semaphore;
 use tonic::{Status, Streaming};
 
 use super::message::{Outgoing, encoded_bytes, event};
 use crate::background;
-use crate::error::Error;
+use crate::error::{Error, known, over_limit};
 use crate::header::{self, signed};
 use crate::proto::etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion};
 
@@ -44,6 +44,8 @@ type Reported = (i64, Watcher, Result<WatchBatch, WatchError>);
 
 /// The client's options for a watch.
 struct Watch {
+    range: KeyRange,
+    _permit: WatchPermit,
     reports_progress: bool,
     allows_fragments: bool,
     /// Before this revision there is no progress to report.
@@ -94,10 +96,43 @@ pub(super) struct Watches {
     due: BoxFuture<'static, ()>,
     /// The time between two reports of progress.
     progress_interval: Duration,
+    past_reads: PastReads,
+    /// The revision of the users and roles that allow all watches, and the wait for the next one.
+    users_revision: u64,
+    users_change: BoxFuture<'static, ()>,
+    /// Ends the stream after the responses that are ready.
+    refusal: Option<Status>,
+}
+
+fn users_change(api: &Api, revision: u64) -> BoxFuture<'static, ()> {
+    let api = api.clone();
+    Box::pin(async move { api.users_change(revision).await })
+}
+
+/// Why a caller may not watch. Clients compare the whole text, as Go prints such an error.
+fn denial(error: AuthError) -> String {
+    let status = Status::from(Error::of_auth(error));
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}
+
+fn text(status: impl Into<Status>) -> String {
+    status.into().message().to_owned()
+}
+
+/// The keys of a watch. They are copied, because they are a part of a buffer that can be much larger.
+fn watched(key: &[u8], end: &[u8]) -> Result<KeyRange, String> {
+    let key = Bytes::copy_from_slice(if key.is_empty() { b"\0" } else { key });
+    match end {
+        [] => Ok(KeyRange::Key(key)),
+        [0] => Ok(KeyRange::From(key)),
+        end if *end <= key[..] => Err("mvcc: watcher range is empty".to_owned()),
+        end => Ok(KeyRange::HalfOpen { start: key, end: Bytes::copy_from_slice(end) }),
+    }
 }
 
 impl Watches {
     pub(super) fn new(api: Api, requests: Streaming<pb::WatchRequest>, progress_interval: Duration) -> Self {
+        let users_revision = api.users_revision();
         Self {
             requests: Some(requests),
             watches: BTreeMap::new(),
@@ -108,6 +143,10 @@ impl Watches {
             asked: None,
             due: api.sleep(progress_interval),
             progress_interval,
+            past_reads: api.past_reads(),
+            users_revision,
+            users_change: users_change(&api, users_revision),
+            refusal: None,
             api,
         }
     }
@@ -119,13 +158,20 @@ impl Watches {
 
     fn handle(&mut self, request: pb::WatchRequest) {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => self.create(request),
-            Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
-                if let Some(watch) = self.watches.remove(&watch_id) {
-                    watch.next.cancel.abort();
-                    let canceled = pb::WatchResponse { watch_id, canceled: true, ..Default::default() };
-                    self.respond(self.api.member_state().revision, canceled);
+            Some(RequestUnion::CreateRequest(request)) => {
+                if let Err(cancel_reason) = self.create(&request) {
+                    let refused = pb::WatchResponse {
+                        watch_id: NO_WATCH,
+                        created: true,
+                        canceled: true,
+                        cancel_reason,
+                        ..Default::default()
+                    };
+                    self.respond(self.api.member_state().revision, refused);
                 }
+            }
+            Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
+                self.cancel(watch_id, String::new())
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // An earlier request keeps its revision. Otherwise a client that asks often might never get an answer.
@@ -137,34 +183,47 @@ impl Watches {
         }
     }
 
-    fn create(&mut self, request: pb::WatchCreateRequest) {
-        let refuse = |reason: &str| pb::WatchResponse {
-            watch_id: NO_WATCH,
-            created: true,
-            canceled: true,
-            cancel_reason: reason.to_owned(),
-            ..Default::default()
-        };
-        let revision = self.api.member_state().revision;
-        let Some(hub) = self.api.watches().cloned() else {
-            return self.respond(revision, refuse(Status::from(Error::NO_LEADER).message()));
-        };
+    fn cancel(&mut self, watch_id: i64, cancel_reason: String) {
+        if let Some(watch) = self.watches.remove(&watch_id) {
+            watch.next.cancel.abort();
+            let canceled =
+                pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
+            self.respond(self.api.member_state().revision, canceled);
+        }
+    }
+
+    /// Cancels the watches that the newest users and roles do not allow. If the caller is no user any more, the stream ends too,
+    /// so that the client opens another one with new credentials.
+    fn check_rights(&mut self) {
+        let revision = self.api.users_revision();
+        if std::mem::replace(&mut self.users_revision, revision) == revision {
+            return;
+        }
+        let refusal = |watch: &Watch| self.api.check_here(|rights| rights.read(&watch.range)).err();
+        let refused: Vec<_> =
+            self.watches.iter().filter_map(|(id, watch)| Some((*id, refusal(watch)?))).collect();
+        for (id, error) in refused {
+            self.cancel(id, denial(error));
+            if error != AuthError::PermissionDenied {
+                self.refusal = Some(Error::of_auth(error).into());
+            }
+        }
+    }
+
+    /// Starts a watch, or returns why not.
+    fn create(&mut self, request: &pb::WatchCreateRequest) -> Result<(), String> {
+        let hub = self.api.watches().cloned().ok_or_else(|| text(Error::NO_LEADER))?;
         if request.start_revision < 0 {
-            return self.respond(revision, refuse(Status::from(Error::COMPACTED).message()));
+            return Err(text(Error::COMPACTED));
         }
-        let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key };
-        let range = match &request.range_end[..] {
-            [] => KeyRange::Key(key),
-            [0] => KeyRange::From(key),
-            end if *end <= key[..] => return self.respond(revision, refuse("mvcc: watcher range is empty")),
-            _ => KeyRange::HalfOpen { start: key, end: request.range_end },
-        };
-        if let Err(error) = self.api.check_here(|rights| rights.read(&range)) {
-            let status = Status::from(Error::of_auth(error));
-            // Clients compare the whole text, as Go prints such an error.
-            let reason = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
-            return self.respond(revision, refuse(&reason));
-        }
+        let range = watched(&request.key, &request.range_end)?;
+        self.api.check_here(|rights| rights.read(&range)).map_err(denial)?;
+        request
+            .filters
+            .iter()
+            .try_for_each(|kind| known::<FilterType>("filters", *kind).map(drop))
+            .map_err(text)?;
+        let _permit = self.api.watch_permit(&range, 0).map_err(|reason| text(over_limit(&reason)))?;
         let id = match request.watch_id {
             0 => {
                 while self.watches.contains_key(&self.next_id) {
@@ -174,20 +233,20 @@ impl Watches {
                 self.next_id - 1
             }
             id if self.watches.contains_key(&id) => {
-                let reason = "mvcc: duplicate watch ID provided on the WatchStream";
-                return self.respond(revision, refuse(reason));
+                return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
             }
             id => id,
         };
         let filters = |kind: FilterType| request.filters.contains(&kind.into());
         let from = Some(crate::convert::number(request.start_revision)).filter(|from| *from > 0);
         let watcher = hub.watch(&WatchRequest {
-            range,
+            range: range.clone(),
             from,
             prev_kv: request.prev_kv,
             no_put: filters(FilterType::Noput),
             no_delete: filters(FilterType::Nodelete),
         });
+        let watcher = watcher.sharing(&self.past_reads);
         // A watch from now on reports what comes after the revision in this header.
         let created = pb::WatchResponse { watch_id: id, created: true, ..Default::default() };
         self.respond(watcher.started_at(), created);
@@ -195,6 +254,8 @@ impl Watches {
         self.watches.insert(
             id,
             Watch {
+                range,
+                _permit,
                 reports_progress: request.progress_notify,
                 allows_fragments: request.fragment,
                 from: from.unwrap_or_default(),
@@ -203,6 +264,7 @@ impl Watches {
                 next,
             },
         );
+        Ok(())
     }
 
     /// Waits for the next events of a watch.
@@ -227,7 +289,10 @@ impl Watches {
     }
 
     fn report(&mut self, (id, watcher, reported): Reported) -> Result<(), Status> {
+        // The users that this member knows now are at least as new as the events.
+        self.check_rights();
         match reported {
+            _ if !self.watches.contains_key(&id) => {}
             Ok(WatchBatch { parts, through }) => {
                 let next = self.wait(id, watcher);
                 let Some(watch) = self.watches.get_mut(&id) else {
@@ -330,6 +395,9 @@ impl Stream for Watches {
             if let Some(response) = this.ready.pop_front() {
                 return Poll::Ready(Some(Ok(response)));
             }
+            if let Some(refusal) = this.refusal.take() {
+                return Poll::Ready(Some(Err(refusal)));
+            }
             if let Some(requests) = &mut this.requests
                 && let Poll::Ready(request) = Pin::new(requests).poll_next(cx)
             {
@@ -349,6 +417,11 @@ impl Stream for Watches {
                 }
                 Poll::Ready(Some(Err(Aborted))) => continue,
                 Poll::Ready(None) | Poll::Pending => {}
+            }
+            if this.users_change.as_mut().poll(cx).is_ready() {
+                this.check_rights();
+                this.users_change = users_change(&this.api, this.users_revision);
+                continue;
             }
             this.answer_progress_request(cx);
             if this.due.as_mut().poll(cx).is_ready() {

@@ -1,6 +1,7 @@
 //! A cluster in this process, on loopback, and clients of etcd's API for it.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -87,8 +88,14 @@ pub(crate) fn peer(id: u64) -> String {
 
 /// The options of a member. `client` returns the address at which a member says that clients reach it.
 fn setup(dir: &TempDir, id: u64, nodes: u64, client: impl Fn(u64) -> String) -> NodeSetup {
-    let core =
-        core::Config { election_timeout_ticks: 30, heartbeat_ticks: 3, ..core::Config::new(NodeId(id)) };
+    // The seed decides the cluster's id. Like real nodes, those of two clusters have different ones.
+    let seed = BuildHasherDefault::<DefaultHasher>::default().hash_one((dir.path(), id));
+    let core = core::Config {
+        seed,
+        election_timeout_ticks: 30,
+        heartbeat_ticks: 3,
+        ..core::Config::new(NodeId(id))
+    };
     let member = |n| core::Member { context: client(n).into(), ..core::Member::at(peer(n)) };
     let members = (1..=nodes).map(|n| (NodeId(n), member(n))).collect();
     // As with etcd's options, a member is told only its own address for clients.

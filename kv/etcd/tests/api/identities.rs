@@ -1,5 +1,6 @@
 //! How a client proves who it is: passwords, tokens and certificates.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use kv::command::AuthError;
 use kv::server::NodeSetup;
 use kv::wire::ServerReason;
 use raft::clock::{RealClock, sleep, timeout};
+use raft::disk::{RealDisk, SharedDisk};
 use tonic::Code;
 
 use super::auth::{authenticate, by, error, get, start, with_users};
@@ -25,6 +27,11 @@ fn set(setup: &mut NodeSetup, settings: AuthSettings) {
         api.set_auth_settings(settings);
         make(api)
     }));
+}
+
+/// For tests that log in often.
+pub(super) fn quick_hashes(setup: &mut NodeSetup) {
+    set(setup, AuthSettings::default().with_bcrypt_cost(4).unwrap());
 }
 
 fn change(password: &str, hashed_password: &str) -> pb::AuthUserChangePasswordRequest {
@@ -148,6 +155,41 @@ fn the_name_in_a_certificate_is_the_user_of_the_private_protocol() {
                 other => panic!("{other}"),
             });
             assert_eq!(done, expected, "{name}");
+        }
+    });
+}
+
+#[test]
+fn a_certificate_without_a_user_is_denied_but_can_log_in() {
+    run(async {
+        let cluster = start(1).await;
+        cluster.certify_clients_as("stranger");
+        assert_eq!(error(KvClient::new(cluster.channel(1)).range(get("a")).await).1, "permission denied");
+        let token = authenticate(&cluster, 1, "alice", "alicepw").await.unwrap();
+        KvClient::new(cluster.channel(1)).range(by(&token, get("a"))).await.unwrap();
+    });
+}
+
+#[test]
+fn clusters_that_were_restored_from_one_backup_refuse_the_tokens_of_each_other() {
+    run(async {
+        let restored = async |members: u64| {
+            let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd-3.5.db");
+            let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk) as SharedDisk);
+            for member in 1..=members {
+                etcd::database::restore(&disk, &file, &dir.path().join(member.to_string()), 0).unwrap();
+            }
+            let cluster = Cluster::restored(dir, members).await;
+            let token = authenticate(&cluster, 1, "root", "rootpw").await.unwrap();
+            (cluster, token)
+        };
+        let ((_staging, foreign), (production, own)) = (restored(1).await, restored(3).await);
+        for member in 1..=3 {
+            let mut kv = KvClient::new(production.channel(member));
+            kv.range(by(&own, get("a"))).await.unwrap();
+            assert_eq!(error(kv.range(by(&foreign, get("a"))).await).1, "invalid auth token");
+            let refused = production.private_client(member, &foreign).put("a", "v").await.unwrap_err();
+            assert!(refused.to_string().contains("token is not valid"), "{refused}");
         }
     });
 }

@@ -2,13 +2,17 @@
 
 mod auth;
 mod cluster;
+mod fields;
 mod gateway;
 mod health;
 mod identities;
 mod kv;
 mod lease;
+mod limits;
 mod lock;
 mod maintenance;
 mod members;
+mod revocation;
+mod rules;
 mod shutdown;
 mod watch;

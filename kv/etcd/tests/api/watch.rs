@@ -13,39 +13,47 @@ use kv::watch::WatchRequest;
 use raft::clock::{Clock, RealClock, timeout};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Streaming;
+use tonic::transport::Channel;
 
+use super::auth::by;
 use super::cluster::{Cluster, run};
 
 /// One stream of watches.
-struct Watching {
+pub(super) struct Watching {
     requests: UnboundedSender<pb::WatchRequest>,
-    responses: Streaming<pb::WatchResponse>,
+    pub(super) responses: Streaming<pb::WatchResponse>,
 }
 
 impl Watching {
     async fn start(cluster: &Cluster, id: usize) -> Self {
+        Self::on(cluster.channel(id), None).await
+    }
+
+    /// Opens a stream on a connection, perhaps with a token.
+    pub(super) async fn on(channel: Channel, token: Option<&str>) -> Self {
         let (requests, mut receiver) = mpsc::unbounded_channel();
         let stream = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        let responses = WatchClient::new(cluster.channel(id)).watch(stream).await.unwrap().into_inner();
+        let request = if let Some(token) = token { by(token, stream) } else { tonic::Request::new(stream) };
+        let responses = WatchClient::new(channel).watch(request).await.unwrap().into_inner();
         Self { requests, responses }
     }
 
-    fn send(&self, request: RequestUnion) {
+    pub(super) fn send(&self, request: RequestUnion) {
         self.requests.send(pb::WatchRequest { request_union: Some(request) }).unwrap();
     }
 
-    async fn next(&mut self) -> pb::WatchResponse {
+    pub(super) async fn next(&mut self) -> pb::WatchResponse {
         self.responses.message().await.unwrap().unwrap()
     }
 
     /// Creates a watch and returns the answer.
-    async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
+    pub(super) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.send(RequestUnion::CreateRequest(request));
         self.next().await
     }
 
     /// The next events: the watch, and each event as type, key, value and revision.
-    async fn events(&mut self) -> (i64, Vec<(EventType, String, String, i64)>) {
+    pub(super) async fn events(&mut self) -> (i64, Vec<(EventType, String, String, i64)>) {
         let response = self.next().await;
         let event = |event: &etcd::proto::mvccpb::Event| {
             let kv = event.kv.as_ref().unwrap();
@@ -56,12 +64,12 @@ impl Watching {
     }
 }
 
-fn prefix(key: &'static str, end: &'static str) -> pb::WatchCreateRequest {
+pub(super) fn prefix(key: &'static str, end: &'static str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() }
 }
 
 /// Puts keys that begin with `k`.
-async fn put_many(cluster: &Cluster, keys: usize, value_bytes: usize) {
+pub(super) async fn put_many(cluster: &Cluster, keys: usize, value_bytes: usize) {
     let mut client = KvClient::new(cluster.channel(1));
     for first in (0..keys).step_by(100) {
         let put = |key| pb::PutRequest {

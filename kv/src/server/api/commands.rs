@@ -6,13 +6,15 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use raft::clock;
+use raft::core::Reason;
 
 use super::{Api, REQUEST_TIMEOUT};
 use crate::client::{ClientError, ClientReason, Done, Session};
 use crate::command::{Operation, OperationResult, Refusal};
 use crate::limits::operation_bytes;
-use crate::server::limits::Running;
+use crate::server::limits::{AnswerSize, Running, TINY_BYTES_MAX};
 use crate::state_machine::KvReader;
+use crate::state_machine::cost::Cost;
 
 /// How long the member's session lives after its last command. It is renewed in time while the member runs.
 const SESSION_TTL: Duration = Duration::from_secs(600);
@@ -30,7 +32,7 @@ impl Api {
     /// # Errors
     /// See [`ClientError`].
     pub async fn operate(&self, operation: Operation) -> Result<Done, ClientError> {
-        self.operate_while(operation, || false).await
+        self.operate_in_turn(operation, false).await
     }
 
     /// Like [`operate`](Self::operate), but does not end before the outcome is known, unless the server stops or the
@@ -39,16 +41,46 @@ impl Api {
     /// # Errors
     /// See [`ClientError`].
     pub async fn operate_until_known(&self, operation: Operation) -> Result<Done, ClientError> {
-        self.operate_while(operation, || !self.shared.service.is_stopping()).await
+        self.operate_in_turn(operation, true).await
     }
 
-    /// If the outcome is unknown after the usual time, this goes on as long as `goes_on` returns true.
-    async fn operate_while(
+    async fn operate_in_turn(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
+        self.check(|_| Ok(())).await?;
+        let cost = self.shared.service.node().map(|node| node.reader.cost(&operation)).unwrap_or_default();
+        if cost.answer_bytes <= TINY_BYTES_MAX && cost.rewrites == 0 {
+            return self.propose(operation, until_known).await;
+        }
+        // Few commands need this, so the others need no space for it.
+        Box::pin(self.propose_costly(operation, until_known, cost)).await
+    }
+
+    /// Waits until there is room for the answer and the rows of a command. They are counted from then on.
+    async fn propose_costly(
         &self,
         operation: Operation,
-        goes_on: impl Fn() -> bool,
+        until_known: bool,
+        cost: Cost,
     ) -> Result<Done, ClientError> {
-        self.check(|_| Ok(())).await?;
+        let (costly, unread) = (&self.shared.service.costly, &self.shared.unread);
+        let space = costly.space(operation_bytes(&operation)).map_err(|reason| self.here(reason))?;
+        let large = costly.place_for_answer(cost.answer_bytes).await;
+        if cost.answer_bytes > TINY_BYTES_MAX {
+            unread.has_room(AnswerSize::of(cost.answer_bytes)).await;
+        }
+        let answer = unread.count(cost.answer_bytes);
+        let permits = (space, large, answer, costly.place_for_rewrites(cost.rewrites).await);
+        // A command in the log is applied even if its client gives up, and so it keeps its permits.
+        let api = self.clone();
+        let proposed = tokio::spawn(async move { (api.propose(operation, until_known).await, permits) });
+        match proposed.await {
+            Ok((done, _permits)) => done,
+            Err(_) => Err(ClientError::Unknown(self.reason(Reason::Stopped.into()))),
+        }
+    }
+
+    /// With `until_known`, this goes on if the outcome is unknown after the usual time.
+    async fn propose(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
+        let goes_on = || until_known && !self.shared.service.is_stopping();
         let space = self.shared.command_bytes.take(COMMAND_BYTES + operation_bytes(&operation) as u64);
         let _space = space.map_err(|reason| self.here(reason))?;
         let compacted = if let Operation::Compact { revision } = operation { revision } else { 0 };

@@ -8,9 +8,12 @@ use super::users::refused;
 use crate::auth::Rights;
 use crate::client::{ClientError, Consistency};
 use crate::command::{Access, AuthError, LeaseId};
+use crate::server::limits::{AnswerSize, Place};
 use crate::server::service::{Attached, run_on};
 use crate::state_machine::KvReader;
 use crate::wire::LeaseReport;
+
+const SHORT_LIST_MAX: usize = 256;
 
 impl Api {
     /// Renews a lease. Returns `None` if it has ended.
@@ -30,6 +33,8 @@ impl Api {
     /// # Errors
     /// The caller may not read all keys that it asks for, or see [`ClientError`].
     pub async fn lease(&self, lease: LeaseId, with_keys: bool) -> Result<Option<LeaseReport>, ClientError> {
+        let keys = |reader: &KvReader| reader.leases().get(lease).map_or(0, |(_, keys)| keys.len());
+        let _place = self.place_for_list(|reader| if with_keys { keys(reader) } else { 0 }).await;
         let report = self.client().lease(lease, with_keys).await?;
         let keys = report.as_ref().map_or(&[][..], |report| &report.keys);
         let auth = self.with_newest_users().await?.reader.auth();
@@ -43,6 +48,7 @@ impl Api {
     /// # Errors
     /// The caller may not read the keys of all, or see [`ClientError`].
     pub async fn leases(&self) -> Result<Vec<LeaseId>, ClientError> {
+        let _place = self.place_for_list(|reader| reader.leases().len()).await;
         let leases = self.client().leases().await?;
         let (reader, caller) = (self.with_newest_users().await?.reader.clone(), self.caller.clone());
         let checked = run_on(&self.shared.service.worker, move || {
@@ -52,6 +58,12 @@ impl Api {
             Ok(leases)
         });
         checked.await.map_err(|reason| self.here(reason))?.map_err(refused)
+    }
+
+    /// A long list of keys or leases waits like a large range.
+    async fn place_for_list(&self, length: impl FnOnce(&KvReader) -> usize) -> Option<Place> {
+        let length = self.shared.service.node().map_or(0, |node| length(&node.reader));
+        if length > SHORT_LIST_MAX { Some(self.place_for_range(AnswerSize::Large).await) } else { None }
     }
 
     /// While authentication is enabled, waits until this member has the newest permissions and the newest keys of leases.

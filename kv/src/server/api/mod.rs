@@ -8,12 +8,13 @@
 mod commands;
 mod leases;
 mod ranges;
+mod streams;
 mod users;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use raft::clock::{self, BoxFuture};
@@ -31,6 +32,9 @@ use super::UpgradeError;
 use super::backup::SavedState;
 use super::limits::{Queue, Quota, Unread};
 use super::service::{Attached, Service, Started, leader_for_member, run_on};
+use streams::WatchQuota;
+
+pub use streams::{ConnectionQuota, RequestPermit, WatchPermit};
 
 /// The maximum number of small ranges that are read at the same time, and the same for large ones. Further ones wait.
 const RANGES_MAX: usize = 8;
@@ -58,6 +62,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 pub struct Api {
     shared: Arc<Shared>,
     caller: Caller,
+    connection: Option<ConnectionQuota>,
 }
 
 struct Shared {
@@ -69,6 +74,9 @@ struct Shared {
     small_ranges: Queue,
     large_ranges: Queue,
     unread: Unread,
+    watches: WatchQuota,
+    /// Warns that tokens are not bound to the cluster yet.
+    unbound_tokens: Once,
     /// The commands that are in memory, whether this member leads or not.
     command_bytes: Arc<Quota>,
     /// Commands that wait for their outcome.
@@ -129,17 +137,19 @@ impl Api {
             small_ranges: Queue::new(RANGES_MAX),
             large_ranges: Queue::new(RANGES_MAX),
             unread: Unread::new(UNREAD_BYTES_MAX),
+            watches: WatchQuota::of_node(),
+            unbound_tokens: Once::new(),
             command_bytes: Quota::new("bytes of commands", service.options.limits.proposal_bytes_max),
             pending: AtomicU64::new(0),
             failed: AtomicU64::new(0),
         };
-        Self { shared: Arc::new(shared), caller: Caller::Anonymous }
+        Self { shared: Arc::new(shared), caller: Caller::Anonymous, connection: None }
     }
 
     /// The store for requests of another caller.
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
-        Self { shared: Arc::clone(&self.shared), caller }
+        Self { shared: Arc::clone(&self.shared), caller, connection: self.connection.clone() }
     }
 
     /// The user that this handle acts for.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{Api, Shared};
 use crate::client::{ClientError, ClientReason, Consistency, Done};
 use crate::command::{KeyRange, Operation, Range, RangeResult, Refusal, Txn};
-use crate::limits::{TXN_RANGES_BYTES_MAX, range_bytes};
-use crate::server::limits::{AnswerSize, Place, Unread};
+use crate::limits::{TXN_RANGES_BYTES_MAX, operation_bytes, range_bytes};
+use crate::server::limits::{AnswerSize, Place, TINY_BYTES_MAX, Unread};
 use crate::server::service::run_on;
 use crate::state_machine::{KvReader, Page};
 
@@ -25,7 +25,10 @@ impl Api {
         if is_single {
             // To read the disk here would block all connections.
             let cached = node.reader.cached(&self.caller, &range, &Page::default());
-            if let Some(result) = cached.map_err(|error| self.read_failed(error))? {
+            // Each answer gets its own copy of the value, so a large one must wait like a range.
+            let is_tiny =
+                |result: &RangeResult| result.kvs.iter().all(|pair| pair.value.len() <= TINY_BYTES_MAX);
+            if let Some(result) = cached.map_err(|error| self.read_failed(error))?.filter(is_tiny) {
                 return Ok(result);
             }
         }
@@ -39,17 +42,19 @@ impl Api {
         range: Range,
         is_single: bool,
     ) -> Result<RangeResult, ClientError> {
-        let mut size = AnswerSize::Small;
+        let mut size = (!is_single).then_some(AnswerSize::Small);
         loop {
-            let _place = if is_single { None } else { Some(self.place_for_range(size).await) };
-            let bytes_max = if is_single { usize::MAX } else { size.bytes_max() };
+            let (_place, bytes_max) = match size {
+                Some(size) => (Some(self.place_for_range(size).await), size.bytes_max()),
+                None => (None, TINY_BYTES_MAX),
+            };
             let (reader, caller, range) = (reader.clone(), self.caller.clone(), range.clone());
             let read = self.shared.service.read_in_steps(reader, caller, (range, Page::default()), bytes_max);
             let read = read.await.map_err(|reason| self.here(reason))?;
             if let Some(result) = read.map_err(|error| self.read_failed(error))? {
                 return Ok(result);
             }
-            size = AnswerSize::Large;
+            size = Some(size.map_or(AnswerSize::Small, |_| AnswerSize::Large));
         }
     }
 
@@ -58,6 +63,14 @@ impl Api {
     /// # Errors
     /// See [`ClientError`].
     pub async fn txn(&self, txn: Txn) -> Result<Done, ClientError> {
+        self.txn_with(txn, Consistency::Linearizable).await
+    }
+
+    /// Like [`txn`](Self::txn). One that changes nothing is a read of this consistency.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn txn_with(&self, txn: Txn, consistency: Consistency) -> Result<Done, ClientError> {
         let operation = Operation::Txn(txn);
         if operation.changes() {
             return self.operate(operation).await;
@@ -65,8 +78,8 @@ impl Api {
         let service = &self.shared.service;
         let here = |reason| self.here(reason);
         service.options.requests.check(&operation).map_err(|limit| here(limit.into()))?;
-        let _space = service.space_for_read(0).map_err(here)?;
-        let reader = self.up_to_date(Consistency::Linearizable).await?.reader.clone();
+        let _space = service.space_for_read(operation_bytes(&operation)).map_err(here)?;
+        let reader = self.up_to_date(consistency).await?.reader.clone();
         let operation = Arc::new(operation);
         let mut size = AnswerSize::Small;
         loop {
@@ -93,7 +106,7 @@ impl Api {
 
     /// Waits until a range with an answer of this size may be read. Answers are in memory until their clients have read
     /// them.
-    async fn place_for_range(&self, size: AnswerSize) -> Place {
+    pub(super) async fn place_for_range(&self, size: AnswerSize) -> Place {
         let Shared { small_ranges, large_ranges, unread, .. } = &*self.shared;
         let ranges = if size == AnswerSize::Small { small_ranges } else { large_ranges };
         let place = ranges.enter().await;

@@ -1,15 +1,22 @@
 //! Finds out who a caller is, and what it may do.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
+use raft::clock;
 
 use super::Api;
-use crate::auth::{Auth, AuthSettings, Rights};
+use crate::auth::{Auth, AuthSettings, Rights, Rule};
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{AuthError, Caller};
 use crate::server::service::Attached;
+use crate::version::ClusterVersion;
+
+/// How long a login waits for a new cluster to raise its version.
+const FOUNDING_MAX: Duration = Duration::from_secs(2);
 
 impl Api {
     /// This member's settings for tokens and passwords.
@@ -30,7 +37,7 @@ impl Api {
     pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
         let check = || {
             let node = self.shared.service.node().ok_or(AuthError::Behind)?;
-            self.shared.service.tokens.check(&node.reader.auth(), token, node.reader.cluster_time_ms())
+            node.identify(&self.shared.service.tokens, &node.reader.auth(), token)
         };
         let mut checked = check();
         if checked == Err(AuthError::Behind) {
@@ -63,13 +70,20 @@ impl Api {
     pub async fn token(&self, caller: Caller) -> Result<Bytes, ClientError> {
         // Under a leader that does not advance cluster time by itself, the commands of the session do.
         self.session().await?;
-        let reader = &self.up_to_date(Consistency::Linearizable).await?.reader;
-        let auth = reader.auth();
+        // A cluster that was just restored is about to raise its version, which would end the token at once.
+        let service = &self.shared.service;
+        let _ = clock::timeout(&*service.clock, FOUNDING_MAX, service.founding.lock()).await;
+        let node = self.up_to_date(Consistency::Linearizable).await?;
+        let auth = node.reader.auth();
         if !auth.is_enabled() {
             return Err(refused(AuthError::NotEnabled));
         }
         auth.rights(&caller).map_err(refused)?;
-        Ok(auth.sign(caller, reader.cluster_time_ms()))
+        let feature = "binding tokens to one cluster, so that others from the same backup refuse them,";
+        if let Err(error) = node.reader.cluster_version().require(ClusterVersion::V3, feature) {
+            self.shared.unbound_tokens.call_once(|| tracing::warn!("{error}"));
+        }
+        Ok(node.sign(&auth, caller))
     }
 
     /// The users and roles.
@@ -98,6 +112,56 @@ impl Api {
             self.up_to_date(Consistency::Linearizable).await?;
         }
         Ok(())
+    }
+
+    /// Refuses the caller as far as that is possible without the content of its request.
+    ///
+    /// # Errors
+    /// The caller is refused, or this member cannot reach the cluster.
+    pub async fn admit(&self, rule: Rule) -> Result<(), ClientError> {
+        let users = match rule {
+            Rule::Anyone | Rule::Keys => return Ok(()),
+            Rule::Watches => return self.know_users().await,
+            Rule::User | Rule::KeysBehind | Rule::Own => return self.check(|_| Ok(())).await,
+            // The method may have to wait for the cluster. Authentication must not be enabled after the check and before that.
+            Rule::Root => self.auth().await?,
+            Rule::RootOfMember => self.auth_of_member().await?,
+        };
+        users.rights(&self.caller).and_then(|rights| rights.root()).map_err(refused)
+    }
+
+    /// The [revision](Auth::revision) of the users and roles that this member knows.
+    #[must_use]
+    pub fn users_revision(&self) -> u64 {
+        self.shared.service.node().map_or(0, |node| node.reader.auth().revision())
+    }
+
+    /// Completes when this member knows other users and roles than those of `revision`.
+    pub async fn users_change(&self, revision: u64) {
+        let Some(node) = self.shared.service.node() else { return };
+        loop {
+            let mut changed = pin!(node.watches.users_changed().notified());
+            // From here on no notification is missed.
+            changed.as_mut().enable();
+            if self.users_revision() != revision {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Completes as soon as this member knows that the caller's rights do not pass `check`. For requests that wait.
+    pub async fn until_refused(
+        &self,
+        check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
+    ) -> AuthError {
+        loop {
+            let revision = self.users_revision();
+            if let Err(error) = self.check_here(&check) {
+                return error;
+            }
+            self.users_change(revision).await;
+        }
     }
 
     /// Refuses the caller while authentication is enabled, unless it is a user whose rights pass `check`.

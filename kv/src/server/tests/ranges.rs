@@ -170,3 +170,40 @@ fn small_ranges_do_not_wait_for_a_client_that_reads_a_large_answer_slowly() {
         node.shutdown().await;
     });
 }
+
+#[test]
+fn commands_with_large_answers_wait_while_their_client_does_not_read() {
+    run(async {
+        let (net, dir) = (net(), tempfile::tempdir().unwrap());
+        let (node, client) = one(&net, dir.path(), |_| {}).await;
+        client.put("large", vec![0; 1 << 20]).await.unwrap();
+        let mut frames = raw(&net).await;
+        let success = vec![
+            TxnOperation::Put(Put::new("count", "")),
+            TxnOperation::Range(Range::of(KeyRange::Key("large".into()))),
+        ];
+        let body = RequestBody::Propose(CommandBody::of(Operation::Txn(Txn {
+            compares: vec![],
+            success,
+            failure: vec![],
+        })));
+        for id in 0..20 {
+            frames
+                .push(&Request { id, timeout_ms: 600_000, token: Bytes::new(), body: body.clone() })
+                .unwrap();
+        }
+        frames.send().await.unwrap();
+        let done = async || client.get("count").await.unwrap().map_or(0, |pair| pair.version);
+        while done().await == 0 {}
+        for _ in 0..10 {
+            client.put("other", "").await.unwrap();
+        }
+        // Two wait for the output, and two are in it.
+        assert!(done().await <= 4);
+        for _ in 0..20 {
+            frames.receive::<Answer>().await.unwrap().unwrap().outcome.unwrap();
+        }
+        assert_eq!(done().await, 20);
+        node.shutdown().await;
+    });
+}

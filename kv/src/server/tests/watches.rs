@@ -124,3 +124,23 @@ fn a_connection_cannot_have_any_number_of_waiting_watches() {
         node.shutdown().await;
     });
 }
+
+#[test]
+fn waiting_watches_do_not_take_the_memory_of_reads() {
+    run(async {
+        let (net, dir) = (net(), tempfile::tempdir().unwrap());
+        let (node, client) =
+            one(&net, dir.path(), |options| options.limits.proposal_bytes_max = 10_000).await;
+        let mut frames = raw(&net).await;
+        let request = WatchRequest::new(KeyRange::From(vec![b'k'; 8_500].into()));
+        for id in [1, 2] {
+            let body = RequestBody::Watch { request: request.clone(), wait_ms: 600_000 };
+            frames.push(&Request { timeout_ms: 600_000, token: Bytes::new(), id, body }).unwrap();
+        }
+        frames.send().await.unwrap();
+        let Answer { id, outcome, .. } = frames.receive().await.unwrap().unwrap();
+        assert!(id == 2 && matches!(outcome, Err(RequestError::NotDone(ServerReason::Overloaded { .. }))));
+        assert_eq!(client.get("k").await.unwrap(), None);
+        node.shutdown().await;
+    });
+}

@@ -48,6 +48,8 @@ pub(crate) struct Checkpoints {
     unwritten_bytes: u64,
     /// Bytes that are applied, but neither in the store nor in the checkpoint that is being written.
     unsaved_bytes: u64,
+    /// What the state machine will count as unsaved before it applies the next group.
+    reported_bytes: u64,
     /// The sizes of the groups that were passed to the state machine and are not applied yet.
     given: VecDeque<u64>,
     /// How many of these groups were passed on before the current checkpoint started. The checkpoint includes them.
@@ -82,6 +84,7 @@ impl Checkpoints {
             checkpoint_bytes: 0,
             unwritten_bytes: 0,
             unsaved_bytes: 0,
+            reported_bytes: 0,
             given: VecDeque::new(),
             before_cut: 0,
             given_bytes: 0,
@@ -105,21 +108,27 @@ impl Checkpoints {
         self.given_bytes += bytes;
     }
 
-    /// The oldest group is applied. The state machine reports how much of its state is not in the store.
-    pub(crate) fn applied(&mut self, unsaved_bytes: u64) {
+    /// The oldest group is applied. The state machine reports how much of its state is not in the store. Returns by how much
+    /// more than the group's size that has grown.
+    pub(crate) fn applied(&mut self, unsaved_bytes: u64) -> u64 {
         let Some(bytes) = self.given.pop_front() else { panic!("applied a group that was never passed on") };
+        let before = std::mem::replace(&mut self.reported_bytes, unsaved_bytes);
         if self.before_cut > 0 {
             self.before_cut -= 1;
+            if self.before_cut == 0 {
+                self.reported_bytes = 0;
+            }
         } else {
             self.given_bytes -= bytes;
             self.unsaved_bytes = unsaved_bytes;
         }
+        unsaved_bytes.saturating_sub(before + bytes)
     }
 
     /// The store contains exactly the snapshot that ends at `last`. The files of the store before it may be left.
     pub(crate) fn loaded(&mut self, last: LogId) {
         self.last = self.last.max(last);
-        self.unsaved_bytes = 0;
+        (self.unsaved_bytes, self.reported_bytes) = (0, 0);
         self.cleanup.is_needed = self.has_cleanup;
     }
 
@@ -162,6 +171,9 @@ impl Checkpoints {
         self.checkpoint_bytes = self.unsaved_bytes + self.given_bytes;
         self.unwritten_bytes = self.checkpoint_bytes;
         (self.unsaved_bytes, self.given_bytes, self.before_cut) = (0, 0, self.given.len());
+        if self.given.is_empty() {
+            self.reported_bytes = 0;
+        }
     }
 
     /// The checkpoint has written this much more.
@@ -225,6 +237,16 @@ mod tests {
     fn apply(checkpoints: &mut Checkpoints, unsaved_bytes: u64) {
         checkpoints.given(10);
         checkpoints.applied(unsaved_bytes);
+    }
+
+    #[test]
+    fn growth_beyond_the_size_of_a_group_is_reported_across_checkpoints() {
+        let mut checkpoints = new();
+        (0..3).for_each(|_| checkpoints.given(10));
+        assert_eq!((checkpoints.applied(10), checkpoints.applied(510)), (0, 490));
+        assert_eq!(checkpoints.begin_next(), Some(StoreJob::Checkpoint));
+        checkpoints.given(10);
+        assert_eq!((checkpoints.applied(1_010), checkpoints.applied(300)), (490, 290));
     }
 
     /// Begins a checkpoint, which must be due.

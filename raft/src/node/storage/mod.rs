@@ -47,6 +47,8 @@ use log::LogWork;
 const SCRUB_BYTES_MIN: u64 = 64 << 10;
 /// The maximum size of such a piece. Pieces grow while there is no time to verify them.
 const SCRUB_BYTES_MAX: u64 = 256 << 10;
+/// If a group adds this much more to the state than to the log, that counts toward the next measurement of free space.
+const BEYOND_LOG_BYTES_MIN: u64 = 16 << 10;
 
 /// Entries that are applied together, and the waiter for each.
 type Group<R> = (Vec<Entry>, Vec<Waiter<R>>);
@@ -256,7 +258,11 @@ impl<S: StateMachine> Storage<S> {
 
     /// The state machine has applied a group, up to `last`.
     pub(crate) fn has_applied(&mut self, last: LogId, sizes: StateSizes) {
-        self.checkpoints.applied(sizes.unsaved_bytes);
+        // The log's size does not show how fast short commands with large effects fill the disk.
+        let beyond_log_bytes = self.checkpoints.applied(sizes.unsaved_bytes);
+        if beyond_log_bytes >= BEYOND_LOG_BYTES_MIN {
+            self.space.written(beyond_log_bytes);
+        }
         self.snapshots.set_next_bytes(sizes.snapshot_bytes);
         self.holds(last);
         self.continue_applying();

@@ -192,7 +192,7 @@ impl SpaceWatch {
         self.free_bytes
     }
 
-    /// This much was written to the log. On a small or nearly full disk, the next tick measures again: until the regular
+    /// This much was written to the log, or will be to the store. On a small or nearly full disk, the next tick measures again: until the regular
     /// measurement, a fast writer could use up the rest.
     pub(crate) fn written(&mut self, bytes: u64) {
         self.written_bytes = self.written_bytes.saturating_add(bytes);

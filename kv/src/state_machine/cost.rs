@@ -1,0 +1,135 @@
+//! Estimates what a command costs beyond its own size, before it is proposed.
+//!
+//! A few bytes can ask for a large answer, or write a large value again. The estimate looks only at the index of this member's
+//! newest state, and counts both branches of a transaction. It decides in which queue the command waits, never what it does.
+
+use super::reader::KvReader;
+use super::view::Pinned;
+use crate::command::{KeyRange, KeyValue, Operation, Put, Range, Txn, TxnOperation, Update};
+use crate::store::versions::{Bounds, Staged};
+
+/// The number of keys that an estimate looks at. An answer that needs more counts as [`UNKNOWN_BYTES`].
+const KEYS_MAX: usize = 2_048;
+const UNKNOWN_BYTES: usize = 8 << 20;
+
+/// What a command costs beyond its own size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Cost {
+    /// The size of the pairs in its answer.
+    pub(crate) answer_bytes: usize,
+    /// The number of stored values that it writes again, and their size.
+    pub(crate) rewrites: usize,
+    pub(crate) rewritten_bytes: usize,
+}
+
+struct Estimate<'a> {
+    reader: &'a KvReader,
+    /// Most commands need none.
+    view: Option<Pinned>,
+    /// The puts of earlier steps, which later ones can read.
+    puts: Vec<&'a Put>,
+    keys_left: usize,
+    cost: Cost,
+}
+
+impl KvReader {
+    /// Estimates the cost of an operation.
+    pub(crate) fn cost(&self, operation: &Operation) -> Cost {
+        let mut estimate = Estimate {
+            reader: self,
+            view: None,
+            puts: Vec::new(),
+            keys_left: KEYS_MAX,
+            cost: Cost::default(),
+        };
+        match operation {
+            Operation::Put(put) => estimate.put(put),
+            Operation::Update(update) => estimate.update(update),
+            Operation::DeleteRange(delete) if delete.prev_kv => {
+                estimate.answer(&Range::of(delete.range.clone()))
+            }
+            Operation::Txn(txn) => estimate.txn(txn),
+            _ => {}
+        }
+        estimate.cost
+    }
+}
+
+impl<'a> Estimate<'a> {
+    fn txn(&mut self, txn: &'a Txn) {
+        for step in txn.success.iter().chain(&txn.failure) {
+            match step {
+                TxnOperation::Put(put) => {
+                    self.put(put);
+                    self.puts.push(put);
+                }
+                TxnOperation::Update(update) => {
+                    self.update(update);
+                    self.puts.push(&update.put);
+                }
+                TxnOperation::DeleteRange(delete) if delete.prev_kv => {
+                    self.answer(&Range::of(delete.range.clone()))
+                }
+                TxnOperation::DeleteRange(_) => {}
+                TxnOperation::Range(range) => self.answer(range),
+                TxnOperation::Txn(txn) => self.txn(txn),
+            }
+        }
+    }
+
+    fn put(&mut self, put: &Put) {
+        if put.prev_kv {
+            self.answer(&Range::of(KeyRange::Key(put.key.clone())));
+        }
+    }
+
+    fn update(&mut self, update: &Update) {
+        self.put(&update.put);
+        if update.keep_value {
+            self.cost.rewrites += 1;
+            self.cost.rewritten_bytes += self.bytes(&Range::of(KeyRange::Key(update.put.key.clone())));
+        }
+    }
+
+    fn answer(&mut self, range: &Range) {
+        if !range.count_only {
+            self.cost.answer_bytes += self.bytes(range);
+        }
+    }
+
+    /// At least the size of the pairs that a range returns.
+    fn bytes(&mut self, range: &Range) -> usize {
+        if self.keys_left == 0 {
+            return 0;
+        }
+        let view = self.view.get_or_insert_with(|| {
+            let Ok(view) = self.reader.shared.pin(|now| Ok::<_, std::convert::Infallible>(now.compacted));
+            view
+        });
+        let revision = range.revision.unwrap_or(u64::MAX).max(view.floor).min(view.published.revision);
+        let (mut all, mut largest) = (0, 0);
+        let mut add = |key: &[u8], value_bytes: usize| {
+            let bytes = size_of::<KeyValue>() + key.len() + if range.keys_only { 0 } else { value_bytes };
+            (all, largest) = (all + bytes, largest.max(bytes));
+        };
+        let written = self.puts.iter().filter(|put| range.range.contains(&put.key));
+        written.for_each(|put| add(&put.key, put.value.len()));
+        if let KeyRange::Key(key) = &range.range {
+            self.keys_left -= 1;
+            view.versions
+                .index
+                .get(key, revision)
+                .into_iter()
+                .for_each(|stamp| add(key, stamp.value_bytes as usize));
+        } else {
+            let (bounds, staged) = (Bounds::from(&range.range), Staged::default());
+            for (key, stamp) in view.versions.scan(&bounds, revision, &staged).take(self.keys_left) {
+                self.keys_left -= 1;
+                add(&key, stamp.value_bytes as usize);
+            }
+        }
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let bytes = all.min(largest.saturating_mul(limit));
+        if self.keys_left == 0 { bytes.max(UNKNOWN_BYTES) } else { bytes }
+    }
+}

@@ -1,0 +1,137 @@
+//! What watches and short commands keep in memory.
+
+use super::*;
+use crate::command::{Range, Update};
+use crate::state_machine::cost::Cost;
+
+const VALUE_BYTES: usize = 256 << 10;
+
+/// A member with so many large values.
+fn filled(keys: usize) -> Member {
+    let mut member = Member::new(32 << 20);
+    (0..keys).for_each(|key| _ = member.put(&format!("k{key:02}"), &"v".repeat(VALUE_BYTES)));
+    member
+}
+
+fn with_previous(member: &Member, from: Option<Revision>) -> Watcher {
+    member.hub.watch(&WatchRequest { from, prev_kv: true, ..WatchRequest::new(all()) })
+}
+
+#[test]
+fn previous_pairs_count_toward_the_size_of_a_batch() {
+    run(async {
+        let mut member = filled(40);
+        let live = with_previous(&member, None);
+        let revisions: Vec<_> =
+            (0..40).map(|key| member.apply(Operation::DeleteRange(delete(&format!("k{key:02}"))))).collect();
+        // The hub passes the deletions on before the second watcher begins.
+        clock::sleep(&TestClock, Duration::from_secs(1)).await;
+        assert!(member.worker.0.load(Ordering::Relaxed) >= 3, "10 MiB of previous pairs are read in steps");
+        let past = member.hub.watch(&WatchRequest {
+            from: Some(revisions[0]),
+            prev_kv: true,
+            no_put: true,
+            ..WatchRequest::new(all())
+        });
+        for mut watcher in [live, past.sharing(&PastReads::default())] {
+            let mut seen = Vec::new();
+            while seen.len() < revisions.len() {
+                let batch = watcher.next().await.unwrap();
+                assert!(batch.events().count() <= 4, "{} events in a batch", batch.events().count());
+                assert!(
+                    batch.events().all(|event| event.prev_kv.as_ref().unwrap().value.len() == VALUE_BYTES)
+                );
+                seen.extend(batch.events().map(|event| event.kv.mod_revision));
+            }
+            assert_eq!(seen, revisions);
+        }
+    });
+}
+
+#[test]
+fn a_very_large_revision_is_reported_whole_and_then_freed() {
+    run(async {
+        let mut member = filled(20);
+        let revision = member.apply(Operation::DeleteRange(DeleteRange { range: all(), prev_kv: false }));
+        let batch = with_previous(&member, Some(revision)).next().await.unwrap();
+        assert_eq!(batch.events().count(), 20);
+        let events = std::sync::Arc::downgrade(&batch.parts[0]);
+        drop(batch);
+        assert!(events.upgrade().is_some(), "other watchers may need it soon");
+        clock::sleep(&TestClock, Duration::from_secs(3)).await;
+        assert!(events.upgrade().is_none());
+    });
+}
+
+#[test]
+fn a_watcher_that_is_not_polled_holds_no_page_and_blocks_no_other() {
+    run(async {
+        let member = filled(20);
+        let connection = PastReads::default();
+        let watcher = |key: usize| {
+            member
+                .watch(KeyRange::Key(format!("k{key:02}").into()), Some(1))
+                .sharing(&connection.for_stream())
+        };
+        let with_previous = |key: usize| {
+            let range = KeyRange::From(format!("k{key:02}").into());
+            let request = WatchRequest { from: Some(1), prev_kv: true, ..WatchRequest::new(range) };
+            member.hub.watch(&request).sharing(&connection.for_stream())
+        };
+        let mut watchers: Vec<_> = (0..20).map(with_previous).collect();
+        let mut stalled: Vec<_> = watchers.iter_mut().map(|watcher| Box::pin(watcher.next())).collect();
+        for next in &mut stalled {
+            assert!(futures_util::FutureExt::now_or_never(next.as_mut()).is_none());
+            clock::sleep(&TestClock, Duration::from_secs(1)).await;
+        }
+        assert_eq!(watcher(0).next().await.unwrap().events().count(), 1);
+        let reads = member.worker.0.load(Ordering::Relaxed);
+        let first = stalled.remove(0).await.unwrap();
+        assert_eq!(first.events().next().unwrap().kv.key, "k00");
+        assert_eq!(member.worker.0.load(Ordering::Relaxed), reads + 1, "its page had left the cache");
+    });
+}
+
+#[test]
+fn the_rows_of_short_commands_count_as_unsaved() {
+    run(async {
+        let mut member = filled(1);
+        (0..100).for_each(|key| _ = member.put(&format!("{key:01000}"), ""));
+        let keep = Update { put: put("k00", ""), keep_value: true, keep_lease: false };
+        let all = DeleteRange { range: all(), prev_kv: false };
+        for (operation, bytes) in
+            [(Operation::Update(keep), VALUE_BYTES), (Operation::DeleteRange(all), 100_000)]
+        {
+            member.checkpoint();
+            member.apply(operation);
+            let unsaved = member.machine.unsaved_bytes() as usize;
+            assert!((bytes..bytes + 10_000).contains(&unsaved), "{unsaved} for {bytes}");
+        }
+    });
+}
+
+#[test]
+fn the_cost_of_a_command_is_known_before_it_is_applied() {
+    run(async {
+        let mut member = filled(8);
+        let reader = member.reader.clone();
+        let values = |steps: Vec<TxnOperation>| {
+            let cost =
+                reader.cost(&Operation::Txn(Txn { compares: vec![], success: vec![], failure: steps }));
+            (cost.answer_bytes / VALUE_BYTES, cost.rewrites, cost.rewritten_bytes / VALUE_BYTES)
+        };
+        let read = |range| TxnOperation::Range(range);
+        assert_eq!(reader.cost(&Operation::Put(put("k00", "v"))), Cost::default());
+        assert_eq!(
+            values(vec![read(Range::of(all())), read(Range { limit: 2, ..Range::of(all()) })]),
+            (10, 0, 0)
+        );
+        assert_eq!(values(vec![read(Range { revision: Some(4), ..Range::of(all()) })]), (3, 0, 0));
+        assert_eq!(values(vec![read(Range { keys_only: true, ..Range::of(all()) })]), (0, 0, 0));
+        let keep =
+            Update { put: Put { prev_kv: true, ..put("k00", "") }, keep_value: true, keep_lease: false };
+        assert_eq!(values(vec![TxnOperation::Update(keep)]), (1, 1, 1));
+        (0..2_048).for_each(|key| _ = member.put(&format!("a{key}"), ""));
+        assert!(values(vec![read(Range::of(all()))]).0 >= 8, "too many keys to look at count as large");
+    });
+}
