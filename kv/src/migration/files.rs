@@ -1,18 +1,18 @@
 //! The files of a migration. Every step can be interrupted and repeated.
 //!
 //! ```text
-//! upgrade/            the data directory of the node that agrees on the cut; its identity is written last
-//! upgrade/SOURCE      where the old log ended when it was copied
-//! upgrade.logs/       the new log
-//! upgrade.snapshots/  the new snapshot
-//! upgrade.ready/      `upgrade/`, once both are durable
-//! upgrade.old/        the old log, until it is removed
-//! upgrade.done/       `upgrade.ready/` after the switch, until it is removed
+//! upgrade-format-1/            the data directory of the node that agrees on the cut; its identity is written last
+//! upgrade-format-1/SOURCE      where the old log ended when it was copied
+//! upgrade-format-1.logs/       the new log
+//! upgrade-format-1.snapshots/  the new snapshot
+//! upgrade-format-1.ready/      the first directory, once both are durable
+//! upgrade-format-1.old/        the old log, until it is removed
+//! upgrade-format-1.done/       the first directory after the switch, until it is removed
 //! ```
 //!
 //! All renames stay within the data directory, because a rename between two directories is not atomic in a power loss.
 
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use raft::clock::SharedClock;
@@ -29,12 +29,13 @@ use crate::command::Command;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 
-pub(super) const UPGRADE: &str = "upgrade";
-const NEW_LOGS: &str = "upgrade.logs";
-const NEW_SNAPSHOTS: &str = "upgrade.snapshots";
-const READY: &str = "upgrade.ready";
-const OLD_LOGS: &str = "upgrade.old";
-const DONE: &str = "upgrade.done";
+pub(super) const UPGRADE: &str = "upgrade-format-1";
+const NEW_LOGS: &str = "upgrade-format-1.logs";
+const NEW_SNAPSHOTS: &str = "upgrade-format-1.snapshots";
+const READY: &str = "upgrade-format-1.ready";
+const OLD_LOGS: &str = "upgrade-format-1.old";
+const DONE: &str = "upgrade-format-1.done";
+const KEPT_SNAPSHOTS: &str = "snapshots-format-1";
 const SOURCE: &str = "SOURCE";
 const LOGS: &str = "logs";
 const SNAPSHOTS: &str = "snapshots";
@@ -48,11 +49,14 @@ pub(super) fn is_due(disk: &SharedDisk, dir: &Path) -> io::Result<bool> {
         return Ok(true);
     }
     clean_up(disk, dir)?;
-    // Files that cannot be read are left to the start, which reports or repairs them.
-    if let Some(is_old) = newest_snapshots(disk, dir)?.iter().find_map(|path| has_format_1(disk, path).ok()) {
-        return Ok(is_old);
+    // Damage is left to the start, which repairs it.
+    for path in newest_snapshots(disk, dir)? {
+        match has_format_1(disk, &path) {
+            Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {}
+            is_old => return is_old,
+        }
     }
-    let entries = wal::first_entries(disk, &dir.join(LOGS), SAMPLE_BYTES).unwrap_or_default();
+    let entries = wal::first_entries(disk, &dir.join(LOGS), SAMPLE_BYTES).map_err(io::Error::other)?;
     Ok(entries.iter().any(|entry| match &entry.payload {
         Payload::Command(bytes) => Command::decode(bytes).is_err() && format1::is_command(bytes),
         _ => false,
@@ -78,7 +82,15 @@ fn clean_up(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 fn newest_snapshots(disk: &SharedDisk, dir: &Path) -> io::Result<Vec<PathBuf>> {
     let dir = dir.join(SNAPSHOTS);
     let names = if disk.exists(&dir)? { disk.list(&dir)? } else { Vec::new() };
-    Ok(names.iter().rev().filter(|name| name.ends_with(".snap")).map(|name| dir.join(name)).collect())
+    Ok(names.iter().rev().filter(|name| is_snapshot(name)).map(|name| dir.join(name)).collect())
+}
+
+/// Whether a node gave a file this name. An operator may keep backups in the same directory.
+fn is_snapshot(name: &str) -> bool {
+    let is_number =
+        |digits: &str| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let numbers = name.strip_suffix(".snap").and_then(|name| name.split_once('-'));
+    numbers.is_some_and(|(index, term)| is_number(index) && is_number(term))
 }
 
 fn has_format_1(disk: &SharedDisk, snapshot: &Path) -> io::Result<bool> {
@@ -285,13 +297,27 @@ impl Files {
             }
             self.remove_store(kv).map_err(|error| failure(&self.dir, error))?;
             if self.exists(&self.dir.join(NEW_SNAPSHOTS))? {
-                remove_tree(self.disk.as_ref(), &self.dir.join(SNAPSHOTS)).map_err(self.at())?;
+                self.remove_snapshots().map_err(self.at())?;
                 self.rename(NEW_SNAPSHOTS, SNAPSHOTS)?;
             }
             self.rename(NEW_LOGS, LOGS)?;
         }
         self.rename(READY, DONE)?;
         clean_up(&self.disk, &self.dir).map_err(self.at())
+    }
+
+    /// Removes the directory with the old snapshots. If it holds other files too, it gets another name.
+    fn remove_snapshots(&self) -> io::Result<()> {
+        let (disk, dir) = (self.disk.as_ref(), self.dir.join(SNAPSHOTS));
+        if !disk.exists(&dir)?
+            || disk.list(&dir)?.iter().all(|name| is_snapshot(name) || name.ends_with(".tmp"))
+        {
+            return remove_tree(disk, &dir);
+        }
+        let kept = self.dir.join(KEPT_SNAPSHOTS);
+        tracing::warn!(dir = %kept.display(), "the old snapshots are kept, because there are other files among them");
+        disk.rename(&dir, &kept)?;
+        disk.sync_dir(&self.dir)
     }
 
     /// Without `CURRENT`, the next start begins with an empty store and loads the snapshot.

@@ -4,7 +4,7 @@
 //! know which. Nor can old entries be translated one by one: members have snapshots at different entries, and the state
 //! hash depends on every entry since then. So the members agree on a *cut*, with Raft itself:
 //!
-//! 1. Each member copies its snapshot and the log after it to `upgrade/` (`files`). The old store is not read: it holds
+//! 1. Each member copies its snapshot and the log after it to another directory (`files`). The old store is not read: it holds
 //!    the same.
 //! 2. It runs a node on that copy, with the old state machine (`format1`). The election and log replication settle the
 //!    uncommitted entries as after any restart. The leader appends a marker (`agreement`).

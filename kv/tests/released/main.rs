@@ -131,6 +131,25 @@ fn single_members_of_format_1_keep_their_history_across_a_restart() {
 }
 
 #[test]
+fn a_backup_among_the_snapshots_and_a_linked_log_are_left_alone() {
+    let dir = unpack("fc3e643/single");
+    let (node, elsewhere) = (dir.path().join("n1"), dir.path().join("elsewhere"));
+    std::fs::rename(node.join("logs"), &elsewhere).unwrap();
+    std::os::unix::fs::symlink(&elsewhere, node.join("logs")).unwrap();
+    let log = files(&elsewhere);
+    // The second time, the data has format 2.
+    for kept in ["snapshots-format-1/mine.snap", "snapshots/mine.snap"] {
+        std::fs::copy(released("fc3e643/backup.snap"), node.join("snapshots/mine.snap")).unwrap();
+        run(async {
+            let nodes = start(dir.path(), &[1], &alone()).await;
+            assert_history(&nodes[0], &dir.path().join("history")).await;
+            stop(nodes).await;
+        });
+        assert!(node.join(kept).exists() && files(&elsewhere) == log);
+    }
+}
+
+#[test]
 fn a_store_of_format_1_that_never_had_a_key_is_at_revision_1() {
     let dir = unpack("fc3e643/empty");
     run(async {
@@ -173,7 +192,7 @@ fn a_member_alone_changes_no_old_file_and_notices_if_the_old_release_runs_again(
     let (dir, members) = (unpack("fc3e643/cluster"), members(&[1, 2, 4]));
     let before = files(dir.path());
     run(async {
-        let has_begun = || async { dir.path().join("n1/upgrade/values").exists() };
+        let has_begun = || async { dir.path().join("n1/upgrade-format-1/values").exists() };
         tokio::select! {
             biased;
             started = try_start(dir.path(), 1, &members) => panic!("without a majority: {:?}", started.err()),
@@ -185,7 +204,7 @@ fn a_member_alone_changes_no_old_file_and_notices_if_the_old_release_runs_again(
     // Any other log will do.
     std::fs::remove_file(files(&dir.path().join("n1/logs")).pop_last().unwrap().0).unwrap();
     let error = run(try_start(dir.path(), 1, &members)).err().unwrap().to_string();
-    assert!(error.contains("fc3e643 has run here") && error.contains("remove upgrade*"), "{error}");
+    assert!(error.contains("fc3e643 has run here") && error.contains("remove upgrade-format-1*"), "{error}");
 }
 
 #[test]

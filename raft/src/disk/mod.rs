@@ -177,21 +177,19 @@ pub trait Disk: Send + Sync + 'static {
 /// A shared disk.
 pub type SharedDisk = Arc<dyn Disk>;
 
-/// Removes a directory with everything in it, if it exists. Not durable, and not atomic.
+/// Removes a file, or a directory with everything in it, if it exists. Follows no symbolic link. Not durable, and not
+/// atomic.
 ///
 /// # Errors
 /// As the operating system reports them.
-pub fn remove_tree(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    if !disk.exists(dir)? {
+pub fn remove_tree(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    if !disk.exists(path)? {
         return Ok(());
     }
-    for name in disk.list(dir)? {
-        let path = dir.join(name);
-        if let Err(error) = disk.remove_file(&path) {
-            // The error for a directory differs between systems.
-            disk.list(&path).map_err(|_| error)?;
-            remove_tree(disk, &path)?;
-        }
+    let Err(error) = disk.remove_file(path) else { return Ok(()) };
+    // The error for a directory differs between systems.
+    for name in disk.list(path).map_err(|_| error)? {
+        remove_tree(disk, &path.join(name))?;
     }
-    disk.remove_dir(dir)
+    disk.remove_dir(path)
 }

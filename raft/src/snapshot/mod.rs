@@ -381,15 +381,16 @@ impl Folder {
     }
 }
 
-/// Refuses a snapshot in `dir` that has an unknown format. Changes nothing, and leaves all other faults to
+/// Refuses a snapshot in `dir` that has an unknown format. Changes nothing, and leaves damage to
 /// [`SnapshotDir::open`].
 pub(crate) fn check_format(disk: &SharedDisk, dir: &Path) -> Result<(), SnapshotError> {
     if !disk.exists(dir).during("access", dir)? {
         return Ok(());
     }
-    for name in disk.list(dir).during("list", dir)?.iter().filter(|name| name.ends_with(SUFFIX)) {
-        if let Err(error @ SnapshotError::UnknownFormat { .. }) = open_backup(disk, &dir.join(name)) {
-            return Err(error);
+    for name in disk.list(dir).during("list", dir)?.iter().filter(|name| named(name).is_some()) {
+        match open_backup(disk, &dir.join(name)) {
+            Err(error) if !error.is_damage() => return Err(error),
+            _ => {}
         }
     }
     Ok(())

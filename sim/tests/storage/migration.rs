@@ -51,7 +51,7 @@ fn a_member_is_upgraded_after_a_crash_at_any_call() {
         killed.power_off();
         for image in [disk.durable_image(), disk.power_loss_image(calls), killed.power_loss_image(calls)] {
             let has = |name: &str| image.exists(&Path::new("/n1").join(name)).unwrap();
-            if !has("upgrade.ready") && !has("upgrade.done") {
+            if !has("upgrade-format-1.ready") && !has("upgrade-format-1.done") {
                 for (path, _) in old.files().iter().filter(|(path, _)| is_old(path)) {
                     assert!(
                         image.content(path).ok() == old.content(path).ok(),

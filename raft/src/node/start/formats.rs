@@ -11,9 +11,9 @@ use crate::{identity, node::NodeOptions};
 
 const LOGS: &str = "logs";
 /// The upgraded log while it is written.
-const NEW_LOGS: &str = "logs.new";
+const NEW_LOGS: &str = "upgrade-logs.new";
 /// The log that it replaces, once the new one is durable.
-const OLD_LOGS: &str = "logs.old";
+const OLD_LOGS: &str = "upgrade-logs.old";
 
 /// Refuses an identity, a log or a snapshot of an unknown format. Changes nothing, so it comes first in a start.
 pub(super) fn check(disk: &SharedDisk, options: &NodeOptions) -> Result<(), StartError> {
