@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -12,7 +13,8 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::AsyncWriteExt;
+use raft::clock::{self, RealClock};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -26,6 +28,10 @@ use crate::unread::Answers;
 
 /// The maximum size of a client's message. The largest valid one holds two keys.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
+
+/// How long, and how much, a connection still reads after its last message.
+const LINGER_MAX: Duration = Duration::from_secs(3);
+const LINGER_BYTES_MAX: u64 = 64 << 20;
 
 /// Each connection has a buffer of this size.
 const READ_BUFFER_BYTES: usize = 4 << 10;
@@ -155,10 +161,23 @@ impl Upgrade {
             };
             let _ = answers.send(Message::Close(refused)).await;
             let _ = answers.close().await;
+            if let Ok(mut socket) = answers.reunite(messages) {
+                linger(socket.get_mut()).await;
+            }
         };
         after.set(session.boxed());
         response
     }
+}
+
+/// Discards what the client still sends. To close a connection with unread input would reset it, and the client would lose the
+/// last messages.
+async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+    let discarded = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
+    };
+    let _ = clock::timeout(&RealClock, LINGER_MAX, discarded).await;
 }
 
 /// Tells the client why its message was refused.

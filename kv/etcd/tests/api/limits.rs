@@ -12,9 +12,10 @@ use etcd::proto::v3electionpb::LeaderRequest;
 use etcd::proto::v3electionpb::election_client::ElectionClient;
 use etcd::proto::v3lockpb::LockRequest;
 use etcd::proto::v3lockpb::lock_client::LockClient;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, SinkExt, StreamExt};
 use kv::server::Api;
 use raft::clock::{RealClock, sleep};
+use tokio_tungstenite::tungstenite::Message;
 use tonic::Code;
 
 use super::auth::{error, get, put};
@@ -184,5 +185,20 @@ fn transactions_nest_as_deep_as_documented() {
             }
         }
         assert_eq!(deepest, (49, 41));
+    });
+}
+
+#[test]
+fn a_websocket_client_learns_why_its_large_message_was_refused() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let stream = tokio::net::TcpStream::connect(cluster.address(1)).await.unwrap();
+        let (mut socket, _) = tokio_tungstenite::client_async("ws://host/v3/watch", stream).await.unwrap();
+        // More than the buffers of the operating system hold.
+        socket.send(Message::binary(vec![b' '; 8 << 20])).await.unwrap();
+        let Message::Close(Some(frame)) = socket.next().await.unwrap().unwrap() else {
+            panic!("not refused")
+        };
+        assert!(frame.reason.contains("131072"), "{frame}");
     });
 }
