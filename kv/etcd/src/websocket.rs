@@ -122,7 +122,8 @@ impl Upgrade {
                 .max_frame_size(Some(MESSAGE_BYTES_MAX))
                 .max_message_size(Some(MESSAGE_BYTES_MAX));
             let socket = WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config));
-            let (mut answers, mut messages) = socket.await.split();
+            let (answers, mut messages) = socket.await.split();
+            let answers = tokio::sync::Mutex::new(answers);
             let (sender, mut requests) = mpsc::channel(1);
             let reading = async {
                 loop {
@@ -131,7 +132,11 @@ impl Upgrade {
                         Ok(message) if message.is_text() || message.is_binary() => {
                             encode(message.into_data()).await
                         }
-                        Ok(_) => continue,
+                        // The library queues a pong for each ping, also if the client reads none of them.
+                        Ok(_) => {
+                            answers.lock().await.flush().await.ok()?;
+                            continue;
+                        }
                         Err(error) => Err(Status::invalid_argument(error.to_string())),
                     };
                     match request {
@@ -148,7 +153,7 @@ impl Upgrade {
                     line.truncate(line.trim_ascii_end().len());
                     let _counted = unread.count_if_large(line.len());
                     let Ok(text) = line.try_into() else { return };
-                    if answers.send(Message::Text(text)).await.is_err() {
+                    if answers.lock().await.send(Message::Text(text)).await.is_err() {
                         return;
                     }
                 }
@@ -159,6 +164,7 @@ impl Upgrade {
                 refused = reading => refused,
                 () = writing => None,
             };
+            let mut answers = answers.into_inner();
             let _ = answers.send(Message::Close(refused)).await;
             let _ = answers.close().await;
             if let Ok(mut socket) = answers.reunite(messages) {

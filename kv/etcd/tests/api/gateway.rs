@@ -1,6 +1,9 @@
 //! JSON over HTTP.
 
+use std::time::Duration;
+
 use futures_util::{SinkExt, StreamExt};
+use raft::clock::{self, RealClock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -212,5 +215,32 @@ fn a_token_can_be_sent_as_metadata() {
                 send_with(&headers, &address, "POST", "/v3/kv/range", r#"{"key":"aw=="}"#).await;
             assert_eq!(answered, status, "{name}: {answer}");
         }
+    });
+}
+
+#[test]
+fn a_websocket_cannot_fill_the_memory() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let address = cluster.address(1);
+        let open = || async {
+            let stream = TcpStream::connect(&address).await.unwrap();
+            tokio_tungstenite::client_async(format!("ws://{address}/v3/watch"), stream).await.unwrap().0
+        };
+        // The head of a text with 1 MiB, which is masked with zeros.
+        let mut large = open().await;
+        large.get_mut().write_all(b"\x81\xff\0\0\0\0\0\x10\0\0\0\0\0\0").await.unwrap();
+        let reason = large.next().await.unwrap().unwrap().into_text().unwrap();
+        assert!(reason.contains("too long"), "{reason}");
+
+        // The system's buffers hold far less than 256 MiB.
+        let mut deaf = open().await;
+        let pings = [&b"\x89\xfd\0\0\0\0"[..], &[0; 125]].concat().repeat(500);
+        for _ in 0..4096 {
+            let sent = clock::timeout(&RealClock, Duration::from_secs(1), deaf.get_mut().write_all(&pings));
+            let Ok(sent) = sent.await else { return };
+            sent.unwrap();
+        }
+        panic!("the server reads pings although nobody reads its pongs");
     });
 }
