@@ -7,8 +7,10 @@ use kv::command::{
     Compare, CompareTarget, DeleteRange, KeyRange, KeyValue, LeaseId, Put, Range, RangeResult, Relation, Txn,
     TxnOperation, TxnResult,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
+
+use crate::units;
 
 /// Adds `bytes` to `object` as `name` or `name_base64`.
 pub(crate) fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
@@ -90,8 +92,11 @@ struct CompareText {
     relation: RelationText,
     value: Option<String>,
     value_base64: Option<String>,
+    #[serde(default, deserialize_with = "count")]
     version: Option<u64>,
+    #[serde(default, deserialize_with = "count")]
     create_revision: Option<u64>,
+    #[serde(default, deserialize_with = "count")]
     mod_revision: Option<u64>,
     lease: Option<String>,
 }
@@ -125,7 +130,7 @@ struct PutText {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "boolean")]
     prev_kv: bool,
     lease: Option<String>,
 }
@@ -139,7 +144,7 @@ struct DeleteText {
     prefix_base64: Option<String>,
     end: Option<String>,
     end_base64: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "boolean")]
     prev_kv: bool,
 }
 
@@ -152,13 +157,35 @@ struct RangeText {
     prefix_base64: Option<String>,
     end: Option<String>,
     end_base64: Option<String>,
+    #[serde(default, deserialize_with = "count")]
     revision: Option<u64>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "count")]
     limit: u64,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "boolean")]
     keys_only: bool,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "boolean")]
     count_only: bool,
+}
+
+/// Reads a value that may have quotes: etcd's gateway prints numbers so. `null` is the default.
+fn scalar<'de, D: Deserializer<'de>, T: Default>(
+    value: D,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<T, D::Error> {
+    match Value::deserialize(value)? {
+        Value::Null => Ok(T::default()),
+        Value::String(text) => parse(&text),
+        other => parse(&other.to_string()),
+    }
+    .map_err(serde::de::Error::custom)
+}
+
+fn count<'de, D: Deserializer<'de>, T: Default + TryFrom<u64>>(value: D) -> Result<T, D::Error> {
+    scalar(value, units::count)
+}
+
+fn boolean<'de, D: Deserializer<'de>>(value: D) -> Result<bool, D::Error> {
+    scalar(value, units::boolean)
 }
 
 /// Parses a transaction.
@@ -315,6 +342,18 @@ mod tests {
         };
         assert_eq!(txn, expected);
         assert_eq!(parse_txn("{}").unwrap(), Txn { compares: vec![], success: vec![], failure: vec![] });
+    }
+
+    #[test]
+    fn numbers_and_truth_values_may_have_quotes() {
+        let txn = |number: &str, truth: &str| {
+            let compare = format!(r#"{{"key": "k", "version": {number}, "mod_revision": null}}"#);
+            let range = format!(r#"{{"key": "k", "limit": {number}, "keys_only": {truth}}}"#);
+            parse_txn(&format!(r#"{{"compares": [{compare}], "success": [{{"range": {range}}}]}}"#)).unwrap()
+        };
+        for (number, truth) in [(r#""1000""#, r#""True""#), ("1000.0", r#""yes""#), ("1e3", "1")] {
+            assert_eq!(txn(number, truth), txn("1000", "true"));
+        }
     }
 
     #[test]

@@ -329,7 +329,7 @@ fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
             .message()
             .replace("unknown field", "unknown key")
             .replace(", expected one of", "; known keys:")
-            .replace(", expected", "; known:")
+            .replace("`, expected", "`; known:")
             .replace("missing field", "missing key")
             .replace('\n', " ");
         ConfigError::Syntax { path: path.to_owned(), line: before.matches('\n').count() + 1, message }

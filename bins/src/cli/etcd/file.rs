@@ -111,9 +111,15 @@ pub(crate) struct FileFlags {
 pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut loader = Loader::default();
     // The library wants a space after a colon, and etcd also takes a tab.
-    Parser::new_from_str(&text.replace(":\t", ": \t"))
-        .load(&mut loader, false)
-        .map_err(|error| error.to_string())?;
+    Parser::new_from_str(&text.replace(":\t", ": \t")).load(&mut loader, false).map_err(
+        |error| match text.lines().position(|line| line.contains('\u{A0}')) {
+            Some(at) => format!(
+                "{error}; line {} has a no-break space, as text copied from web pages often does",
+                at + 1
+            ),
+            None => error.to_string(),
+        },
+    )?;
     let mut file = FileFlags::default();
     let Some(document) = loader.document.filter(|document| !document.is_null()) else { return Ok(file) };
     let mut known = super::flags_of_etcd(serve);
@@ -214,5 +220,6 @@ peer-transport-security:
         assert_eq!(flags("# nothing\n").unwrap(), Vec::<String>::new());
         assert!(flags("name").unwrap_err().contains("it must have lines like"));
         assert!(flags("name: [").is_err());
+        assert!(flags("name:\u{A0}a\ndata-dir: d").unwrap_err().contains("line 1 has a no-break space"));
     }
 }
