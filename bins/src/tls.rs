@@ -42,7 +42,7 @@ use self_signed::AnyServer;
 /// How often to check whether the files have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-const KEY_KINDS: &str = "P-256, P-384, Ed25519, or RSA with at least 2048 bits";
+const KEY_KINDS: &str = "P-256, P-384, P-521, Ed25519, or RSA with at least 2048 bits";
 
 /// Files in PEM format, and how they are used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -306,12 +306,9 @@ impl Identity {
     }
 }
 
-#[expect(
-    deprecated,
-    reason = "it has no post-quantum algorithms, but the one that does takes minutes to compile"
-)]
+/// Unlike ring, AWS-LC has P-521 and ECDSA with SHA-512, which Go accepts.
 fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    rustls::crypto::aws_lc_rs::default_provider()
 }
 
 fn name(path: &Option<PathBuf>) -> String {

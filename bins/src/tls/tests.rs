@@ -3,16 +3,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 
-/// A key that only some programs support.
-const P_521: &str = "-----BEGIN PRIVATE KEY-----
-MIHuAgEAMBAGByqGSM49AgEGBSuBBAAjBIHWMIHTAgEBBEIAHGwlS3bhn5g2Ij+0
-K2xRHVMp6e8b+OEfeND0yV6YsV1pZ+qcWS4k9GvB6yRi/+7S29U9i9gVMqIBS/Dq
-K6ox12qhgYkDgYYABAECZS/taMtUfLb07Q/9IDfr0dxslB2mnNBtgk5iu4z4ffOZ
-NhauYB8xdC4jm2Qt4CMMXbX5da4HVynA/YEEE2EkEQHWZ+c3kAJ28evy14u2MfAE
-xawWE+tmZuqaA4St4Eg70GV6dzTivX6QGXUXmra85LV29JVebDq3IMiw5KuXid4a
-tQ==
------END PRIVATE KEY-----
-";
+/// A certificate and its key that OpenSSL has made for these tests.
+fn made_by_openssl(name: &str) -> TlsFiles {
+    let path =
+        |name| Some(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/certificates/{name}.pem")));
+    TlsFiles { cert: path(name), key: path(name), ca: path("authorities"), ..TlsFiles::default() }
+}
 
 /// Files of an authority, and of what it has signed.
 struct Authority {
@@ -152,12 +148,26 @@ async fn both_sides_learn_why_a_connection_fails() {
     assert!(read.unwrap_err().contains("does not use TLS"));
 }
 
-#[test]
-fn the_supported_kinds_of_keys_are_named() {
-    let authority = Authority::new();
-    let files = authority.sign("server", 4000);
-    std::fs::write(files.key.as_ref().unwrap(), P_521).unwrap();
-    assert!(Credentials::load(files).is_err_and(|error| error.contains("use P-256")));
+#[tokio::test]
+async fn p521_and_sha512_are_accepted() {
+    for versions in [Versions::Only12, Versions::Only13] {
+        let [p521, sha512] = ["p521", "sha512"].map(|name| TlsFiles { versions, ..made_by_openssl(name) });
+        assert_eq!(connect(&p521, &sha512).await.as_deref(), Ok("sha512"));
+        assert_eq!(connect(&sha512, &p521).await.as_deref(), Ok("p521"));
+    }
+}
+
+#[tokio::test]
+async fn what_is_not_supported_is_named() {
+    let error = connect(&made_by_openssl("sha512"), &made_by_openssl("sha1")).await.unwrap_err();
+    assert!(error.contains("sign it with SHA-256"), "{error}");
+    let short = made_by_openssl("rsa1024");
+    assert!(Credentials::load(short.clone()).is_err_and(|error| error.contains("use P-256")));
+    let contents = short.read().unwrap();
+    let verifier = short.authorities(&contents.ca.unwrap(), &Arc::default()).unwrap().of_clients().unwrap();
+    let chain = pem::certificates(&contents.cert.unwrap()).unwrap();
+    let error = verifier.verify_client_cert(&chain[0], &[], rustls::pki_types::UnixTime::now()).unwrap_err();
+    assert!(error.to_string().contains("fewer than 2048 bits"), "{error}");
 }
 
 #[tokio::test]
