@@ -247,7 +247,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     if args.version {
         // Scripts look for etcd's first line.
         let versions =
-            format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+            format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, *crate::upgrade::VERSION);
         return crate::commands::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
     }
     let (args, log_format) = args.with_config_file(global.log_format)?;
