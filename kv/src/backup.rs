@@ -319,14 +319,27 @@ impl Backup {
     /// Summarises a state with these versions, in a file of no cluster.
     ///
     /// # Errors
-    /// The first error of `versions`.
+    /// The first error of `versions`, or [`BackupError::State`] without a path for an impossible version.
     pub fn of(
         state: &State,
         versions: impl IntoIterator<Item = Result<Version, BackupError>>,
     ) -> Result<Self, BackupError> {
-        let mut counter = Counter::default();
+        Self::of_file(Path::new(""), state, versions)
+    }
+
+    fn of_file(
+        path: &Path,
+        state: &State,
+        versions: impl IntoIterator<Item = Result<Version, BackupError>>,
+    ) -> Result<Self, BackupError> {
+        let (mut counter, mut last) = (Counter::default(), Position::default());
         for version in versions {
-            counter.add(version?.row());
+            let version = version?;
+            if let Some(fault) = version.fault(last, state.revision) {
+                return Err(in_state(path)(StoreError::corrupt("read a backup", fault)));
+            }
+            last = version.position();
+            counter.add(version.row());
         }
         Ok(counter.finish(Self::without_keys(state)))
     }
@@ -400,7 +413,8 @@ pub fn inspect(disk: &SharedDisk, path: &Path) -> Result<Backup, BackupError> {
     }
     let (summary, state, versions) = open(disk, path)?;
     let at = in_state(path);
-    let Backup { keys, versions, .. } = Backup::of(&state, versions.map(|version| version.map_err(&at)))?;
+    let Backup { keys, versions, .. } =
+        Backup::of_file(path, &state, versions.map(|version| version.map_err(&at)))?;
     Ok(Backup { keys, versions, ..summary })
 }
 

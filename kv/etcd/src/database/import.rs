@@ -119,7 +119,13 @@ impl Import {
     }
 
     fn inspect(&self) -> Result<Backup, BackupError> {
-        Ok(Backup { bytes: self.bytes, ..Backup::of(&self.state()?, self.versions()?)? })
+        match Backup::of(&self.state()?, self.versions()?) {
+            Ok(found) => Ok(Backup { bytes: self.bytes, ..found }),
+            Err(BackupError::State { source, .. }) => {
+                Err(BackupError::State { path: self.path().to_owned(), source })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn path(&self) -> &Path {
