@@ -8,15 +8,6 @@ use std::path::{Path, PathBuf};
 
 use common::{Cluster, code, eventually, raftkv, run, stderr, stdout};
 
-fn cluster_at_version_3() -> Cluster {
-    let cluster = Cluster::started();
-    for id in 1..=3 {
-        let has_risen = || cluster.node_status(id).is_some_and(|status| status["cluster_version"] == 3);
-        run(eventually("a new cluster has the newest version", || async { has_risen() }));
-    }
-    cluster
-}
-
 /// The first megabyte of each file below `dir`.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
@@ -34,7 +25,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn the_release_and_the_cluster_version_are_shown() {
-    let cluster = cluster_at_version_3();
+    let cluster = Cluster::started();
     let status = cluster.node_status(1).unwrap();
     let (release, commit) = (env!("CARGO_PKG_VERSION"), status["commit_id"].as_str().unwrap());
     let version = stdout(&raftkv(&["--version"], ""));
@@ -68,7 +59,7 @@ fn a_shutdown_writes_a_checkpoint() {
 
 #[test]
 fn a_directory_of_a_later_release_is_refused_before_any_file_changes() {
-    let mut cluster = cluster_at_version_3();
+    let mut cluster = Cluster::started();
     cluster.stop(1);
     let dir = cluster.data_dir(1);
     // A start removes such files.

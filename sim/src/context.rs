@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::invariants::Invariants;
-use crate::nemesis::upgrade::Releases;
 use crate::network::Network;
+use crate::releases::Releases;
 use crate::scenario::Scenario;
 use crate::time::VirtualTime;
 use crate::trace::{Event, Source, Trace};

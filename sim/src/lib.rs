@@ -1,12 +1,16 @@
 //! Deterministic simulation of raftkv clusters, and a linearizability checker for the histories of their clients.
 //!
+//! A user needs only [`test!`]. In a file below `tests/`, this simulates a hundred clusters that replicate the type `Counter`:
+//!
+//! ```ignore
+//! raftkv_sim::test!(counter::Counter, |random| random.range(1..10));
+//! ```
+//!
 //! [`runner`] runs many simulations, each in a process of its own. A `simulation` starts a `cluster` of complete nodes
 //! on simulated machines ([`disk`], `network`, `clock`, `blocking`), and runs a [`plan`]: the faults that the
 //! [`nemesis`] injects, and the operations of the [`workload`]. Meanwhile it checks the [`invariants`], and in the end
 //! the [`history`] with the [`checker`]. If a run fails, [`shrink`] finds a smaller one, and [`explain`] and [`page`]
 //! show the cause.
-//!
-//! [`test!`] does all that for a type of your own.
 
 #![allow(missing_docs, reason = "most modules are public only for the tests of this package")]
 
@@ -50,6 +54,8 @@ pub mod plan;
 pub mod planted;
 pub mod program;
 pub mod random;
+#[cfg(madsim)]
+pub mod releases;
 #[cfg(any(feature = "tools", madsim))]
 pub mod report;
 #[cfg(any(feature = "tools", madsim))]

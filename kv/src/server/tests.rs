@@ -20,6 +20,7 @@ use crate::command::{
 use crate::state_machine::KvOptions;
 use crate::store::{MemoryDisk, StoreKind};
 use crate::testing::{TestNet, net};
+use crate::version::ClusterVersion;
 use crate::wire::{
     Answer, BackupBegun, ClientHello, FRAME_BYTES_MAX, FrameStream, Outcome, ReadMode, Reply, Request,
     RequestBody, ServerHello, ServerReason,
@@ -80,9 +81,18 @@ async fn one(net: &Arc<TestNet>, dir: &Path, change: impl FnOnce(&mut ServerOpti
     change(&mut setup.server);
     let node = Node::start(setup, environment(net)).await.unwrap();
     let client = client(net, &["client1"]);
-    // Waits until the node is the leader.
-    client.get("x").await.unwrap();
+    formed(std::slice::from_ref(&node)).await;
     (node, client)
+}
+
+/// Waits until a new cluster has a leader, and has written the entry that raises its version.
+async fn formed(nodes: &[Node]) {
+    let raised = async {
+        while nodes.iter().any(|node| node.reader().cluster_version() < ClusterVersion::NEWEST) {
+            clock::sleep(&clock::RealClock, Duration::from_millis(2)).await;
+        }
+    };
+    clock::timeout(&clock::RealClock, PATIENCE, raised).await.unwrap();
 }
 
 /// Connects without the client library, to send arbitrary frames.
@@ -533,6 +543,7 @@ async fn three(net: &Arc<TestNet>, dir: &Path) -> Vec<Node> {
     for node in starting.collect::<Vec<_>>() {
         nodes.push(node.await.unwrap().unwrap());
     }
+    formed(&nodes).await;
     nodes
 }
 

@@ -105,6 +105,8 @@ fn a_store_with_a_damaged_file_is_rebuilt() {
 
 /// Opens the directory with sled itself.
 pub(crate) fn with_sled<T>(dir: &Path, job: impl FnOnce(&sled::Db) -> T) -> T {
+    // The threads of a store that was just closed may still hold its lock.
+    file(dir).lock().unwrap();
     let db = sled::Config::new().path(dir).flush_every_ms(None).open().unwrap();
     let result = job(&db);
     db.flush().unwrap();

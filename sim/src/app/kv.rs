@@ -112,7 +112,7 @@ async fn start_release(
     // The mark is in the store's directory, and a new member gets it only with the entry.
     let may_lack_mark = is_store_damaged || setup.raft.join;
     if may_lack_mark && rules.rules().cluster_versions.may_be_marked() {
-        context.releases.upgrade(node);
+        context.releases.install(node, false);
     }
     if context.releases.is_previous(node) {
         let previous = ClusterVersion::OLDEST;
@@ -121,7 +121,7 @@ async fn start_release(
                 if error.source.kind() == ErrorKind::Unsupported =>
             {
                 rules.check(|rules| rules.cluster_versions.refused(id, &error.to_string()));
-                context.releases.upgrade(node);
+                context.releases.install(node, false);
             }
             started => {
                 let started = started?;

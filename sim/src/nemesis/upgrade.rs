@@ -1,96 +1,20 @@
 //! Upgrades the cluster while the faults go on, as an operator would: one machine at a time, some of them back and forward
 //! again. The operator also asks to finish too early, and tries to go back too late.
-//!
-//! The seed decides whether a run has an upgrade, and its steps. In the other runs, all machines have the current release.
-//! In a plan of format 7, they all have the previous one.
-
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use kv::server::UpgradeError;
-use parking_lot::Mutex;
 
 use super::Nemesis;
 use crate::cluster::{Cluster, Unsynced};
-use crate::plan::{FORMAT_WITH_UPGRADES, Plan};
 use crate::random::Random;
+use crate::releases::Step;
 use crate::trace::{Event, Source};
 use crate::workload::view::KvView;
-
-/// How many of 1,000 runs have an upgrade, and how many of those finish it.
-const UPGRADED_PER_MILLE: u32 = 250;
-const FINISHED_PER_MILLE: u32 = 800;
-
-/// One thing that the operator does.
-#[derive(Clone, Copy)]
-enum Step {
-    Upgrade(u8),
-    GoBack(u8),
-    Finish,
-}
-
-/// The release on each machine, and the operator's steps. Clones share their state.
-#[derive(Clone, Default)]
-pub struct Releases {
-    /// The machines with the previous release.
-    previous: Arc<Mutex<BTreeSet<u8>>>,
-    steps: Arc<[Step]>,
-    is_finished: bool,
-}
-
-impl Releases {
-    /// The releases at the start of a run, for an app that has two.
-    pub fn of(plan: &Plan) -> Self {
-        let mut machines: Vec<u8> = (1..=plan.scenario.machines()).collect();
-        let previous = Arc::new(Mutex::new(machines.iter().copied().collect()));
-        let mut random = Random::stream(plan.seed, "upgrade");
-        if plan.format < FORMAT_WITH_UPGRADES {
-            return Self { previous, ..Self::default() };
-        }
-        if !random.chance(UPGRADED_PER_MILLE) {
-            return Self::default();
-        }
-        random.shuffle(&mut machines);
-        let is_finished = random.chance(FINISHED_PER_MILLE);
-        let mut steps = Vec::new();
-        for (done, &node) in machines.iter().enumerate().skip(usize::from(!is_finished)) {
-            if random.chance(300) {
-                steps.push(Step::Finish);
-            }
-            steps.push(Step::Upgrade(node));
-            if random.chance(300) {
-                let back = *random.pick(&machines[..=done]);
-                steps.extend([Step::GoBack(back), Step::Upgrade(back)]);
-            }
-        }
-        if is_finished {
-            let back = 1 + random.below(plan.scenario.nodes.into()) as u8;
-            steps.extend([Step::Finish, Step::Finish, Step::Finish, Step::GoBack(back), Step::Upgrade(back)]);
-        }
-        Self { previous, steps: steps.into(), is_finished }
-    }
-
-    /// Whether the next process of this machine is of the previous release.
-    pub fn is_previous(&self, node: u8) -> bool {
-        self.previous.lock().contains(&node)
-    }
-
-    /// Installs the current release on a machine.
-    pub fn upgrade(&self, node: u8) {
-        self.previous.lock().remove(&node);
-    }
-
-    /// Whether the operator finishes an upgrade in this run.
-    pub const fn is_finished(&self) -> bool {
-        self.is_finished
-    }
-}
 
 impl Nemesis {
     /// Carries out the operator's steps, spread over the first part of the chaos phase.
     pub fn start_upgrade(&self) {
         let context = self.cluster.context().clone();
-        let steps = Arc::clone(&context.releases.steps);
+        let steps = context.releases.steps().to_vec();
         if steps.is_empty() {
             return;
         }
@@ -98,13 +22,13 @@ impl Nemesis {
         tokio::spawn(async move {
             let mut random = Random::stream(context.seed, "upgrade pauses");
             let pause_ns_max = context.scenario.chaos_ns / steps.len() as u64;
-            for step in steps.iter() {
+            for step in steps {
                 context.time.sleep(random.below(pause_ns_max)).await;
                 if nemesis.is_over() {
                     return;
                 }
                 let down_ns = random.below(pause_ns_max / 2);
-                match *step {
+                match step {
                     Step::Upgrade(node) => nemesis.install(node, false, down_ns).await,
                     Step::GoBack(node) => nemesis.install(node, true, down_ns).await,
                     Step::Finish => {
@@ -121,8 +45,7 @@ impl Nemesis {
     /// Installs a release, and restarts the node unless a fault keeps it down.
     async fn install(&self, node: u8, is_previous: bool, down_ns: u64) {
         let (cluster, context) = (&self.cluster, self.cluster.context());
-        let previous = &context.releases.previous;
-        if !if is_previous { previous.lock().insert(node) } else { previous.lock().remove(&node) } {
+        if !context.releases.install(node, is_previous) {
             return;
         }
         note(
@@ -149,14 +72,14 @@ impl Nemesis {
     /// stays mixed.
     pub fn end_upgrade(&self) {
         let (cluster, context) = (&self.cluster, self.cluster.context());
-        if !context.releases.is_finished && !context.invariants.rules().cluster_versions.may_be_marked() {
+        if !context.releases.is_finished() && !context.invariants.rules().cluster_versions.may_be_marked() {
             return;
         }
-        context.releases.previous.lock().clear();
+        cluster.machines().for_each(|node| _ = context.releases.install(node, false));
         for node in cluster.nodes() {
             // The release of a process that is still starting is not known.
             let is_current = kv_view(cluster, node, |view| view.finish.is_some()) == Some(true);
-            if !is_current && !context.releases.steps.is_empty() {
+            if !is_current && !context.releases.steps().is_empty() {
                 cluster.crash(node, false, Unsynced::Kept);
             }
         }

@@ -23,7 +23,7 @@ async fn three(net: &Arc<TestNet>, dir: &Path) -> (Vec<Node>, Client) {
     });
     let nodes = futures_util::future::try_join_all(started).await.unwrap();
     let client = client(net, &["client1", "client2", "client3"]);
-    client.get("x").await.unwrap();
+    formed(&nodes).await;
     (nodes, client)
 }
 

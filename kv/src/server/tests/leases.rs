@@ -53,7 +53,7 @@ async fn start(net: &Arc<TestNet>, dir: &Path, clock: &Arc<JumpingClock>, count:
         nodes.push(node.await.unwrap().unwrap());
     }
     let client = client(net, &["client1", "client2", "client3"][..nodes.len()]);
-    client.get("x").await.unwrap();
+    formed(&nodes).await;
     (nodes, client)
 }
 
