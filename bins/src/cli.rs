@@ -21,6 +21,7 @@ use raft::core::NodeId;
 use crate::config::{
     ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text, split_url,
 };
+use crate::manual::ManualArgs;
 use crate::units;
 use crate::upgrade::{UpgradeArgs, VERSION};
 
@@ -231,6 +232,8 @@ pub(crate) enum Command {
     Snapshot(SnapshotArgs),
     /// Measure throughput and latency
     Bench(BenchArgs),
+    /// Write man pages and shell completions
+    Manual(ManualArgs),
 }
 
 impl Command {
@@ -242,7 +245,7 @@ impl Command {
     /// Whether this command talks to a cluster that is already running.
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
-            Self::Local(_) | Self::Serve(_) | Self::Wal(_) => false,
+            Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
             Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
             _ => true,

@@ -14,6 +14,7 @@ mod json;
 mod lease;
 mod local;
 mod login;
+mod manual;
 mod member;
 mod member_id;
 mod net;
@@ -143,6 +144,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Leader(args) => member::leader(args, global).await,
         Command::Lease(args) => lease::lease(args, global).await,
         Command::Upgrade(args) => upgrade::upgrade(args, global).await,
+        Command::Manual(args) => manual::manual(&args),
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,
         Command::Bench(args) => bench::bench(args, global).await,

@@ -72,7 +72,7 @@ pub(crate) struct TlsFiles {
     /// Whether to ignore the name in a client's certificate. Otherwise it is the client's user name.
     #[serde(default, deserialize_with = "in_file::boolean")]
     pub(crate) ignore_names: bool,
-    /// The versions of TLS that are offered.
+    /// The versions of TLS that are offered: `1.2`, `1.3`, or by default `all`.
     #[serde(default, deserialize_with = "in_file::word::<_, Versions, _>")]
     pub(crate) versions: Versions,
     /// If this is set, the node creates its own certificate, valid for this many years, and accepts any certificate of a

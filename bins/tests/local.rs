@@ -218,3 +218,35 @@ fn other_ports_are_shown_as_the_current_addresses() {
     assert!(!list.contains(update), "{list}");
     local.stop();
 }
+
+/// Runs the README's commands against `raftkv local`, in their order, and expects the output that it shows.
+#[test]
+fn the_commands_of_the_readme_work() {
+    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let local = Local::start(dir.path(), free_base_port());
+    let started = [1, 2, 3].map(|id| local.line(&format!("node n{id} started")));
+    let leader = local.line("leader elected: ").split(' ').nth(2).unwrap().to_owned();
+    let endpoints = local.endpoints();
+    let mut ran = 0;
+    for step in readme.split("\n$ ").skip(1) {
+        let (command, shown) = step.split_once('\n').unwrap_or((step, ""));
+        let command = match command.split(' ').collect::<Vec<_>>()[..] {
+            // On a busy machine, an election may begin at any time.
+            ["raftkv", "put", ..] => format!("{RAFTKV} --timeout 60{} --exactly-once", &command[6..]),
+            ["raftkv", "get", ..] => format!("{RAFTKV} --timeout 60{}", &command[6..]),
+            ["kill", "-9", _] => {
+                let line = started.iter().find(|line| line.starts_with(&format!("node {leader} "))).unwrap();
+                format!("kill -9 {}", line.split([' ', ',']).nth(4).unwrap())
+            }
+            _ => continue,
+        };
+        let output =
+            Command::new("sh").args(["-c", &command]).env("RAFTKV_ENDPOINTS", &endpoints).output().unwrap();
+        let shown = shown.split("```").next().unwrap().trim();
+        assert_eq!((code(&output), stdout(&output).trim()), (0, shown), "{command}: {}", stderr(&output));
+        ran += 1;
+    }
+    assert_eq!(ran, 4, "a put and a get, then a kill and a put");
+    local.stop();
+}

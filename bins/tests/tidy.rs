@@ -4,6 +4,8 @@
 //! each rule finds violations.
 #[path = "tidy/import_cycles.rs"]
 mod import_cycles;
+#[path = "tidy/links.rs"]
+mod links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,20 @@
 //! A replicated, multi-version key-value store on top of `raft`.
 //!
+//! A program that uses a cluster needs [`client::Client`], and [`client::Writer`] for its writes:
+//!
+//! ```no_run
+//! use kv::client::{Client, Writer};
+//!
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::connect(["127.0.0.1:23800", "127.0.0.1:23810"]).await?;
+//! client.put("greeting", "hello").await?;
+//! assert_eq!(client.get("greeting").await?.map(|pair| pair.value), Some("hello".into()));
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A [`client::Session`] repeats writes safely when a node fails. [`server::Node`] runs a member inside your own program.
+//!
 //! [`command`] defines the operations. [`server`] accepts them from clients and replicates them, and [`state_machine`]
 //! applies them to a [`store`]. [`watch`] reports changes to clients. [`client`] is the library for programs that use a
 //! cluster. In comments, "rule 5" refers to `docs/design-rules.md`.

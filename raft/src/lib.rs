@@ -1,5 +1,35 @@
 //! Raft for replicated state machines: a consensus core without I/O, and everything else that a real server needs.
 //!
+//! Implement [`machine::Machine`] for a plain type, and start a [`machine::Node`] on each member:
+//!
+//! ```no_run
+//! # #[cfg(feature = "node")]
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! use raft::machine::{Context, Machine, Node, Options};
+//!
+//! #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+//! struct Sum(i64);
+//!
+//! impl Machine for Sum {
+//!     type Command = i64;
+//!     type Response = i64;
+//!
+//!     fn apply(&mut self, add: i64, _: &Context) -> i64 {
+//!         self.0 += add;
+//!         self.0
+//!     }
+//! }
+//!
+//! let members = [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000"), (3, "10.0.0.3:7000")];
+//! let node = Node::<Sum>::start(Options::new(1, "data", members)).await?;
+//! println!("{}", node.call(5).await?);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! For a state that does not fit into memory, implement [`state_machine::StateMachine`] and call [`node::start`]. To bring your
+//! own storage and network, use [`core::Raft`].
+//!
 //! Each module may use only the modules above it:
 //!
 //! | module | what it does |

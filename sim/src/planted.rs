@@ -5,7 +5,8 @@
 
 use crate::scenario::Leases;
 
-const ROWS: &str = include_str!("../../docs/planted-bugs.md");
+/// A link to the page, so that the package contains it.
+const ROWS: &str = include_str!("../planted-bugs.md");
 
 /// The bugs that only show in runs with leader leases.
 const OF_LEASES: [&str; 4] = ["lease-ack-time", "lease-drift", "lease-length", "lease-transfer"];

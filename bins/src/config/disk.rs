@@ -27,7 +27,7 @@ pub(crate) struct DiskLimits {
 impl DiskLimits {
     /// The limits that are set, and the defaults of the others for a file system of this size. These defaults never
     /// contradict a limit that is set.
-    pub(super) fn new(limits: &Limits, file_system_bytes: u64) -> Self {
+    pub(crate) fn new(limits: &Limits, file_system_bytes: u64) -> Self {
         let size = file_system_bytes.min(FULL_SIZE);
         let part = |of_full: u64| of_full * (size / MIB) / (FULL_SIZE / MIB);
         // A segment holds at least one request, and the ballast a segment.

@@ -43,24 +43,36 @@ pub(crate) enum ConfigError {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
+    /// The id of this member.
     #[serde(default, deserialize_with = "in_file::count")]
     id: Option<u64>,
+    /// The directory with its log, snapshots and store. By default `/var/raftkv/ID`.
     data_dir: Option<PathBuf>,
+    /// Where it listens for members. By default its `peer` in `members`.
     peer_listen: Option<String>,
+    /// Where it listens for clients. By default its `client` in `members`.
     client_listen: Option<String>,
+    /// Another address, with only the metrics and health checks.
     metrics_listen: Option<String>,
+    /// Whether it waits to be added to a running cluster. Otherwise it forms one with `members`.
     #[serde(default, deserialize_with = "in_file::boolean")]
     join: bool,
+    /// The members, including this one.
     #[serde(default)]
     members: Vec<MemberEntry>,
+    /// Timeouts.
     #[serde(default)]
     timeouts: Timeouts,
+    /// Limits on requests, memory and disk space.
     #[serde(default)]
     limits: Limits,
+    /// The storage engine. There is only `sled`.
     #[serde(default, deserialize_with = "in_file::word::<_, StoreChoice, _>")]
     store: StoreChoice,
+    /// Certificates. Without them, connections are not encrypted.
     #[serde(default)]
     tls: Tls,
+    /// `text`, which is the default, or `json`.
     #[serde(default, deserialize_with = "in_file::word::<_, LogFormat, _>")]
     log_format: Option<LogFormat>,
 }
@@ -78,9 +90,12 @@ pub(crate) struct Tls {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MemberEntry {
+    /// Its id, from 1. An id is never used twice in a cluster.
     #[serde(deserialize_with = "in_file::count")]
     id: u64,
+    /// The address at which other members reach it.
     peer: String,
+    /// The address at which clients reach it.
     client: String,
 }
 

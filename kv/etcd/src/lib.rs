@@ -1,5 +1,13 @@
 //! etcd's v3 API for raftkv, so that programs written for etcd run unchanged: gRPC, and JSON over HTTP.
 //!
+//! [`front_end`] adds it to a member that runs inside your own program:
+//!
+//! ```
+//! # use std::collections::BTreeMap;
+//! let mut server = kv::server::ServerOptions::new(raft::core::NodeId(1), "127.0.0.1:2379".into(), BTreeMap::new());
+//! server.front_end = Some(etcd::front_end(etcd::Options::default(), etcd::Metrics::default()));
+//! ```
+//!
 //! [`kv::server::Api`](::kv::server::Api) reads and changes the store on any member. This crate adds what only etcd's API has:
 //! HTTP, locks, elections, passwords, metrics and etcd's format for backups.
 //!

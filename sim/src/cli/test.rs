@@ -19,9 +19,10 @@ const COMMAND: &str = "RAFTKV_SIM";
 /// The command that `cargo test` runs first. The seeds are fixed, so the same code always gives the same result.
 const DEFAULT: &str = "run --seeds 0..100";
 
-/// The configuration of the simulator's build. In the repository, all these builds share their files.
+/// The configuration of the simulator's build. In the repository, all these builds share their files. The file is a
+/// link to `.cargo/madsim.toml`, so that the package contains it.
 #[cfg(not(madsim))]
-const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.cargo/madsim.toml");
+const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/madsim.toml");
 /// The flags of that configuration. The user's environment would override them.
 #[cfg(not(madsim))]
 const FLAGS: &str = "--cfg\x1fmadsim";

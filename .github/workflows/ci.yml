@@ -1,0 +1,39 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The earlier releases are built from the history.
+          fetch-depth: 0
+      - run: rustup toolchain install 1.95.0 --component clippy,rustfmt && rustup default 1.95.0
+      - uses: actions/cache@v4
+        with:
+          path: target/released
+          key: released-${{ hashFiles('.ci/upgrade') }}
+      - run: bash .ci/run
+
+  release:
+    if: startsWith(github.ref, 'refs/tags/v')
+    needs: check
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95.0 && rustup default 1.95.0
+      - run: bins/packaging/release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/dist
