@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, header};
 use kv::auth::Rule;
 use kv::command::{AuthError, Caller};
-use kv::server::{Api, ConnectionQuota};
+use kv::server::Api;
 use tonic::Status;
 
 use crate::CertificateName;
@@ -49,10 +49,7 @@ pub(crate) async fn admit(api: &Api, request: &Parts) -> Result<Api, Status> {
         (None, Some(CertificateName(name))) => certified(api, name).await?,
         (None, None) => Caller::Anonymous,
     };
-    let mut api = api.for_caller(caller);
-    if let Some(quota) = request.extensions.get::<ConnectionQuota>() {
-        api = api.on_connection(quota.clone());
-    }
+    let api = api.for_caller(caller);
     api.admit(rule).await.map_err(|error| status(&error))?;
     Ok(api)
 }

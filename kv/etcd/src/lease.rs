@@ -1,7 +1,7 @@
 //! The Lease service.
 
-use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
 use kv::command::{LeaseId, Operation, OperationResult};
 use kv::server::Api;
 use kv::wire::LeaseReport;
@@ -48,6 +48,15 @@ async fn renew(api: Api, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> 
     Ok(pb::LeaseKeepAliveResponse { header, id, ttl: report.map_or(0, |report| seconds(report.ttl_ms)) })
 }
 
+/// Runs up to [`RENEWALS_MAX`] renewals at once, and returns their results in order. Further ones stay unread.
+fn pipelined<T, F>(renewals: impl Stream<Item = F>) -> impl Stream<Item = Result<T, Status>>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, Status>> + Send + 'static,
+{
+    renewals.map(background::detach).buffered(RENEWALS_MAX)
+}
+
 #[tonic::async_trait]
 impl lease_server::Lease for Lease {
     async fn lease_grant(
@@ -89,13 +98,11 @@ impl lease_server::Lease for Lease {
             let api = api.clone();
             async move { (api.renewal_permit().await, api, request) }
         });
-        let renewed = permitted.map(|(permit, api, request)| {
-            background::detach(async move {
-                let _permit = permit;
-                renew(api, request?.id).await
-            })
+        let renewals = permitted.map(|(permit, api, request)| async move {
+            let _permit = permit;
+            renew(api, request?.id).await
         });
-        Ok(Response::new(stream::guard(renewed.buffered(RENEWALS_MAX), &self.0, needs_leader)))
+        Ok(Response::new(stream::guard(pipelined(renewals), &self.0, needs_leader)))
     }
 
     async fn lease_time_to_live(
@@ -125,5 +132,37 @@ impl lease_server::Lease for Lease {
         let id = |lease: LeaseId| pb::LeaseStatus { id: convert::lease_number(Some(lease)) };
         let leases = leases.into_iter().map(id).collect();
         Ok(Response::new(pb::LeaseLeasesResponse { header: Some(header::now(&self.0)), leases }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use futures_util::stream::iter;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_reads_a_further_renewal_only_when_one_of_64_is_answered() {
+        let (mut finish, renewals): (Vec<_>, Vec<_>) = (0..100).map(|_| oneshot::channel::<usize>()).unzip();
+        let read = Cell::new(0);
+        let renewals = iter(renewals).inspect(|_| read.set(read.get() + 1));
+        let mut answers = pin!(pipelined(renewals.map(|renewal| renewal.map(|id| Ok(id.unwrap())))));
+        assert!(answers.next().now_or_never().is_none());
+        assert_eq!(read.get(), 64);
+
+        finish.remove(0).send(0).unwrap();
+        assert_eq!(answers.next().await.unwrap().unwrap(), 0);
+        assert!(answers.next().now_or_never().is_none());
+        assert_eq!(read.get(), 65);
+
+        for (index, finish) in finish.into_iter().enumerate().rev() {
+            finish.send(index + 1).unwrap();
+        }
+        assert_eq!(answers.map(Result::unwrap).collect::<Vec<_>>().await, Vec::from_iter(1..100));
     }
 }

@@ -72,9 +72,11 @@ impl Server {
 
     fn client(&self, from: &Remote, port: Port) -> Client {
         let serves_keys = port == Port::Clients;
+        let quota = self.shared.api.connection_quota();
         Client {
             arrivals: self.shared.arrivals.for_connection(),
-            quota: self.shared.api.connection_quota(),
+            services: self.shared.services.on_connection(quota.clone()),
+            quota,
             name: from.name().map(|name| CertificateName(name.into())),
             may_use_grpc: serves_keys && !self.is_exclusive(from),
             may_use_gateway: serves_keys && self.shared.http.gateway,
@@ -87,6 +89,8 @@ impl Server {
 #[derive(Clone)]
 struct Client {
     arrivals: Arrivals,
+    /// Has the quota already, which saves each gRPC request the allocation of an extension.
+    services: Services,
     quota: ConnectionQuota,
     name: Option<CertificateName>,
     may_use_grpc: bool,
@@ -114,10 +118,6 @@ impl Shared {
         let (parts, body) = request.into_parts();
         let body = client.arrivals.receive(parts.uri.path(), body);
         let mut request = Request::from_parts(parts, body);
-        // An extension costs an allocation, and the most frequent requests do not need this one.
-        if !request.uri().path().starts_with("/etcdserverpb.KV/") {
-            request.extensions_mut().insert(client.quota.clone());
-        }
         // A browser shows its certificate for every web page that asks. Only listed origins may act as that user.
         if let Some(name) = &client.name
             && request.headers().get(header::ORIGIN).is_none_or(|origin| self.http.lists_origin(origin))
@@ -127,8 +127,9 @@ impl Shared {
         if client.may_use_grpc && is_grpc(&request) {
             let call = self.metrics.begin(request.uri().path());
             let request = request.map(|body| self.metrics.receive(body));
-            return self.services.call(request).map(|response| call.answer(response)).left_future();
+            return client.services.call(request).map(|response| call.answer(response)).left_future();
         }
+        request.extensions_mut().insert(client.quota.clone());
         Arc::clone(self).answer_http(request, client.clone()).boxed().right_future()
     }
 

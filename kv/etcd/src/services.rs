@@ -5,7 +5,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use kv::command::Caller;
-use kv::server::Api;
+use kv::server::{Api, ConnectionQuota};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -50,13 +50,22 @@ impl Services {
         Self { api: api.for_caller(Caller::Anonymous), options }
     }
 
-    /// Answers a request. Its path names the service and the method.
+    /// The services for the requests of one connection.
+    pub(crate) fn on_connection(&self, quota: ConnectionQuota) -> Self {
+        Self { api: self.api.clone().on_connection(quota), options: self.options }
+    }
+
+    /// Answers a request. Its path names the service and the method. The gateway serves all connections, so its requests
+    /// carry their [`ConnectionQuota`] as an extension.
     pub(crate) fn call<B>(&self, request: Request<B>) -> impl Future<Output = Response<Body>> + use<B>
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError> + Send + 'static,
     {
-        let (api, options) = (self.api.clone(), self.options);
+        let Self { api, options } = match request.extensions().get::<ConnectionQuota>() {
+            Some(quota) => self.on_connection(quota.clone()),
+            None => self.clone(),
+        };
         let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
         let lacks_leader = needs_leader && api.member_state().leader.is_none();
         let answer = if !lacks_leader && access::needs_no_check(&request) {

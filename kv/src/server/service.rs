@@ -34,7 +34,7 @@ use super::tokens::Tokens;
 type Part = (Range, Option<Bytes>);
 
 /// The memory that a waiting read takes, besides its keys.
-const READ_BYTES: u64 = 1024;
+pub(super) const READ_BYTES: u64 = 1024;
 
 /// A command of a client waits like a page of a range if its answer and the values that it writes again are larger.
 const CHEAP_BYTES_MAX: usize = 256 << 10;

@@ -31,6 +31,7 @@ mod leases;
 mod membership;
 mod ranges;
 mod stalled_disk;
+mod tokens;
 mod watches;
 
 /// How long a test waits for something that must happen.

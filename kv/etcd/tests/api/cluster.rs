@@ -11,6 +11,7 @@ use kv::client::{Client, ClientOptions};
 use kv::server::{Node, NodeSetup, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{MemoryDisk, StoreKind};
+use raft::blocking::SharedBlocking;
 use raft::clock::{BoxFuture, RealClock};
 use raft::core::{self, NodeId};
 use raft::disk::RealDisk;
@@ -138,6 +139,14 @@ impl Cluster {
         });
         let nodes = futures_util::future::join_all(starting).await;
         Self { net, nodes, dir }
+    }
+
+    /// Starts one member whose threads come from `blocking`.
+    pub(crate) async fn start_on(blocking: SharedBlocking) -> Self {
+        let (net, dir) = (NamedNet::default(), tempfile::tempdir().unwrap());
+        let environment = Environment { net: Arc::new(net.clone()), blocking, ..Environment::real() };
+        let node = Node::start(setup(&dir, 1, 1, client), environment).await.unwrap();
+        Self { net, nodes: vec![node], dir }
     }
 
     /// Starts members that give other addresses to clients.

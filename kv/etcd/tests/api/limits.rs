@@ -1,9 +1,10 @@
 //! One client reaches a limit, and the others go on.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::kv_client::KvClient;
+use etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use etcd::proto::etcdserverpb::{self as pb, request_op};
 use etcd::proto::grpc::health::v1::HealthCheckRequest;
@@ -12,21 +13,36 @@ use etcd::proto::v3electionpb::LeaderRequest;
 use etcd::proto::v3electionpb::election_client::ElectionClient;
 use etcd::proto::v3lockpb::LockRequest;
 use etcd::proto::v3lockpb::lock_client::LockClient;
+use futures_util::future::{join_all, poll_fn};
+use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
-use kv::server::Api;
-use raft::clock::{RealClock, sleep};
+use kv::server::{Api, ServerLimits};
+use kv::version::ClusterVersion;
+use raft::blocking::{Blocking, Job, RealBlocking, Worker};
+use raft::clock::{RealClock, sleep, timeout};
 use tokio_tungstenite::tungstenite::Message;
 use tonic::Code;
+use tonic::codegen::Service;
+use tonic::transport::Channel;
 
 use super::auth::{error, get, put};
 use super::cluster::{Cluster, run};
 use super::gateway::send;
 use super::watch::{Watching, prefix};
 
+/// How long a test waits for something that must happen.
+const PATIENCE: Duration = Duration::from_secs(60);
+
 /// A cluster of one member, and its store.
 async fn with_api() -> (Cluster, Api) {
+    with_api_and(|_| {}).await
+}
+
+/// Like [`with_api`], with limits that `change` has adjusted.
+async fn with_api_and(change: impl Fn(&mut ServerLimits)) -> (Cluster, Api) {
     let found = Arc::new(OnceLock::new());
     let cluster = Cluster::start_with(1, |setup| {
+        change(&mut setup.server.limits);
         let (make, found) = (setup.server.front_end.take().unwrap(), Arc::clone(&found));
         setup.server.front_end = Some(Arc::new(move |api| make(found.get_or_init(|| api).clone())));
     });
@@ -136,7 +152,7 @@ fn values_that_are_kept_count_toward_the_next_checkpoint() {
             let status = cluster.nodes[0].raft().status().await.unwrap();
             status.core.applied.0 - status.checkpoint.index.0
         });
-        let unsaved = futures_util::future::join_all(puts).await.into_iter().max().unwrap();
+        let unsaved = join_all(puts).await.into_iter().max().unwrap();
         // At most 16 run at once: those that a checkpoint writes, and those that were passed on after its start.
         assert!(unsaved <= 40, "{unsaved} MiB were only in memory");
     });
@@ -200,5 +216,176 @@ fn a_websocket_client_learns_why_its_large_message_was_refused() {
             panic!("not refused")
         };
         assert!(frame.reason.contains("131072"), "{frame}");
+    });
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    let met = async {
+        while !condition() {
+            sleep(&RealClock, Duration::from_millis(1)).await;
+        }
+    };
+    timeout(&RealClock, PATIENCE, met).await.unwrap();
+}
+
+/// Makes a request while large answers are unread. Returns whether it has waited for them, and its answer.
+async fn behind_unread<T>(api: &Api, request: impl Future<Output = T>) -> (bool, T) {
+    let unread = api.unread().count(256 << 20);
+    let mut request = std::pin::pin!(request);
+    tokio::select! {
+        biased;
+        answer = &mut request => return (false, answer),
+        () = until(|| api.unread().is_awaited()) => drop(unread),
+    }
+    (true, request.await)
+}
+
+#[test]
+fn a_list_of_over_256_leases_or_keys_waits_like_a_large_range() {
+    run(async {
+        let (cluster, api) = with_api().await;
+        let (kv, leases) = (KvClient::new(cluster.channel(1)), LeaseClient::new(cluster.channel(1)));
+        // One more lease, and one more key of the first lease.
+        let add = async |id: i64| {
+            leases.clone().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+            let put = pb::PutRequest { key: id.to_string().into(), lease: 1, ..Default::default() };
+            kv.clone().put(put).await.unwrap();
+        };
+        let list = async || {
+            let listed = leases.clone().lease_leases(pb::LeaseLeasesRequest {}).await;
+            listed.unwrap().into_inner().leases.len()
+        };
+        let keys = async |keys| {
+            let report = leases.clone().lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 1, keys }).await;
+            report.unwrap().into_inner().keys.len()
+        };
+        add(1).await;
+        join_all((2..=256).map(add)).await;
+        assert_eq!(behind_unread(&api, list()).await, (false, 256));
+        assert_eq!(behind_unread(&api, keys(true)).await, (false, 256));
+        add(257).await;
+        assert_eq!(behind_unread(&api, list()).await, (true, 257));
+        assert_eq!(behind_unread(&api, keys(true)).await, (true, 257));
+        assert_eq!(behind_unread(&api, keys(false)).await, (false, 0));
+    });
+}
+
+/// Stands in for the thread that reads the store. It runs jobs at once, unless it holds them back.
+#[derive(Clone, Default)]
+struct HeldReads(Arc<Mutex<Option<Vec<Job>>>>);
+
+impl HeldReads {
+    fn hold(&self) {
+        *self.0.lock().unwrap() = Some(Vec::new());
+    }
+
+    fn count(&self) -> usize {
+        self.0.lock().unwrap().as_ref().map_or(0, Vec::len)
+    }
+
+    fn release(&self) {
+        let held = self.0.lock().unwrap().take();
+        held.into_iter().flatten().for_each(|job| job());
+    }
+}
+
+impl Worker for HeldReads {
+    fn submit(&self, job: Job) {
+        if let Some(held) = self.0.lock().unwrap().as_mut() {
+            return held.push(job);
+        }
+        job();
+    }
+}
+
+impl Blocking for HeldReads {
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        if name == "reads" { Arc::new(self.clone()) } else { RealBlocking.worker(name) }
+    }
+}
+
+#[test]
+fn a_connection_reads_past_events_for_two_watches_at_a_time() {
+    run(async {
+        let reads = HeldReads::default();
+        let cluster = Cluster::start_on(Arc::new(reads.clone())).await;
+        let (one, other) = (cluster.channel(1), cluster.channel(1));
+        let keys = ["a", "b", "c", "d", "e"];
+        let mut live = Watching::on(other.clone(), None).await;
+        live.create(prefix("a", "f")).await;
+        for key in keys {
+            KvClient::new(one.clone()).put(put(key)).await.unwrap();
+            live.events().await;
+        }
+        // Passing on new events and raising the version of a new cluster use the thread too.
+        until(|| cluster.nodes[0].reader().cluster_version() == ClusterVersion::NEWEST).await;
+        reads.hold();
+        let mut streams = Vec::new();
+        let expected = [(&one, 1), (&one, 2), (&one, 2), (&one, 2), (&other, 3)];
+        for (key, (channel, running)) in keys.into_iter().zip(expected) {
+            let mut watching = Watching::on(channel.clone(), None).await;
+            // Previous pairs are always read from the store.
+            let past = pb::WatchCreateRequest { start_revision: 1, prev_kv: true, ..prefix(key, "") };
+            assert!(!watching.create(past).await.canceled);
+            // After another round trip on its stream, the watch has begun its read or waits for its turn.
+            assert!(!watching.create(prefix("unused", "")).await.canceled);
+            until(|| reads.count() >= running).await;
+            assert_eq!(reads.count(), running, "with the watch of {key}");
+            streams.push(watching);
+        }
+        reads.release();
+        for (key, mut watching) in keys.into_iter().zip(streams) {
+            assert_eq!(watching.events().await.1[0].1, key);
+        }
+    });
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Read {
+    Range,
+    Txn,
+    Json,
+}
+
+/// Reads the keys from `k` to `l`. Returns `false` if the node is overloaded.
+async fn is_served(mut channel: Channel, read: Read) -> bool {
+    let range = pb::RangeRequest { range_end: "l".into(), ..get("k") };
+    let answer = match read {
+        Read::Range => KvClient::new(channel).range(range).await.map(drop),
+        Read::Txn => {
+            let success = vec![pb::RequestOp { request: Some(request_op::Request::RequestRange(range)) }];
+            KvClient::new(channel).txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
+        }
+        Read::Json => {
+            let body = tonic::body::Body::new(r#"{"key":"aw==","range_end":"bA=="}"#.to_owned());
+            poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+            let answer = channel.call(http::Request::post("/v3/kv/range").body(body).unwrap()).await;
+            let status = answer.unwrap().status().as_u16();
+            assert!(matches!(status, 200 | 429), "{status}");
+            return status == 200;
+        }
+    };
+    answer.map_err(|status| assert_eq!(status.message(), "etcdserver: too many requests")).is_ok()
+}
+
+#[test]
+fn the_waiting_reads_of_a_connection_leave_memory_for_those_of_others() {
+    run(async {
+        // Each read counts as a little over a KiB, so 63 fit into the node's memory, and 31 into half of it.
+        let (cluster, api) = with_api_and(|limits| limits.proposal_bytes_max = 64 << 10).await;
+        let (one, mut other) = (cluster.channel(1), KvClient::new(cluster.channel(1)));
+        other.put(put("k")).await.unwrap();
+        for read in [Read::Range, Read::Txn, Read::Json] {
+            // Ranges wait for these answers. Reads of a single key do not.
+            let unread: Vec<_> = (0..16).map(|_| api.unread().count(4 << 20)).collect();
+            let mut reads: FuturesUnordered<_> = (0..100).map(|_| is_served(one.clone(), read)).collect();
+            assert_eq!(reads.next().await, Some(false), "{read:?}");
+            let answer = other.range(get("k")).await;
+            assert!(answer.is_ok(), "{read:?}: {answer:?}");
+            let refused = timeout(&RealClock, PATIENCE, reads.by_ref().take(68).collect::<Vec<_>>()).await;
+            assert_eq!(refused.unwrap(), [false; 68], "{read:?}");
+            drop(unread);
+            assert_eq!(reads.collect::<Vec<_>>().await, [true; 31], "{read:?}");
+        }
     });
 }

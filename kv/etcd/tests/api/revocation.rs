@@ -4,6 +4,7 @@ use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::lease_client::LeaseClient;
+use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use etcd::proto::v3electionpb::LeaderRequest;
 use etcd::proto::v3electionpb::election_client::ElectionClient;
 use etcd::proto::v3lockpb::LockRequest;
@@ -15,14 +16,25 @@ use kv::wire::{
 };
 use raft::net::{Net, RealNet};
 use tokio::sync::mpsc;
+use tonic::transport::Endpoint;
 
 use super::auth::{add_user, authenticate, by, denied, error, get, put, start, with_users};
 use super::cluster::{Cluster, run};
-use super::watch::{Watching, prefix};
+use super::watch::{Watching, prefix, put_many};
 
 async fn tokens(cluster: &Cluster) -> (String, String) {
     let root = authenticate(cluster, 1, "root", "rootpw").await.unwrap();
     (root, authenticate(cluster, 1, "alice", "alicepw").await.unwrap())
+}
+
+/// Like [`with_users`], with a further user `admin` who has the role `root`. Returns that user's token.
+async fn with_admin(cluster: Cluster) -> (Cluster, String) {
+    add_user(&cluster, "admin", "other").await;
+    let grant = pb::AuthUserGrantRoleRequest { user: "admin".into(), role: "root".into() };
+    AuthClient::new(cluster.channel(1)).user_grant_role(grant).await.unwrap();
+    let cluster = with_users(cluster).await;
+    let token = authenticate(&cluster, 1, "admin", "adminpw").await.unwrap();
+    (cluster, token)
 }
 
 async fn revoke_role(cluster: &Cluster, root: &str, name: &str, role: &str) {
@@ -124,12 +136,8 @@ fn observers_waiting_locks_and_renewals_end_with_their_permission() {
 #[test]
 fn a_waiting_watch_of_the_private_protocol_reports_nothing_after_its_rights_have_ended() {
     run(async {
-        let cluster = Cluster::start(1).await;
-        add_user(&cluster, "admin", "other").await;
-        let grant = pb::AuthUserGrantRoleRequest { user: "admin".into(), role: "root".into() };
-        AuthClient::new(cluster.channel(1)).user_grant_role(grant).await.unwrap();
-        let cluster = with_users(cluster).await;
-        let token = etcd::token(&authenticate(&cluster, 1, "admin", "adminpw").await.unwrap());
+        let (cluster, admin) = with_admin(Cluster::start(1).await).await;
+        let token = etcd::token(&admin);
         let mut frames =
             FrameStream::new(RealNet.connect(&cluster.address(1)).await.unwrap(), FRAME_BYTES_MAX);
         frames.push(&ClientHello::CURRENT).unwrap();
@@ -148,5 +156,32 @@ fn a_waiting_watch_of_the_private_protocol_reports_nothing_after_its_rights_have
         KvClient::new(cluster.channel(1)).put(by(&root, put("k"))).await.unwrap();
         let Answer { outcome, .. } = frames.receive().await.unwrap().unwrap();
         assert_eq!(outcome, Err(ServerReason::Auth(AuthError::PermissionDenied).into()));
+    });
+}
+
+#[test]
+fn a_backup_ends_with_the_role_of_its_user_and_others_go_on() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        put_many(&cluster, 400, 10_000).await;
+        let (cluster, admin) = with_admin(cluster).await;
+        let root = authenticate(&cluster, 1, "root", "rootpw").await.unwrap();
+        let begin = async |token: &str| {
+            // Flow control keeps most of the backup on the server until the client reads it.
+            let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(1))).unwrap();
+            let channel = endpoint.initial_stream_window_size(64 << 10).connect_lazy();
+            let parts = MaintenanceClient::new(channel).snapshot(by(token, pb::SnapshotRequest {})).await;
+            let mut parts = parts.unwrap().into_inner();
+            assert!(parts.message().await.unwrap().unwrap().remaining_bytes > 3 << 20);
+            parts
+        };
+        let finish = async |mut parts: tonic::Streaming<pb::SnapshotResponse>| {
+            while parts.message().await?.unwrap().remaining_bytes > 0 {}
+            Ok::<_, tonic::Status>(())
+        };
+        let (lost, kept) = (begin(&admin).await, begin(&root).await);
+        revoke_role(&cluster, &root, "admin", "root").await;
+        assert_eq!(error(finish(lost).await), denied());
+        finish(kept).await.unwrap();
     });
 }

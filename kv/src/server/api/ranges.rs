@@ -19,7 +19,7 @@ impl Api {
         let service = &self.shared.service;
         let here = |reason| self.here(reason);
         service.options.requests.check_read(&range.range).map_err(|limit| here(limit.into()))?;
-        let _space = service.space_for_read(range_bytes(&range.range)).map_err(here)?;
+        let _space = self.space_for_read(range_bytes(&range.range)).map_err(here)?;
         let node = self.up_to_date(consistency).await?;
         let is_single = matches!(range.range, KeyRange::Key(_));
         if is_single {
@@ -78,7 +78,7 @@ impl Api {
         let service = &self.shared.service;
         let here = |reason| self.here(reason);
         service.options.requests.check(&operation).map_err(|limit| here(limit.into()))?;
-        let _space = service.space_for_read(operation_bytes(&operation)).map_err(here)?;
+        let _space = self.space_for_read(operation_bytes(&operation)).map_err(here)?;
         let reader = self.up_to_date(consistency).await?.reader.clone();
         let operation = Arc::new(operation);
         let mut size = AnswerSize::Small;

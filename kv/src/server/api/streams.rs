@@ -1,4 +1,4 @@
-//! Limits on requests that stay open: watches, observers, waiting locks, renewals of leases and logins.
+//! Limits on requests that stay open: watches, observers, waiting locks and reads, renewals of leases and logins.
 //!
 //! Each connection has its own share, so one client cannot take what others need.
 
@@ -9,6 +9,7 @@ use crate::command::KeyRange;
 use crate::limits::range_bytes;
 use crate::server::connection::WATCHES_PER_REQUEST;
 use crate::server::limits::{Permit, Place, Queue, Quota, ServerLimits};
+use crate::server::service::READ_BYTES;
 use crate::watch::PastReads;
 use crate::wire::ServerReason;
 
@@ -18,6 +19,8 @@ const WATCHES_MAX: u64 = 1 << 20;
 const WATCH_BYTES_MAX: u64 = 256 << 20;
 /// A connection may have this part of both. A proxy sends the watches of many programs over one.
 const CONNECTION_PART: u64 = 8;
+/// A connection may have this part of the node's memory for reads: over 30,000 short ranges by default.
+const READ_BYTES_PART: u64 = 2;
 /// How many renewals of leases run at the same time for one connection. Further ones wait.
 const RENEWALS_MAX: usize = 1_024;
 /// How many passwords of one connection wait for a processor. So the logins of other clients wait for only so many.
@@ -60,6 +63,7 @@ pub struct ConnectionQuota(Arc<Shares>);
 
 struct Shares {
     watches: WatchQuota,
+    read_bytes: Arc<Quota>,
     past_reads: PastReads,
     renewals: Queue,
     logins: Queue,
@@ -80,8 +84,11 @@ impl Api {
     /// The limits for a new connection. Pass them to [`on_connection`](Self::on_connection) for each of its requests.
     #[must_use]
     pub fn connection_quota(&self) -> ConnectionQuota {
+        let limits = &self.shared.service.options.limits;
+        let read_bytes_max = limits.proposal_bytes_max / READ_BYTES_PART;
         ConnectionQuota(Arc::new(Shares {
-            watches: WatchQuota::of_connection(&self.shared.service.options.limits),
+            watches: WatchQuota::of_connection(limits),
+            read_bytes: Quota::new("bytes of reads on this connection", read_bytes_max),
             past_reads: PastReads::default(),
             renewals: Queue::new(RENEWALS_MAX),
             logins: Queue::new(LOGINS_MAX),
@@ -107,6 +114,12 @@ impl Api {
         let bytes = range_bytes(range).saturating_add(more_bytes);
         let _of_connection = self.shares().map(|shares| shares.watches.take(bytes)).transpose()?;
         Ok(WatchPermit { _of_connection, _of_node: self.shared.watches.take(bytes)? })
+    }
+
+    /// Counts the memory of a read that may have to wait, toward the limits of its connection and of the node.
+    pub(super) fn space_for_read(&self, bytes: usize) -> Result<(Option<Permit>, Permit), ServerReason> {
+        let take = |shares: &Shares| shares.read_bytes.take(READ_BYTES + bytes as u64);
+        Ok((self.shares().map(take).transpose()?, self.shared.service.space_for_read(bytes)?))
     }
 
     /// The limit that the watchers of a new stream [share](crate::watch::Watcher::sharing).
