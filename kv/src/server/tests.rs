@@ -83,6 +83,7 @@ async fn one(net: &Arc<TestNet>, dir: &Path, change: impl FnOnce(&mut ServerOpti
     let node = Node::start(setup, environment(net)).await.unwrap();
     let client = client(net, &["client1"]);
     formed(std::slice::from_ref(&node)).await;
+    client.get("x").await.unwrap();
     (node, client)
 }
 

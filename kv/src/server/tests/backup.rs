@@ -24,6 +24,7 @@ async fn three(net: &Arc<TestNet>, dir: &Path) -> (Vec<Node>, Client) {
     let nodes = futures_util::future::try_join_all(started).await.unwrap();
     let client = client(net, &["client1", "client2", "client3"]);
     formed(&nodes).await;
+    client.get("x").await.unwrap();
     (nodes, client)
 }
 

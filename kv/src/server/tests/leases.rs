@@ -54,6 +54,7 @@ async fn start(net: &Arc<TestNet>, dir: &Path, clock: &Arc<JumpingClock>, count:
     }
     let client = client(net, &["client1", "client2", "client3"][..nodes.len()]);
     formed(&nodes).await;
+    client.get("x").await.unwrap();
     (nodes, client)
 }
 
