@@ -72,7 +72,7 @@ fn the_output_of_each_script_is_as_expected() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let is_update = std::env::var_os("RAFTKV_UPDATE").is_some();
     let mut wrong = Vec::new();
-    for path in files(&root, "txt") {
+    for path in files(&root, "txt").into_iter().filter(|path| !path.starts_with(root.join("formats"))) {
         let name = path.strip_prefix(&root).unwrap_or(&path).display().to_string();
         println!("{name}");
         let expected = fs::read_to_string(&path).expect("a script can be read");

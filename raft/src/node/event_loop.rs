@@ -10,7 +10,7 @@
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 use crate::clock::{BoxFuture, Monotonic, SharedClock};
 use crate::core::{
@@ -100,12 +100,12 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
-    /// Runs until the node is shut down, removed, or a disk fails. The log is closed in the background afterwards, and
+    /// Runs until the node is shut down, removed, or a disk fails. The storage is closed in the background afterwards, and
     /// `close_failed` gets the error if that fails.
     pub(crate) async fn run(
         mut self,
         mut inputs: Inputs<S::Response>,
-        close_failed: oneshot::Sender<String>,
+        close_failed: mpsc::UnboundedSender<String>,
     ) -> StopReason {
         let mut next_tick = self.clock.now() + self.options.tick;
         let mut timer = self.clock.sleep_until(next_tick);

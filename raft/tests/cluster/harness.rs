@@ -360,6 +360,13 @@ impl Cluster {
         self.threads.remove(&id).unwrap().end();
     }
 
+    /// Stops a node, and leaves its store as a crash would: without the checkpoint of the shutdown.
+    pub(crate) async fn stop_unsaved(&mut self, id: NodeId) {
+        let saved = self.stores[&id].saved.lock().unwrap().clone();
+        self.stop(id).await;
+        *self.stores[&id].saved.lock().unwrap() = saved;
+    }
+
     /// Removes a node that stopped by itself. Returns its reason.
     pub(crate) async fn stopped(&mut self, id: NodeId) -> String {
         let node = self.nodes.remove(&id).unwrap();

@@ -172,7 +172,7 @@ async fn the_last_member_does_not_drop_entries_after_damage() {
     for n in 1..=20 {
         cluster.propose(&format!("item {n}")).await;
     }
-    cluster.stop(leader).await;
+    cluster.stop_unsaved(leader).await;
     damage_log(&cluster, leader);
     let start = within("the start", cluster.begin(leader, |_| {})).await.unwrap();
     assert!(matches!(start, Err(StartError::Wal(WalError::Corrupt { .. }))), "{:?}", start.err());
@@ -195,7 +195,7 @@ async fn the_last_member_knows_that_it_is_alone_from_entries_after_the_damage() 
         cluster.stopped(id).await;
     }
     cluster.propose("one more").await;
-    cluster.stop(last).await;
+    cluster.stop_unsaved(last).await;
     damage_log(&cluster, last);
     let start = within("the start", cluster.begin(last, |_| {})).await.unwrap();
     assert!(matches!(start, Err(StartError::Wal(WalError::Corrupt { .. }))), "{:?}", start.err());
@@ -214,7 +214,7 @@ async fn a_cluster_that_has_grown_repairs_the_log_of_its_first_member() {
         cluster.propose(&format!("item {n}")).await;
     }
     cluster.converge().await;
-    cluster.stop(first).await;
+    cluster.stop_unsaved(first).await;
     damage_log(&cluster, first);
     cluster.start_with(&[1], without_checkpoints).await;
     cluster.reads(first, 60).await;
@@ -231,7 +231,7 @@ async fn the_only_voter_does_not_drop_entries_after_damage() {
     for n in 1..=20 {
         cluster.propose(&format!("item {n}")).await;
     }
-    cluster.stop(voter).await;
+    cluster.stop_unsaved(voter).await;
     damage_log(&cluster, voter);
     let start = within("the start", cluster.begin(voter, |_| {})).await.unwrap();
     assert!(matches!(start, Err(StartError::Wal(WalError::Corrupt { .. }))), "{:?}", start.err());

@@ -224,7 +224,7 @@ fn run<S: StateMachine>(
     let clock = Arc::clone(&environment.clock);
     let event_loop = EventLoop::new(options, environment.clock, raft, storage, reached, divergence, watched);
     tokio::spawn(async move {
-        let (close_failed, mut close_error) = oneshot::channel();
+        let (close_failed, mut close_error) = mpsc::unbounded_channel();
         let running = Box::pin(event_loop.run(Inputs { completions, peers, requests }, close_failed));
         let reason = lock.unless_panicked(running).await.unwrap_or_else(StopReason::Failed);
         // Afterwards, the node can be started again. After a failure, the disk may never finish the last jobs.

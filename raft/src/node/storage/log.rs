@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use crate::blocking::Worker;
 use crate::core::{Entry, HardState, Index, LogId, LogRead, ReadyNumber, SnapshotMeta};
@@ -86,7 +86,7 @@ impl LogWriter {
     }
 
     /// Closes the log, and sends an error to `failed`. Work that has not begun is dropped, as in a crash.
-    pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
+    pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
         let inner = Arc::clone(&self.inner);
         self.worker.submit(Box::new(move || {
             let mut shared = inner.shared.lock().unwrap_or_else(PoisonError::into_inner);

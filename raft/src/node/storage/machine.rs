@@ -9,8 +9,8 @@
 
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use tokio::sync::mpsc;
 
@@ -34,8 +34,8 @@ pub(crate) struct MachineWorker<S: StateMachine> {
     checkpoint: Arc<dyn Worker>,
     snapshot: Arc<dyn Worker>,
     machine: Arc<Mutex<S>>,
-    /// Whether applying or a checkpoint has failed. Work that waits behind it must not be done (rule 2).
-    has_failed: Arc<AtomicBool>,
+    /// Why applying or a checkpoint has failed. Work that waits behind it must not be done (rule 2).
+    failure: Arc<OnceLock<String>>,
     /// The checkpoint that is being written.
     unfinished: Arc<Mutex<Option<Box<dyn CheckpointJob>>>>,
     cleanup: Option<Arc<dyn Cleanup>>,
@@ -61,7 +61,7 @@ impl<S: StateMachine> MachineWorker<S> {
             snapshot: blocking.worker("snapshot"),
             cleanup: machine.cleanup(),
             machine: Arc::new(Mutex::new(machine)),
-            has_failed: Arc::default(),
+            failure: Arc::default(),
             unfinished: Arc::default(),
             snapshots,
             snapshot_written: Arc::default(),
@@ -79,9 +79,9 @@ impl<S: StateMachine> MachineWorker<S> {
     pub(crate) fn apply(&self, entries: Vec<Entry>, waiters: Vec<Waiter<S::Response>>) {
         assert_eq!(entries.len(), waiters.len(), "one place for a waiter per entry");
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
-        let has_failed = Arc::clone(&self.has_failed);
+        let failure = Arc::clone(&self.failure);
         self.apply.submit(Box::new(move || {
-            if has_failed.load(Ordering::Relaxed) {
+            if failure.get().is_some() {
                 return;
             }
             let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
@@ -107,7 +107,7 @@ impl<S: StateMachine> MachineWorker<S> {
                 }
                 // The waiters are dropped, which tells them that the outcome is unknown.
                 Err(error) => {
-                    has_failed.store(true, Ordering::Relaxed);
+                    failure.get_or_init(|| machine_failed(&error));
                     failed(&error)
                 }
             };
@@ -119,9 +119,9 @@ impl<S: StateMachine> MachineWorker<S> {
     pub(crate) fn checkpoint(&self) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
         let worker = Arc::clone(&self.checkpoint);
-        let (unfinished, has_failed) = (Arc::clone(&self.unfinished), Arc::clone(&self.has_failed));
+        let (unfinished, failure) = (Arc::clone(&self.unfinished), Arc::clone(&self.failure));
         self.apply.submit(Box::new(move || {
-            if has_failed.load(Ordering::Relaxed) {
+            if failure.get().is_some() {
                 return;
             }
             let job = machine.lock().unwrap_or_else(PoisonError::into_inner).begin_checkpoint();
@@ -141,7 +141,7 @@ impl<S: StateMachine> MachineWorker<S> {
                     }
                     Ok(ControlFlow::Break(last)) => Some(Completion::Checkpointed { last }),
                     Err(error) => {
-                        has_failed.store(true, Ordering::Relaxed);
+                        failure.get_or_init(|| machine_failed(&error));
                         Some(failed(&error))
                     }
                 }
@@ -207,22 +207,22 @@ impl<S: StateMachine> MachineWorker<S> {
     }
 
     /// Writes a last checkpoint with everything that was passed on before, and closes the state machine. So the next start
-    /// applies no entry again. Nobody must wait for completions any more, so that other jobs end.
-    pub(crate) fn close(&self) {
+    /// applies no entry again. Nobody must wait for completions any more, so that other jobs end. `failed` gets the
+    /// error if the checkpoint fails.
+    pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
         let (machine, checkpoints) = (Arc::clone(&self.machine), Arc::clone(&self.checkpoint));
-        let (unfinished, has_failed) = (Arc::clone(&self.unfinished), Arc::clone(&self.has_failed));
+        let (unfinished, failure) = (Arc::clone(&self.unfinished), Arc::clone(&self.failure));
         self.apply.submit(Box::new(move || {
             checkpoints.submit(Box::new(move || {
-                if has_failed.load(Ordering::Relaxed) {
-                    return;
-                }
                 let unfinished = unfinished.lock().unwrap_or_else(PoisonError::into_inner).take();
                 let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
-                match save_all(&mut *machine, unfinished) {
+                let saved = match failure.get() {
+                    Some(why) => Err(why.clone()),
+                    None => save_all(&mut *machine, unfinished).map_err(|error| machine_failed(&error)),
+                };
+                match saved {
                     Ok(()) => machine.close(),
-                    Err(error) => {
-                        tracing::warn!(%error, "the last checkpoint failed; the log has its entries")
-                    }
+                    Err(why) => _ = failed.send(why),
                 }
             }));
         }));

@@ -22,7 +22,7 @@ pub(crate) mod space;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use tokio::sync::oneshot;
+use tokio::sync::mpsc;
 
 use crate::core::{
     Configuration, Entry, Index, LogId, LogRead, NodeId, ReadyNumber, Reason, RequestError, Space, Status,
@@ -324,13 +324,13 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// Closes the log and the state machine. Call this last, when nobody waits for completions any more.
-    /// `failed` gets the error if the log cannot be closed.
-    pub(crate) fn close(&self, failed: oneshot::Sender<String>) {
+    /// `failed` gets the error if one of them cannot be closed.
+    pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
         // The start after a closed log leaves old segments to the background check.
         if self.limits.scrub_bytes_per_tick > 0 {
-            self.log.close(failed);
+            self.log.close(failed.clone());
         }
-        self.machine.close();
+        self.machine.close(failed);
     }
 
     /// The state is wrong from the entry at `from` on. Discards it, and stops the node.
