@@ -166,6 +166,7 @@ fn lead(cluster: &Cluster, id: usize) {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the clients go on while the test waits for processes")]
 fn a_cluster_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
     let mut cluster = Cluster::configured();
     (1..=3).for_each(|id| start_previous(&mut cluster, id));
