@@ -3,96 +3,28 @@
 //! Results go to stdout; errors and logs to stderr. With `--json`, errors go to stdout too, as `{"error", "outcome"}`.
 //! All commands use the same exit codes: 0 success, 1 negative answer, 2 error (nothing was done), 3 unknown outcome.
 
-mod allocator;
-mod answers;
 mod bench;
 mod cli;
 mod commands;
 mod config;
-mod diagnosis;
-mod json;
-mod lease;
-mod local;
-mod login;
-mod manual;
-mod member;
-mod member_id;
+mod failure;
 mod net;
-mod observer;
+mod output;
 mod serve;
-mod snapshot;
-mod status;
-mod table;
-mod terminal;
 mod tls;
-mod units;
-mod upgrade;
-mod wal;
-mod watch;
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use kv::client::{ClientError, ClientReason};
-use kv::command::{AuthError, Refusal};
-use kv::wire::ServerReason;
 use tracing_subscriber::EnvFilter;
 
 use cli::{Cli, Command, GlobalArgs};
-use commands::NEGATIVE;
-use config::{ConfigError, LogFormat};
-
-/// Why a command failed. The message is one line.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    #[error("{}{}", .0, advice(.0))]
-    Client(#[from] ClientError),
-    #[error("configuration: {0}")]
-    Config(#[from] ConfigError),
-    /// Nothing was done.
-    #[error("{0}")]
-    Definite(String),
-    /// The answer is no.
-    #[error("{0}")]
-    Negative(String),
-    /// No leader answered. `diagnosis` says why, as far as the nodes' states show it.
-    #[error("{}", match .error { ClientError::Unknown(_) => format!("{error}; {diagnosis}"), _ => diagnosis.clone() })]
-    NoLeader { error: ClientError, diagnosis: String },
-    #[error("cannot read stdin: {0}")]
-    Input(std::io::Error),
-    #[error("cannot write stdout: {0}")]
-    Output(std::io::Error),
-}
-
-/// Adds to messages of the library what a user of the command line can do.
-fn advice(error: &ClientError) -> &'static str {
-    match error {
-        ClientError::Unknown(_) => "; check whether it was done before you repeat it",
-        ClientError::NotDone(
-            ClientReason::Server { reason: ServerReason::Auth(AuthError::UserEmpty), .. }
-            | ClientReason::Refused(Refusal::Auth(AuthError::UserEmpty)),
-        ) => "; give one with --user or RAFTKV_USER",
-        ClientError::NotDone(_) => "",
-    }
-}
-
-const DEFINITE: u8 = 2;
-const UNKNOWN: u8 = 3;
-
-impl Failure {
-    fn exit_code(&self) -> u8 {
-        match self {
-            Self::Client(error) | Self::NoLeader { error, .. } => match error {
-                ClientError::Unknown(_) => UNKNOWN,
-                ClientError::NotDone(_) => DEFINITE,
-            },
-            Self::Negative(_) => NEGATIVE,
-            Self::Config(_) | Self::Definite(_) | Self::Input(_) | Self::Output(_) => DEFINITE,
-        }
-    }
-}
+use commands::{diagnosis, keys, lease, local, login, manual, member, snapshot, status, upgrade, wal, watch};
+use config::LogFormat;
+use failure::{Failure, NEGATIVE, NOT_DONE, UNKNOWN};
+use output::terminal;
 
 /// Starts logging to stderr. `RUST_LOG` sets the level. If it is not set, the level is `default`.
 pub(crate) fn log(format: LogFormat, default: &str) {
@@ -113,7 +45,7 @@ async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Fail
     if !command.needs_cluster() {
         return dispatch(command, global).await;
     }
-    global.remove_schemes().map_err(Failure::Definite)?;
+    global.remove_schemes().map_err(Failure::NotDone)?;
     login::ask_for_password(global, &command)?;
     let result = match login::log_in(global).await {
         Ok(token) => {
@@ -132,13 +64,13 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
     match command {
         Command::Local(args) => local::local(args, global).await,
         Command::Serve(args) => serve::serve(*args, global).await,
-        Command::Put(args) => commands::put(args, global).await,
-        Command::Get(args) => commands::get(args, global).await,
-        Command::Del(args) => commands::del(args, global).await,
-        Command::Range(args) => commands::range(args, global).await,
-        Command::Txn(args) => commands::txn(args, global).await,
+        Command::Put(args) => keys::put(args, global).await,
+        Command::Get(args) => keys::get(args, global).await,
+        Command::Del(args) => keys::del(args, global).await,
+        Command::Range(args) => keys::range(args, global).await,
+        Command::Txn(args) => keys::txn(args, global).await,
         Command::Watch(args) => watch::watch(args, global).await,
-        Command::Compact(args) => commands::compact(args, global).await,
+        Command::Compact(args) => keys::compact(args, global).await,
         Command::Status => status::status(global).await,
         Command::Member(args) => member::member(args, global).await,
         Command::Leader(args) => member::leader(args, global).await,
@@ -160,7 +92,7 @@ fn report(message: &str, code: u8, json: bool) -> ExitCode {
             _ => "not_done",
         };
         // If stdout is closed, the exit code still reports the outcome.
-        let _ = commands::print_json(&serde_json::json!({ "error": message, "outcome": outcome }));
+        let _ = output::print_json(&serde_json::json!({ "error": message, "outcome": outcome }));
     } else {
         eprintln!("raftkv: {}", terminal::message(message));
     }
@@ -206,15 +138,15 @@ fn main() -> ExitCode {
         // The arguments could not be parsed, so look for `--json` by hand.
         Err(error) if error.use_stderr() && std::env::args_os().any(|arg| arg == "--json") => {
             let message = error.to_string();
-            return report(message.trim_start_matches("error: ").trim_end(), DEFINITE, true);
+            return report(message.trim_start_matches("error: ").trim_end(), NOT_DONE, true);
         }
         Err(error) => error.exit(),
     };
     etcd::set_commit(upgrade::COMMIT);
-    allocator::keep_memory_small();
+    serve::allocator::keep_memory_small();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return report(&format!("cannot start: {error}"), DEFINITE, global.json),
+        Err(error) => return report(&format!("cannot start: {error}"), NOT_DONE, global.json),
     };
     let result = runtime.block_on(run(command, &mut global));
     // Do not wait for a thread that may still be reading stdin.

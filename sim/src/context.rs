@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::invariants::Invariants;
-use crate::network::Network;
-use crate::releases::Releases;
+use crate::check::invariants::Invariants;
+use crate::cluster::releases::Releases;
+use crate::env::network::Network;
+use crate::env::time::VirtualTime;
+use crate::explain::trace::{Event, Source, Trace};
 use crate::scenario::Scenario;
-use crate::time::VirtualTime;
-use crate::trace::{Event, Source, Trace};
 
 /// The state that all parts of a simulated run share.
 #[derive(Clone)]

@@ -6,69 +6,52 @@
 //! raftkv_sim::test!(counter::Counter, |random| random.range(1..10));
 //! ```
 //!
-//! [`runner`] runs many simulations, each in a process of its own. A `simulation` starts a `cluster` of complete nodes
-//! on simulated machines ([`disk`], `network`, `clock`, `blocking`), and runs a [`plan`]: the faults that the
-//! [`nemesis`] injects, and the operations of the [`workload`]. Meanwhile it checks the [`invariants`], and in the end
-//! the [`history`] with the [`checker`]. If a run fails, [`shrink`] finds a smaller one, and [`explain`] and [`page`]
-//! show the cause.
+//! [`cli`] runs many simulations, each in a process of its own. A `simulation` starts a `cluster` of complete nodes in a
+//! simulated [`env`](mod@env)ironment, and runs a [`plan`]: the [`faults`] to inject, and the operations of the [`workload`].
+//! [`check`] decides whether the run was correct. If not, [`shrink`] finds a smaller one, and [`explain`] shows the cause.
 
 #![allow(missing_docs, reason = "most modules are public only for the tests of this package")]
 
 #[cfg(madsim)]
 pub mod app;
-#[cfg(madsim)]
-pub mod blocking;
 #[cfg(any(feature = "tools", madsim))]
-pub mod checker;
+pub mod check;
 pub mod cli;
-#[cfg(madsim)]
-pub mod clock;
 #[cfg(madsim)]
 pub mod cluster;
 #[cfg(madsim)]
 pub mod context;
 #[cfg(any(feature = "tools", madsim))]
-pub mod coverage;
-#[cfg(any(feature = "tools", madsim))]
-pub mod disk;
+pub mod env;
 #[cfg(any(feature = "tools", madsim))]
 pub mod explain;
-#[cfg(madsim)]
-pub mod healed_nodes;
 #[cfg(any(feature = "tools", madsim))]
-pub mod history;
-#[cfg(any(feature = "tools", madsim))]
-pub mod invariants;
+pub mod faults;
 pub mod machine;
 #[cfg(any(feature = "tools", madsim))]
-pub mod nemesis;
-#[cfg(madsim)]
-pub mod network;
-#[cfg(madsim)]
-mod no_sync;
-#[cfg(any(feature = "tools", madsim))]
-pub mod page;
-#[cfg(any(feature = "tools", madsim))]
 pub mod plan;
-#[cfg(any(feature = "tools", madsim))]
-pub mod planted;
-pub mod program;
 pub mod random;
-#[cfg(madsim)]
-pub mod releases;
 #[cfg(any(feature = "tools", madsim))]
 pub mod report;
 #[cfg(any(feature = "tools", madsim))]
-pub mod runner;
-#[cfg(any(feature = "tools", madsim))]
 pub mod scenario;
-#[cfg(any(feature = "tools", madsim))]
-pub mod shrink;
 #[cfg(madsim)]
 pub mod simulation;
-#[cfg(madsim)]
-pub mod time;
-#[cfg(any(feature = "tools", madsim))]
-pub mod trace;
 #[cfg(any(feature = "tools", madsim))]
 pub mod workload;
+
+// The paths of release 0.1.0.
+pub use cli::program;
+#[cfg(any(feature = "tools", madsim))]
+pub use {
+    check::{checker, coverage, history, invariants},
+    cli::{planted, runner, shrink},
+    env::disk,
+    explain::{page, trace},
+    faults as nemesis,
+};
+#[cfg(madsim)]
+pub use {
+    cluster::healed_nodes,
+    env::{blocking, clock, network, time},
+};

@@ -14,9 +14,9 @@ use rustix::param::clock_ticks_per_second;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-use crate::Failure;
 use crate::cli::GlobalArgs;
 use crate::commands::client_with;
+use crate::failure::Failure;
 use crate::serve::directory_bytes;
 
 pub(super) const NODES: usize = 3;
@@ -81,7 +81,7 @@ fn cpu_time(stat: &str) -> Option<Duration> {
 }
 
 pub(super) fn failure(what: &str, error: &dyn std::fmt::Display) -> Failure {
-    Failure::Definite(format!("cannot {what}: {error}"))
+    Failure::NotDone(format!("cannot {what}: {error}"))
 }
 
 /// A directory that is removed when this is dropped.
@@ -224,7 +224,7 @@ impl Cluster {
         for (id, node) in (1..).zip(&mut self.nodes) {
             let exited = node.as_mut().map(Child::try_wait).transpose();
             if let Some(status) = exited.map_err(|e| failure("ask for a node's state", &e))?.flatten() {
-                return Err(Failure::Definite(format!("node {id} of {name} has stopped: {status}")));
+                return Err(Failure::NotDone(format!("node {id} of {name} has stopped: {status}")));
             }
         }
         Ok(())
@@ -309,7 +309,7 @@ fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     let free: Vec<u16> = free.take(count).collect();
     let is_enough = free.len() == count;
     is_enough.then_some(free).ok_or_else(|| {
-        Failure::Definite(format!("fewer than {count} ports from {PORTS_BEGIN} to {PORTS_END} are free"))
+        Failure::NotDone(format!("fewer than {count} ports from {PORTS_BEGIN} to {PORTS_END} are free"))
     })
 }
 

@@ -26,10 +26,10 @@ use raft::core::SplitMix64;
 use serde_json::json;
 use tokio::task::LocalSet;
 
-use crate::Failure;
-use crate::answers::ask_all;
 use crate::cli::{BenchArgs, BenchKind, GlobalArgs};
+use crate::commands::answers::ask_all;
 use crate::commands::{REFUSED_TIMEOUT, client_with};
+use crate::failure::Failure;
 use histogram::Histogram;
 use watchers::Watchers;
 
@@ -139,7 +139,7 @@ async fn fill(clients: &[Client], args: &Rc<BenchArgs>) -> Result<(), Failure> {
         })
     });
     for task in tasks.collect::<Vec<_>>() {
-        task.await.map_err(|e| Failure::Definite(e.to_string()))??;
+        task.await.map_err(|e| Failure::NotDone(e.to_string()))??;
     }
     Ok(())
 }
@@ -201,9 +201,9 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
         })
         .collect::<Result<Vec<_>, _>>()?;
     let Some(first) = clients.first() else {
-        return Err(Failure::Definite("there are no clients".to_owned()));
+        return Err(Failure::NotDone("there are no clients".to_owned()));
     };
-    let sync_error = |e| Failure::Definite(format!("fdatasync in {}: {e}", args.fdatasync_dir.display()));
+    let sync_error = |e| Failure::NotDone(format!("fdatasync in {}: {e}", args.fdatasync_dir.display()));
     let before = fdatasync::measure(&args.fdatasync_dir, FDATASYNCS).map_err(sync_error)?;
 
     let progress = ProgressBar::new(args.seconds.as_millis() as u64);
@@ -333,7 +333,7 @@ impl Report {
             }
         }
         match &counts.last_error {
-            Some(error) if counts.done() == 0 => Err(Failure::Definite(error.clone())),
+            Some(error) if counts.done() == 0 => Err(Failure::NotDone(error.clone())),
             Some(error) => {
                 eprintln!("raftkv: some requests failed; last: {error}");
                 Ok(ExitCode::SUCCESS)

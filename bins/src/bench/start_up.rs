@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Memory, NODES, Program, failure};
 use super::{BenchArgs, fdatasync, fill, key};
-use crate::Failure;
 use crate::cli::GlobalArgs;
+use crate::failure::Failure;
 
 /// Pause between the first read and the measurement of memory.
 const MEMORY_DELAY: Duration = Duration::from_secs(2);
@@ -82,7 +82,7 @@ async fn first_read(cluster: &mut Cluster, args: &BenchArgs) -> Result<Duration,
         match client.get(key(args.keys - 1)).await {
             Ok(Some(pair)) if pair.value.len() == args.value_size as usize => break,
             Ok(_) => {
-                return Err(Failure::Definite("the key that was written last has a wrong value".to_owned()));
+                return Err(Failure::NotDone("the key that was written last has a wrong value".to_owned()));
             }
             Err(error) if RealClock.now().since(started_at) > FIRST_READ_TIMEOUT => return Err(error.into()),
             Err(_) => clock::sleep(&RealClock, Duration::from_millis(5)).await,

@@ -14,9 +14,9 @@ use raft::blocking::{Blocking, RealBlocking};
 use tokio::sync::oneshot;
 
 use super::cluster::failure;
-use crate::Failure;
 use crate::cli::{BenchArgs, GlobalArgs};
 use crate::commands::client_with;
+use crate::failure::Failure;
 
 /// The number of watches on one connection. Each takes one of its concurrent requests.
 const PER_CONNECTION: u32 = 500;
@@ -46,7 +46,7 @@ impl Watchers {
             Arc::clone(&reported),
         ));
         RealBlocking.worker("watchers").submit(Box::new(move || _ = runtime.block_on(ended)));
-        opened.await.map_err(|error| Failure::Definite(error.to_string()))??;
+        opened.await.map_err(|error| Failure::NotDone(error.to_string()))??;
         Ok(Self { reported, _running: running })
     }
 

@@ -18,10 +18,10 @@ use clap::{Args, Command, ValueEnum};
 use kv::server::AutoCompaction;
 use raft::core::NodeId;
 
+use crate::config::units;
 use crate::config::{
     Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES, TICK, Tls, check_address, split_url,
 };
-use crate::units;
 use auth::AuthArgs;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;

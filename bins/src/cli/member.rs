@@ -154,6 +154,6 @@ pub(crate) struct LeaseOnArgs {
 }
 
 fn lease_duration_ms(text: &str) -> Result<u32, String> {
-    let ms = Some(crate::units::milliseconds(text)?);
+    let ms = Some(crate::config::units::milliseconds(text)?);
     ms.filter(|ms| (10..=60_000).contains(ms)).ok_or_else(|| "it must be between 10ms and 60s".to_owned())
 }

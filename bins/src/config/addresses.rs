@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use super::ConfigError;
-use crate::units;
+use crate::config::units;
 
 /// A member's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv::server::AutoCompaction;
 use serde::Deserialize;
 
-use crate::units::in_file::{bytes, count, milliseconds, seconds};
+use crate::config::units::in_file::{bytes, count, milliseconds, seconds};
 
 /// Timeouts, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]

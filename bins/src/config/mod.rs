@@ -8,6 +8,7 @@ mod disk;
 mod limits;
 #[cfg(test)]
 mod tests;
+pub(crate) mod units;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,8 +21,8 @@ use kv::server::AutoCompaction;
 use raft::core::NodeId;
 use serde::Deserialize;
 
+use crate::config::units::in_file;
 use crate::tls::TlsFiles;
-use crate::units::in_file;
 pub(crate) use addresses::{Addresses, MemberFlag, Scheme, check_address, listen_addresses, split_url};
 use check::check_members;
 pub(crate) use disk::DiskLimits;
@@ -187,7 +188,7 @@ impl Overrides {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeConfig {
     pub(crate) id: NodeId,
-    /// Set if the members were listed by name. [`member_id`](crate::member_id) then finds the right id.
+    /// Set if the members were listed by name. [`member_id`](crate::serve::member_id) then finds the right id.
     pub(crate) name: Option<String>,
     pub(crate) data_dir: PathBuf,
     /// As [`listen_addresses`] reads it.

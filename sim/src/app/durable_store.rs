@@ -15,7 +15,7 @@ use kv::store::{MemoryDisk, SledOptions, StoreKind};
 use parking_lot::Mutex;
 
 use super::DurableStore;
-use crate::disk::SimDisk;
+use crate::env::disk::SimDisk;
 
 /// The stores are small and every node has one, so a small cache is enough.
 const CACHE_BYTES: u64 = 4 << 20;

@@ -22,9 +22,9 @@ use tokio::sync::mpsc;
 
 use super::durable_store::{MemoryStore, SledImages};
 use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
-use crate::checker::{self, Counterexample, Verdict, witness};
+use crate::check::checker::{self, Counterexample, Verdict, witness};
+use crate::check::invariants::stable_storage;
 use crate::context::RunContext;
-use crate::invariants::stable_storage;
 use crate::plan::{Operation, OperationKind};
 use crate::report::Failure;
 use crate::scenario;

@@ -25,7 +25,7 @@ use raft::node::{Environment, NodeOptions, StopReason};
 
 use self::admin::Admin;
 use crate::context::RunContext;
-use crate::disk::SimDisk;
+use crate::env::disk::SimDisk;
 use crate::plan::Operation;
 use crate::report::Failure;
 
@@ -40,7 +40,7 @@ pub trait App: Send + Sync + 'static {
     /// Creates the clients of one simulated run.
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload>;
 
-    /// Whether its nodes can behave as the previous release, so that runs can [upgrade](crate::nemesis::upgrade) them.
+    /// Whether its nodes can behave as the previous release, so that runs can [upgrade](crate::faults::upgrade) them.
     fn has_previous_release(&self) -> bool {
         false
     }

@@ -2,6 +2,13 @@
 
 #[cfg(any(feature = "tools", madsim))]
 pub mod commands;
+#[cfg(any(feature = "tools", madsim))]
+pub mod planted;
+pub mod program;
+#[cfg(any(feature = "tools", madsim))]
+pub mod runner;
+#[cfg(any(feature = "tools", madsim))]
+pub mod shrink;
 pub mod test;
 
 #[cfg(any(feature = "tools", madsim))]

@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 
 use raft::machine::Machine;
 
+use crate::cli::program;
 use crate::machine::{Step, Test};
-use crate::program;
 use crate::random::Random;
 
 /// The variable with the command to run instead of the default one, such as `replay 17`.

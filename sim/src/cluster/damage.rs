@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use raft::disk::SharedDisk;
 
-use crate::disk::SimDisk;
+use crate::env::disk::SimDisk;
 use crate::plan::DamagedFile;
 use crate::random::Random;
 

@@ -16,15 +16,15 @@ use tokio::sync::{Notify, mpsc};
 
 use super::{Ended, Signal, Unsynced, Watch, damage, host, start_seed};
 use crate::app::{App, DurableStore, Start};
-use crate::blocking::SimBlocking;
-use crate::clock::SimClock;
+use crate::check::invariants::{FoundLog, durability};
 use crate::context::RunContext;
-use crate::disk::{Call, SimDisk};
-use crate::invariants::{FoundLog, durability};
+use crate::env::blocking::SimBlocking;
+use crate::env::clock::SimClock;
+use crate::env::disk::{Call, SimDisk};
+use crate::explain::trace::{Event, Source};
 use crate::plan::{DamagedFile, JobWorker};
 use crate::random::Random;
 use crate::scenario::Scenario;
-use crate::trace::{Event, Source};
 
 /// The minimum downtime after a disk error stopped a node, because an operator needs time to restart it.
 const DISK_DOWN_NS_MIN: u64 = 50_000_000;

@@ -6,9 +6,11 @@
 //! is taken *before* the process is killed, because killing it runs destructors.
 
 mod damage;
+pub mod healed_nodes;
 mod machine;
 mod observer;
 mod reads;
+pub mod releases;
 mod triggers;
 
 use std::collections::BTreeSet;
@@ -26,12 +28,12 @@ pub use observer::{SnapshotTransfer, Watch};
 use reads::Reads;
 
 use crate::app::{App, View};
+use crate::check::invariants::durability;
 use crate::context::RunContext;
-use crate::invariants::durability;
+use crate::explain::trace::{Event, Source, StopKind};
 use crate::plan::{DamagedFile, Fault};
 use crate::random::{Random, derive};
 use crate::report::Failure;
-use crate::trace::{Event, Source, StopKind};
 
 /// A message from a node's process to the cluster.
 pub(crate) enum Signal {

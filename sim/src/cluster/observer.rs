@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use super::Signal;
 use crate::app::View;
 use crate::context::RunContext;
+use crate::explain::trace::{Event, Source, TracedMessage, TransferStage};
 use crate::plan::{Fault, LeaderTrigger, TriggerEvent};
-use crate::trace::{Event, Source, TracedMessage, TransferStage};
 
 /// The transfers of snapshots from one node to another since the receiver last applied anything.
 #[derive(Clone, Copy, Debug)]

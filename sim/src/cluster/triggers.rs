@@ -4,9 +4,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::{Cluster, Unsynced, host};
+use crate::explain::trace::TransferStage;
 use crate::plan::{Fault, JobWorker, LeaderTrigger, Lost};
 use crate::random::Random;
-use crate::trace::TransferStage;
 
 impl Cluster {
     /// Carries out a [`Fault::CrashWhen`] or [`Fault::CutWhen`] whose event has happened.

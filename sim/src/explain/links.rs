@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::trace::{Fact, Record, Source};
+use crate::explain::trace::{Fact, Record, Source};
 
 /// Finds the two ends of each message. Equal messages are matched in the order in which they were sent. If one was
 /// lost, the next one is matched with it.

@@ -2,17 +2,19 @@
 //! led to a violation.
 //!
 //! A run prints its events as data ([`Record`]). A [`Timeline`] contains all of them, and connects the two ends of each
-//! message. [`why`] selects the events that matter, and [`page`](crate::page) shows them.
+//! message. [`why`] selects the events that matter, and [`page`] shows them.
 
 mod links;
+pub mod page;
+pub mod trace;
 pub mod why;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::{Event as CoreEvent, Index, RoleName, Term};
 
+use crate::explain::trace::{Fact, Record, Source};
 use crate::report::{Failure, Witness};
-use crate::trace::{Fact, Record, Source};
 
 /// The events of one run.
 #[derive(Clone, Debug, Default)]

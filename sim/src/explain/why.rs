@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::core::{Event as CoreEvent, Index, RoleName, Term};
 
 use super::Timeline;
-use crate::trace::{Fact, MessageRecord, Source};
+use crate::explain::trace::{Fact, MessageRecord, Source};
 
 /// The events that matter, with their causes.
 #[derive(Clone, Debug, Default)]

@@ -19,7 +19,7 @@ use super::workload::MachineWorkload;
 use crate::app::admin::Admin;
 use crate::app::{App, DurableStore, NoDurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::context::RunContext;
-use crate::trace::hash;
+use crate::explain::trace::hash;
 
 /// Simulated runs of one type.
 pub(crate) struct MachineApp<M: Machine> {

@@ -9,8 +9,8 @@ use raft::net::SharedNet;
 use tokio::io::AsyncWriteExt;
 
 use super::server::{Answer, FRAME_BYTES_MAX, Request};
+use crate::env::time::VirtualTime;
 use crate::random::Random;
-use crate::time::VirtualTime;
 
 /// How long a client waits before it tries the next node.
 const PAUSE_NS: u64 = 20_000_000;

@@ -4,7 +4,7 @@
 //! ([`raft::machine::Node`]) and clients that call commands and read the state, while faults happen.
 //!
 //! No second model is needed: [`Machine::apply`] is a function of the state, the command and its [`Context`], so the
-//! type is its own specification. Besides the [invariants](crate::invariants) of consensus, each run checks that:
+//! type is its own specification. Besides the [invariants](crate::check::invariants) of consensus, each run checks that:
 //! - `apply` has the same effect on all nodes, and a snapshot loses nothing (`reference`);
 //! - every successful command is applied once, and every other one at most once;
 //! - the clients' history is linearizable (`workload`).

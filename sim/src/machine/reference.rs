@@ -18,10 +18,10 @@ use raft::machine::{Context, Machine, Observer};
 use super::encoding::{decoded, encoded, show};
 use super::server::{Origin, Tested};
 use super::{Step, Test};
+use crate::check::invariants::Invariants;
 use crate::context::RunContext;
-use crate::invariants::Invariants;
+use crate::explain::trace::hash;
 use crate::report::{Failure, Witness};
-use crate::trace::hash;
 
 /// A command in the log, with its correct effect.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 //! Each client runs its operations of the plan: it reads the whole state, or calls a command that the user's function
 //! draws. The [reference](super::reference) knows the correct response to each command and the correct state after it.
 //! So the order of the log proves linearizability if every operation got the answer that belongs to its place, and no
-//! operation has a place before one that had ended when it began (see [`witness`](crate::checker::witness)).
+//! operation has a place before one that had ended when it began (see [`witness`](crate::check::checker::witness)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,11 +22,11 @@ use super::encoding::{decoded, encoded, show};
 use super::reference::{Log, Reference};
 use super::server::{Answer, Origin, Request};
 use crate::app::{Workload, WorkloadSetup};
-use crate::clock::SimClock;
+use crate::env::clock::SimClock;
+use crate::explain::trace::{Event, Source, hash};
 use crate::plan::Operation;
 use crate::random::Random;
 use crate::report::{Failure, Witness};
-use crate::trace::{Event, Source, hash};
 
 /// The number of the first operation at the end of a run. It is higher than any number in a plan.
 const LAST_NUMBERS: u32 = 1_000_000;

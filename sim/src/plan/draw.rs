@@ -6,7 +6,7 @@ use crate::scenario::{Fixed, Scenario};
 impl Plan {
     pub fn draw(seed: u64, fixed: Fixed) -> Self {
         let scenario = Scenario::draw(seed, fixed);
-        let faults = crate::nemesis::draw::faults(seed, &scenario);
+        let faults = crate::faults::draw::faults(seed, &scenario);
         let operations = crate::workload::draw::operations(seed, &scenario);
         Self { format: FORMAT, seed, violates: None, mutant: None, scenario, faults, operations }
     }

@@ -14,8 +14,8 @@ use madsim::task::JoinHandle;
 use raft::core::{Index, NodeId};
 
 use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
+use crate::cluster::healed_nodes::is_enough;
 use crate::cluster::host;
-use crate::healed_nodes::is_enough;
 use crate::random::Random;
 use crate::report::Failure;
 

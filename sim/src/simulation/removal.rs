@@ -22,10 +22,10 @@ use raft::core::{Change, NodeId};
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
 use crate::cluster::{Unsynced, host};
+use crate::explain::trace::{Event, Source};
 use crate::plan::{Fault, Lost, Target, TriggerEvent};
 use crate::random::Random;
 use crate::report::Failure;
-use crate::trace::{Event, Source};
 
 /// How long the removed node stays disconnected at most.
 const DISCONNECTED_NS_MAX: u64 = 3 * SECOND;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raft::core::NodeId;
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
-use crate::nemesis::upgrade::finish;
+use crate::faults::upgrade::finish;
 use crate::report::Failure;
 
 impl Simulation {

@@ -21,12 +21,12 @@ use super::repeat;
 use super::view::KvView;
 use super::{key_name, suffix_of, value_of};
 use crate::app::{Views, WorkloadSetup};
-use crate::clock::SimClock;
+use crate::check::history::{Answer, Request};
 use crate::context::RunContext;
-use crate::history::{Answer, Request};
+use crate::env::clock::SimClock;
+use crate::explain::trace::{Event, Source};
 use crate::plan::{Operation, OperationKind};
 use crate::random::derive;
-use crate::trace::{Event, Source};
 
 /// How often an append is repeated if its key was changed in the meantime.
 const APPEND_ATTEMPTS_MAX: u32 = 8;

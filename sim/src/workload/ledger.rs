@@ -20,9 +20,9 @@ use super::record::Effects;
 use super::view::KvView;
 use super::writer_of;
 use crate::app::Views;
+use crate::explain::trace;
 use crate::random::Random;
 use crate::report::{Failure, Witness};
-use crate::trace;
 
 /// How many of the last revisions nodes are asked about.
 const RECENT: usize = 32;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{FREE, leased_names};
-use crate::checker::witness::Position;
-use crate::history::{Answer, End, History, Misuse, OperationId, Process, Request};
-use crate::invariants::ExactlyOnce;
+use crate::check::checker::witness::Position;
+use crate::check::history::{Answer, End, History, Misuse, OperationId, Process, Request};
+use crate::check::invariants::ExactlyOnce;
 use crate::report::{Failure, Witness};
 use parking_lot::Mutex;
 

@@ -10,9 +10,9 @@ use kv::watch::{WatchError, WatchEvent, WatchHub, WatchRequest};
 use super::client::connect;
 use super::view::KvView;
 use crate::app::WorkloadSetup;
+use crate::check::invariants::watches::Change;
 use crate::context::RunContext;
-use crate::invariants::watches::Change;
-use crate::trace::{Event, Source};
+use crate::explain::trace::{Event, Source};
 
 /// The key that is written at the end of a run. All watches include it.
 pub const LAST_KEY: &str = "k~";

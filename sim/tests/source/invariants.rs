@@ -1,4 +1,4 @@
-//! Every required invariant has its own file in `sim/src/invariants`, whose first line cites its source.
+//! Every required invariant has its own file in `sim/src/check/invariants`, whose first line cites its source.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ const REQUIRED: [(&str, &str); 11] = [
     ("watches report every change once and in order", "watches"),
 ];
 
-/// The text of each file in `sim/src/invariants`, by module name.
+/// The text of each file in `sim/src/check/invariants`, by module name.
 fn modules() -> BTreeMap<String, String> {
-    let files = rust_files(&["sim/src/invariants"]).into_iter();
+    let files = rust_files(&["sim/src/check/invariants"]).into_iter();
     files.map(|(path, text)| (path.file_stem().unwrap().to_string_lossy().into_owned(), text)).collect()
 }
 
@@ -30,7 +30,7 @@ fn every_required_invariant_is_checked() {
     let modules = modules();
     let source = rust_files(&["sim/src"]);
     for (invariant, name) in REQUIRED {
-        assert!(modules.contains_key(name), "sim/src/invariants/{name}.rs is missing: {invariant}");
+        assert!(modules.contains_key(name), "sim/src/check/invariants/{name}.rs is missing: {invariant}");
         assert!(modules["mod"].contains(&format!("mod {name};")), "{name} is not compiled in");
         let is_used = source.iter().any(|(path, text)| {
             !path.ends_with(format!("invariants/{name}.rs")) && text.contains(&format!("{name}::"))

@@ -27,5 +27,8 @@ fn the_list_of_planted_bugs_matches_the_source() {
     let missing: Vec<_> = source.difference(&list).filter(|id| !NOT_LISTED.contains(&id.as_str())).collect();
     assert!(missing.is_empty(), "planted, but without a row in docs/planted-bugs.md: {missing:?}");
     let stale: Vec<_> = list.difference(&source).collect();
-    assert!(stale.is_empty(), "in docs/planted-bugs.md or sim/src/planted.rs, but not planted: {stale:?}");
+    assert!(
+        stale.is_empty(),
+        "in docs/planted-bugs.md or sim/src/cli/planted.rs, but not planted: {stale:?}"
+    );
 }

@@ -23,9 +23,9 @@ use tokio::task::JoinHandle;
 
 use super::cluster::{Cluster, Memory, NODES, Program};
 use super::{BenchArgs, FAILURE_PAUSE, SHOW_EVERY, key};
-use crate::Failure;
-use crate::answers::{ask, leader};
 use crate::cli::GlobalArgs;
+use crate::commands::answers::{ask, leader};
+use crate::failure::Failure;
 use ledger::Ledger;
 
 /// The follower has caught up when it applies committed entries within this time.
@@ -68,7 +68,7 @@ impl Load {
     async fn stop(self) -> Result<Ledger, Failure> {
         self.stop.set(true);
         for writer in self.writers {
-            writer.await.map_err(|e| Failure::Definite(e.to_string()))??;
+            writer.await.map_err(|e| Failure::NotDone(e.to_string()))??;
         }
         Ok(self.ledger.replace(Ledger::new(0, 0, RealClock.now())))
     }
@@ -130,7 +130,7 @@ struct Report {
 
 pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
     if args.keys < u64::from(args.clients) {
-        return Err(Failure::Definite("there must be a key for each client: raise --keys".to_owned()));
+        return Err(Failure::NotDone("there must be a key for each client: raise --keys".to_owned()));
     }
     let program = Program::Raftkv { config: args.node_config.clone() };
     let mut cluster = Cluster::new(&args.fdatasync_dir, "catch-up", program)?;
@@ -176,7 +176,7 @@ async fn measure(args: &BenchArgs, cluster: &mut Cluster) -> Result<(), Failure>
     let ledger = load.stop().await?;
     let verified = match caught_up {
         Some(_) => trial.verify(&ledger, away).await,
-        None => Err(Failure::Definite(format!(
+        None => Err(Failure::NotDone(format!(
             "the follower was away for {:.1} s, and has not caught up {:.1} s after its return",
             away.as_secs_f64(),
             RealClock.now().since(returned).as_secs_f64()
@@ -229,7 +229,7 @@ impl Trial<'_> {
                 return Ok(());
             }
             if gap > TIMEOUT {
-                return Err(Failure::Definite(format!("no put was acknowledged for {} s", gap.as_secs())));
+                return Err(Failure::NotDone(format!("no put was acknowledged for {} s", gap.as_secs())));
             }
             clock::sleep(&RealClock, SHOW_EVERY).await;
         }
@@ -245,7 +245,7 @@ impl Trial<'_> {
                 .await?;
         }
         let Some(leader) = self.leader().await else {
-            return Err(Failure::Definite("no node leads".to_owned()));
+            return Err(Failure::NotDone("no node leads".to_owned()));
         };
         load.ledger.borrow_mut().leader_killed(RealClock.now());
         self.cluster.kill([leader]).await?;
@@ -318,7 +318,7 @@ impl Trial<'_> {
             digests.push(self.read_all(&client, ledger, revision).await?);
         }
         let is_same = digests.windows(2).all(|pair| pair[0] == pair[1]);
-        let differ = || Failure::Definite(format!("the data of the nodes differs at revision {revision}"));
+        let differ = || Failure::NotDone(format!("the data of the nodes differs at revision {revision}"));
         is_same.then_some(()).ok_or_else(differ)
     }
 
@@ -335,7 +335,7 @@ impl Trial<'_> {
             let mut found = client.range(range, Consistency::Serializable).await?.kvs.into_iter().peekable();
             for number in first..end {
                 let pair = found.next_if(|pair| pair.key == key(number));
-                ledger.check(number, pair.as_ref()).map_err(Failure::Definite)?;
+                ledger.check(number, pair.as_ref()).map_err(Failure::NotDone)?;
                 if let Some(pair) = pair {
                     digest.write(&pair.value);
                     for number in [number, pair.create_revision, pair.mod_revision, pair.version] {
@@ -345,7 +345,7 @@ impl Trial<'_> {
             }
             if let Some(stray) = found.next() {
                 let stray = String::from_utf8_lossy(&stray.key).into_owned();
-                return Err(Failure::Definite(format!("{stray} exists, but was never put")));
+                return Err(Failure::NotDone(format!("{stray} exists, but was never put")));
             }
         }
         Ok(digest.finish())
@@ -360,7 +360,7 @@ fn timeout(away: Duration) -> Duration {
 /// Pauses. Fails with `reason` after `deadline`.
 async fn pause(length: Duration, deadline: Monotonic, reason: &str) -> Result<(), Failure> {
     if RealClock.now() > deadline {
-        return Err(Failure::Definite(reason.to_owned()));
+        return Err(Failure::NotDone(reason.to_owned()));
     }
     clock::sleep(&RealClock, length).await;
     Ok(())

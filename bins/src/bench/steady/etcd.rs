@@ -17,7 +17,7 @@ use tonic_prost::ProstCodec;
 
 use super::super::cluster::{Cluster, failure};
 use super::{BenchArgs, Store, connections};
-use crate::Failure;
+use crate::failure::Failure;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";

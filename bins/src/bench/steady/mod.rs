@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 
 use super::cluster::{Cluster, NODES, Program, failure};
 use super::{BenchArgs, Counts, FAILURE_PAUSE, FDATASYNCS, fdatasync, key, random_bytes};
-use crate::Failure;
-use crate::answers::{ask_all, leader};
-use crate::local::StopSignals;
+use crate::commands::answers::{ask_all, leader};
+use crate::commands::local::StopSignals;
+use crate::failure::Failure;
 use etcd::EtcdClient;
 use figures::{Figures, Reading, Run};
 
@@ -169,7 +169,7 @@ async fn trial<S: Store>(
     let mut cluster = Cluster::new(&args.fdatasync_dir, "steady", program)?;
     let run = tokio::select! {
         biased;
-        () = signals.next() => Err(Failure::Definite("interrupted".to_owned())),
+        () = signals.next() => Err(Failure::NotDone("interrupted".to_owned())),
         run = measure::<S>(args, &mut cluster) => run.inspect_err(|_| eprint!("{}", cluster.last_lines())),
     };
     cluster.kill(1..=NODES).await?;
@@ -187,7 +187,7 @@ async fn measure<S: Store>(args: &Rc<BenchArgs>, cluster: &mut Cluster) -> Resul
     cluster.start_all()?;
     let stores = S::connect(cluster, args)?;
     let Some(first) = stores.first() else {
-        return Err(Failure::Definite("there are no clients".to_owned()));
+        return Err(Failure::NotDone("there are no clients".to_owned()));
     };
     first_put(first, cluster).await?;
     let term = first.find_leader().await;

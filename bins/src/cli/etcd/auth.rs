@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use kv::auth::{AuthSettings, TokenTtl};
 
-use crate::units::{self, SECOND};
+use crate::config::units::{self, SECOND};
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct AuthArgs {

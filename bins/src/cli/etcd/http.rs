@@ -3,7 +3,7 @@
 use clap::Args;
 use etcd::HttpOptions;
 
-use crate::units;
+use crate::config::units;
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct HttpArgs {

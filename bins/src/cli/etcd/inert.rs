@@ -5,7 +5,7 @@ use clap::builder::ValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::units;
+use crate::config::units;
 
 /// Flags that are accepted with any value, and why they change nothing.
 const WITHOUT_EFFECT: &[(&str, &[&str])] = &[

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 
 use super::wrong;
+use crate::config::units;
 use crate::config::{ConfigError, Overrides, Tls, listen_addresses};
 use crate::tls::{TlsFiles, Versions};
-use crate::units;
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct TlsArgs {

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 
-use crate::checker::{self, Verdict};
-use crate::history::History;
+use crate::check::checker::{self, Verdict};
+use crate::check::history::History;
 
 /// Checks whether recorded histories are linearizable.
 ///

@@ -11,9 +11,9 @@ use std::time::Duration;
 use clap::Args;
 
 use super::Ended;
-use crate::runner::child::{self, End, Outcome};
-use crate::runner::{Run, RunOptions, SeedOrPlan, TIMEOUT_SECONDS, parse_seconds, parse_seeds};
-use crate::trace::{self, Print};
+use crate::cli::runner::child::{self, End, Outcome};
+use crate::cli::runner::{Run, RunOptions, SeedOrPlan, TIMEOUT_SECONDS, parse_seconds, parse_seeds};
+use crate::explain::trace::{self, Print};
 
 /// How many events are shown before the first difference, and how many after it.
 const CONTEXT: usize = 8;

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use clap::Args;
 
 use super::Ended;
-use crate::planted::{self, Planted};
+use crate::cli::planted::{self, Planted};
+use crate::cli::runner::{Processes, Run, RunOptions, SeedOrPlan, child};
+use crate::explain::trace::Print;
 use crate::report::Failure;
-use crate::runner::{Processes, Run, RunOptions, SeedOrPlan, child};
 use crate::scenario::{Fixed, Leases, StoreKind};
-use crate::trace::Print;
 
 /// The distance between the first seeds.
 const STRIDE: u64 = 1_000_000;

@@ -9,7 +9,7 @@ use clap::Args;
 
 use super::Ended;
 use crate::app::App;
-use crate::runner::Run;
+use crate::cli::runner::Run;
 use crate::simulation::{self, Options};
 
 /// The arguments of `raftkv-sim one`.

@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::Args;
 
 use super::Ended;
+use crate::cli::runner::{Run, TIMEOUT_SECONDS, case, child, parse_seconds};
+use crate::explain::trace::{self, Print};
 use crate::explain::why::Why;
-use crate::runner::{Run, TIMEOUT_SECONDS, case, child, parse_seconds};
-use crate::trace::{self, Print};
 
 /// The arguments of `raftkv-sim replay`.
 #[derive(Args, Debug)]

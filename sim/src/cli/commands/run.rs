@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::Ended;
+use crate::cli::runner::{self, Run, RunOptions, SeedOrPlan, Sweep, parse_seeds};
 use crate::plan::Plan;
-use crate::runner::{self, Run, RunOptions, SeedOrPlan, Sweep, parse_seeds};
 
 /// The arguments of `raftkv-sim run`.
 ///

@@ -7,11 +7,11 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Ended;
+use crate::cli::program;
+use crate::cli::runner::{Processes, Run, child};
+use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink};
+use crate::explain::trace;
 use crate::plan::Plan;
-use crate::program;
-use crate::runner::{Processes, Run, child};
-use crate::shrink::{Found, Signature, Size, TrialRunner, shrink};
-use crate::trace;
 
 /// How many lines of the timeline are shown, counted from its end.
 const TIMELINE_LINES_MAX: usize = 120;

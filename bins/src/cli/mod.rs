@@ -1,0 +1,591 @@
+//! The command line.
+
+mod etcd;
+mod lease;
+mod member;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use kv::command::LeaseId;
+use raft::core::NodeId;
+
+use crate::commands::manual::ManualArgs;
+use crate::commands::upgrade::{UpgradeArgs, VERSION};
+use crate::config::units;
+use crate::config::{
+    ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text, split_url,
+};
+
+use etcd::EtcdArgs;
+pub(crate) use etcd::as_for_etcd;
+pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
+pub(crate) use member::{
+    AddArgs, ChangeArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
+    MemberCommand, MemberIdArgs, PromoteArgs, ReplaceArgs, UpdateArgs,
+};
+
+pub(crate) use snapshot::{RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs};
+pub(crate) use watch::WatchArgs;
+
+const TXN_HELP: &str = r#"Example, which creates the key "lock" unless it exists:
+
+  echo '{"compares": [{"key": "lock", "version": 0}],
+         "success": [{"put": {"key": "lock", "value": "me"}}],
+         "failure": [{"range": {"key": "lock"}}]}' | raftkv txn
+
+If all compares hold, the operations in "success" are executed, otherwise those in "failure".
+  compare:    "key", and one of "value", "version", "create_revision", "mod_revision" and "lease";
+              "relation" is "=" (default), "!=", ">" or "<"
+  operation:  {"put": {"key": "a", "value": "1"}}, {"delete": RANGE}, {"range": RANGE}, or {"txn": ..}
+              with another transaction; a put can also have "lease", and a put or delete "prev_kv": true
+  RANGE:      {"key": "a"}, {"key": "a", "end": "b"} (b excluded) or {"prefix": "a"}
+Bytes that are not UTF-8 are given in base64, as "key_base64", "value_base64" and so on.
+Exit code: 0 if the compares held, 1 if not."#;
+
+/// The client addresses of the cluster that `raftkv local` starts.
+pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:23800,127.0.0.1:23810,127.0.0.1:23820";
+
+/// A replicated key-value store.
+///
+/// Exit codes: 0 success, 1 negative answer (no such key, a compare did not hold), 2 error (nothing was done), 3
+/// unknown outcome.
+#[derive(Debug, Parser)]
+#[command(name = "raftkv", version = VERSION.as_str(), about, max_term_width = 110)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) global: GlobalArgs,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+/// Options that are accepted before and after the subcommand.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct GlobalArgs {
+    /// Client addresses of some or all nodes
+    #[arg(
+        long,
+        global = true,
+        help_heading = GLOBAL,
+        env = "RAFTKV_ENDPOINTS",
+        hide_env_values = true,
+        value_parser = endpoint,
+        value_delimiter = ',',
+        default_value = DEFAULT_ENDPOINTS,
+        value_name = "HOST:PORT,.."
+    )]
+    pub(crate) endpoints: Vec<String>,
+    /// Give up after this many seconds, or a time such as 500ms
+    #[arg(long, global = true, help_heading = GLOBAL, default_value = "5", value_parser = seconds, value_name = "SECONDS")]
+    pub(crate) timeout: Duration,
+    /// A user with the role `root`, if authentication is enabled; asks for the password if that is left out
+    #[arg(long, global = true, help_heading = GLOBAL, env = "RAFTKV_USER", hide_env_values = true, value_name = "NAME[:PASSWORD]")]
+    pub(crate) user: Option<User>,
+    /// The token that authenticates the user.
+    #[arg(skip)]
+    pub(crate) token: Bytes,
+    /// Print JSON, errors included
+    #[arg(long, global = true, help_heading = GLOBAL)]
+    pub(crate) json: bool,
+    /// Use TLS, and trust servers whose certificate this authority has signed
+    #[arg(long = "cacert", global = true, help_heading = GLOBAL, env = "RAFTKV_CACERT", hide_env_values = true, value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
+    /// The certificate to show to servers
+    #[arg(long = "cert", global = true, help_heading = GLOBAL, env = "RAFTKV_CERT", hide_env_values = true, value_name = "FILE", requires = "tls_ca")]
+    pub(crate) tls_cert: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long = "key", global = true, help_heading = GLOBAL, env = "RAFTKV_KEY", hide_env_values = true, value_name = "FILE", requires = "tls_cert")]
+    pub(crate) tls_key: Option<PathBuf>,
+    /// Format of the log on stderr; RUST_LOG sets the level
+    #[arg(long, global = true, help_heading = GLOBAL, value_enum, ignore_case = true, hide_possible_values = true, value_name = "text|json")]
+    pub(crate) log_format: Option<LogFormat>,
+}
+
+/// A user's name and password.
+#[derive(Clone)]
+pub(crate) struct User {
+    pub(crate) name: String,
+    /// `None` until the user was asked for it.
+    pub(crate) password: Option<String>,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+impl FromStr for User {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (name, password) = text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest)));
+        if text.is_empty() {
+            return Err("write it as NAME, or NAME:PASSWORD");
+        }
+        Ok(Self { name: name.to_owned(), password: password.map(str::to_owned) })
+    }
+}
+
+const GLOBAL: &str = "Global options";
+
+/// Hides and rejects the global options that only client commands use.
+#[derive(Debug, Args)]
+pub(crate) struct OfflineArgs {
+    #[arg(long, hide = true, value_parser = reject::<String>)]
+    endpoints: Option<String>,
+    #[arg(long, hide = true, value_parser = reject::<Duration>)]
+    timeout: Option<Duration>,
+    #[arg(long, hide = true, value_parser = reject::<User>)]
+    user: Option<User>,
+    #[arg(id = "tls_ca", long = "cacert", hide = true, value_parser = reject::<PathBuf>)]
+    ca: Option<PathBuf>,
+    #[arg(id = "tls_cert", long = "cert", hide = true, value_parser = reject::<PathBuf>)]
+    cert: Option<PathBuf>,
+    #[arg(id = "tls_key", long = "key", hide = true, value_parser = reject::<PathBuf>)]
+    key: Option<PathBuf>,
+}
+
+fn reject<T>(_: &str) -> Result<T, String> {
+    Err("this command does not connect to a cluster".to_owned())
+}
+
+fn endpoint(text: &str) -> Result<String, String> {
+    if !text.trim().is_empty() {
+        check_address("an endpoint", split_url(text).1).map_err(|error| error.to_string())?;
+    }
+    Ok(text.to_owned())
+}
+
+impl GlobalArgs {
+    /// Turns endpoints that are URLs into addresses. Their scheme must agree with `--cacert`, which turns on TLS.
+    pub(crate) fn remove_schemes(&mut self) -> Result<(), String> {
+        self.endpoints.retain(|endpoint| !endpoint.trim().is_empty());
+        for endpoint in &mut self.endpoints {
+            *endpoint = match (split_url(endpoint), &self.tls_ca) {
+                ((Some(Scheme::Https), _), None) => {
+                    return Err(format!(
+                        "{endpoint} needs --cacert, the authority of the server's certificate"
+                    ));
+                }
+                ((Some(Scheme::Http), _), Some(_)) => {
+                    return Err(format!(
+                        "{endpoint} means no TLS, but --cacert asks for it; write https://, or leave out --cacert"
+                    ));
+                }
+                ((_, address), _) => address.to_owned(),
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The definition of `raftkv serve`, with the global options.
+pub(crate) fn serve_command() -> clap::Command {
+    let mut cli = Cli::command();
+    cli.build();
+    cli.find_subcommand("serve").cloned().unwrap_or(cli)
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run three nodes on this machine, as three processes
+    Local(LocalArgs),
+    /// Run one node
+    Serve(Box<ServeArgs>),
+    /// Set a key
+    Put(PutArgs),
+    /// Print the value of a key
+    Get(GetArgs),
+    /// Remove a key, or all keys with a prefix
+    Del(DelArgs),
+    /// Print the keys and values of a range
+    Range(RangeArgs),
+    /// Run a transaction, given as JSON on stdin
+    Txn(TxnArgs),
+    /// Print changes as they happen
+    Watch(WatchArgs),
+    /// Delete history before a revision
+    Compact(CompactArgs),
+    /// Show node status
+    Status,
+    /// List, add, remove and replace nodes
+    Member(MemberArgs),
+    /// Transfer the leadership, or turn lease-based reads on and off
+    Leader(LeaderArgs),
+    /// Create, renew and end leases, which remove their keys when they end
+    Lease(LeaseArgs),
+    /// Finish an upgrade to a new release
+    Upgrade(UpgradeArgs),
+    /// Inspect a node's log
+    Wal(WalArgs),
+    /// Save, verify and restore backups
+    Snapshot(SnapshotArgs),
+    /// Measure throughput and latency
+    Bench(BenchArgs),
+    /// Write man pages and shell completions
+    Manual(ManualArgs),
+}
+
+impl Command {
+    /// Whether this command reads its data from stdin.
+    pub(crate) fn reads_stdin(&self) -> bool {
+        matches!(self, Self::Txn(_) | Self::Put(PutArgs { value: None, .. }))
+    }
+
+    /// Whether this command talks to a cluster that is already running.
+    pub(crate) fn needs_cluster(&self) -> bool {
+        match self {
+            Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
+            Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
+            Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
+            _ => true,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LocalArgs {
+    #[command(flatten)]
+    pub(crate) offline: OfflineArgs,
+    /// Directory for the data and logs of the three nodes
+    #[arg(long, default_value = "./raftkv-data")]
+    pub(crate) data_dir: PathBuf,
+    /// Node i serves clients at this port + 10*i, and peers at the next port
+    #[arg(long, default_value_t = 23790, value_parser = clap::value_parser!(u16).range(1..=65504))]
+    pub(crate) base_port: u16,
+}
+
+#[derive(Debug, Args)]
+#[command(args_override_self = true)]
+pub(crate) struct ServeArgs {
+    #[command(flatten)]
+    pub(crate) offline: OfflineArgs,
+    /// The configuration file; flags override it
+    #[arg(long, short)]
+    pub(crate) config: Option<PathBuf>,
+    /// This node's id
+    #[arg(long)]
+    pub(crate) id: Option<u64>,
+    /// Data directory [default: /var/raftkv/ID]
+    #[arg(long)]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Address to listen on for peers; may be a list of URLs [default: this member's peer address]
+    #[arg(long, alias = "listen-peer-urls", value_name = "HOST:PORT")]
+    pub(crate) peer_listen: Option<String>,
+    /// Address to listen on for clients; may be a list of URLs [default: this member's client address]
+    #[arg(long, alias = "listen-client-urls", value_name = "HOST:PORT")]
+    pub(crate) client_listen: Option<String>,
+    /// A member of the cluster; repeat for each, including this node
+    #[arg(long = "member", value_name = "ID=PEER,CLIENT")]
+    pub(crate) members: Vec<MemberFlag>,
+    /// Join an existing cluster: wait, with an empty data directory, for `raftkv member add`
+    #[arg(long)]
+    pub(crate) join: bool,
+    /// Shut down when stdin closes, so that the node does not outlive its parent process
+    #[arg(long)]
+    pub(crate) stop_with_stdin: bool,
+    /// Print the versions of etcd's API and of raftkv
+    #[arg(long)]
+    pub(crate) version: bool,
+    #[command(flatten)]
+    pub(crate) etcd: EtcdArgs,
+}
+
+impl ServeArgs {
+    /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
+    /// `--config` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the format of the log.
+    pub(crate) fn with_config_file(
+        self,
+        log_format: Option<LogFormat>,
+    ) -> Result<(Self, Option<LogFormat>), ConfigError> {
+        let Some(path) = self.etcd.config_file.clone() else { return Ok((self, log_format)) };
+        let wrong = |message: &str| ConfigError::Value(format!("{}: {message}", path.display()));
+        let file =
+            etcd::flags_of_file(&read_text(&path)?, &serve_command()).map_err(|message| wrong(&message))?;
+        let args = ["raftkv", "serve"].into_iter().map(str::to_owned).chain(file.flags);
+        let cli = Cli::try_parse_from(args).map_err(|error| {
+            let message = error.to_string();
+            let line = message.lines().next().unwrap_or_default();
+            wrong(line.trim_start_matches("error: "))
+        })?;
+        let Command::Serve(mut args) = cli.command else {
+            return Err(wrong("it does not configure a server"));
+        };
+        (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
+        let args = Self { config: self.config, stop_with_stdin: self.stop_with_stdin, ..*args };
+        Ok((args, cli.global.log_format))
+    }
+
+    /// Whether the members follow from etcd's options and defaults. They do if there is neither a configuration file, nor
+    /// an id, nor a list of members.
+    fn names_members(&self) -> bool {
+        let is_bare = self.config.is_none() && self.id.is_none() && self.members.is_empty();
+        is_bare || self.etcd.describes_members()
+    }
+
+    /// The data directory, if the flags determine it. Otherwise the configuration file does.
+    pub(crate) fn data_dir(&self) -> Option<PathBuf> {
+        let default = || self.names_members().then(|| self.etcd.default_data_dir());
+        self.data_dir.clone().or_else(default)
+    }
+
+    /// The configuration from the file and the flags. `member` is this node if it is in a cluster already.
+    pub(crate) fn node_config(
+        &self,
+        log_format: Option<LogFormat>,
+        member: Option<NodeId>,
+    ) -> Result<NodeConfig, ConfigError> {
+        let mut config = NodeConfig::load(self.config.as_deref(), self.overrides(log_format, member)?)?;
+        self.etcd.restrict(&mut config.tls)?;
+        Ok(config)
+    }
+
+    /// The flags that override the file. `member` is this node if it is in a cluster already.
+    pub(crate) fn overrides(
+        &self,
+        log_format: Option<LogFormat>,
+        member: Option<NodeId>,
+    ) -> Result<Overrides, ConfigError> {
+        let overrides = Overrides {
+            id: self.id,
+            data_dir: self.data_dir(),
+            peer_listen: self.peer_listen.clone(),
+            client_listen: self.client_listen.clone(),
+            members: self.members.clone(),
+            join: self.join,
+            log_format,
+            ..Overrides::default()
+        };
+        self.etcd.add_to(overrides, self.names_members(), member)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PutArgs {
+    /// The key
+    pub(crate) key: String,
+    /// The value; read from stdin if omitted
+    pub(crate) value: Option<String>,
+    /// Also print the previous value
+    #[arg(long)]
+    pub(crate) prev_kv: bool,
+    /// Remove the key when this lease ends
+    #[arg(long, value_name = "ID")]
+    pub(crate) lease: Option<LeaseId>,
+    #[command(flatten)]
+    pub(crate) write: WriteArgs,
+}
+
+/// Options of writes.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct WriteArgs {
+    /// Use a session: the command is retried when a node fails, and still applied exactly once
+    #[arg(long)]
+    pub(crate) exactly_once: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GetArgs {
+    /// The key
+    pub(crate) key: String,
+    /// Print exactly the bytes of the value, without a newline after them
+    #[arg(long, conflicts_with = "json")]
+    pub(crate) raw: bool,
+    #[command(flatten)]
+    pub(crate) read: ReadArgs,
+}
+
+/// Options of reads.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct ReadArgs {
+    /// Read at this revision
+    #[arg(long)]
+    pub(crate) revision: Option<u64>,
+    /// Let any node answer from its own state, which may be stale
+    #[arg(long, conflicts_with = "any")]
+    pub(crate) serializable: bool,
+    /// Let any member answer a linearizable read; it first asks the leader for the commit index
+    #[arg(long)]
+    pub(crate) any: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DelArgs {
+    /// The key, or the first key
+    pub(crate) key: String,
+    /// Remove all keys from KEY up to but not including this one
+    #[arg(conflicts_with = "prefix")]
+    pub(crate) end: Option<String>,
+    /// Remove all keys that begin with KEY
+    #[arg(long)]
+    pub(crate) prefix: bool,
+    /// Also print the deleted pairs
+    #[arg(long)]
+    pub(crate) prev_kv: bool,
+    #[command(flatten)]
+    pub(crate) write: WriteArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RangeArgs {
+    /// The first key; all keys if omitted
+    pub(crate) start: Option<String>,
+    /// The first key after the range
+    #[arg(conflicts_with = "prefix")]
+    pub(crate) end: Option<String>,
+    /// All keys that begin with START
+    #[arg(long)]
+    pub(crate) prefix: bool,
+    /// Print at most this many pairs
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    pub(crate) limit: u64,
+    /// Print keys only
+    #[arg(long)]
+    pub(crate) keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long)]
+    pub(crate) count_only: bool,
+    #[command(flatten)]
+    pub(crate) read: ReadArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = TXN_HELP)]
+pub(crate) struct TxnArgs {
+    #[command(flatten)]
+    pub(crate) write: WriteArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CompactArgs {
+    /// The oldest revision to keep
+    pub(crate) revision: u64,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WalArgs {
+    #[command(subcommand)]
+    pub(crate) command: WalCommand,
+}
+
+/// Commands on a log.
+#[derive(Debug, Subcommand)]
+pub(crate) enum WalCommand {
+    /// Show and verify a log; changes nothing. Exit code: 0 clean, 1 damaged, 2 unreadable
+    Inspect(InspectArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InspectArgs {
+    #[command(flatten)]
+    pub(crate) offline: OfflineArgs,
+    /// A node's data directory, or the directory of its log
+    pub(crate) dir: PathBuf,
+    /// Show every entry
+    #[arg(long)]
+    pub(crate) entries: bool,
+}
+
+/// The kinds of benchmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum BenchKind {
+    /// Puts of random keys.
+    Put,
+    /// Linearizable reads of random keys.
+    Get,
+    /// A mix of puts and reads.
+    Mixed,
+    /// Start-up time and memory of three nodes that hold many keys. Runs its own cluster.
+    StartUp,
+    /// How fast a follower catches up under load after it was down. Runs its own cluster.
+    CatchUp,
+    /// The cost of steady overwriting: latency, disk space, memory and CPU time. Runs its own cluster.
+    Steady,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BenchArgs {
+    /// What to measure
+    #[arg(value_enum)]
+    pub(crate) kind: BenchKind,
+    /// Clients, each with one request at a time [with `catch-up` and `steady`: 64]
+    #[arg(long, default_value_t = 16, default_value_ifs([("kind", "catch-up", "64"), ("kind", "steady", "64")]), value_parser = clap::value_parser!(u32).range(1..=65536))]
+    pub(crate) clients: u32,
+    /// Connections that the clients share [default: one each; with `steady`: 4]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65536))]
+    pub(crate) connections: Option<u32>,
+    /// Size of a value in bytes [with `catch-up`: 2048, with `steady`: 1024]
+    #[arg(long, default_value_t = 256, default_value_ifs([("kind", "catch-up", "2048"), ("kind", "steady", "1024")]), value_parser = value_size)]
+    pub(crate) value_size: u32,
+    /// Duration of the measurement [with `steady`: 120]
+    #[arg(long, default_value = "10", default_value_if("kind", "steady", "120"), value_parser = seconds, value_name = "SECONDS")]
+    pub(crate) seconds: Duration,
+    /// Number of different keys [with `catch-up`: 500000, which makes 1 GB; with `steady`: 50000]
+    #[arg(long, default_value_t = 10_000, default_value_ifs([("kind", "catch-up", "500000"), ("kind", "steady", "50000")]), value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// With `mixed`: percentage of reads
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
+    pub(crate) reads: u8,
+    /// Let all members answer reads, in turn
+    #[arg(long)]
+    pub(crate) any: bool,
+    /// Watches that are open on all keys during the measurement
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    pub(crate) watchers: u32,
+    /// Seed for the choice of keys
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Directory in which to measure fdatasync alone; choose the disk that the nodes use. `start-up`, `catch-up` and
+    /// `steady` also store the data of their nodes there
+    #[arg(long, default_value = ".", value_name = "DIR")]
+    pub(crate) fdatasync_dir: PathBuf,
+    /// With `catch-up` and `steady`: take the limits and timeouts of the nodes from this configuration file
+    #[arg(long, value_name = "FILE")]
+    pub(crate) node_config: Option<PathBuf>,
+    /// With `catch-up`: kill the leader while the follower loads the state, and measure how soon writes resume
+    #[arg(long)]
+    pub(crate) kill_leader: bool,
+    /// With `steady`: pause between compactions of the whole history
+    #[arg(long, default_value = "10", value_parser = seconds, value_name = "SECONDS")]
+    pub(crate) compact_every: Duration,
+    /// With `steady`: the most puts per second. Otherwise the clients put as fast as they can, and a faster system has
+    /// more history to keep
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "PUTS")]
+    pub(crate) puts_per_second: Option<u32>,
+    /// With `steady`: put the same load on three nodes of this etcd binary, and compare
+    #[arg(long, value_name = "PATH")]
+    pub(crate) etcd: Option<PathBuf>,
+    /// The global options. Copied here after parsing.
+    #[arg(skip)]
+    pub(crate) global: GlobalArgs,
+}
+
+fn value_size(text: &str) -> Result<u32, String> {
+    Some(units::bytes(text)?)
+        .filter(|bytes| *bytes <= 1 << 20)
+        .ok_or_else(|| "it must be at most 1MiB".to_owned())
+}
+
+/// A number of seconds, or 0.
+fn seconds_or_zero(text: &str) -> Result<Duration, String> {
+    if units::duration(text, units::SECOND)?.is_zero() { Ok(Duration::ZERO) } else { seconds(text) }
+}
+
+/// A number of seconds, which may have a fraction, or a time with a unit.
+fn seconds(text: &str) -> Result<Duration, String> {
+    let time = units::duration(text, units::SECOND)?;
+    if !(0.001..=86_400.0).contains(&time.as_secs_f64()) {
+        return Err("it must be between 0.001 and 86400 seconds".to_owned());
+    }
+    Ok(time)
+}

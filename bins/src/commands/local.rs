@@ -1,0 +1,343 @@
+//! `raftkv local`: three nodes on this machine, as three processes of this program.
+//!
+//! The nodes are ordinary `raftkv serve` processes. Their stdin is a pipe from this process. They shut down when the
+//! pipe closes, so they never outlive this process, even if it is killed. They run in their own process groups, so that
+//! Ctrl-C reaches only this process.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv::client::{Client, ClientOptions, ClientReason};
+use kv::wire::ServerReason;
+use raft::clock::{self, Clock, Monotonic, RealClock};
+use raft::core::NodeId;
+use raft::net::RealNet;
+use tokio::process::{Child, ChildStdin, Command};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::cli::{GlobalArgs, LocalArgs};
+use crate::commands::answers::{ask, leader};
+use crate::config::LogFormat;
+use crate::failure::Failure;
+
+const NODES: u16 = 3;
+/// How often the nodes are asked for their status.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node may take to report its status.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to ask the cluster whether a node that exited was removed.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this long without an answer from any node, the cluster has ended.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// How long the nodes may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// SIGINT and SIGTERM.
+pub(crate) struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl StopSignals {
+    pub(crate) fn new() -> Result<Self, Failure> {
+        let listen =
+            |kind| signal(kind).map_err(|e| Failure::NotDone(format!("cannot wait for signals: {e}")));
+        Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+    }
+
+    pub(crate) async fn next(&mut self) {
+        tokio::select! {
+            biased;
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}
+
+struct Node {
+    id: u16,
+    process: Child,
+    /// Closing it tells the node to stop.
+    stdin: Option<ChildStdin>,
+    is_running: bool,
+}
+
+fn client_address(base_port: u16, id: u16) -> String {
+    format!("127.0.0.1:{}", base_port + 10 * id)
+}
+
+fn peer_address(base_port: u16, id: u16) -> String {
+    format!("127.0.0.1:{}", base_port + 10 * id + 1)
+}
+
+fn config_path(args: &LocalArgs, id: u16) -> PathBuf {
+    args.data_dir.join(format!("n{id}.toml"))
+}
+
+/// Writes the node's configuration file. The node can also be started by hand with this file.
+fn write_config(args: &LocalArgs, id: u16) -> Result<PathBuf, Failure> {
+    let path = config_path(args, id);
+    let failed =
+        |error: std::io::Error| Failure::NotDone(format!("cannot write {}: {error}", path.display()));
+    let data_dir = std::path::absolute(args.data_dir.join(format!("n{id}"))).map_err(failed)?;
+    let Some(data_dir) = data_dir.to_str() else {
+        return Err(Failure::NotDone(format!("{}: the path must be UTF-8", data_dir.display())));
+    };
+    let mut text = "# `raftkv local` writes this file each time it starts.\n".to_owned();
+    text.push_str(&format!("id = {id}\ndata_dir = {}\n", toml::Value::from(data_dir)));
+    for member in 1..=NODES {
+        let (peer, client) = (peer_address(args.base_port, member), client_address(args.base_port, member));
+        text.push_str(&format!("\n[[members]]\nid = {member}\npeer = \"{peer}\"\nclient = \"{client}\"\n"));
+    }
+    std::fs::create_dir_all(&args.data_dir).and_then(|()| std::fs::write(&path, text)).map_err(failed)?;
+    Ok(path)
+}
+
+fn start(args: &LocalArgs, log_format: LogFormat, id: u16) -> Result<Node, Failure> {
+    let failed = |error: std::io::Error| Failure::NotDone(format!("cannot start node n{id}: {error}"));
+    let config = write_config(args, id)?;
+    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    command.args(["serve", "--stop-with-stdin", "--config"]).arg(&config);
+    command.arg("--log-format").arg(log_format.to_string());
+    // Variables for one server of etcd are not meant for three nodes.
+    for (variable, _) in std::env::vars_os() {
+        if variable.to_str().is_some_and(|name| name.starts_with("ETCD_")) {
+            command.env_remove(variable);
+        }
+    }
+    let log = config.with_extension("log");
+    let stderr = File::options().create(true).append(true).open(&log).map_err(failed)?;
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(stderr).process_group(0);
+    let mut process = command.spawn().map_err(failed)?;
+    println!(
+        "node n{id} started: process {}, clients {}, log {}",
+        process.id().unwrap_or(0),
+        client_address(args.base_port, id),
+        log.display()
+    );
+    let stdin = process.stdin.take();
+    Ok(Node { id, process, stdin, is_running: true })
+}
+
+/// The command that starts a node again.
+fn restart_command(config: &Path) -> String {
+    let program = std::env::args().next().unwrap_or_else(|| "raftkv".to_owned());
+    format!("{} serve --config {}", quoted(&program), quoted(&config.display().to_string()))
+}
+
+/// The last line of a failed node's log.
+fn last_log_line(config: &Path) -> String {
+    let log = std::fs::read(config.with_extension("log")).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let last = log.lines().last().unwrap_or_default();
+    last.trim_start_matches("raftkv: ").to_owned()
+}
+
+/// Quotes a word for the shell, if necessary.
+fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+,:=@%".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', "'\\''"))
+}
+
+/// Waits for the next node that exits; forever if none runs.
+async fn next_exit(nodes: &mut [Node]) -> (u16, ExitStatus) {
+    let exits = nodes.iter_mut().filter(|node| node.is_running).map(|node| {
+        Box::pin(async {
+            match node.process.wait().await {
+                Ok(status) => {
+                    node.is_running = false;
+                    (node.id, status)
+                }
+                // The exit cannot be observed, so it is not reported.
+                Err(_) => std::future::pending().await,
+            }
+        })
+    });
+    let mut exits: Vec<_> = exits.collect();
+    std::future::poll_fn(|cx| {
+        for exit in &mut exits {
+            if let std::task::Poll::Ready(exited) = exit.as_mut().poll(cx) {
+                return std::task::Poll::Ready(exited);
+            }
+        }
+        std::task::Poll::Pending
+    })
+    .await
+}
+
+/// The cluster as its clients see it.
+struct ClusterMonitor {
+    client: Client,
+    endpoints: Vec<String>,
+    /// The leader's id and term.
+    leader: Option<(u64, u64)>,
+    is_ready: bool,
+    /// When a node answered last.
+    answered_at: Monotonic,
+    /// Nodes that exited without an error: id, time, and the command that starts them again.
+    exited: Vec<(u16, Monotonic, String)>,
+}
+
+impl ClusterMonitor {
+    fn new(base_port: u16) -> Result<Self, Failure> {
+        let endpoints: Vec<_> = (1..=NODES).map(|id| client_address(base_port, id)).collect();
+        let options = ClientOptions {
+            request_timeout: POLL_TIMEOUT,
+            attempt_timeout: POLL_TIMEOUT,
+            connect_timeout: POLL_TIMEOUT,
+            ..ClientOptions::default()
+        };
+        let client = Client::new(Arc::new(RealClock), Arc::new(RealNet), endpoints.clone(), options)?;
+        let answered_at = RealClock.now();
+        Ok(Self { client, endpoints, leader: None, is_ready: false, answered_at, exited: Vec::new() })
+    }
+
+    /// Waits a little, then asks the nodes and prints what has changed.
+    async fn poll(&mut self) {
+        clock::sleep(&RealClock, POLL_INTERVAL).await;
+        let answers = ask(&self.client, &self.endpoints).await;
+        if answers.iter().any(|answer| answer.report.is_ok()) {
+            self.answered_at = RealClock.now();
+        }
+        let now = leader(&answers).map(|report| (report.id, report.term));
+        if let Some((id, term)) = now
+            && now != self.leader
+        {
+            println!("leader elected: n{id} in term {term}");
+            self.leader = now;
+        }
+        if !self.is_ready && now.is_some() && self.serves().await {
+            self.is_ready = true;
+            let members = self.client.members().await.unwrap_or_default();
+            let members: Vec<_> = members.into_iter().map(|member| member.client).collect();
+            let endpoints = if members.is_empty() { self.endpoints.join(",") } else { members.join(",") };
+            println!(
+                "READY. For commands in other terminals:\nexport RAFTKV_ENDPOINTS={endpoints}\n\
+                 export ETCDCTL_ENDPOINTS={endpoints}"
+            );
+        }
+        self.explain_exits().await;
+    }
+
+    /// Whether the leader serves. A linearizable read shows it, also if it is refused because it needs a user.
+    async fn serves(&self) -> bool {
+        match self.client.get("ready?").await {
+            Ok(_) => true,
+            Err(error) => {
+                matches!(error.reason(), ClientReason::Server { reason: ServerReason::Auth(_), .. })
+            }
+        }
+    }
+
+    /// Prints for each node that exited without an error whether it was removed, or how to start it again.
+    async fn explain_exits(&mut self) {
+        let Some((_, since, _)) = self.exited.first() else { return };
+        let since = *since;
+        let membership = self.client.membership().await.ok();
+        if membership.is_none() && RealClock.now().since(since) < REMOVAL_CHECK_TIMEOUT {
+            return;
+        }
+        let removed = membership.map(|membership| membership.configuration.removed).unwrap_or_default();
+        for (id, _, restart) in self.exited.drain(..) {
+            if removed.contains(&NodeId(id.into())) {
+                println!("n{id} is no longer a member: the cluster continues without it");
+            } else {
+                println!("start n{id} again: {restart}");
+            }
+        }
+    }
+}
+
+/// Tells all nodes to stop, and waits for them.
+async fn stop(nodes: &mut [Node]) {
+    for node in nodes.iter_mut() {
+        node.stdin = None;
+    }
+    let deadline = clock::Clock::now(&RealClock) + STOP_TIMEOUT;
+    while nodes.iter().any(|node| node.is_running) {
+        let Ok((id, status)) = clock::timeout_at(&RealClock, deadline, next_exit(nodes)).await else { break };
+        println!("node n{id} exited: {status}");
+    }
+    for node in nodes.iter_mut().filter(|node| node.is_running) {
+        println!("node n{} did not stop in time: killed", node.id);
+        let _ = node.process.kill().await;
+    }
+}
+
+pub(crate) async fn local(args: LocalArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    if global.json {
+        return Err(Failure::NotDone("`raftkv local` prints no JSON; leave out --json".to_owned()));
+    }
+    let mut signals = StopSignals::new()?;
+    let mut monitor = ClusterMonitor::new(args.base_port)?;
+    let mut nodes = Vec::new();
+    let result =
+        run(&args, global.log_format.unwrap_or_default(), &mut signals, &mut monitor, &mut nodes).await;
+    stop(&mut nodes).await;
+    result.map(|()| ExitCode::SUCCESS)
+}
+
+/// Fails if a port is in use. Otherwise, another cluster there could be taken for this one.
+fn check_ports(base_port: u16) -> Result<(), Failure> {
+    let addresses = (1..=NODES).flat_map(|id| [client_address(base_port, id), peer_address(base_port, id)]);
+    for address in addresses {
+        std::net::TcpListener::bind(&address).map_err(|error| {
+            let remedy = "choose other ports with --base-port, or stop what uses them";
+            Failure::NotDone(format!("cannot listen on {address}: {error}; {remedy}"))
+        })?;
+    }
+    Ok(())
+}
+
+/// Starts the nodes and watches them until this process is told to stop.
+async fn run(
+    args: &LocalArgs,
+    log_format: LogFormat,
+    signals: &mut StopSignals,
+    monitor: &mut ClusterMonitor,
+    nodes: &mut Vec<Node>,
+) -> Result<(), Failure> {
+    check_ports(args.base_port)?;
+    for id in 1..=NODES {
+        nodes.push(start(args, log_format, id)?);
+    }
+    loop {
+        tokio::select! {
+            biased;
+            () = signals.next() => {
+                println!("stopping");
+                return Ok(());
+            }
+            (id, status) = next_exit(nodes) => {
+                println!("node n{id} exited: {status}");
+                let config = config_path(args, id);
+                let reason = if status.code() > Some(0) { last_log_line(&config) } else { String::new() };
+                if !monitor.is_ready && !status.success() {
+                    return Err(Failure::NotDone(format!("node n{id} did not start: {reason}")));
+                }
+                if status.success() {
+                    monitor.exited.push((id, RealClock.now(), restart_command(&config)));
+                    continue;
+                }
+                if !reason.is_empty() {
+                    println!("{reason}");
+                }
+                println!("start n{id} again: {}", restart_command(&config));
+            }
+            () = monitor.poll() => {
+                // The nodes may run although their first processes have exited, because users started them again.
+                let is_silent = RealClock.now().since(monitor.answered_at) > SILENCE_MAX;
+                if is_silent && monitor.exited.is_empty() && !nodes.iter().any(|node| node.is_running) {
+                    let message = "no node is running any more; start them all with `raftkv local`";
+                    return Err(Failure::NotDone(message.to_owned()));
+                }
+            }
+        }
+    }
+}

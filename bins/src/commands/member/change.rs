@@ -1,0 +1,260 @@
+//! A membership change, step by step: read the membership, check the quorum, change, read again.
+//!
+//! Every command first reads the current membership and does only what is missing. An interrupted command, or one whose
+//! outcome is unknown, can therefore be run again.
+
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use kv::client::{Client, ClientError};
+use kv::dry_run::{Danger, DryRun};
+use kv::wire::Membership;
+use raft::clock::{self, Clock, Monotonic, RealClock};
+use raft::core::{Change, NodeId, Reason};
+use serde_json::Value;
+
+use super::view::{View, dry_run_json, dry_run_text};
+use crate::cli::{ChangeArgs, GlobalArgs};
+use crate::commands::{client, process_seed};
+use crate::failure::Failure;
+use crate::output::{print, print_json};
+
+/// How often to ask for the membership while waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A learner has caught up when a round takes at most this long (§4.2.1).
+const ROUND_MAX: Duration = Duration::from_secs(1);
+
+/// A running change.
+pub(super) struct Changing {
+    pub(super) client: Client,
+    dry_run_only: bool,
+    force: bool,
+    json: bool,
+    timeout: Duration,
+    /// The dry run, for the answer in JSON.
+    dry_run: Option<DryRun>,
+}
+
+/// Whether to continue after the dry run.
+pub(super) enum Verdict {
+    Go,
+    /// Only the dry run was requested.
+    Stop {
+        safe: bool,
+    },
+}
+
+impl Changing {
+    pub(super) fn new(args: &ChangeArgs, global: &GlobalArgs) -> Result<Self, Failure> {
+        Ok(Self {
+            client: client(global, process_seed())?,
+            dry_run_only: args.dry_run,
+            force: args.force,
+            json: global.json,
+            timeout: global.timeout,
+            dry_run: None,
+        })
+    }
+
+    /// The membership, once no change is in progress. A removed leader answers until it has transferred the leadership,
+    /// and knows less than the next one will.
+    pub(super) async fn settled_view(&self) -> Result<View, Failure> {
+        let deadline = RealClock.now() + self.timeout;
+        loop {
+            let view = View::of(&self.client).await?;
+            if view.is_settled() || RealClock.now() >= deadline {
+                return Ok(view);
+            }
+            clock::sleep(&RealClock, POLL_INTERVAL).await;
+        }
+    }
+
+    /// Prints how `changes` affect the quorum, and refuses those that would stop the cluster.
+    pub(super) fn plan(
+        &mut self,
+        view: &View,
+        changes: &[Change],
+        also_answers: Option<NodeId>,
+    ) -> Result<Verdict, Failure> {
+        let mut answering = view.answering();
+        answering.extend(also_answers);
+        let dry_run = DryRun::new(&view.membership.configuration, changes, &answering);
+        let danger = dry_run.danger();
+        if !self.json && dry_run.changes_voters() {
+            let text = dry_run_text(&dry_run);
+            print(text.trim_end().as_bytes())?;
+        }
+        self.dry_run = Some(dry_run);
+        if self.dry_run_only {
+            if let Some(danger) = &danger {
+                eprintln!("raftkv: this would be refused: {danger}");
+            }
+            return Ok(Verdict::Stop { safe: danger.is_none() });
+        }
+        match danger {
+            Some(danger) if !self.force => Err(refused(&danger)),
+            Some(danger) => {
+                eprintln!("raftkv: forced, although {danger}");
+                Ok(Verdict::Go)
+            }
+            None => Ok(Verdict::Go),
+        }
+    }
+
+    /// Checks again before the change: other members may have failed while the new one caught up.
+    pub(super) fn check(&self, view: &View, changes: &[Change]) -> Result<(), Failure> {
+        let dry_run = DryRun::new(&view.membership.configuration, changes, &view.answering());
+        match dry_run.danger() {
+            Some(danger) if !self.force => Err(refused(&danger)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes the change, based on `view`. If its outcome is unknown, reads the membership until `made` holds.
+    pub(super) async fn make(
+        &self,
+        view: &View,
+        changes: Vec<Change>,
+        made: impl Fn(&View) -> bool,
+    ) -> Result<(), Failure> {
+        let result = self.client.change_members(changes, Some(view.membership.index)).await;
+        self.made(result, made).await
+    }
+
+    /// Resolves the outcome of a change.
+    pub(super) async fn made(
+        &self,
+        result: Result<Membership, ClientError>,
+        made: impl Fn(&View) -> bool,
+    ) -> Result<(), Failure> {
+        let Err(error) = result else { return Ok(()) };
+        if !matches!(error, ClientError::Unknown(_)) {
+            return Err(error.into());
+        }
+        let deadline = RealClock.now() + self.timeout;
+        while RealClock.now() < deadline {
+            if let Ok(view) = View::of(&self.client).await
+                && view.membership.is_settled()
+                && made(&view)
+            {
+                return Ok(());
+            }
+            clock::sleep(&RealClock, POLL_INTERVAL).await;
+        }
+        Err(error.into())
+    }
+
+    /// Reads the membership repeatedly until `done` holds. `None` after `wait`.
+    async fn wait(
+        &self,
+        id: NodeId,
+        wait: Duration,
+        mut done: impl FnMut(&View) -> bool,
+    ) -> Result<Option<View>, Failure> {
+        let deadline = RealClock.now() + wait;
+        let progress = progress(id);
+        let result = loop {
+            match View::of(&self.client).await {
+                Ok(view) if done(&view) => break Some(view),
+                Ok(view) => {
+                    progress.set_length(view.leader.last);
+                    progress.set_position(view.matched(id).unwrap_or(0));
+                }
+                // The leader may be changing.
+                Err(error) => progress.set_message(error.to_string()),
+            }
+            if RealClock.now() >= deadline {
+                break None;
+            }
+            clock::sleep(&RealClock, POLL_INTERVAL).await;
+        };
+        progress.finish_and_clear();
+        Ok(result)
+    }
+
+    /// Waits until the leader has made `id` a voter.
+    pub(super) async fn wait_for_vote(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
+        self.wait(id, wait, |view| {
+            view.membership.is_settled() && view.membership.configuration.voters.contains(&id)
+        })
+        .await
+    }
+
+    /// Waits until `id` has caught up (§4.2.1).
+    pub(super) async fn wait_for_log(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
+        let mut rounds = Rounds::default();
+        self.wait(id, wait, |view| {
+            let quick = rounds.is_quick(view.matched(id), view.leader.last, RealClock.now());
+            quick && view.membership.is_settled() && view.answering().contains(&id)
+        })
+        .await
+    }
+
+    /// Prints what was done.
+    pub(super) async fn print_done(&self, text: &str) -> Result<(), Failure> {
+        if !self.json {
+            return print(text.as_bytes());
+        }
+        // The change is done, even if the new membership cannot be read.
+        let mut answer = self.settled_view().await.map_or(Value::Null, |view| view.json());
+        if !answer.is_object() {
+            answer = serde_json::json!({});
+        }
+        answer["done"] = text.into();
+        if let Some(dry_run) = &self.dry_run {
+            answer["dry_run"] = dry_run_json(dry_run);
+        }
+        print_json(&answer)
+    }
+
+    /// Prints the result of a dry run.
+    pub(super) fn print_plan(&self) -> Result<(), Failure> {
+        match &self.dry_run {
+            Some(dry_run) if self.json => {
+                print_json(&serde_json::json!({ "dry_run": dry_run_json(dry_run) }))
+            }
+            Some(dry_run) if !dry_run.changes_voters() => print(b"the voters do not change"),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn refused(danger: &Danger) -> Failure {
+    Failure::NotDone(format!("refused: {danger} (--force skips this check)"))
+}
+
+/// Rounds in which a learner catches up (§4.2.1): each ends when the learner reaches the end that the log had at its
+/// start.
+#[derive(Default)]
+pub(super) struct Rounds {
+    /// The last index of the current round, and when it began.
+    round: Option<(u64, Monotonic)>,
+}
+
+impl Rounds {
+    /// Whether a round that was quick enough has just ended. The learner holds the log up to `matched`; the leader's
+    /// ends at `last`.
+    pub(super) fn is_quick(&mut self, matched: Option<u64>, last: u64, now: Monotonic) -> bool {
+        let (end, begun) = *self.round.get_or_insert((last, now));
+        if matched.is_none_or(|matched| matched < end) {
+            return false;
+        }
+        self.round = Some((last, now));
+        now.since(begun) <= ROUND_MAX
+    }
+}
+
+/// A progress bar on stderr, if that is a terminal.
+fn progress(id: NodeId) -> ProgressBar {
+    let bar = ProgressBar::no_length();
+    let template = format!("member {} has {{human_pos}} of {{human_len}} entries {{msg}}", id.0);
+    if let Ok(style) = ProgressStyle::with_template(&template) {
+        bar.set_style(style);
+    }
+    bar
+}
+
+/// Whether the change was refused because nothing would change.
+pub(super) fn is_nothing(error: &ClientError) -> bool {
+    error.reason().raft() == Some(&Reason::NothingToChange)
+}

@@ -1,0 +1,330 @@
+//! `raftkv member` and `raftkv leader`: membership, leadership and lease-based reads.
+//!
+//! | file | content |
+//! |---|---|
+//! | `view.rs` | the cluster as its leader sees it |
+//! | `change.rs` | a membership change, step by step |
+//!
+//! Changes are safe by default. A new node must answer at its address before anything changes, joins as a learner, and
+//! votes once it has caught up. Every change of voters prints how many may fail before and after it, and is refused if
+//! too few of the new voters answer. Each change names the configuration that it is based on, so that one of two
+//! concurrent operators is refused. All commands can be repeated: they do only what is missing.
+
+mod change;
+mod view;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use kv::client::NewMember;
+use kv::wire::{Contact, MemberRole};
+use raft::core::{Change, Lease, Member, NodeId, Reason};
+use serde_json::json;
+
+use crate::cli::{
+    AddArgs, GlobalArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
+    MemberCommand, MemberIdArgs, PromoteArgs, ReplaceArgs, UpdateArgs,
+};
+use crate::commands::{client, process_seed, yes_if};
+use crate::config::{Addresses, MemberFlag};
+use crate::failure::Failure;
+use crate::output::json::json_id;
+use crate::output::{print, print_json};
+
+use change::{Changing, Verdict, is_nothing};
+use view::{View, client_address};
+
+pub(crate) use view::{lease_json, lease_text};
+
+pub(crate) async fn member(args: MemberArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    match args.command {
+        MemberCommand::List => list(global).await,
+        MemberCommand::Add(args) => add(args, global).await,
+        MemberCommand::Promote(args) => promote(args, global).await,
+        MemberCommand::Demote(args) => demote(args, global).await,
+        MemberCommand::Remove(args) => remove(args, global).await,
+        MemberCommand::Replace(args) => replace(args, global).await,
+        MemberCommand::Update(args) => update(args, global).await,
+    }
+}
+
+async fn list(global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let view = View::of(&client(global, process_seed())?).await?;
+    if global.json {
+        print_json(&view.json())?;
+    } else {
+        print(view.table().trim_end().as_bytes())?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn refused(reason: Reason) -> Failure {
+    Failure::NotDone(reason.to_string())
+}
+
+/// Whether the cluster lists the member at these addresses.
+fn is_same(member: Option<&Member>, addresses: &Addresses) -> bool {
+    member
+        .is_some_and(|member| member.address == addresses.peer && client_address(member) == addresses.client)
+}
+
+/// The error for a new member that has not caught up in time.
+fn still_behind(id: NodeId, what_then: &str) -> Failure {
+    Failure::Negative(format!("member {} has not caught up yet; {what_then}", id.0))
+}
+
+/// Adds a learner unless it is a member already. Returns the view afterwards.
+async fn add_learner(
+    changing: &Changing,
+    view: View,
+    new: &MemberFlag,
+    joining: bool,
+) -> Result<View, Failure> {
+    let MemberFlag { id, addresses } = new;
+    let id = NodeId(*id);
+    if view.role(id).is_some() {
+        return Ok(view);
+    }
+    let (peer, client) = (addresses.peer.clone(), addresses.client.clone());
+    let member = NewMember { id, peer, client, joining };
+    let result = changing.client.add_member(member, Some(view.membership.index)).await;
+    changing.made(result, |view| view.role(id).is_some()).await?;
+    changing.settled_view().await
+}
+
+/// Refuses a new member whose id is or was used by another.
+fn check_new(view: &View, new: &MemberFlag) -> Result<(), Failure> {
+    let id = NodeId(new.id);
+    if view.is_removed(id) {
+        return Err(refused(Reason::IdUsed(id)));
+    }
+    if view.role(id).is_some() && !is_same(view.member(id), &new.addresses) {
+        return Err(refused(Reason::AlreadyMember(id)));
+    }
+    Ok(())
+}
+
+async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let id = NodeId(args.member.id);
+    let mut changing = Changing::new(&args.change, global)?;
+    let view = changing.settled_view().await?;
+    check_new(&view, &args.member)?;
+    if view.role(id).is_none() {
+        let member = Member::default();
+        let changes = [Change::AddLearner { id, member, joining: !args.learner }];
+        if let Verdict::Stop { safe } = changing.plan(&view, &changes, Some(id))? {
+            changing.print_plan()?;
+            return Ok(yes_if(safe));
+        }
+    }
+    let view = add_learner(&changing, view, &args.member, !args.learner).await?;
+    match view.role(id) {
+        Some(MemberRole::Joining) => {}
+        Some(MemberRole::Learner) => {
+            changing.print_done(&format!("member {} is a learner", id.0)).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        _ => {
+            changing.print_done(&format!("member {} is a voter", id.0)).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+    if args.wait.wait == Duration::ZERO {
+        changing.print_done(&format!("member {} is joining", id.0)).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    match changing.wait_for_vote(id, args.wait.wait).await? {
+        Some(_) => {
+            changing.print_done(&format!("member {} is a voter", id.0)).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+        None => Err(still_behind(id, "it becomes a voter as soon as it has")),
+    }
+}
+
+async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let id = NodeId(args.id);
+    let mut changing = Changing::new(&args.change, global)?;
+    let mut view = changing.settled_view().await?;
+    match view.role(id) {
+        None => return Err(refused(Reason::NotMember(id))),
+        Some(MemberRole::Voter) => return Err(refused(Reason::AlreadyVoter(id))),
+        Some(_) => {}
+    }
+    let changes = vec![Change::Promote(id)];
+    if let Verdict::Stop { safe } = changing.plan(&view, &changes, None)? {
+        changing.print_plan()?;
+        return Ok(yes_if(safe));
+    }
+    if !args.change.force {
+        match changing.wait_for_log(id, args.wait.wait).await? {
+            Some(later) => view = later,
+            None => return Err(still_behind(id, "run the command again later")),
+        }
+        changing.check(&view, &changes)?;
+    }
+    if view.role(id) != Some(MemberRole::Voter) {
+        let made = |view: &View| view.role(id) == Some(MemberRole::Voter);
+        changing.make(&view, changes, made).await?;
+    }
+    changing.print_done(&format!("member {} is a voter", id.0)).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn demote(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let id = NodeId(args.id);
+    let mut changing = Changing::new(&args.change, global)?;
+    let view = changing.settled_view().await?;
+    match view.role(id) {
+        None => return Err(refused(Reason::NotMember(id))),
+        Some(MemberRole::Learner) => {
+            changing.print_done(&format!("member {} is a learner already", id.0)).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        Some(_) => {}
+    }
+    let changes = vec![Change::Demote(id)];
+    if let Verdict::Stop { safe } = changing.plan(&view, &changes, None)? {
+        changing.print_plan()?;
+        return Ok(yes_if(safe));
+    }
+    changing.make(&view, changes, |view| view.role(id) == Some(MemberRole::Learner)).await?;
+    changing.print_done(&format!("member {} is a learner", id.0)).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn remove(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let id = NodeId(args.id);
+    let mut changing = Changing::new(&args.change, global)?;
+    let view = changing.settled_view().await?;
+    if view.role(id).is_none() {
+        if view.is_removed(id) {
+            changing.print_done(&format!("member {} is removed already", id.0)).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        return Err(refused(Reason::NotMember(id)));
+    }
+    let changes = vec![Change::Remove(id)];
+    if let Verdict::Stop { safe } = changing.plan(&view, &changes, None)? {
+        changing.print_plan()?;
+        return Ok(yes_if(safe));
+    }
+    changing.make(&view, changes, |view| view.role(id).is_none()).await?;
+    changing.print_done(&format!("member {} is removed", id.0)).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let (old, new) = (NodeId(args.old), NodeId(args.new.id));
+    if old == new {
+        return Err(Failure::NotDone("the new member needs a new id: ids are never reused".to_owned()));
+    }
+    let mut changing = Changing::new(&args.change, global)?;
+    let view = changing.settled_view().await?;
+    check_new(&view, &args.new)?;
+    let done = format!("member {} replaced member {}", new.0, old.0);
+    match (view.role(old), view.role(new)) {
+        (None, Some(MemberRole::Voter | MemberRole::Learner)) if view.is_removed(old) => {
+            changing.print_done(&done).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        (None, _) => return Err(refused(Reason::NotMember(old))),
+        _ => {}
+    }
+    if let Verdict::Stop { safe } = changing.plan(&view, &steps(&view, old, new), Some(new))? {
+        changing.print_plan()?;
+        return Ok(yes_if(safe));
+    }
+    // It stays a learner until it replaces the old member in one change.
+    let view = add_learner(&changing, view, &args.new, false).await?;
+    let view = match view.role(new) {
+        Some(MemberRole::Voter) => view,
+        _ => match changing.wait_for_log(new, args.wait.wait).await? {
+            Some(view) => view,
+            None => return Err(still_behind(new, "run the command again later")),
+        },
+    };
+    let changes = steps(&view, old, new);
+    changing.check(&view, &changes)?;
+    let made = |view: &View| view.role(old).is_none() && view.role(new).is_some();
+    changing.make(&view, changes, made).await?;
+    changing.print_done(&done).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The changes that replace `old` by `new`, which takes the role of `old`.
+fn steps(view: &View, old: NodeId, new: NodeId) -> Vec<Change> {
+    let mut steps = vec![Change::Remove(old)];
+    if view.role(old) == Some(MemberRole::Voter) && view.role(new) != Some(MemberRole::Voter) {
+        steps.push(Change::Promote(new));
+    }
+    steps
+}
+
+async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let MemberFlag { id, addresses } = args.member;
+    let id = NodeId(id);
+    let client = client(global, process_seed())?;
+    let view = View::of(&client).await?;
+    let (Some(_), Some(known)) = (view.role(id), view.member(id)) else {
+        return Err(refused(Reason::NotMember(id)));
+    };
+    if !is_same(Some(known), &addresses) {
+        let member = Member {
+            incarnation: known.incarnation,
+            address: addresses.peer.clone(),
+            context: Contact { client: addresses.client.clone(), ..Contact::of(known) }.to_context(),
+        };
+        let changes = vec![Change::Update { id, member }];
+        client.change_members(changes, Some(view.membership.index)).await?;
+    }
+    if global.json {
+        print_json(&View::of(&client).await?.json())?;
+    } else {
+        let Addresses { peer, client } = addresses;
+        print(format!("member {} serves peers at {peer} and clients at {client}", id.0).as_bytes())?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn leader(args: LeaderArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let args = match args.command {
+        LeaderCommand::Transfer(args) => args,
+        LeaderCommand::Lease(args) => return lease(args, global).await,
+    };
+    let client = client(global, process_seed())?;
+    let leader = client.transfer_leader(args.to.map(NodeId)).await?;
+    if global.json {
+        print_json(&json!({ "leader": json_id(leader.0) }))?;
+    } else {
+        print(format!("member {} leads", leader.0).as_bytes())?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn lease(args: LeaderLeaseArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let client = client(global, process_seed())?;
+    let changed = match args.command {
+        LeaderLeaseCommand::Show => client.membership().await,
+        LeaderLeaseCommand::Off => client.set_lease(None).await,
+        LeaderLeaseCommand::On(on) => {
+            let lease = Lease { duration_ms: on.duration_ms, drift_ppm: on.drift_ppm };
+            client.set_lease(Some(lease)).await
+        }
+    };
+    let membership = match changed {
+        // The setting was the same before.
+        Err(error) if is_nothing(&error) => client.membership().await?,
+        changed => changed?,
+    };
+    let lease = membership.configuration.lease;
+    if global.json {
+        print_json(&json!({ "lease": lease_json(lease) }))?;
+    } else {
+        print(lease_text(lease).as_bytes())?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests;

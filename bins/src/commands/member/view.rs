@@ -1,0 +1,217 @@
+//! The cluster as its leader sees it, as a table and as JSON.
+
+use std::collections::BTreeSet;
+
+use kv::client::{Client, ClientError};
+use kv::dry_run::{DryRun, QuorumState};
+use kv::wire::{Addresses, Contact, MemberRole, Membership, NodeReport};
+use raft::core::{Lease, Member, NodeId};
+use serde_json::{Value, json};
+
+use crate::output::json::json_id;
+use crate::output::table::aligned;
+
+/// The configuration in force, and what the leader knows of the members.
+#[derive(Clone, Debug, Default)]
+pub(super) struct View {
+    pub(super) membership: Membership,
+    pub(super) leader: NodeReport,
+}
+
+impl View {
+    pub(super) async fn of(client: &Client) -> Result<Self, ClientError> {
+        // In this order, the leader's status covers every member of the configuration.
+        let membership = client.membership().await?;
+        Ok(Self { membership, leader: client.leader_status().await? })
+    }
+
+    /// Whether neither a membership change nor a leadership transfer is in progress.
+    pub(super) fn is_settled(&self) -> bool {
+        let stays_leader = self.membership.configuration.is_voter(NodeId(self.leader.id));
+        self.membership.is_settled() && stays_leader && self.leader.transferring.is_none()
+    }
+
+    pub(super) fn role(&self, id: NodeId) -> Option<MemberRole> {
+        MemberRole::of(id, &self.membership.configuration)
+    }
+
+    pub(super) fn member(&self, id: NodeId) -> Option<&Member> {
+        self.membership.configuration.nodes.get(&id)
+    }
+
+    pub(super) fn is_removed(&self, id: NodeId) -> bool {
+        self.membership.configuration.removed.contains(&id)
+    }
+
+    /// The members that answer the leader, including itself.
+    pub(super) fn answering(&self) -> BTreeSet<NodeId> {
+        let peers = self.leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id);
+        peers.chain([self.leader.id]).map(NodeId).collect()
+    }
+
+    /// The last entry that `id` is known to hold. A new leader learns it from the member's first answer.
+    pub(super) fn matched(&self, id: NodeId) -> Option<u64> {
+        if self.leader.id == id.0 {
+            return Some(self.leader.last);
+        }
+        self.leader
+            .peers
+            .iter()
+            .find(|peer| peer.id == id.0)
+            .map(|peer| peer.matched)
+            .filter(|matched| *matched > 0)
+    }
+
+    /// Whether `id` answers the leader. `None` if a new leader has not heard from it yet.
+    fn answers(&self, id: NodeId) -> Option<bool> {
+        let answers = self.answering().contains(&id);
+        let is_new = self.role(id) == Some(MemberRole::Voter) && self.matched(id).is_none();
+        (!answers || !is_new).then_some(answers)
+    }
+
+    /// The addresses at which the leader reaches `id`. The leader's configuration file overrides the cluster's list.
+    fn addresses(&self, id: NodeId) -> Addresses {
+        self.membership.overrides.get(&id).cloned().unwrap_or_else(|| self.listed(id))
+    }
+
+    /// The addresses of `id` in the cluster's list.
+    fn listed(&self, id: NodeId) -> Addresses {
+        let member = self.member(id).cloned().unwrap_or_default();
+        Addresses { client: client_address(&member), peer: member.address }
+    }
+
+    pub(super) fn table(&self) -> String {
+        let header = ["id", "role", "peer", "client", "answers", "log"].map(String::from);
+        let mut rows = vec![header.to_vec()];
+        let known = |text: String| if text.is_empty() { "unknown".to_owned() } else { text };
+        for id in self.membership.configuration.members() {
+            let role = self.role(id).map_or("unknown", MemberRole::name);
+            let Addresses { peer, client } = self.addresses(id);
+            let log = match self.matched(id) {
+                None => "unknown".to_owned(),
+                Some(matched) if matched >= self.leader.last => matched.to_string(),
+                Some(matched) => format!("{matched} of {}", self.leader.last),
+            };
+            rows.push(vec![
+                id.0.to_string(),
+                if self.leader.id == id.0 { format!("{role}, leader") } else { role.to_owned() },
+                known(peer),
+                known(client),
+                self.answers(id).map_or("unknown", |answers| if answers { "yes" } else { "no" }).to_owned(),
+                log,
+            ]);
+        }
+        let mut text = aligned(&rows);
+        for line in self.remarks() {
+            text.push_str(&line);
+            text.push('\n');
+        }
+        text
+    }
+
+    /// Notes about unusual states.
+    fn remarks(&self) -> Vec<String> {
+        let mut remarks = Vec::new();
+        let configuration = &self.membership.configuration;
+        if configuration.is_joint() {
+            remarks.push(format!("the voters are being changed: {}", self.quorum()));
+        } else if !self.membership.committed {
+            remarks.push("the newest change is not committed yet".to_owned());
+        }
+        if let Some(to) = self.leader.transferring {
+            remarks.push(format!("leadership is being transferred to {to}"));
+        }
+        for (&id, Addresses { peer, client }) in &self.membership.overrides {
+            let listed = self.listed(id);
+            remarks.push(format!(
+                "member {id} has {peer},{client} in the leader's configuration file and {},{} in the cluster's list: \
+                 correct the file, or run raftkv member update {id}={peer},{client}",
+                listed.peer,
+                listed.client,
+                id = id.0
+            ));
+        }
+        if let Some(lease) = configuration.lease {
+            remarks.push(format!("reads by lease: {}", lease_text(Some(lease))));
+        }
+        remarks
+    }
+
+    fn quorum(&self) -> QuorumState {
+        QuorumState::of(&self.membership.configuration, &self.answering())
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let configuration = &self.membership.configuration;
+        let members = configuration.members().into_iter().map(|id| {
+            let Addresses { peer, client } = self.addresses(id);
+            json!({
+                "id": json_id(id.0),
+                "role": self.role(id).map(MemberRole::name),
+                "leader": self.leader.id == id.0,
+                "peer": peer,
+                "client": client,
+                "incarnation": format!("{:016x}", self.member(id).map_or(0, |member| member.incarnation)),
+                "answers": self.answers(id),
+                "matched": self.matched(id),
+            })
+        });
+        json!({
+            "index": self.membership.index,
+            "committed": self.membership.committed,
+            "joint": configuration.is_joint(),
+            "members": members.collect::<Value>(),
+            "removed": configuration.removed.iter().map(|id| json_id(id.0)).collect::<Value>(),
+            "lease": lease_json(configuration.lease),
+            "leader": json_id(self.leader.id),
+            "transferring": self.leader.transferring.map(json_id),
+            "last": self.leader.last,
+            "may_fail": self.quorum().may_fail(),
+        })
+    }
+}
+
+/// A member's client address.
+pub(super) fn client_address(member: &Member) -> String {
+    Contact::of(member).client
+}
+
+pub(crate) fn lease_text(lease: Option<Lease>) -> String {
+    match lease {
+        None => "off".to_owned(),
+        Some(Lease { duration_ms, drift_ppm }) => {
+            format!(
+                "on, with leases of {duration_ms} ms; safe if no clock runs more than {drift_ppm} millionths faster than another"
+            )
+        }
+    }
+}
+
+pub(crate) fn lease_json(lease: Option<Lease>) -> Value {
+    lease.map_or(Value::Null, |l| json!({ "duration_ms": l.duration_ms, "drift_ppm": l.drift_ppm }))
+}
+
+/// The dry run as text.
+pub(super) fn dry_run_text(dry_run: &DryRun) -> String {
+    let mut text = format!("now:        {}\nafterwards: {}\n", dry_run.before, dry_run.after);
+    if dry_run.tolerates_less() {
+        text.push_str("with all voters up, the cluster tolerates fewer failures than before\n");
+    }
+    text
+}
+
+pub(super) fn dry_run_json(dry_run: &DryRun) -> Value {
+    let quorum = |quorum: &QuorumState| {
+        json!({
+            "voters": quorum.voters.iter().map(|id| json_id(id.0)).collect::<Value>(),
+            "needed": quorum.needed(),
+            "answering": quorum.answering.iter().map(|id| json_id(id.0)).collect::<Value>(),
+            "may_fail": quorum.may_fail(),
+        })
+    };
+    json!({
+        "before": quorum(&dry_run.before),
+        "after": quorum(&dry_run.after),
+        "danger": dry_run.danger().map(|danger| danger.to_string()),
+    })
+}

@@ -1,0 +1,296 @@
+//! `raftkv status`: the state of every node, as it reports it.
+
+use std::process::ExitCode;
+
+use kv::client::{ClientError, ClientReason};
+use kv::wire::{NodeReport, PeerReport};
+use raft::core::{RoleName, Space};
+use serde_json::{Value, json};
+
+use crate::cli::GlobalArgs;
+use crate::commands::answers::{Answer, ask_all, leader};
+use crate::commands::diagnosis::{no_leader, nobody_answers};
+use crate::commands::member::{lease_json, lease_text};
+use crate::commands::upgrade::{self, Releases};
+use crate::commands::{client, process_seed, yes_if};
+use crate::failure::Failure;
+use crate::output::json::json_id;
+use crate::output::table::aligned;
+use crate::output::{print, print_json};
+
+pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let client = client(global, process_seed())?;
+    let mut answers = ask_all(&client, &global.endpoints).await;
+    if answers.iter().all(|answer| answer.report.is_err()) {
+        return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
+    }
+    answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
+    let releases = upgrade::releases(&answers, global).await?;
+    if global.json {
+        print_json(&json(&answers, &releases))?;
+    } else {
+        print(table(&answers, &releases).trim_end().as_bytes())?;
+        if leader(&answers).is_none() {
+            print(no_leader(&answers, &client.members().await?).as_bytes())?;
+        }
+    }
+    Ok(yes_if(leader(&answers).is_some() && answers.iter().all(|answer| answer.report.is_ok())))
+}
+
+/// The node's Raft role, or for a follower that does not vote, its role in the configuration.
+fn role(report: &NodeReport) -> &'static str {
+    // A node opens its log before it takes part.
+    if report.log_bytes == 0 {
+        return "starting";
+    }
+    let follows = report.role == RoleName::Follower;
+    if follows && report.joining.contains(&report.id) {
+        return "joining";
+    }
+    if follows && report.learners.contains(&report.id) {
+        return "learner";
+    }
+    report.role.name()
+}
+
+fn json(answers: &[Answer], releases: &Releases) -> Value {
+    let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
+    let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
+    let node = |answer: &Answer| match &answer.report {
+        Err(error) => {
+            json!({ "id": answer.id.map(json_id), "endpoint": answer.endpoint, "error": error.to_string() })
+        }
+        Ok(r) => json!({
+            "endpoint": answer.endpoint,
+            "id": json_id(r.id),
+            "version": r.version,
+            "commit_id": releases.get(&r.id).map(|it| &it.commit),
+            "cluster_version": releases.get(&r.id).map(|it| it.cluster_version),
+            "cluster_version_max": releases.get(&r.id).map(|it| it.cluster_version_max),
+            "role": role(r),
+            "term": r.term,
+            "leader": r.leader.map(json_id),
+            "commit": r.commit,
+            "applied": r.applied,
+            "last": r.last,
+            "damaged": r.damaged,
+            "log_bytes": r.log_bytes,
+            "log_segments": r.log_segments,
+            "snapshot": r.snapshot,
+            "snapshot_bytes": r.snapshot_bytes,
+            "checkpoint": r.checkpoint,
+            "revision": r.revision,
+            "compacted": r.compacted,
+            "disk_bytes": r.disk_bytes,
+            "free_bytes": r.free_bytes,
+            "space": space(r.space),
+            "cpu_us": r.cpu_us,
+            "voters": ids(&r.voters),
+            "voters_outgoing": ids(&r.voters_outgoing),
+            "learners": ids(&r.learners),
+            "joining": ids(&r.joining),
+            "lease": lease_json(r.lease),
+            "transferring": r.transferring.map(json_id),
+            "agreed": r.agreed,
+            "diverged": r.diverged,
+            "peers": r.peers.iter().map(peer).collect::<Value>(),
+        }),
+    };
+    json!({
+        "leader": leader(answers).map(|r| json_id(r.id)),
+        "nodes": answers.iter().map(node).collect::<Value>(),
+    })
+}
+
+fn table(answers: &[Answer], releases: &Releases) -> String {
+    let header = [
+        "node",
+        "endpoint",
+        "role",
+        "term",
+        "commit",
+        "applied",
+        "revision",
+        "log",
+        "snapshot",
+        "disk",
+        "free",
+        "release",
+        "cluster-version",
+    ]
+    .map(String::from);
+    let mut rows = vec![header.to_vec()];
+    for answer in answers {
+        rows.push(match &answer.report {
+            Ok(r) => vec![
+                r.id.to_string(),
+                answer.endpoint.clone(),
+                role(r).to_owned(),
+                r.term.to_string(),
+                r.commit.to_string(),
+                r.applied.to_string(),
+                r.revision.to_string(),
+                size(r.log_bytes),
+                size(r.snapshot_bytes),
+                r.disk_bytes.map_or_else(|| "-".to_owned(), size),
+                r.free_bytes.map_or_else(|| "-".to_owned(), size),
+                releases
+                    .get(&r.id)
+                    .map_or_else(|| r.version.clone(), |it| format!("{}+{}", it.release, it.commit)),
+                releases.get(&r.id).map_or_else(|| "-".to_owned(), |it| it.cluster_version.to_string()),
+            ],
+            Err(error) => vec![
+                answer.id.map_or_else(|| "-".to_owned(), |id| id.to_string()),
+                answer.endpoint.clone(),
+                format!("no answer: {}", cause(error)),
+            ],
+        });
+    }
+    let mut text = aligned(&rows);
+    for report in answers.iter().filter_map(|a| a.report.as_ref().ok()) {
+        if let Some(index) = report.diverged {
+            text.push_str(&format!("node {} found that states differ, first at entry {index}\n", report.id));
+        }
+    }
+    for report in answers.iter().filter_map(|answer| answer.report.as_ref().ok()) {
+        if let Some(index) = report.damaged {
+            text.push_str(&format!(
+                "node {} lost entries up to {index} to disk damage: it cannot become leader until it has fetched \
+                 them again\n",
+                report.id
+            ));
+        }
+        text.extend(short_of_space(report));
+    }
+    for line in leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade::remark(releases))
+    {
+        text.push_str(&line);
+        text.push('\n');
+    }
+    text
+}
+
+/// The cause of an error, without the endpoint.
+fn cause(error: &ClientError) -> String {
+    match error.reason() {
+        ClientReason::Unreachable { reason, .. } | ClientReason::NoAnswer { reason, .. } => reason.clone(),
+        _ => error.to_string(),
+    }
+}
+
+/// The state of a disk's free space, in a word.
+fn space(space: Space) -> &'static str {
+    match space {
+        Space::Ample => "ample",
+        Space::Low => "low",
+        Space::Critical => "critical",
+    }
+}
+
+fn short_of_space(report: &NodeReport) -> Option<String> {
+    let refused = match report.space {
+        Space::Ample => return None,
+        Space::Low => "writes",
+        Space::Critical => "all commands",
+    };
+    let (id, free) = (report.id, report.free_bytes.map_or_else(|| "little".to_owned(), size));
+    Some(format!(
+        "node {id} is short of disk space ({free} free): {refused} are refused until a majority of voters has more\n"
+    ))
+}
+
+/// Notes about unusual states, from the leader's status.
+fn remarks(leader: &NodeReport) -> Vec<String> {
+    let mut remarks = Vec::new();
+    let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+    if !leader.voters_outgoing.is_empty() {
+        let (old, new) = (list(&leader.voters_outgoing), list(&leader.voters));
+        remarks.push(format!("the voters are being changed from {old} to {new}"));
+    }
+    if let Some(to) = leader.transferring {
+        remarks.push(format!("leadership is being transferred to {to}"));
+    }
+    if leader.lease.is_some() {
+        remarks.push(format!("reads by lease: {}", lease_text(leader.lease)));
+    }
+    remarks
+}
+
+/// Bytes with a unit.
+fn size(bytes: u64) -> String {
+    let mut value = bytes as f64;
+    for unit in ["B", "KiB", "MiB", "GiB"] {
+        if value < 1024.0 {
+            return if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") };
+        }
+        value /= 1024.0;
+    }
+    format!("{value:.1} TiB")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn json(answers: &[Answer]) -> Value {
+        super::json(answers, &Releases::new())
+    }
+
+    fn table(answers: &[Answer]) -> String {
+        super::table(answers, &Releases::new())
+    }
+
+    fn report(id: u64, role: RoleName, term: u64) -> Answer {
+        let report = NodeReport { id, role, term, log_bytes: 64 << 20, ..NodeReport::default() };
+        Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }
+    }
+
+    #[test]
+    fn a_deposed_leader_that_does_not_know_it_is_not_shown_as_the_leader() {
+        let answers = [
+            report(1, RoleName::Leader, 3),
+            report(2, RoleName::Leader, 4),
+            report(3, RoleName::Follower, 4),
+        ];
+        assert_eq!(leader(&answers).map(|r| r.id), Some(2));
+        assert_eq!(json(&answers)["leader"], 2);
+        assert!(leader(&answers[2..]).is_none());
+    }
+
+    #[test]
+    fn a_node_without_a_log_yet_is_starting() {
+        let waiting = Answer { id: None, endpoint: "h:1".into(), report: Ok(NodeReport::default()) };
+        assert_eq!(json(&[waiting])["nodes"][0]["role"], "starting");
+    }
+
+    #[test]
+    fn the_table_is_aligned_when_a_node_does_not_answer() {
+        let reason =
+            ClientReason::Unreachable { endpoint: "h:2".into(), reason: "connection refused".into() };
+        let dead = Answer { id: Some(2), endpoint: "h:2".into(), report: Err(reason.into()) };
+        let text = table(&[report(1, RoleName::Leader, 3), dead]);
+        let lines: Vec<_> = text.lines().collect();
+        assert_eq!(lines[0].find("role"), lines[1].find("leader"));
+        assert_eq!(lines[0].find("log "), lines[1].find("64.0 MiB"));
+        assert!(lines[2].contains("h:2       no answer: connection refused"), "{text}");
+    }
+
+    #[test]
+    fn a_full_disk_is_reported() {
+        let mut short = report(2, RoleName::Follower, 3);
+        if let Ok(report) = &mut short.report {
+            (report.space, report.free_bytes) = (Space::Low, Some(5 << 20));
+        }
+        let text = table(&[report(1, RoleName::Leader, 3), short]);
+        assert_eq!(text.lines().count(), 4, "{text}");
+        assert!(text.contains("node 2 is short of disk space (5.0 MiB free): writes are refused"), "{text}");
+    }
+
+    #[test]
+    fn sizes_have_units() {
+        assert_eq!(
+            [0, 1023, 1536, 5 << 20, 3 << 40].map(size),
+            ["0 B", "1023 B", "1.5 KiB", "5.0 MiB", "3.0 TiB"]
+        );
+    }
+}

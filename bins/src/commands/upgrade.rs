@@ -1,0 +1,138 @@
+//! The releases of the members, and `raftkv upgrade`.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clap::{Args, Subcommand};
+use etcd::proto::raftkvpb::upgrade_client::UpgradeClient;
+use etcd::proto::raftkvpb::{FinishRequest, ReleaseRequest, ReleaseResponse};
+use kv::client::{ClientError, ClientReason};
+use kv::version::{ClusterVersion, RELEASE};
+use serde_json::json;
+use tonic::{Code, Request};
+
+use crate::cli::GlobalArgs;
+use crate::commands::answers::{Answer, ask_all};
+use crate::commands::diagnosis::nobody_answers;
+use crate::commands::login::channel;
+use crate::commands::{client, process_seed};
+use crate::failure::Failure;
+use crate::output::{print, print_json};
+
+/// The commit that this program was built from.
+pub(crate) const COMMIT: &str = env!("RAFTKV_COMMIT");
+
+/// What `--version` prints after the program's name.
+pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let (oldest, newest) = (ClusterVersion::OLDEST, ClusterVersion::NEWEST);
+    format!("{RELEASE} (commit {COMMIT}, cluster versions {oldest} to {newest})")
+});
+
+/// The only release without the service that reports releases.
+const SILENT_RELEASE: &str = "0.1.0";
+
+/// How much longer than other commands `finish` waits. The server takes that long to find out that a member is silent.
+const SURVEY_TIME: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeArgs {
+    #[command(subcommand)]
+    command: UpgradeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum UpgradeCommand {
+    /// Raise the cluster version, once all members run the new release; there is no way back afterwards
+    Finish,
+}
+
+/// The release of each node that has answered, by its id.
+pub(crate) type Releases = BTreeMap<u64, ReleaseResponse>;
+
+/// Asks the nodes that have answered for their releases.
+pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<Releases, Failure> {
+    let (mut releases, mut asked) = (Releases::new(), Vec::new());
+    for Answer { endpoint, report, .. } in answers {
+        let Ok(report) = report else { continue };
+        if report.version == SILENT_RELEASE {
+            let version = ClusterVersion::V2.get();
+            let release = ReleaseResponse {
+                release: SILENT_RELEASE.to_owned(),
+                commit: "38be29ae".to_owned(),
+                cluster_version: version,
+                cluster_version_min: version,
+                cluster_version_max: version,
+            };
+            releases.insert(report.id, release);
+        } else {
+            let mut client = UpgradeClient::new(channel(global, endpoint, global.timeout)?);
+            asked.push((report.id, tokio::spawn(async move { client.release(ReleaseRequest {}).await })));
+        }
+    }
+    for (id, answer) in asked {
+        if let Ok(Ok(release)) = answer.await {
+            releases.insert(id, release.into_inner());
+        }
+    }
+    Ok(releases)
+}
+
+/// Says what is left to do, if an upgrade has begun.
+pub(crate) fn remark(releases: &Releases) -> Option<String> {
+    let now = releases.values().map(|release| release.cluster_version).max().filter(|now| *now > 0)?;
+    let newest =
+        releases.values().map(|release| release.cluster_version_max).max().filter(|newest| *newest > now)?;
+    let behind = releases.iter().filter(|(_, release)| release.cluster_version_max < newest);
+    let steps: String = behind.map(|(id, _)| format!("upgrade node {id}, ")).collect();
+    Some(format!("the cluster version is {now}; for version {newest}, {steps}run `raftkv upgrade finish`"))
+}
+
+pub(crate) async fn upgrade(args: UpgradeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let UpgradeCommand::Finish = args.command;
+    let answers = ask_all(&client(global, process_seed())?, &global.endpoints).await;
+    let releases = releases(&answers, global).await?;
+    let supported =
+        |answer: &Answer| Some(releases.get(&answer.report.as_ref().ok()?.id)?.cluster_version_max);
+    let Some(newest) =
+        answers.iter().filter(|answer| supported(answer).is_some()).max_by_key(|it| supported(it))
+    else {
+        return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
+    };
+    if supported(newest) == Some(ClusterVersion::V2.get()) {
+        let old = releases.keys().map(|id| format!("; member {id} runs an older release: upgrade it"));
+        return Err(Failure::NotDone(format!("the cluster version stays 2{}", old.collect::<String>())));
+    }
+    let version = finish(&newest.endpoint, global).await?;
+    if global.json {
+        print_json(&json!({ "cluster_version": version }))?;
+    } else {
+        print(format!("the cluster version is {version}").as_bytes())?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn finish(endpoint: &str, global: &GlobalArgs) -> Result<u32, Failure> {
+    let mut request = Request::new(FinishRequest {});
+    if !global.token.is_empty()
+        && let Ok(token) = URL_SAFE_NO_PAD.encode(&global.token).parse()
+    {
+        request.metadata_mut().insert("token", token);
+    }
+    let channel = channel(global, endpoint, global.timeout.saturating_add(SURVEY_TIME))?;
+    let status = match UpgradeClient::new(channel).finish(request).await {
+        Ok(answer) => return Ok(answer.into_inner().cluster_version),
+        Err(status) => status,
+    };
+    let reason = status.message().to_owned();
+    Err(match status.code() {
+        Code::FailedPrecondition => Failure::NotDone(reason),
+        Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
+            Failure::NotDone(format!("{reason}; give a user with the role `root` with --user or RAFTKV_USER"))
+        }
+        _ => ClientError::Unknown(ClientReason::NoAnswer { endpoint: endpoint.to_owned(), reason }).into(),
+    })
+}

@@ -1,0 +1,319 @@
+//! `raftkv serve`: runs one node.
+
+pub(crate) mod allocator;
+mod member_id;
+mod observer;
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use kv::limits::Limits;
+use kv::server::{Node, NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
+use kv::state_machine::KvOptions;
+use kv::store::{SledOptions, StoreKind};
+use kv::wire::Contact;
+use raft::core::{self, NodeId};
+use raft::net::SharedNet;
+use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
+use raft::wal::WalOptions;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::io::AsyncReadExt;
+
+use crate::cli::{GlobalArgs, ServeArgs};
+use crate::commands::local::StopSignals;
+use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
+use crate::failure::Failure;
+use crate::net::NodeNet;
+use crate::serve::member_id;
+use crate::serve::observer::Measurements;
+use crate::tls::{Credentials, TlsFiles};
+
+const MIB: u64 = 1 << 20;
+
+/// Seeds the node's incarnation and jitter, which must differ between nodes and between starts.
+fn seed() -> Result<u64, Failure> {
+    let mut bytes = [0; 8];
+    let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
+    drawn.map_err(|e| Failure::NotDone(format!("cannot draw a random number: {e}")))?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+fn setup(config: &NodeConfig, seed: u64, nets: &Nets) -> NodeSetup {
+    let (limits, disk) = (&config.limits, &config.disk);
+    let core = core::Config {
+        id: config.id,
+        election_timeout_ticks: config.election_ticks(),
+        heartbeat_ticks: config.heartbeat_ticks(),
+        append_bytes_max: MIB,
+        inflight_messages_max: 256,
+        inflight_bytes_max: 16 * MIB,
+        // The log kept for slow followers, and twice the largest amount of concurrent proposals.
+        log_bytes_max: limits.retain_log_bytes + 2 * limits.proposal_bytes,
+        uncommitted_bytes_max: limits.uncommitted_bytes,
+        unapplied_bytes_max: limits.unapplied_bytes,
+        failover_ticks: config.failover_ticks(),
+        reads_pending_max: limits.reads,
+        seed,
+    };
+    let member = |id: NodeId, addresses: &Addresses| {
+        let name = config.name.clone().filter(|_| id == config.id).unwrap_or_default();
+        let contact = Contact { client: addresses.client.clone(), name };
+        core::Member { context: contact.to_context(), ..core::Member::at(&addresses.peer) }
+    };
+    let members = config.members.iter().map(|(&id, addresses)| (id, member(id, addresses))).collect();
+    let mut raft = NodeOptions::new(core, config.data_dir.clone(), config.peer_listen.clone(), members);
+    raft.join = config.join;
+    // A list of names describes the first start. `etcdctl member update` may have changed an address since.
+    raft.overrides = config.name.is_none();
+    raft.peer.snapshot_bytes_per_second = limits.snapshot_bytes_per_second;
+    raft.scrub_bytes_per_second = limits.scrub_bytes_per_second;
+    raft.retain_log_bytes = limits.retain_log_bytes;
+    raft.checkpoint_bytes = disk.checkpoint_bytes;
+    raft.snapshot_log_bytes = disk.snapshot_log_bytes;
+    raft.snapshot_entries = disk.snapshot_entries;
+    raft.keep_log_bytes = disk.keep_log_bytes;
+    raft.keep_log_ticks = config.keep_log_ticks();
+    raft.tick = TICK;
+    raft.space = SpaceOptions {
+        low_bytes: disk.free_low_bytes,
+        critical_bytes: disk.free_critical_bytes,
+        ballast_bytes: disk.ballast_bytes,
+        ..SpaceOptions::default()
+    };
+    raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max: 1 };
+    let store = config.data_dir.join("store");
+    let StoreChoice::Sled = config.store;
+    let sled = SledOptions { cache_bytes: limits.cache_bytes, ..SledOptions::new(&store) };
+    let kv = KvOptions {
+        dead_bytes_min: 2 * disk.checkpoint_bytes,
+        ..KvOptions::new(store, StoreKind::Sled(sled))
+    };
+    let metrics = etcd::Metrics::default();
+    raft.observer = Some(Arc::new(Measurements::new(metrics.clone())));
+    NodeSetup { raft, kv, server: server(config, nets, metrics) }
+}
+
+fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOptions {
+    let limits = &config.limits;
+    let known = config.members.iter().filter(|(_, addresses)| !addresses.client.is_empty());
+    let clients = known.map(|(&id, addresses)| (id, addresses.client.clone())).collect();
+    let mut server = ServerOptions::new(config.id, config.client_listen.clone(), clients);
+    server.requests = Limits {
+        request_bytes_max: usize::try_from(limits.request_bytes).unwrap_or(usize::MAX),
+        txn_operations_max: limits.txn_operations,
+    };
+    server.limits = ServerLimits {
+        connections_max: limits.connections.min(connections_max()),
+        requests_per_connection_max: limits.requests_per_connection,
+        proposals_max: limits.proposals,
+        proposal_bytes_max: limits.proposal_bytes,
+        reads_max: limits.reads,
+        ..ServerLimits::default()
+    };
+    server.shutdown_timeout = std::time::Duration::from_millis(config.timeouts.shutdown_ms);
+    server.pages_listen = config.metrics_listen.clone();
+    server.net = Some(Arc::clone(&nets.clients));
+    server.auto_compaction = limits.auto_compaction();
+    let options = etcd::Options {
+        peer_scheme: if config.tls.peers.is_some() { "https" } else { "http" },
+        client_scheme: if config.tls.clients.is_some() { "https" } else { "http" },
+        progress_interval: std::time::Duration::from_millis(config.timeouts.watch_progress_ms),
+    };
+    let (front_end, auth) = (etcd::restricted_front_end(options, config.http.clone(), metrics), config.auth);
+    server.front_end = Some(Arc::new(move |api| {
+        api.set_auth_settings(auth);
+        front_end(api)
+    }));
+    let data_dir = config.data_dir.clone();
+    server.process = ProcessMetrics {
+        cpu_us: Some(cpu_us),
+        disk_bytes: Some(Arc::new(move || Some(directory_bytes(&data_dir)))),
+    };
+    server
+}
+
+/// How many files the node itself may need to open, with the connections for metrics. If it cannot open one, it stops.
+const OWN_FILES: u64 = 200;
+
+/// How many client connections this process can have open. Raises its limit on open files as far as it may: by
+/// default, most systems allow 1,024.
+fn connections_max() -> usize {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, ..limit };
+    let files = if setrlimit(Resource::Nofile, raised).is_ok() { raised.current } else { limit.current };
+    let connections = files.map_or(u64::MAX, |files| files.saturating_sub(OWN_FILES).max(1));
+    usize::try_from(connections).unwrap_or(usize::MAX)
+}
+
+/// The node's networks.
+struct Nets {
+    peers: SharedNet,
+    clients: SharedNet,
+}
+
+impl Nets {
+    /// Reads the certificates, and follows changes of their files.
+    fn new(config: &NodeConfig) -> Result<Self, Failure> {
+        let own = config.members.get(&config.id);
+        let net =
+            |files: &Option<TlsFiles>, listen: &str, own: Option<&String>| -> Result<SharedNet, Failure> {
+                let Some(files) = files else { return Ok(Arc::new(NodeNet::default())) };
+                files.prepare(hosts(listen, own)).map_err(Failure::NotDone)?;
+                let credentials = Credentials::load(files.clone()).map_err(Failure::NotDone)?;
+                tokio::spawn(Arc::clone(&credentials).follow());
+                Ok(Arc::new(NodeNet { credentials: Some(credentials) }))
+            };
+        let Tls { clients, peers } = &config.tls;
+        Ok(Self {
+            peers: net(peers, &config.peer_listen, own.map(|own| &own.peer))?,
+            clients: net(clients, &config.client_listen, own.map(|own| &own.client))?,
+        })
+    }
+}
+
+/// The names and addresses by which others may reach this node.
+fn hosts(listen: &str, own: Option<&String>) -> BTreeSet<String> {
+    let addresses = listen_addresses(listen).unwrap_or_default();
+    let addresses = addresses.iter().map(|listen| listen.address).chain(own.map(String::as_str));
+    let hosts = addresses.filter_map(|address| address.rsplit_once(':')).map(|(host, _)| host);
+    let hosts = hosts.chain(["localhost", "127.0.0.1"]).filter(|host| !host.is_empty());
+    hosts.map(|host| host.trim_matches(['[', ']']).to_owned()).collect()
+}
+
+/// CPU time of this process so far.
+pub(crate) fn cpu_us() -> Option<u64> {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    let (secs, nanos) = (u64::try_from(time.tv_sec).ok()?, u64::try_from(time.tv_nsec).ok()?);
+    Some(secs * 1_000_000 + nanos / 1_000)
+}
+
+/// Disk usage of a directory. Files that disappear meanwhile do not count.
+pub(crate) fn directory_bytes(dir: &Path) -> u64 {
+    use std::os::unix::fs::MetadataExt;
+    let mut bytes = 0;
+    let mut open: Vec<PathBuf> = vec![dir.to_owned()];
+    while let Some(dir) = open.pop() {
+        let Ok(entries) = std::fs::read_dir(&dir) else { continue };
+        for entry in entries.flatten() {
+            match entry.metadata() {
+                Ok(meta) if meta.is_dir() => open.push(entry.path()),
+                Ok(meta) => bytes += meta.blocks() * 512,
+                Err(_) => {}
+            }
+        }
+    }
+    bytes
+}
+
+/// The ways in which this process is told to stop.
+struct StopRequest {
+    signals: StopSignals,
+    with_stdin: bool,
+}
+
+impl StopRequest {
+    async fn wait(&mut self) {
+        if !self.with_stdin {
+            return self.signals.next().await;
+        }
+        tokio::select! {
+            biased;
+            () = self.signals.next() => {}
+            () = stdin_ends() => {}
+        }
+    }
+}
+
+async fn stdin_ends() {
+    let mut stdin = tokio::io::stdin();
+    let mut ignored = [0; 64];
+    // An error ends stdin, too.
+    while stdin.read(&mut ignored).await.is_ok_and(|n| n > 0) {}
+}
+
+/// Tells systemd that the node runs, if systemd has started this process. A service of the type `notify` needs it.
+fn notify_ready() -> std::io::Result<()> {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let address = match socket.as_encoded_bytes() {
+        #[cfg(target_os = "linux")]
+        [b'@', name @ ..] => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(&socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
+}
+
+pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    if args.version {
+        // Scripts look for etcd's first line.
+        let versions = format!(
+            "etcd Version: {}\nraftkv Version: {}",
+            etcd::ETCD_VERSION,
+            *crate::commands::upgrade::VERSION
+        );
+        return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
+    }
+    let (args, log_format) = args.with_config_file(global.log_format)?;
+    let member = args.data_dir().map(|dir| member_id::of(&dir)).transpose()?.flatten();
+    let config = args.node_config(log_format, member)?;
+    member_id::expect_no_etcd(&config.data_dir)?;
+    crate::log(config.log_format, &config.log_level);
+    args.etcd.log_flags_without_effect(&config.tls);
+    for address in config.addresses_without_certificates() {
+        tracing::warn!("http://{address} serves keys without TLS, so clients need no certificate there");
+    }
+    let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
+    let nets = Nets::new(&config)?;
+    let config = tokio::select! {
+        biased;
+        () = stop.wait() => return Ok(ExitCode::SUCCESS),
+        config = member_id::settle(config, &nets.peers) => config,
+    };
+    let setup = setup(&config, seed()?, &nets);
+    let environment = Environment { net: nets.peers, ..Environment::real() };
+    tracing::info!(
+        id = config.id.0,
+        clients = %config.client_listen,
+        peers = %config.peer_listen,
+        data_dir = %config.data_dir.display(),
+        version = env!("CARGO_PKG_VERSION"),
+        commit = crate::commands::upgrade::COMMIT,
+        "starting"
+    );
+    let node = tokio::select! {
+        biased;
+        () = stop.wait() => {
+            tracing::info!("stopped before the node was up");
+            return Ok(ExitCode::SUCCESS);
+        }
+        node = Node::start(setup, environment) => node.map_err(|e| Failure::NotDone(e.to_string()))?,
+    };
+    tracing::info!(id = config.id.0, "running");
+    if let Err(error) = notify_ready() {
+        tracing::warn!(%error, "cannot tell systemd that this node is running");
+    }
+    let reason = tokio::select! {
+        biased;
+        reason = node.stopped() => reason,
+        () = stop.wait() => {
+            tracing::info!("shutting down");
+            node.shutdown().await
+        }
+    };
+    match &*reason {
+        StopReason::Shutdown => {
+            tracing::info!("shut down");
+            Ok(ExitCode::SUCCESS)
+        }
+        // Intended: a supervisor must not restart the node.
+        StopReason::Removed => {
+            tracing::warn!("{reason}");
+            Ok(ExitCode::SUCCESS)
+        }
+        StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),
+    }
+}

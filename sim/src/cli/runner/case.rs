@@ -1,0 +1,30 @@
+//! Saves a failing run for debugging: its plan, and a page that shows the run.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::{Run, SeedOrPlan, child};
+use crate::explain::Timeline;
+use crate::explain::page;
+use crate::explain::trace::Print;
+
+/// Writes the page of a run.
+pub fn write_page(path: &Path, run: &Run, timeline: &Timeline) -> Result<(), String> {
+    let page = page::html(timeline, &run.source.to_string(), &child::reproduce(run));
+    std::fs::write(path, page).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Repeats a failing run, and writes its plan and its page to `directory`. Returns the path of the page.
+pub fn write(run: &Run, timeout: Duration, directory: &Path) -> Result<PathBuf, Box<dyn Error>> {
+    std::fs::create_dir_all(directory)?;
+    let name = match &run.source {
+        SeedOrPlan::Seed(seed) => seed.to_string(),
+        SeedOrPlan::Plan(path) => path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
+    };
+    run.plan()?.save(&directory.join(format!("{name}.plan.json")))?;
+    let end = child::run(child::command(run, Print::Everything), timeout, Print::Nothing);
+    let page = directory.join(format!("{name}.html"));
+    write_page(&page, run, &end.timeline())?;
+    Ok(page)
+}

@@ -1,0 +1,116 @@
+//! Upgrades the cluster while the faults go on, as an operator would: one machine at a time, some of them back and forward
+//! again. The operator also asks to finish too early, and tries to go back too late.
+
+use kv::server::UpgradeError;
+
+use super::Nemesis;
+use crate::cluster::releases::Step;
+use crate::cluster::{Cluster, Unsynced};
+use crate::explain::trace::{Event, Source};
+use crate::random::Random;
+use crate::workload::view::KvView;
+
+impl Nemesis {
+    /// Carries out the operator's steps, spread over the first part of the chaos phase.
+    pub fn start_upgrade(&self) {
+        let context = self.cluster.context().clone();
+        let steps = context.releases.steps().to_vec();
+        if steps.is_empty() {
+            return;
+        }
+        let nemesis = self.clone();
+        tokio::spawn(async move {
+            let mut random = Random::stream(context.seed, "upgrade pauses");
+            let pause_ns_max = context.scenario.chaos_ns / steps.len() as u64;
+            for step in steps {
+                context.time.sleep(random.below(pause_ns_max)).await;
+                if nemesis.is_over() {
+                    return;
+                }
+                let down_ns = random.below(pause_ns_max / 2);
+                match step {
+                    Step::Upgrade(node) => nemesis.install(node, false, down_ns).await,
+                    Step::GoBack(node) => nemesis.install(node, true, down_ns).await,
+                    Step::Finish => {
+                        let (cluster, node) =
+                            (nemesis.cluster.clone(), *random.pick(&nemesis.cluster.nodes()));
+                        // The operator does not wait for it, so the next steps race with it.
+                        tokio::spawn(async move { finish(&cluster, node).await });
+                    }
+                }
+            }
+        });
+    }
+
+    /// Installs a release, and restarts the node unless a fault keeps it down.
+    async fn install(&self, node: u8, is_previous: bool, down_ns: u64) {
+        let (cluster, context) = (&self.cluster, self.cluster.context());
+        if !context.releases.install(node, is_previous) {
+            return;
+        }
+        note(
+            cluster,
+            &format!("n{node} gets the {} release", if is_previous { "previous" } else { "current" }),
+        );
+        let (is_up, start) = {
+            let machine = cluster.machine(node);
+            (machine.is_up(), machine.starts())
+        };
+        if !is_up || !cluster.nodes().contains(&node) {
+            return;
+        }
+        cluster.machine(node).shut_down();
+        context.time.sleep(down_ns).await;
+        if cluster.machine(node).starts() == start && !self.is_over() {
+            // Kill the process if it has not stopped yet.
+            cluster.crash(node, false, Unsynced::Lost);
+            cluster.start(node);
+        }
+    }
+
+    /// Upgrades the remaining machines before the cluster is healed, if their peers may refuse them. Otherwise the cluster
+    /// stays mixed.
+    pub fn end_upgrade(&self) {
+        let (cluster, context) = (&self.cluster, self.cluster.context());
+        if !context.releases.is_finished() && !context.invariants.rules().cluster_versions.may_be_marked() {
+            return;
+        }
+        cluster.machines().for_each(|node| _ = context.releases.install(node, false));
+        for node in cluster.nodes() {
+            // The release of a process that is still starting is not known.
+            let is_current = kv_view(cluster, node, |view| view.finish.is_some()) == Some(true);
+            if !is_current && !context.releases.steps().is_empty() {
+                cluster.crash(node, false, Unsynced::Kept);
+            }
+        }
+    }
+}
+
+fn note(cluster: &Cluster, text: &str) {
+    cluster.context().record(Source::Simulation, &Event::Note { text });
+}
+
+fn kv_view<T>(cluster: &Cluster, node: u8, read: impl FnOnce(&KvView) -> T) -> Option<T> {
+    cluster.view(node)?.as_any().downcast_ref().map(read)
+}
+
+/// Asks a node to finish the upgrade. Returns whether it has.
+pub async fn finish(cluster: &Cluster, node: u8) -> bool {
+    let Some(requests) = kv_view(cluster, node, |view| view.finish.clone()).flatten() else { return false };
+    let rules = &cluster.context().invariants;
+    rules.rules().cluster_versions.attempt_began();
+    let (answer, answered) = tokio::sync::oneshot::channel();
+    // If the process has ended, there is no answer.
+    let _ = requests.send(answer);
+    let Ok(result) = answered.await else { return false };
+    if matches!(result, Err(UpgradeError::Refused { .. } | UpgradeError::NotNow(_))) {
+        rules.rules().cluster_versions.attempt_was_refused();
+    }
+    match &result {
+        Ok(version) => {
+            note(cluster, &format!("n{node} has finished the upgrade to cluster version {version}"))
+        }
+        Err(error) => note(cluster, &format!("n{node} has not finished the upgrade: {error}")),
+    }
+    result.is_ok()
+}
