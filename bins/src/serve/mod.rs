@@ -29,7 +29,6 @@ use crate::commands::local::StopSignals;
 use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
 use crate::failure::Failure;
 use crate::net::NodeNet;
-use crate::serve::member_id;
 use crate::serve::observer::Measurements;
 use crate::tls::{Credentials, TlsFiles};
 
