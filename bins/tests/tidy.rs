@@ -164,6 +164,9 @@ fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> {
         &["raftkv_sim", "madsim", "tokio"]
     } else if name.starts_with("kv/src/") {
         &["raftkv_sim", "madsim", "sled::"]
+    } else if name == "kv/etcd/src/lib.rs" {
+        // It leaves HTTP out of the simulator's build.
+        &["raftkv_sim"]
     } else if name.starts_with("kv/etcd/src/") {
         // It only translates, so it needs no access to consensus and storage.
         &["raftkv_sim", "madsim", "sled", "raft::node", "kv::state_machine", "kv::store"]

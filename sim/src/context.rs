@@ -22,6 +22,8 @@ pub struct RunContext {
     pub scenario: Arc<Scenario>,
     /// The release on each machine.
     pub releases: Releases,
+    /// Whether the nodes serve etcd's API. In old plans they do not.
+    pub has_etcd_api: bool,
     /// The seed of all random streams.
     pub seed: u64,
     /// A directory in memory for stores that need a real one.

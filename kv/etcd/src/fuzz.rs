@@ -10,9 +10,9 @@ use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::authority::{PREFACE, repaired};
 pub use crate::database::fuzz::etcd_backups;
 use crate::gateway::{descriptors, from_json, next_message, to_json};
+use crate::http::h2_repair::{PREFACE, repaired};
 
 /// Translates JSON as each of several requests. The result must be a small, valid message that survives the way to JSON
 /// and back.

@@ -8,74 +8,42 @@
 //! server.front_end = Some(etcd::front_end(etcd::Options::default(), etcd::Metrics::default()));
 //! ```
 //!
-//! [`kv::server::Api`](::kv::server::Api) reads and changes the store on any member. This crate adds what only etcd's API has:
-//! HTTP, locks, elections, passwords, metrics and etcd's format for backups.
+//! [`kv::server::Api`] reads and changes the store on any member. This crate adds what only etcd's API has: HTTP, locks,
+//! elections, passwords, metrics and etcd's format for backups.
 //!
-//! | module | content |
-//! |---|---|
-//! | `server`, `http_options`, `authority`, `head_timeout`, `arriving`, `unread`, `joined_writes` | HTTP connections |
-//! | `services`, `codec`, `unary`, `txn_size`, `deadline` | finds the service of a gRPC request, and decodes it |
-//! | `access` | finds the user that sent a request |
-//! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` | the services |
-//! | `health` | the health check that all gRPC services share |
-//! | `upgrade` | raftkv's own service for upgrades |
-//! | `queue` | what locks and elections have in common |
-//! | `gateway`, `websocket` | the services as JSON over HTTP |
-//! | `pages`, `metrics` | `/version`, `/health`, `/metrics` and other pages for operators |
-//! | [`database`] | backups in etcd's format |
-//! | `convert`, `error`, `header` | etcd's messages, errors and ids |
-//! | [`proto`] | the generated messages and clients |
+//! A request arrives in `http`. If it is JSON, `gateway` translates it to gRPC. [`services`] then decides everything about its
+//! answer: access, deadline, limits and result. Requests for health and metrics go to `monitoring` instead. The simulator's
+//! build has the services, but neither HTTP, JSON nor metrics.
+//!
+//! [`proto`] has the generated messages and clients, and [`database`] reads and writes backups in etcd's format.
 
-mod access;
-mod arriving;
-mod auth;
-mod authority;
-mod background;
-mod cluster;
+#![cfg_attr(madsim, allow(dead_code, reason = "some items of the services are only for HTTP and JSON"))]
+
 mod codec;
-mod convert;
 pub mod database;
-mod deadline;
-mod election;
-mod error;
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]
 pub mod fuzz;
+#[cfg(not(madsim))]
 mod gateway;
-mod head_timeout;
-mod header;
-mod health;
-mod http_options;
-mod joined_writes;
-mod kv;
-mod lease;
-mod lock;
-mod maintenance;
-mod metrics;
-mod pages;
-mod passwords;
+#[cfg(not(madsim))]
+mod http;
+mod messages;
+#[cfg(not(madsim))]
+mod monitoring;
 pub mod proto;
-mod queue;
-mod server;
-mod services;
-mod stream;
-mod txn_size;
-mod unary;
-mod unread;
-mod upgrade;
-mod watch;
-mod websocket;
+pub mod services;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use ::kv::server::{FrontEnd, MakeFrontEnd};
-
-pub use http_options::HttpOptions;
-pub use metrics::Metrics;
-pub use upgrade::set_commit;
+#[cfg(not(madsim))]
+pub use self::http::{HttpOptions, front_end, restricted_front_end};
+#[cfg(not(madsim))]
+pub use monitoring::metrics::Metrics;
+pub use services::upgrade::set_commit;
 
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.
 pub const ETCD_VERSION: &str = "3.6.5";
@@ -98,24 +66,10 @@ impl Default for Options {
 }
 
 /// A token from the Auth service, as clients of the store's own protocol
-/// [need it](::kv::client::ClientOptions::token).
+/// [need it](kv::client::ClientOptions::token).
 #[must_use]
 pub fn token(text: &str) -> Bytes {
-    access::bytes(text)
-}
-
-/// Serves the API on a server's client port. Set it as [`front_end`](::kv::server::ServerOptions::front_end).
-#[must_use]
-pub fn front_end(options: Options, metrics: Metrics) -> MakeFrontEnd {
-    restricted_front_end(options, HttpOptions::default(), metrics)
-}
-
-/// Like [`front_end`], with restrictions on what is served besides gRPC.
-#[must_use]
-pub fn restricted_front_end(options: Options, http: HttpOptions, metrics: Metrics) -> MakeFrontEnd {
-    Arc::new(move |api| {
-        Arc::new(server::Server::new(&api, options, http.clone(), metrics.clone())) as Arc<dyn FrontEnd>
-    })
+    services::access::bytes(text)
 }
 
 /// The common name in the certificate of a request's client. A request over TLS has it as an extension.

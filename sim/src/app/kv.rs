@@ -29,6 +29,8 @@ use crate::plan::{Operation, OperationKind};
 use crate::report::Failure;
 use crate::scenario;
 use crate::workload::client::{SimClient, connect};
+use crate::workload::group::ClientGroup;
+use crate::workload::grpc;
 use crate::workload::ledger::Ledger;
 use crate::workload::record::{Outcome, Recorder};
 use crate::workload::view::{FinishRequest, KvView};
@@ -76,6 +78,7 @@ impl App for KvApp {
         let watch_bytes_max = WATCH_BYTES_MAX[usize::from(node) % WATCH_BYTES_MAX.len()];
         server.limits = ServerLimits { proposals_max: 64, watch_bytes_max, ..ServerLimits::default() };
         server.shutdown_timeout = Duration::from_millis(500);
+        server.front_end = context.has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
         let setup = NodeSetup { raft: options, kv, server };
         Box::pin(async move {
             let running = start_release(&context, node, is_store_damaged, setup, environment).await;
@@ -91,12 +94,22 @@ impl App for KvApp {
 
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload> {
         let (recorder, ledger, last_step) = (Recorder::default(), Ledger::default(), Arc::default());
-        Box::new(KvWorkload { setup, recorder, ledger, last_step })
+        let groups = if setup.context.has_etcd_api { groups(&setup, &ledger) } else { Vec::new() };
+        Box::new(KvWorkload { setup, recorder, ledger, groups, last_step })
     }
 
     fn has_previous_release(&self) -> bool {
         true
     }
+
+    fn has_etcd_api(&self) -> bool {
+        true
+    }
+}
+
+/// The further clients of a run.
+fn groups(_setup: &WorkloadSetup, _ledger: &Ledger) -> Vec<Arc<dyn ClientGroup>> {
+    Vec::new()
 }
 
 /// Starts the release that the machine has, and returns the newest cluster version that it supports. If the previous release
@@ -198,6 +211,7 @@ struct KvWorkload {
     setup: WorkloadSetup,
     recorder: Recorder,
     ledger: Ledger,
+    groups: Vec<Arc<dyn ClientGroup>>,
     last_step: Arc<Mutex<LastStep>>,
 }
 
@@ -207,6 +221,8 @@ enum LastStep {
     #[default]
     NotBegun,
     Read,
+    /// The last step of the group with this index.
+    Group(usize),
     OutliveLeases,
     /// Waits until all watches have reported this revision.
     Watch {
@@ -222,6 +238,16 @@ impl KvWorkload {
 
 fn endpoints(nodes: impl IntoIterator<Item = u8>) -> Vec<String> {
     nodes.into_iter().map(|node| format!("n{node}:client")).collect()
+}
+
+/// Those of `nodes` that are in the newest committed configuration.
+fn members(context: &RunContext, nodes: &BTreeSet<u8>) -> Vec<u8> {
+    let configuration = context.invariants.committed_configuration();
+    let is_member = |node: &u8| match &configuration {
+        Some(configuration) => configuration.contains(NodeId(u64::from(*node))),
+        None => *node <= context.scenario.nodes,
+    };
+    nodes.iter().copied().filter(is_member).collect()
 }
 
 impl Workload for KvWorkload {
@@ -240,7 +266,7 @@ impl Workload for KvWorkload {
             let client = self.client(number, endpoints(known), &self.setup.over);
             self.setup.clients.spawn(client.run(operations))
         };
-        operations.into_iter().map(start).collect()
+        operations.into_iter().map(start).chain(self.groups.iter().flat_map(|group| group.begin())).collect()
     }
 
     fn collect(&self) -> Result<(), Failure> {
@@ -253,7 +279,8 @@ impl Workload for KvWorkload {
                 .invariants
                 .check(|rules| rules.cluster_versions.applied(raft.id(), index, version));
         }
-        self.ledger.update(self.setup.context.scenario.machines(), &self.setup.views)
+        self.ledger.update(self.setup.context.scenario.machines(), &self.setup.views)?;
+        self.groups.iter().try_for_each(|group| group.collect())
     }
 
     fn write_through(&self, node: u8) -> JoinHandle<()> {
@@ -277,7 +304,8 @@ impl Workload for KvWorkload {
         let mut client = self.client(1, endpoints.clone(), &over);
         let context = self.setup.context.clone();
         let mut timeout_ns = self.setup.context.scenario.workload.timeout_ns;
-        let last_step = Arc::clone(&self.last_step);
+        let (last_step, groups) = (Arc::clone(&self.last_step), self.groups.clone());
+        let nodes = nodes.clone();
         self.setup.clients.spawn(async move {
             *last_step.lock() = LastStep::Read;
             let mut number = READ_ALL_NUMBER;
@@ -286,6 +314,10 @@ impl Workload for KvWorkload {
                 // On a slow network, an answer with all keys may take longer than the clients' normal timeout.
                 timeout_ns = (timeout_ns * 2).min(READ_ALL_TIMEOUT_NS_MAX);
                 client.set_timeout(timeout_ns);
+            }
+            for (index, group) in groups.iter().enumerate() {
+                *last_step.lock() = LastStep::Group(index);
+                group.finish(members(&context, &nodes)).await;
             }
             *last_step.lock() = LastStep::OutliveLeases;
             client.outlive_leases().await;
@@ -301,6 +333,7 @@ impl Workload for KvWorkload {
         match *self.last_step.lock() {
             LastStep::NotBegun => None,
             LastStep::Read => Some(("reads get no answer", "a client cannot read all keys".to_owned())),
+            LastStep::Group(index) => self.groups[index].waits_for(),
             LastStep::OutliveLeases => {
                 Some(("leases do not end", "a client waits until all leases have ended".to_owned()))
             }
@@ -321,6 +354,7 @@ impl Workload for KvWorkload {
         let rules = &self.setup.context.invariants;
         rules.rules().watches.check(&effects.values)?;
         rules.rules().watches.check_previous(&effects.values, compacted)?;
+        self.groups.iter().try_for_each(|group| group.check(&effects))?;
         self.recorder.check_stale_reads(&effects)?;
         let positions = self.recorder.positions(&effects)?;
         let (by_witness, by_search) = self.recorder.with_history(|history| {

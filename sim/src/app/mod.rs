@@ -44,6 +44,11 @@ pub trait App: Send + Sync + 'static {
     fn has_previous_release(&self) -> bool {
         false
     }
+
+    /// Whether its nodes can serve etcd's API.
+    fn has_etcd_api(&self) -> bool {
+        false
+    }
 }
 
 /// Storage that survives a machine's processes, but is not on its simulated disk.

@@ -19,11 +19,13 @@ pub use fault::{Cut, DamagedFile, Fault, JobWorker, LeaderTrigger, Lost, Step, T
 use crate::scenario::Scenario;
 
 /// The version of the file format.
-pub const FORMAT: u32 = 8;
+pub const FORMAT: u32 = 9;
 /// The oldest format that can be read. It has the same fields.
 const FORMAT_MIN: u32 = 7;
 /// From this format on, the seed of a plan also decides whether the cluster is upgraded.
 pub const FORMAT_WITH_UPGRADES: u32 = 8;
+/// From this format on, the nodes serve etcd's API, and the seed also decides what its clients do.
+pub const FORMAT_WITH_ETCD_API: u32 = 9;
 
 /// A simulated run as data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,7 +33,7 @@ use crate::env::network::Network;
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Print, Source, Trace};
 use crate::faults::Nemesis;
-use crate::plan::{Lost, Operation, Plan};
+use crate::plan::{FORMAT_WITH_ETCD_API, Lost, Operation, Plan};
 use crate::random::{Random, derive};
 use crate::report::{Failure, Report};
 use crate::scenario::StoreKind;
@@ -130,6 +130,7 @@ impl Simulation {
             invariants: Invariants::default(),
             scenario,
             releases: if app.has_previous_release() { Releases::of(plan) } else { Releases::default() },
+            has_etcd_api: app.has_etcd_api() && plan.format >= FORMAT_WITH_ETCD_API,
             seed: plan.seed,
             scratch,
         };

@@ -7,6 +7,10 @@ pub mod record;
 #[cfg(madsim)]
 pub mod client;
 #[cfg(madsim)]
+pub mod group;
+#[cfg(madsim)]
+pub mod grpc;
+#[cfg(madsim)]
 mod lease;
 #[cfg(madsim)]
 pub mod ledger;

@@ -1,52 +1,75 @@
 //! Writes the state of a member as a database.
 
-use std::io::{self, Write};
-
-use kv::backup::Version;
+use kv::backup::{State, StoreError, Version, Versions};
 use kv::server::SavedState;
 use prost::Message;
+use raft::snapshot::SnapshotReader;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-use super::writer::{self, Bucket, Layout, Pages, Tree};
+use super::writer::{Bucket, Layout, Pages, Tree};
 use super::{
     AUTH, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX,
     KEY, LEASE, Lease, META, Role, TERM, User, position,
 };
-use crate::auth::listed;
-use crate::convert;
-use crate::header::signed;
+use crate::messages::convert;
+use crate::messages::header::signed;
 use crate::proto::authpb::UserAddOptions;
 use crate::proto::mvccpb;
 
-/// A state that is ready to be sent.
+/// How much is in memory while a state is measured.
+const MEASURE_BYTES: usize = 256 << 10;
+
+/// A state that is being sent. Its methods block while they read it.
 pub(crate) struct Export {
-    state: SavedState,
+    /// Keeps the file that `pass` reads.
+    _saved: SavedState,
     layout: Layout,
+    pass: Pass,
+    /// Of the parts so far. `None` after the last one.
+    sum: Option<Context>,
 }
 
-/// Sums what is written.
-struct Summed<'a> {
-    out: &'a mut dyn Write,
-    sum: Context,
+/// Turns a state into pages, a few at a time.
+struct Pass {
+    state: State,
+    versions: Versions<SnapshotReader>,
+    keys: Tree,
+    pages: Pages,
 }
 
-impl Write for Summed<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write_all(bytes)?;
-        self.sum.update(bytes);
-        Ok(bytes.len())
+impl Pass {
+    fn new(saved: &SavedState) -> Result<Self, StoreError> {
+        let (state, versions) = saved.read()?;
+        Ok(Self { state, versions, keys: Tree::default(), pages: Pages::new() })
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
+    /// Writes until there are pages of at least `bytes`. Returns the layout if the last page is among them.
+    fn advance(&mut self, bytes: usize) -> Result<Option<Layout>, StoreError> {
+        while self.pages.written.len() < bytes.max(1) {
+            let Some(version) = self.versions.next() else {
+                let buckets = buckets(&self.state, std::mem::take(&mut self.keys), &mut self.pages);
+                return Ok(Some(self.pages.end(buckets)));
+            };
+            let (key, value) = pair(version?);
+            self.keys.push(&mut self.pages, &key, &value);
+        }
+        Ok(None)
     }
 }
 
 impl Export {
-    /// Reads the whole state once. This and [`write`](Self::write) block.
-    pub(crate) fn new(state: SavedState) -> io::Result<Self> {
-        let layout = writer::measure(|pages| fill(&state, pages))?;
-        Ok(Self { state, layout })
+    /// Reads the whole state once, to measure it.
+    pub(crate) fn new(saved: SavedState) -> Result<Self, StoreError> {
+        let mut measuring = Pass::new(&saved)?;
+        let layout = loop {
+            match measuring.advance(MEASURE_BYTES)? {
+                Some(layout) => break layout,
+                None => measuring.pages.written.clear(),
+            }
+        };
+        let mut pass = Pass::new(&saved)?;
+        pass.pages.written.splice(..0, layout.headers());
+        Ok(Self { _saved: saved, layout, pass, sum: Some(Context::new(&SHA256)) })
     }
 
     /// The length of the file.
@@ -54,43 +77,44 @@ impl Export {
         self.layout.bytes() + SHA256_OUTPUT_LEN as u64
     }
 
-    /// Writes the file from its beginning to its end.
-    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut summed = Summed { out, sum: Context::new(&SHA256) };
-        writer::write(&mut summed, self.layout, |pages| fill(&self.state, pages))?;
-        let Summed { out, sum } = summed;
-        out.write_all(sum.finish().as_ref())?;
-        out.flush()
+    /// The next part of the file, of about `bytes`, or `None` at its end.
+    pub(crate) fn next_part(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, StoreError> {
+        let Some(mut sum) = self.sum.take() else { return Ok(None) };
+        let ended = self.pass.advance(bytes)?;
+        let mut part = std::mem::take(&mut self.pass.pages.written);
+        sum.update(&part);
+        match ended {
+            Some(layout) => {
+                assert_eq!(layout, self.layout, "a database changed while it was written");
+                part.extend(sum.finish().as_ref());
+            }
+            None => self.sum = Some(sum),
+        }
+        Ok(Some(part))
     }
 }
 
 /// Writes one bucket.
 fn bucket(
-    pages: &mut Pages<'_>,
+    pages: &mut Pages,
     name: &'static str,
     pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
-) -> io::Result<Bucket> {
+) -> Bucket {
     let mut tree = Tree::default();
     for (key, value) in pairs {
-        tree.push(pages, &key, &value)?;
+        tree.push(pages, &key, &value);
     }
-    Ok((name, tree.end(pages)?))
+    (name, tree.end(pages))
 }
 
-/// Writes all buckets that etcd has.
-fn fill(state: &SavedState, pages: &mut Pages<'_>) -> io::Result<Vec<Bucket>> {
-    let (state, versions) = state.read().map_err(io::Error::other)?;
-    let mut keys = Tree::default();
-    for version in versions {
-        let (key, value) = pair(version.map_err(io::Error::other)?);
-        keys.push(pages, &key, &value)?;
-    }
+/// Completes all buckets that etcd has. `keys` has the versions of the keys.
+fn buckets(state: &State, keys: Tree, pages: &mut Pages) -> Vec<Bucket> {
     let auth = [
         (ENABLED.to_vec(), vec![u8::from(state.auth.is_enabled())]),
         (AUTH_REVISION.to_vec(), state.auth.revision().to_be_bytes().to_vec()),
     ];
     let roles = state.auth.roles().iter().map(|(name, role)| {
-        let permissions = role.permissions().iter().map(listed).collect();
+        let permissions = role.permissions().iter().map(convert::listed).collect();
         (name.clone().into_bytes(), Role { name: name.clone(), permissions }.encode_to_vec())
     });
     let users = state.auth.users().iter().map(|(name, user)| {
@@ -114,18 +138,18 @@ fn fill(state: &SavedState, pages: &mut Pages<'_>) -> io::Result<Vec<Bucket>> {
         (TERM, Some(state.last.term.0.to_be_bytes().to_vec())),
     ];
     let meta = meta.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?)));
-    Ok(vec![
-        bucket(pages, "alarm", [])?,
-        bucket(pages, AUTH, auth)?,
-        bucket(pages, AUTH_ROLES, roles)?,
-        bucket(pages, AUTH_USERS, users)?,
-        bucket(pages, "cluster", [])?,
-        (KEY, keys.end(pages)?),
-        bucket(pages, LEASE, leases)?,
-        bucket(pages, "members", [])?,
-        bucket(pages, "members_removed", [])?,
-        bucket(pages, META, meta)?,
-    ])
+    vec![
+        bucket(pages, "alarm", []),
+        bucket(pages, AUTH, auth),
+        bucket(pages, AUTH_ROLES, roles),
+        bucket(pages, AUTH_USERS, users),
+        bucket(pages, "cluster", []),
+        (KEY, keys.end(pages)),
+        bucket(pages, LEASE, leases),
+        bucket(pages, "members", []),
+        bucket(pages, "members_removed", []),
+        bucket(pages, META, meta),
+    ]
 }
 
 fn pair(version: Version) -> (Vec<u8>, Vec<u8>) {

@@ -20,8 +20,7 @@ use super::{
     AUTH, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX, KEY, LEASE,
     Lease, META, Role, SEPARATOR, TERM, User,
 };
-use crate::auth::permission;
-use crate::convert::{lease, number};
+use crate::messages::convert::{lease, number, permission};
 use crate::proto::{authpb, mvccpb};
 
 #[cfg(test)]

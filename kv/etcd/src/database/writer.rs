@@ -1,9 +1,7 @@
 //! Writes a database from its first page to its last, without ever going back.
 //!
 //! The header names the root page and the number of pages, which are known only at the end. So everything is written
-//! twice: first to nowhere, to [measure](measure) it.
-
-use std::io::{self, Write};
+//! twice: the first time only to measure it.
 
 use super::pages::{
     BRANCH, BUCKET, ELEMENT_BYTES, FREE_PAGES, HEADER, LEAF, MAGIC, PAGE_HEAD_BYTES, VERSION, fnv1a,
@@ -24,49 +22,22 @@ impl Layout {
     pub(super) const fn bytes(self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
+
+    /// The two pages with which the file begins.
+    pub(super) fn headers(self) -> Vec<u8> {
+        [header(self, 0), header(self, 1)].concat()
+    }
 }
 
-/// The pages that are being written.
-pub(super) struct Pages<'a> {
-    out: &'a mut dyn Write,
+/// The pages that follow the headers.
+pub(super) struct Pages {
+    /// The newest pages. The caller takes them from time to time.
+    pub(super) written: Vec<u8>,
     next: u64,
 }
 
 /// A bucket: its name and its root page.
 pub(super) type Bucket = (&'static str, u64);
-
-/// Finds out how long a file gets. `fill` writes all buckets and returns them in the order of their names.
-pub(super) fn measure(fill: impl FnOnce(&mut Pages<'_>) -> io::Result<Vec<Bucket>>) -> io::Result<Layout> {
-    body(&mut io::sink(), fill)
-}
-
-/// Writes the file. `fill` must write the same as when it was measured.
-pub(super) fn write(
-    out: &mut dyn Write,
-    layout: Layout,
-    fill: impl FnOnce(&mut Pages<'_>) -> io::Result<Vec<Bucket>>,
-) -> io::Result<()> {
-    out.write_all(&header(layout, 0))?;
-    out.write_all(&header(layout, 1))?;
-    assert_eq!(body(out, fill)?, layout, "a database changed while it was written");
-    Ok(())
-}
-
-fn body(
-    out: &mut dyn Write,
-    fill: impl FnOnce(&mut Pages<'_>) -> io::Result<Vec<Bucket>>,
-) -> io::Result<Layout> {
-    let mut pages = Pages { out, next: FREE_PAGES_AT };
-    pages.write(&Node::default(), FREE_PAGES)?;
-    let buckets = fill(&mut pages)?;
-    let mut root = Tree::default();
-    for (name, page) in buckets {
-        let value = [page.to_le_bytes(), [0; 8]].concat();
-        root.add(&mut pages, 0, name.as_bytes(), &value, To::Value { kind: BUCKET })?;
-    }
-    let root = root.end(&mut pages)?;
-    Ok(Layout { root, pages: pages.next })
-}
 
 fn header(layout: Layout, transaction: u64) -> Vec<u8> {
     let mut page = page_head(transaction, HEADER, 0, 0);
@@ -126,9 +97,26 @@ impl Node {
     }
 }
 
-impl Pages<'_> {
+impl Pages {
+    pub(super) fn new() -> Self {
+        let mut pages = Self { written: Vec::new(), next: FREE_PAGES_AT };
+        pages.write(&Node::default(), FREE_PAGES);
+        pages
+    }
+
+    /// Writes the last pages, which list the buckets. These must be in the order of their names.
+    pub(super) fn end(&mut self, buckets: Vec<Bucket>) -> Layout {
+        let mut root = Tree::default();
+        for (name, page) in buckets {
+            let value = [page.to_le_bytes(), [0; 8]].concat();
+            root.add(self, 0, name.as_bytes(), &value, To::Value { kind: BUCKET });
+        }
+        let root = root.end(self);
+        Layout { root, pages: self.next }
+    }
+
     /// Writes a page and returns its id.
-    fn write(&mut self, node: &Node, kind: u16) -> io::Result<u64> {
+    fn write(&mut self, node: &Node, kind: u16) -> u64 {
         let id = self.next;
         let pages = node.bytes().div_ceil(PAGE_BYTES);
         let count = node.elements.len();
@@ -151,9 +139,9 @@ impl Pages<'_> {
         }
         page.extend(&node.data);
         page.resize(pages * PAGE_BYTES, 0);
-        self.out.write_all(&page)?;
+        self.written.extend(page);
         self.next += pages as u64;
-        Ok(id)
+        id
     }
 }
 
@@ -171,18 +159,11 @@ impl Default for Tree {
 
 impl Tree {
     /// Adds a pair. The keys must come in order.
-    pub(super) fn push(&mut self, pages: &mut Pages<'_>, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.add(pages, 0, key, value, To::Value { kind: 0 })
+    pub(super) fn push(&mut self, pages: &mut Pages, key: &[u8], value: &[u8]) {
+        self.add(pages, 0, key, value, To::Value { kind: 0 });
     }
 
-    fn add(
-        &mut self,
-        pages: &mut Pages<'_>,
-        level: usize,
-        key: &[u8],
-        value: &[u8],
-        to: To,
-    ) -> io::Result<()> {
+    fn add(&mut self, pages: &mut Pages, level: usize, key: &[u8], value: &[u8], to: To) {
         if level == self.levels.len() {
             self.levels.push(Node::default());
         }
@@ -194,28 +175,27 @@ impl Tree {
             .get(level)
             .is_some_and(|node| node.elements.len() >= elements_min && node.bytes() + more > PAGE_BYTES)
         {
-            self.finish(pages, level)?;
+            self.finish(pages, level);
         }
         if let Some(Node { elements, data }) = self.levels.get_mut(level) {
             elements.push(Element { at: data.len(), key_bytes: key.len(), value_bytes: value.len(), to });
             data.extend_from_slice(key);
             data.extend_from_slice(value);
         }
-        Ok(())
     }
 
     /// Writes the page of a level, and adds it to the level above.
-    fn finish(&mut self, pages: &mut Pages<'_>, level: usize) -> io::Result<()> {
+    fn finish(&mut self, pages: &mut Pages, level: usize) {
         let node = self.levels.get_mut(level).map(std::mem::take).unwrap_or_default();
-        let page = pages.write(&node, if level == 0 { LEAF } else { BRANCH })?;
-        self.add(pages, level + 1, &node.first_key(), &[], To::Page(page))
+        let page = pages.write(&node, if level == 0 { LEAF } else { BRANCH });
+        self.add(pages, level + 1, &node.first_key(), &[], To::Page(page));
     }
 
     /// Writes the rest, and returns the root page.
-    pub(super) fn end(mut self, pages: &mut Pages<'_>) -> io::Result<u64> {
+    pub(super) fn end(mut self, pages: &mut Pages) -> u64 {
         let mut level = 0;
         while level + 1 < self.levels.len() {
-            self.finish(pages, level)?;
+            self.finish(pages, level);
             level += 1;
         }
         let root = self.levels.pop().unwrap_or_default();
@@ -229,14 +209,11 @@ mod tests {
 
     #[test]
     fn keys_that_are_larger_than_a_page_take_a_limited_number_of_pages() {
-        let mut space = vec![0; 1 << 20];
-        let written = body(&mut space.as_mut_slice(), |pages| {
-            let mut tree = Tree::default();
-            for n in 0..9 {
-                tree.push(pages, &[n; 2 * PAGE_BYTES], b"")?;
-            }
-            Ok(vec![("bucket", tree.end(pages)?)])
-        });
-        assert!(written.is_ok(), "{written:?}");
+        let (mut pages, mut tree) = (Pages::new(), Tree::default());
+        for n in 0..9 {
+            tree.push(&mut pages, &[n; 2 * PAGE_BYTES], b"");
+        }
+        let root = tree.end(&mut pages);
+        assert!(pages.end(vec![("bucket", root)]).bytes() < 1 << 20);
     }
 }

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tonic::Status;
 
-use crate::unary::{PREFIX_BYTES, prefix};
+use crate::services::grpc::unary::{PREFIX_BYTES, prefix};
 
 /// How much of a wrong value an error repeats.
 const QUOTED_CHARS_MAX: usize = 64;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::proto::etcdserverpb as pb;
-use crate::unary::PREFIX_BYTES;
+use crate::services::grpc::unary::PREFIX_BYTES;
 
 fn kind(name: &str) -> MessageDescriptor {
     descriptors().get_message_by_name(&format!("etcdserverpb.{name}")).unwrap()

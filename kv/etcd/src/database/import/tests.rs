@@ -6,24 +6,20 @@ use ring::digest::digest;
 
 use super::*;
 use crate::database::position;
-use crate::database::writer::{self, Bucket, Pages, Tree};
+use crate::database::writer::{Pages, Tree};
 use crate::proto::authpb::permission::Type;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Opens a backup with these buckets, which must come in the order of their names.
 fn open(buckets: &[(&'static str, Pairs)]) -> Import {
-    let fill = |pages: &mut Pages<'_>| {
-        let mut written: Vec<Bucket> = Vec::new();
-        for (name, pairs) in buckets {
-            let mut tree = Tree::default();
-            pairs.iter().try_for_each(|(key, value)| tree.push(pages, key, value))?;
-            written.push((name, tree.end(pages)?));
-        }
-        Ok(written)
-    };
-    let mut bytes = Vec::new();
-    writer::write(&mut bytes, writer::measure(fill).unwrap(), fill).unwrap();
+    let (mut pages, mut written) = (Pages::new(), Vec::new());
+    for (name, pairs) in buckets {
+        let mut tree = Tree::default();
+        pairs.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
+        written.push((*name, tree.end(&mut pages)));
+    }
+    let mut bytes = [pages.end(written).headers(), pages.written].concat();
     bytes.extend_from_slice(digest(&SHA256, &bytes.clone()).as_ref());
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, bytes).unwrap();

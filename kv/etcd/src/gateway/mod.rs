@@ -1,0 +1,413 @@
+//! The services as JSON over HTTP, as etcd's gateway offers them.
+//!
+//! A request's JSON becomes the gRPC message of the same name, and is sent to the service in this process. The names of
+//! fields come from the messages' definitions, so no message needs code of its own. 64-bit numbers are strings, bytes
+//! are in base64, and fields with their default value are left out.
+
+mod from_json;
+#[cfg(test)]
+mod tests;
+mod to_json;
+pub(crate) mod websocket;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::{StreamExt, stream};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use kv::server::Api;
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
+use raft::blocking::RealBlocking;
+use serde_json::json;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use crate::proto::DESCRIPTORS;
+use crate::services::dispatch::Router;
+use crate::services::grpc::deadline::{self, Deadline};
+use crate::services::grpc::request_budget::RequestBody;
+use crate::services::grpc::response_budget::Paced;
+use crate::services::grpc::unary::{self, PREFIX_BYTES};
+use crate::services::pool::Pool;
+pub(crate) use from_json::from_json;
+pub(crate) use to_json::to_json;
+
+/// The maximum size of a request's JSON. Base64 takes a third more than the bytes.
+const REQUEST_BYTES_MAX: usize = 8 << 20;
+
+/// From this size on, a translation takes so long that other requests should not wait for it.
+const LARGE_BYTES: usize = 16 << 10;
+
+/// Two large translations run at the same time. Others wait.
+static TRANSLATORS: LazyLock<Pool> = LazyLock::new(|| Pool::new(Arc::new(RealBlocking), "json", 2));
+
+/// The versions of the API that are served. etcd still serves the second one for old programs.
+const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
+
+/// The services, and the path of each method.
+const ROUTES: [(&str, &[(&str, &str)]); 8] = [
+    (
+        "etcdserverpb.KV",
+        &[
+            ("kv/range", "Range"),
+            ("kv/put", "Put"),
+            ("kv/deleterange", "DeleteRange"),
+            ("kv/txn", "Txn"),
+            ("kv/compaction", "Compact"),
+        ],
+    ),
+    ("etcdserverpb.Watch", &[("watch", "Watch")]),
+    (
+        "etcdserverpb.Lease",
+        &[
+            ("lease/grant", "LeaseGrant"),
+            ("lease/revoke", "LeaseRevoke"),
+            ("kv/lease/revoke", "LeaseRevoke"),
+            ("lease/keepalive", "LeaseKeepAlive"),
+            ("lease/timetolive", "LeaseTimeToLive"),
+            ("kv/lease/timetolive", "LeaseTimeToLive"),
+            ("lease/leases", "LeaseLeases"),
+            ("kv/lease/leases", "LeaseLeases"),
+        ],
+    ),
+    (
+        "etcdserverpb.Cluster",
+        &[
+            ("cluster/member/add", "MemberAdd"),
+            ("cluster/member/remove", "MemberRemove"),
+            ("cluster/member/update", "MemberUpdate"),
+            ("cluster/member/list", "MemberList"),
+            ("cluster/member/promote", "MemberPromote"),
+        ],
+    ),
+    (
+        "etcdserverpb.Maintenance",
+        &[
+            ("maintenance/alarm", "Alarm"),
+            ("maintenance/status", "Status"),
+            ("maintenance/defragment", "Defragment"),
+            ("maintenance/hash", "Hash"),
+            ("maintenance/hashkv", "HashKV"),
+            ("maintenance/snapshot", "Snapshot"),
+            ("maintenance/transfer-leadership", "MoveLeader"),
+            ("maintenance/downgrade", "Downgrade"),
+        ],
+    ),
+    (
+        "etcdserverpb.Auth",
+        &[
+            ("auth/enable", "AuthEnable"),
+            ("auth/disable", "AuthDisable"),
+            ("auth/status", "AuthStatus"),
+            ("auth/authenticate", "Authenticate"),
+            ("auth/user/add", "UserAdd"),
+            ("auth/user/get", "UserGet"),
+            ("auth/user/list", "UserList"),
+            ("auth/user/delete", "UserDelete"),
+            ("auth/user/changepw", "UserChangePassword"),
+            ("auth/user/grant", "UserGrantRole"),
+            ("auth/user/revoke", "UserRevokeRole"),
+            ("auth/role/add", "RoleAdd"),
+            ("auth/role/get", "RoleGet"),
+            ("auth/role/list", "RoleList"),
+            ("auth/role/delete", "RoleDelete"),
+            ("auth/role/grant", "RoleGrantPermission"),
+            ("auth/role/revoke", "RoleRevokePermission"),
+        ],
+    ),
+    ("v3lockpb.Lock", &[("lock/lock", "Lock"), ("lock/unlock", "Unlock")]),
+    (
+        "v3electionpb.Election",
+        &[
+            ("election/campaign", "Campaign"),
+            ("election/proclaim", "Proclaim"),
+            ("election/leader", "Leader"),
+            ("election/observe", "Observe"),
+            ("election/resign", "Resign"),
+        ],
+    ),
+];
+
+/// The definitions of all messages and services.
+pub(crate) fn descriptors() -> DescriptorPool {
+    match DescriptorPool::decode(DESCRIPTORS) {
+        Ok(pool) => pool,
+        Err(error) => panic!("the definitions that the build wrote are invalid: {error}"),
+    }
+}
+
+/// Translates between JSON and the services.
+pub(crate) struct Gateway {
+    services: Router,
+    api: Api,
+    /// By path, without the version.
+    methods: BTreeMap<&'static str, MethodDescriptor>,
+}
+
+impl Gateway {
+    pub(crate) fn new(services: Router, api: Api) -> Self {
+        let pool = descriptors();
+        let methods = ROUTES.iter().flat_map(|(service, paths)| {
+            let Some(service) = pool.get_service_by_name(service) else {
+                panic!("there is no service {service}")
+            };
+            paths.iter().map(move |(path, name)| {
+                match service.methods().find(|method| method.name() == *name) {
+                    Some(method) => (*path, method),
+                    None => panic!("{} has no method {name}", service.full_name()),
+                }
+            })
+        });
+        Self { services, api, methods: methods.collect() }
+    }
+
+    /// Answers a request, or returns it if its path is not one of the API.
+    pub(crate) async fn answer(
+        &self,
+        request: Request<RequestBody<Incoming>>,
+    ) -> Result<Response<Body>, Request<RequestBody<Incoming>>> {
+        let path = request.uri().path();
+        let Some(path) = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix)) else {
+            return Err(request);
+        };
+        let Some(method) = self.methods.get(path) else {
+            return Ok(text(StatusCode::NOT_FOUND, "Not Found\n"));
+        };
+        Ok(match *request.method() {
+            Method::GET if method.is_server_streaming() && websocket::is_wanted(request.headers()) => {
+                self.stream(method, request).unwrap_or_else(|status| refused(&status))
+            }
+            Method::POST => self.call(method, request).await.unwrap_or_else(|status| refused(&status)),
+            Method::OPTIONS => text(StatusCode::OK, ""),
+            _ => text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+        })
+    }
+
+    /// Answers a request for a stream over WebSocket.
+    fn stream(
+        &self,
+        method: &MethodDescriptor,
+        mut request: Request<RequestBody<Incoming>>,
+    ) -> Result<Response<Body>, Status> {
+        let Some(upgrade) = websocket::Upgrade::of(&mut request) else {
+            return Ok(text(StatusCode::BAD_REQUEST, "the header Sec-WebSocket-Key is missing\n"));
+        };
+        let mut deadline = deadline::start(&self.api, request.headers())?;
+        let token = websocket::token(request.headers()).and_then(|token| HeaderValue::from_str(token).ok());
+        let mut call = grpc_request(method, request.into_parts().0)?;
+        call.headers_mut().extend(token.map(|token| (header::AUTHORIZATION, token)));
+        let (services, input, output) = (self.services.clone(), method.input(), method.output());
+        // A method with a single request begins when the requests have ended.
+        let requests_max = if method.is_client_streaming() { usize::MAX } else { 1 };
+        let call = move |requests: websocket::Requests| async move {
+            let requests = StreamBody::new(BodyStream::new(requests).take(requests_max));
+            let response = deadline::before(&mut deadline, services.call(call.map(|()| requests))).await;
+            match response.and_then(checked) {
+                Ok(body) => lines(output, body, deadline).into_body(),
+                Err(status) => Body::new(Full::from(last_line(&status))),
+            }
+        };
+        Ok(upgrade.accept(move |json| encode(input.clone(), json), call))
+    }
+
+    async fn call(
+        &self,
+        method: &MethodDescriptor,
+        request: Request<RequestBody<Incoming>>,
+    ) -> Result<Response<Body>, Status> {
+        let mut deadline = deadline::start(&self.api, request.headers())?;
+        let body = deadline::before(&mut deadline, self.forward(method, request)).await??;
+        if method.is_server_streaming() {
+            let mut response = lines(method.output(), body, deadline);
+            // A renewal cannot wait in the history.
+            if method.name() != "LeaseKeepAlive" {
+                response.extensions_mut().insert(Paced);
+            }
+            return Ok(response);
+        }
+        let body = body.collect().await?;
+        if let Some(trailers) = body.trailers() {
+            check(trailers)?;
+        }
+        let mut bytes = BytesMut::from(body.to_bytes());
+        let message = next_message(&mut bytes).ok_or_else(|| Status::internal("the answer is empty"))?;
+        // Large answers wait for their translation.
+        let _counted = self.api.unread().count(message.len());
+        let json = decode(method.output(), message, ["", ""]).await?;
+        Ok(answer(StatusCode::OK, Body::new(Full::new(json.into()))))
+    }
+
+    /// Translates a request and passes it to its service. Returns the body of the response.
+    async fn forward(
+        &self,
+        method: &MethodDescriptor,
+        request: Request<RequestBody<Incoming>>,
+    ) -> Result<Body, Status> {
+        let (parts, mut body) = request.into_parts();
+        let json = unary::receive(&mut body, REQUEST_BYTES_MAX).await?;
+        let messages = encode(method.input(), json).await?;
+        // The body holds the request's share of memory, also while that waits for its translation.
+        drop(body);
+        checked(self.services.call(grpc_request(method, parts)?.map(|()| Full::new(messages))).await)
+    }
+}
+
+/// A gRPC request for a method, from the same user. A header `Grpc-Metadata-NAME` stands for the metadata `NAME`.
+fn grpc_request(method: &MethodDescriptor, json: Parts) -> Result<Request<()>, Status> {
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let mut request = Request::post(path).body(()).map_err(|error| Status::internal(error.to_string()))?;
+    let headers = request.headers_mut();
+    for (name, value) in &json.headers {
+        // gRPC reserves the names that begin with `grpc-`.
+        let metadata = name.as_str().strip_prefix("grpc-metadata-").filter(|name| !name.starts_with("grpc-"));
+        if let Some(name) = metadata.and_then(|name| HeaderName::try_from(name).ok()) {
+            headers.append(name, value.clone());
+        }
+    }
+    if let Some(token) = json.headers.get(header::AUTHORIZATION) {
+        headers.insert(header::AUTHORIZATION, token.clone());
+    }
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    *request.extensions_mut() = json.extensions;
+    Ok(request)
+}
+
+/// Runs a translation of `bytes` bytes. A large one gets a thread of its own.
+async fn translate<T: Send + 'static>(
+    bytes: usize,
+    job: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    if bytes < LARGE_BYTES { job() } else { TRANSLATORS.run(job).await? }
+}
+
+/// The JSON of a request as gRPC messages.
+async fn encode(kind: MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
+    translate(json.len(), move || from_json(&kind, &json)).await
+}
+
+/// Takes the next message from gRPC's framing, if it is complete.
+pub(crate) fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
+    let length = bytes.get(1..PREFIX_BYTES)?.try_into().ok().map(u32::from_be_bytes)? as usize;
+    if bytes.len() < PREFIX_BYTES + length {
+        return None;
+    }
+    bytes.advance(PREFIX_BYTES);
+    Some(bytes.split_to(length).freeze())
+}
+
+/// A message as JSON, between the two texts of `around`.
+async fn decode(
+    kind: MessageDescriptor,
+    message: Bytes,
+    around: [&'static str; 2],
+) -> Result<Vec<u8>, Status> {
+    translate(message.len(), move || to_json(&kind, &message, around)).await
+}
+
+/// The body of a gRPC response, unless its headers hold an error.
+fn checked(response: Response<Body>) -> Result<Body, Status> {
+    check(response.headers()).map(|()| response.into_body())
+}
+
+/// Returns the error that the headers or trailers of a gRPC response hold.
+fn check(headers: &HeaderMap) -> Result<(), Status> {
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(()),
+    }
+}
+
+/// Streams messages, each as a line `{"result": …}`. An error is the last line.
+fn lines(kind: MessageDescriptor, body: Body, deadline: Deadline) -> Response<Body> {
+    let state = Some((body, BytesMut::new(), deadline));
+    let lines = stream::unfold(state, move |state| {
+        let kind = kind.clone();
+        async move {
+            let (mut body, mut received, mut deadline) = state?;
+            loop {
+                if let Some(message) = next_message(&mut received) {
+                    let line = match decode(kind.clone(), message, ["{\"result\":", "}\n"]).await {
+                        Ok(line) => line,
+                        Err(status) => return Some((last_line(&status), None)),
+                    };
+                    return Some((line, Some((body, received, deadline))));
+                }
+                let frame = tokio::select! {
+                    biased;
+                    status = &mut deadline => Err(status),
+                    frame = body.frame() => frame?,
+                };
+                let frame = match frame {
+                    Ok(frame) => frame,
+                    Err(status) => return Some((last_line(&status), None)),
+                };
+                match frame.into_data() {
+                    Ok(data) => received.extend_from_slice(&data),
+                    Err(frame) => {
+                        let trailers = frame.into_trailers().unwrap_or_default();
+                        return check(&trailers).err().map(|status| (last_line(&status), None));
+                    }
+                }
+            }
+        }
+    });
+    let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
+    answer(StatusCode::OK, Body::new(StreamBody::new(frames)))
+}
+
+fn last_line(status: &Status) -> Vec<u8> {
+    let http = http_status(status.code());
+    let error = json!({ "error": {
+        "code": status.code() as i32,
+        "grpc_code": status.code() as i32,
+        "http_code": http.as_u16(),
+        "message": status.message(),
+        "http_status": http.canonical_reason(),
+    } });
+    format!("{error}\n").into_bytes()
+}
+
+fn answer(status: StatusCode, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let json = header::HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
+    response
+}
+
+fn refused(status: &Status) -> Response<Body> {
+    let (message, code) = (status.message(), status.code() as i32);
+    // Clients of different versions of etcd's gateway read either `error` or `message`.
+    let error = json!({ "error": message, "code": code, "message": message }).to_string();
+    answer(http_status(status.code()), Body::new(Full::from(error)))
+}
+
+/// A response with plain text.
+pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = answer(status, Body::new(Full::new(text.into())));
+    let plain = header::HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, plain);
+    response
+}
+
+/// The HTTP status that etcd's gateway gives for a gRPC code.
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}

@@ -1,0 +1,241 @@
+//! HTTP connections. gRPC requests go to the services, and all others to the JSON gateway and the pages for operators.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use http::{Request, Response, StatusCode, Version, header};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use kv::server::{Api, FrontEnd, Port};
+use raft::clock::BoxFuture;
+use raft::net::{BoxStream, FilteredStream, Remote};
+use tonic::body::Body;
+
+use super::h2_repair::repaired;
+use super::head_timeout::{ActiveRequest, HEAD_TIMEOUT, HeadTimeout, Requests};
+use super::options::HttpOptions;
+use super::write_coalescing::CoalescedWrites;
+use crate::gateway::websocket::AfterHttp;
+use crate::gateway::{Gateway, text};
+use crate::monitoring::metrics::Metrics;
+use crate::monitoring::probes::Probes;
+use crate::services::grpc::request_budget::RequestBody;
+use crate::services::{Connection, ServiceOptions, Services};
+use crate::{CertificateName, Options};
+
+/// The maximum number of concurrent requests on one connection. Programs with many watches need many.
+const STREAMS_MAX: u32 = 65_536;
+
+/// The maximum size of the headers of a request.
+const HEADERS_BYTES_MAX: u32 = 1 << 20;
+
+/// How much a client may send before the server has read it, per request and per connection.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+
+/// A silent HTTP/2 client is probed after this time, and closed if it does not answer in time.
+const PROBE_AFTER: Duration = Duration::from_secs(60);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Serves etcd's API.
+pub(crate) struct Server {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    api: Api,
+    http: HttpOptions,
+    services: Services,
+    gateway: Gateway,
+    probes: Probes,
+    metrics: Metrics,
+}
+
+impl Server {
+    pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
+        let services = Services::new(api, ServiceOptions { options, ..ServiceOptions::default() });
+        let gateway = Gateway::new(services.router.clone(), api.clone());
+        let probes = Probes::new(api.clone(), metrics.clone());
+        Self { shared: Arc::new(Shared { api: api.clone(), http, services, gateway, probes, metrics }) }
+    }
+
+    fn client(&self, from: &Remote, port: Port) -> Client {
+        let serves_keys = port == Port::Clients;
+        Client {
+            connection: self.shared.services.connect(),
+            name: from.name().map(|name| CertificateName(name.into())),
+            may_use_grpc: serves_keys && !self.is_exclusive(from),
+            may_use_gateway: serves_keys && self.shared.http.gateway,
+            may_name_any_host: !serves_keys || from.is_encrypted(),
+        }
+    }
+}
+
+/// A connection's limits, and what follows from its certificate and from the address that accepted it.
+#[derive(Clone)]
+struct Client {
+    connection: Connection,
+    name: Option<CertificateName>,
+    may_use_grpc: bool,
+    may_use_gateway: bool,
+    may_name_any_host: bool,
+}
+
+/// What follows `application/grpc` in the content type, if it begins like that.
+fn grpc_suffix<B>(request: &Request<B>) -> Option<&[u8]> {
+    request.headers().get(header::CONTENT_TYPE)?.as_bytes().strip_prefix(b"application/grpc")
+}
+
+/// gRPC-Web is another protocol. Neither it nor HTTP/1 counts, because any web page can send those.
+fn is_grpc<B>(request: &Request<B>) -> bool {
+    request.version() == Version::HTTP_2 && matches!(grpc_suffix(request), Some([] | [b'+' | b';', ..]))
+}
+
+impl Shared {
+    /// The returned future is small, because the HTTP library moves it several times for each request.
+    fn answer(
+        self: &Arc<Self>,
+        mut request: Request<Incoming>,
+        client: &Client,
+    ) -> impl Future<Output = Response<Body>> + use<> {
+        // A browser shows its certificate for every web page that asks. Only listed origins may act as that user.
+        if let Some(name) = &client.name
+            && request.headers().get(header::ORIGIN).is_none_or(|origin| self.http.lists_origin(origin))
+        {
+            request.extensions_mut().insert(name.clone());
+        }
+        if client.may_use_grpc && is_grpc(&request) {
+            let call = self.metrics.begin(request.uri().path());
+            let request = request.map(|body| self.metrics.receive(body));
+            return client.connection.call(request).map(|response| call.answer(response)).left_future();
+        }
+        request.extensions_mut().insert(client.connection.quota.clone());
+        let responses = client.connection.responses.clone();
+        let response = Arc::clone(self).answer_http(client.connection.receive(request), client.clone());
+        response.map(move |response| responses.send(response)).boxed().right_future()
+    }
+
+    async fn answer_http(
+        self: Arc<Self>,
+        request: Request<RequestBody<Incoming>>,
+        client: Client,
+    ) -> Response<Body> {
+        if grpc_suffix(&request).is_some() {
+            let reason =
+                "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";
+            return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
+        }
+        if !client.may_name_any_host && !self.http.allows_host(request.headers()) {
+            let reason =
+                "the header Host names a host that is not in --host-whitelist; add it there, or use TLS\n";
+            return text(StatusCode::MISDIRECTED_REQUEST, reason);
+        }
+        let origin = request.headers().get(header::ORIGIN).cloned();
+        let answer = if client.may_use_gateway { self.gateway.answer(request).await } else { Err(request) };
+        let mut response = match answer {
+            Ok(response) => response,
+            Err(request) => self.probes.answer(&request.map(drop)).await,
+        };
+        self.http.add_cors(origin, response.headers_mut());
+        response
+    }
+}
+
+fn connection_builder() -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    // Programs keep idle connections open.
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(STREAMS_MAX)
+        // Programs may cancel all their requests at once.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_local_error_reset_streams(None)
+        .max_header_list_size(HEADERS_BYTES_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(PROBE_AFTER)
+        .keep_alive_timeout(PROBE_TIMEOUT);
+    builder
+}
+
+/// Keeps an HTTP/1 request active until its response is sent.
+fn until_sent(active: Option<ActiveRequest>, response: Response<Body>) -> Response<Body> {
+    let Some(active) = active else { return response };
+    // Unlike `map_frame`, this keeps the body's length.
+    response.map(|body| {
+        Body::new(body.map_err(move |error| {
+            let _ = &active;
+            error
+        }))
+    })
+}
+
+impl FrontEnd for Server {
+    fn is_exclusive(&self, from: &Remote) -> bool {
+        self.shared.http.http_only.iter().any(|address| from.listen_address() == Some(address))
+    }
+
+    fn serve(
+        &self,
+        stream: BoxStream,
+        from: Remote,
+        port: Port,
+        draining: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        let shared = Arc::clone(&self.shared);
+        let client = self.client(&from, port);
+        Box::pin(async move {
+            let after = AfterHttp::new(client.connection.responses.clone());
+            let requests = Requests::default();
+            let service = service_fn(|mut request: Request<Incoming>| {
+                // HTTP/2 never continues with another protocol.
+                let active = (request.version() < Version::HTTP_2).then(|| {
+                    request.extensions_mut().insert(after.clone());
+                    requests.begin()
+                });
+                let response = shared.answer(request, &client);
+                response.map(move |response| Ok::<_, Infallible>(until_sent(active, response)))
+            });
+            let api = shared.api.clone();
+            let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
+            let stream = Box::new(FilteredStream::new(stream, head_timeout));
+            let builder = connection_builder();
+            let stream = CoalescedWrites::new(repaired(stream));
+            let mut connection =
+                pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
+            let serving = async {
+                let ended = tokio::select! {
+                    biased;
+                    ended = poll_fn(|cx| stream.poll_coalescing(cx, connection.as_mut())) => ended,
+                    () = draining => {
+                        connection.as_mut().graceful_shutdown();
+                        connection.await
+                    }
+                };
+                if let Err(error) = ended {
+                    tracing::debug!(%error, "an HTTP connection ended");
+                }
+                // The rest of the connection is a single request.
+                let _active = requests.begin();
+                after.clone().run().await;
+            };
+            tokio::select! {
+                biased;
+                () = serving => {}
+                () = client.connection.until_stuck() => {
+                    tracing::warn!(%from, "closed a connection: the client reads a large answer too slowly");
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,212 @@
+//! Sends many frames with one system call.
+//!
+//! The HTTP library copies small frames into one buffer, and writes and flushes each larger one separately. The limit is
+//! 256 bytes if the stream can write from several buffers at once, and 1 KiB if not. So this stream does not say that it
+//! can. It also holds back writes until the library has nothing more to send for now.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Writes are held back up to this size in all.
+const HELD_BYTES_MAX: usize = 112 << 10;
+/// A larger buffer is freed when it is empty, because most connections are idle.
+const IDLE_BYTES_MAX: usize = 16 << 10;
+
+/// A stream that joins writes. Clones are the same stream.
+pub(crate) struct CoalescedWrites<S>(Arc<Mutex<State<S>>>);
+
+struct State<S> {
+    stream: S,
+    /// What was written, but not sent yet.
+    held: Vec<u8>,
+    /// Whether flushes wait for the end of [`CoalescedWrites::poll_coalescing`].
+    is_joining: bool,
+}
+
+impl<S> Clone for CoalescedWrites<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
+    pub(crate) fn new(stream: S) -> Self {
+        Self(Arc::new(Mutex::new(State { stream, held: Vec::new(), is_joining: false })))
+    }
+
+    /// Polls a future that writes to this stream. Its flushes become a single one at the end.
+    pub(crate) fn poll_coalescing<F: Future>(
+        &self,
+        cx: &mut Context<'_>,
+        future: Pin<&mut F>,
+    ) -> Poll<F::Output> {
+        self.lock().is_joining = true;
+        let polled = future.poll(cx);
+        let mut state = self.lock();
+        state.is_joining = false;
+        // If the stream is full, the task is polled again. If it is broken, the next read or write fails.
+        let _ = state.poll_flush(cx);
+        polled
+    }
+}
+
+impl<S> CoalescedWrites<S> {
+    fn lock(&self) -> MutexGuard<'_, State<S>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
+    /// Sends what is held, and the beginning of `more` with it. Returns how much of `more` was sent.
+    fn poll_send(&mut self, cx: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
+        while !self.held.is_empty() {
+            let parts = [IoSlice::new(&self.held), IoSlice::new(more)];
+            let sent = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &parts))?;
+            if sent == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            let of_held = sent.min(self.held.len());
+            self.held.drain(..of_held);
+            if sent > of_held {
+                return Poll::Ready(Ok(sent - of_held));
+            }
+        }
+        if more.is_empty() { Poll::Ready(Ok(0)) } else { Pin::new(&mut self.stream).poll_write(cx, more) }
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_joining {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_send(cx, &[]))?;
+        if self.held.capacity() > IDLE_BYTES_MAX {
+            self.held = Vec::new();
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.lock();
+        let held = &mut state.held;
+        if held.len() + bytes.len() > HELD_BYTES_MAX {
+            return state.poll_send(cx, bytes);
+        }
+        if held.len() + bytes.len() > IDLE_BYTES_MAX {
+            held.reserve_exact(HELD_BYTES_MAX - held.len());
+        }
+        held.extend_from_slice(bytes);
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.lock().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.lock();
+        ready!(state.poll_send(cx, &[]))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescedWrites<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.lock().stream).poll_read(cx, buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    /// Records each call that sends something. A call sends at most `bytes_max`.
+    struct Recorder {
+        bytes_max: usize,
+        calls: Vec<Vec<u8>>,
+    }
+
+    impl AsyncWrite for Recorder {
+        fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+        }
+
+        fn poll_write_vectored(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            parts: &[IoSlice<'_>],
+        ) -> Poll<io::Result<usize>> {
+            let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
+            bytes.truncate(self.bytes_max);
+            let sent = bytes.len();
+            self.calls.push(bytes);
+            Poll::Ready(Ok(sent))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    fn content() -> Vec<u8> {
+        (0..300_000_u32).map(|n| (n % 251) as u8).collect()
+    }
+
+    #[test]
+    fn small_writes_are_sent_with_the_next_large_one_or_by_a_flush() {
+        let content = content();
+        for bytes_max in [usize::MAX, 7_000, 1_001] {
+            let mut stream = CoalescedWrites::new(Recorder { bytes_max, calls: Vec::new() });
+            let calls = [(0, 10), (10, 20_000), (20_000, 299_000), (299_000, 300_000)].map(|(from, to)| {
+                stream.write_all(&content[from..to]).now_or_never().unwrap().unwrap();
+                stream.lock().stream.calls.len()
+            });
+            assert!(bytes_max < usize::MAX || calls == [0, 0, 1, 1], "{calls:?}");
+            stream.flush().now_or_never().unwrap().unwrap();
+            let state = stream.lock();
+            assert!(bytes_max < usize::MAX || state.stream.calls.len() == 2);
+            assert!(state.stream.calls.concat() == content);
+            assert!(state.held.capacity() <= IDLE_BYTES_MAX);
+        }
+    }
+
+    #[test]
+    fn the_flushes_of_one_poll_are_joined() {
+        let stream = CoalescedWrites::new(Recorder { bytes_max: usize::MAX, calls: Vec::new() });
+        let mut writer = stream.clone();
+        let mut writing = std::pin::pin!(async {
+            for frame in content().chunks(16 << 10) {
+                writer.write_all(frame).await.unwrap();
+                writer.flush().await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+        assert!(
+            std::future::poll_fn(|cx| stream.poll_coalescing(cx, writing.as_mut())).now_or_never().is_none()
+        );
+        let calls = &stream.lock().stream.calls;
+        assert!(calls.len() == 3 && calls.concat() == content(), "{} calls", calls.len());
+    }
+
+    #[test]
+    fn the_http_library_is_told_to_collect_small_parts() {
+        let stream = CoalescedWrites::new(Recorder { bytes_max: 1, calls: Vec::new() });
+        assert!(!stream.is_write_vectored());
+    }
+}

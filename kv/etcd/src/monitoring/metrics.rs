@@ -1,0 +1,425 @@
+//! Metrics in Prometheus' text format, with etcd's names where the meaning is the same.
+//!
+//! Almost all values are read when they are asked for. Only requests, writes to the log and the traffic between members
+//! are counted when they happen.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, Response, header};
+use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
+use kv::server::{Api, Counts};
+use kv::version::ClusterVersion;
+use kv::wire::NodeReport;
+use prometheus::process_collector::ProcessCollector;
+use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
+use prometheus::{
+    Encoder, Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntCounterVec, Opts,
+    Registry, TextEncoder, exponential_buckets,
+};
+use prost_reflect::DescriptorPool;
+use raft::core::NodeId;
+use raft::transport::PeerEvent;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::peers::{Peers, show_ids};
+use crate::ETCD_VERSION;
+use crate::proto::DESCRIPTORS;
+use crate::services::upgrade::commit;
+
+/// The paths of all methods. Clients can send others, which must not become labels: each label stays in memory.
+static METHODS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+    let services = DescriptorPool::decode(DESCRIPTORS).unwrap_or_default();
+    let methods = services.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    methods.map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name())).collect()
+});
+
+/// The metrics of a server. Clones share them.
+#[derive(Clone)]
+pub struct Metrics {
+    registry: Registry,
+    /// By path.
+    methods: Arc<BTreeMap<&'static str, Arc<Method>>>,
+    /// For all paths without a method.
+    unknown: Arc<Method>,
+    received_bytes: IntCounter,
+    sent_bytes: IntCounter,
+    log_writes: Histogram,
+    peers: Peers,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        match Self::new() {
+            Ok(metrics) => metrics,
+            Err(error) => panic!("a metric has a wrong name, or one that is taken: {error}"),
+        }
+    }
+}
+
+/// One metric without labels.
+fn family(name: &str, help: &str, kind: MetricType, value: f64) -> MetricFamily {
+    let mut metric = Metric::default();
+    if kind == MetricType::COUNTER {
+        let mut counter = Counter::default();
+        counter.set_value(value);
+        metric.set_counter(counter);
+    } else {
+        let mut gauge = Gauge::default();
+        gauge.set_value(value);
+        metric.set_gauge(gauge);
+    }
+    let mut family = MetricFamily::default();
+    family.set_name(name.to_owned());
+    family.set_help(help.to_owned());
+    family.set_field_type(kind);
+    family.set_metric(vec![metric]);
+    family
+}
+
+/// A metric that is always 1. Its label holds the information.
+fn label(name: &str, help: &str, label: &str, value: &str) -> MetricFamily {
+    let mut family = family(name, help, MetricType::GAUGE, 1.0);
+    let mut pair = LabelPair::default();
+    pair.set_name(label.to_owned());
+    pair.set_value(value.to_owned());
+    for metric in family.mut_metric() {
+        metric.set_label(vec![pair.clone()]);
+    }
+    family
+}
+
+/// The metrics from a node's status report.
+fn of_node(report: &NodeReport, counts: Counts) -> Vec<MetricFamily> {
+    let is = |holds: bool| f64::from(u8::from(holds));
+    let number = |number: u64| number as f64;
+    let disk = report.disk_bytes.unwrap_or_default();
+    // Writes stop when the free space is used up, so that is how large the data can grow.
+    let quota = disk.saturating_add(report.free_bytes.unwrap_or_default());
+    let gauges = [
+        ("etcd_server_has_leader", "Whether a leader exists.", is(report.leader.is_some())),
+        ("etcd_server_is_leader", "Whether this member is the leader.", is(report.leader == Some(report.id))),
+        (
+            "etcd_server_is_learner",
+            "Whether this member is a learner.",
+            is(report.learners.contains(&report.id)),
+        ),
+        (
+            "etcd_server_proposals_committed_total",
+            "The index of the last committed entry.",
+            number(report.commit),
+        ),
+        (
+            "etcd_server_proposals_applied_total",
+            "The index of the last applied entry.",
+            number(report.applied),
+        ),
+        (
+            "etcd_server_proposals_pending",
+            "The number of commands that wait for their outcome.",
+            number(counts.pending),
+        ),
+        (
+            "etcd_server_quota_backend_bytes",
+            "The size up to which the data can grow on this disk.",
+            number(quota),
+        ),
+        ("etcd_mvcc_db_total_size_in_bytes", "The size of all data on disk.", number(disk)),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", "The size of all data on disk.", number(disk)),
+        ("etcd_debugging_mvcc_current_revision", "The newest revision.", number(report.revision)),
+        ("etcd_debugging_mvcc_compact_revision", "The oldest readable revision.", number(report.compacted)),
+    ];
+    let counters = [
+        (
+            "etcd_server_leader_changes_seen_total",
+            "The number of leader changes seen.",
+            number(counts.leader_changes),
+        ),
+        ("etcd_server_proposals_failed_total", "The number of commands that failed.", number(counts.failed)),
+    ];
+    let gauges = gauges.map(|(name, help, value)| family(name, help, MetricType::GAUGE, value));
+    let counters = counters.map(|(name, help, value)| family(name, help, MetricType::COUNTER, value));
+    gauges.into_iter().chain(counters).collect()
+}
+
+impl Metrics {
+    fn new() -> prometheus::Result<Self> {
+        let registry = Registry::new();
+        let labels = ["grpc_method", "grpc_service", "grpc_type"];
+        let started = Opts::new("grpc_server_started_total", "Total number of RPCs started on the server.");
+        let started = IntCounterVec::new(started, &labels)?;
+        let handled = Opts::new(
+            "grpc_server_handled_total",
+            "Total number of RPCs completed on the server, regardless of success or failure.",
+        );
+        let handled =
+            IntCounterVec::new(handled, &["grpc_code", "grpc_method", "grpc_service", "grpc_type"])?;
+        let handling = HistogramOpts::new(
+            "grpc_server_handling_seconds",
+            "The time until the response of an RPC has ended, in seconds.",
+        );
+        let handling = HistogramVec::new(handling, &labels)?;
+        let received_bytes = IntCounter::new(
+            "etcd_network_client_grpc_received_bytes_total",
+            "The total number of bytes received from grpc clients.",
+        )?;
+        let sent_bytes = IntCounter::new(
+            "etcd_network_client_grpc_sent_bytes_total",
+            "The total number of bytes sent to grpc clients.",
+        )?;
+        let log_writes = HistogramOpts::new(
+            "etcd_disk_wal_fsync_duration_seconds",
+            "The time until new entries are durable in the log, in seconds.",
+        );
+        // The buckets of etcd: 1 ms to 8 s.
+        let log_writes = log_writes.buckets(exponential_buckets(0.001, 2.0, 14)?);
+        let log_writes = Histogram::with_opts(log_writes)?;
+        let method = |path| Arc::new(Method::new(path, &started, &handled, &handling));
+        let methods = METHODS.iter().map(|path| (path.as_str(), method(path))).collect();
+        let unknown = method("/unknown/unknown");
+        registry.register(Box::new(started.clone()))?;
+        registry.register(Box::new(handled.clone()))?;
+        registry.register(Box::new(handling.clone()))?;
+        registry.register(Box::new(received_bytes.clone()))?;
+        registry.register(Box::new(sent_bytes.clone()))?;
+        registry.register(Box::new(log_writes.clone()))?;
+        registry.register(Box::new(ProcessCollector::for_self()))?;
+        let peers = Peers::new(&registry)?;
+        Ok(Self {
+            registry,
+            methods: Arc::new(methods),
+            unknown,
+            received_bytes,
+            sent_bytes,
+            log_writes,
+            peers,
+        })
+    }
+
+    /// Records how long it took to write entries to the log and to sync them.
+    pub fn log_written(&self, took: Duration) {
+        self.log_writes.observe(took.as_secs_f64());
+    }
+
+    /// Records what has happened between this member and another one.
+    pub fn peer(&self, peer: NodeId, event: PeerEvent) {
+        self.peers.record(peer, event);
+    }
+
+    /// Counts the bytes of a gRPC request while it arrives.
+    pub(crate) fn receive<B: http_body::Body<Data = Bytes>>(
+        &self,
+        body: B,
+    ) -> impl http_body::Body<Data = Bytes, Error = B::Error> + use<B> {
+        let received = self.received_bytes.clone();
+        body.map_frame(move |frame| {
+            received.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
+            frame
+        })
+    }
+
+    /// All metrics as text.
+    pub(crate) async fn text(&self, api: &Api) -> Vec<u8> {
+        let report = api.status().await;
+        let mut families = self.registry.gather();
+        show_ids(&mut families, api.member_state().cluster);
+        families.extend(of_node(&report, api.counts()));
+        let version = "The version of etcd that the API corresponds to.";
+        families.push(label("etcd_server_version", version, "server_version", ETCD_VERSION));
+        families.push(label("raftkv_version", "The version of raftkv.", "version", &report.version));
+        families.push(label("raftkv_commit", "The commit that raftkv was built from.", "commit", commit()));
+        let gauge =
+            |name, help, version: ClusterVersion| family(name, help, MetricType::GAUGE, version.get().into());
+        let help = "The newest cluster version that this member supports.";
+        families.push(gauge("raftkv_cluster_version_max", help, ClusterVersion::NEWEST));
+        let help = "The cluster version that this member has applied.";
+        families.extend(api.cluster_version().map(|version| gauge("raftkv_cluster_version", help, version)));
+        let mut text = Vec::new();
+        if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
+            tracing::warn!(%error, "the metrics are incomplete");
+        }
+        text
+    }
+
+    /// Counts a gRPC request, now and when its response ends.
+    pub(crate) fn begin(&self, path: &str) -> Call {
+        let method = self.methods.get(path).unwrap_or(&self.unknown);
+        method.started.inc();
+        Call {
+            _timer: method.handling().start_timer(),
+            method: Arc::clone(method),
+            sent_bytes: self.sent_bytes.clone(),
+            code: None,
+        }
+    }
+}
+
+/// The metrics of a method. Finding them by their labels takes longer than counting.
+struct Method {
+    /// The method's name, its service and its kind.
+    labels: [&'static str; 3],
+    started: IntCounter,
+    ok: IntCounter,
+    /// By code.
+    handled: IntCounterVec,
+    /// Created when it is first needed, because a histogram has many lines.
+    handling: OnceLock<Histogram>,
+    handling_of_all: HistogramVec,
+}
+
+impl Method {
+    /// Both counters exist from the start, because rates need a first value.
+    fn new(
+        path: &'static str,
+        started: &IntCounterVec,
+        handled: &IntCounterVec,
+        handling: &HistogramVec,
+    ) -> Self {
+        let mut names = path.split('/').skip(1);
+        let (service, method) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
+        let kind = match method {
+            "Watch" | "LeaseKeepAlive" => "bidi_stream",
+            "Snapshot" | "Observe" => "server_stream",
+            _ => "unary",
+        };
+        Self {
+            labels: [method, service, kind],
+            started: started.with_label_values(&[method, service, kind]),
+            ok: handled.with_label_values(&["OK", method, service, kind]),
+            handled: handled.clone(),
+            handling: OnceLock::new(),
+            handling_of_all: handling.clone(),
+        }
+    }
+
+    fn handling(&self) -> &Histogram {
+        self.handling.get_or_init(|| self.handling_of_all.with_label_values(&self.labels))
+    }
+
+    fn ended(&self, code: &str) {
+        if code == "OK" {
+            self.ok.inc();
+        } else {
+            let [method, service, kind] = self.labels;
+            self.handled.with_label_values(&[code, method, service, kind]).inc();
+        }
+    }
+}
+
+/// A request whose response has not ended.
+pub(crate) struct Call {
+    method: Arc<Method>,
+    sent_bytes: IntCounter,
+    code: Option<&'static str>,
+    /// Records the time when it is dropped.
+    _timer: HistogramTimer,
+}
+
+impl Call {
+    /// Counts the request when this response ends.
+    pub(crate) fn answer(mut self, response: Response<Body>) -> Response<Body> {
+        self.look(response.headers());
+        match self.code {
+            Some(_) => response,
+            None => response.map(|body| Body::new(Counted { body, call: self })),
+        }
+    }
+
+    /// Remembers the code of the request, if these headers have one.
+    fn look(&mut self, headers: &HeaderMap) {
+        if let Some(code) = headers.get("grpc-status") {
+            self.code = Some(name(Code::from_bytes(code.as_bytes())));
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        // Without a code, the client has left before the end.
+        self.method.ended(self.code.unwrap_or("Canceled"));
+    }
+}
+
+/// The name of a code in gRPC's own metrics.
+fn name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "Canceled",
+        Code::Unknown => "Unknown",
+        Code::InvalidArgument => "InvalidArgument",
+        Code::DeadlineExceeded => "DeadlineExceeded",
+        Code::NotFound => "NotFound",
+        Code::AlreadyExists => "AlreadyExists",
+        Code::PermissionDenied => "PermissionDenied",
+        Code::ResourceExhausted => "ResourceExhausted",
+        Code::FailedPrecondition => "FailedPrecondition",
+        Code::Aborted => "Aborted",
+        Code::OutOfRange => "OutOfRange",
+        Code::Unimplemented => "Unimplemented",
+        Code::Internal => "Internal",
+        Code::Unavailable => "Unavailable",
+        Code::DataLoss => "DataLoss",
+        Code::Unauthenticated => "Unauthenticated",
+    }
+}
+
+/// A response that is counted when its trailers are sent.
+struct Counted {
+    body: Body,
+    call: Call,
+}
+
+impl http_body::Body for Counted {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame {
+            self.call.sent_bytes.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
+            frame.trailers_ref().into_iter().for_each(|trailers| self.call.look(trailers));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// The page with all metrics.
+pub(crate) fn page(text: Vec<u8>) -> Response<Body> {
+    let mut response = crate::gateway::text(http::StatusCode::OK, text);
+    let kind = header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_methods_that_exist_become_labels() {
+        let metrics = Metrics::default();
+        for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Lease/Invented", "/invented"] {
+            metrics.begin(path).answer(Status::permission_denied("").into_http());
+        }
+        let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
+        assert!(text.contains("grpc_method=\"Put\"") && text.contains("grpc_method=\"unknown\""), "{text}");
+        assert!(!text.to_lowercase().contains("invented"), "{text}");
+    }
+}

@@ -1,0 +1,136 @@
+//! The pages for operators and load balancers.
+
+use http::{Method, Request, Response, StatusCode};
+use kv::client::Consistency;
+use kv::command::{Caller, KeyRange, Range};
+use kv::server::Api;
+use serde_json::json;
+use tonic::body::Body;
+
+use super::metrics::{self, Metrics};
+use crate::ETCD_VERSION;
+use crate::gateway::text;
+use crate::services::maintenance;
+
+/// What `/livez` and `/readyz` check. Each check also has a page of its own, such as `/readyz/linearizable_read`.
+const LIVE: &[&str] = &["serializable_read"];
+const READY: &[&str] = &["data_corruption", "serializable_read", "linearizable_read"];
+
+/// Health, version and metrics endpoints.
+pub(crate) struct Probes {
+    api: Api,
+    metrics: Metrics,
+}
+
+impl Probes {
+    pub(crate) fn new(api: Api, metrics: Metrics) -> Self {
+        // Health checks need no user.
+        Self { api: api.for_caller(Caller::Cluster), metrics }
+    }
+
+    pub(crate) async fn answer<B>(&self, request: &Request<B>) -> Response<Body> {
+        let (method, path) = (request.method(), request.uri().path());
+        if method == Method::OPTIONS {
+            return text(StatusCode::OK, "");
+        }
+        let checks = checks(path);
+        let is_known = checks.is_some() || matches!(path, "/version" | "/health" | "/metrics");
+        if is_known && method != Method::GET && method != Method::HEAD {
+            return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+        }
+        let query = request.uri().query().unwrap_or_default();
+        if let Some(checks) = checks {
+            return self.probe(path, checks, query).await;
+        }
+        match path {
+            "/version" => self.version(),
+            "/health" => self.health(query).await,
+            "/metrics" => metrics::page(self.metrics.text(&self.api).await),
+            _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        }
+    }
+
+    fn version(&self) -> Response<Body> {
+        let cluster = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(cluster, _)| cluster);
+        let cluster = format!("{cluster}.0");
+        let version = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": cluster });
+        let mut response = text(StatusCode::OK, version.to_string());
+        let json = http::HeaderValue::from_static("application/json");
+        response.headers_mut().insert(http::header::CONTENT_TYPE, json);
+        response
+    }
+
+    /// Whether this member can answer a read.
+    async fn reads(&self, consistency: Consistency) -> Result<(), String> {
+        let range = Range { count_only: true, ..Range::of(KeyRange::Key("health".into())) };
+        self.api.range(range, consistency).await.map(|_| ()).map_err(|error| error.to_string())
+    }
+
+    /// Whether this member can answer a read and no member has an alarm.
+    async fn reads_without_alarm(&self, consistency: Consistency) -> Result<(), String> {
+        let has_alarm = if consistency == Consistency::Serializable {
+            self.reads(consistency).await?;
+            !maintenance::known_alarms(&self.api, &self.api.status().await).is_empty()
+        } else {
+            // This is a read too.
+            !maintenance::alarmed(&self.api).await.map_err(|error| error.message().to_owned())?.is_empty()
+        };
+        if has_alarm { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
+    }
+
+    async fn health(&self, query: &str) -> Response<Body> {
+        let serializable = query.contains("serializable=true");
+        let consistency = crate::messages::convert::consistency(serializable);
+        let reason = if self.api.member_state().leader.is_none() && !serializable {
+            Some("RAFT NO LEADER".to_owned())
+        } else if query.contains("exclude=NOSPACE") {
+            self.reads(consistency).await.err()
+        } else {
+            self.reads_without_alarm(consistency).await.err()
+        };
+        let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let health = json!({ "health": reason.is_none().to_string(), "reason": reason.unwrap_or_default() });
+        text(status, health.to_string())
+    }
+
+    async fn probe(&self, path: &str, checks: &[&str], query: &str) -> Response<Body> {
+        let has = |option: &str| query.split('&').any(|given| given == option);
+        let is_verbose = query.split('&').any(|given| given.split('=').next() == Some("verbose"));
+        let (mut status, mut results) = (StatusCode::OK, String::new());
+        // The page of a single check runs it in any case.
+        for check in checks.iter().filter(|check| path.ends_with(*check) || !has(&format!("exclude={check}")))
+        {
+            let checked = match *check {
+                "linearizable_read" => self.reads(Consistency::Linearizable).await,
+                "serializable_read" => self.reads(Consistency::Serializable).await,
+                // A member with damaged data stops.
+                _ => Ok(()),
+            };
+            match checked {
+                Ok(()) => results.push_str(&format!("[+]{check} ok\n")),
+                Err(reason) => {
+                    status = StatusCode::SERVICE_UNAVAILABLE;
+                    results.push_str(&format!("[-]{check} failed: {reason}\n"));
+                }
+            }
+        }
+        match status {
+            StatusCode::OK if is_verbose => text(status, results + "ok\n"),
+            StatusCode::OK => text(status, "ok\n"),
+            _ => text(status, results),
+        }
+    }
+}
+
+/// The checks of a page.
+fn checks(path: &str) -> Option<&'static [&'static str]> {
+    let (all, rest) = match path.strip_prefix("/livez") {
+        Some(rest) => (LIVE, rest),
+        None => (READY, path.strip_prefix("/readyz")?),
+    };
+    if rest.is_empty() {
+        return Some(all);
+    }
+    let check = all.iter().position(|check| rest.strip_prefix('/') == Some(check))?;
+    all.get(check..=check)
+}

@@ -1,0 +1,168 @@
+//! The Cluster service: the members.
+
+use kv::client::Consistency;
+use kv::server::Api;
+use kv::wire::{Member, MemberRole};
+use raft::core::{Change, NodeId, Reason};
+use tonic::{Request, Response, Status};
+
+use crate::Options;
+use crate::messages::convert;
+use crate::messages::error::{Error, status};
+use crate::messages::header::{self, member_id};
+use crate::proto::etcdserverpb::{self as pb, cluster_server};
+
+/// Lists and changes the members.
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    pub(crate) api: Api,
+    pub(crate) options: Options,
+}
+
+impl Cluster {
+    async fn members(&self, consistency: Consistency) -> Result<Vec<Member>, Status> {
+        self.api.members(consistency).await.map_err(|error| status(&error))
+    }
+
+    /// Finds a member by its id in etcd's API.
+    async fn find(&self, id: u64) -> Result<Member, Status> {
+        let cluster = self.api.member_state().cluster;
+        let members = self.members(Consistency::Linearizable).await?;
+        let found = members.into_iter().find(|member| member_id(cluster, member.id.0) == id);
+        found.ok_or_else(|| Error::MEMBER_NOT_FOUND.into())
+    }
+
+    /// Makes a change, and returns the members after it.
+    async fn change(&self, change: Change) -> Result<Vec<pb::Member>, Status> {
+        match self.api.client().change_members(vec![change], None).await {
+            Ok(_) => {}
+            Err(error) if error.reason().raft() == Some(&Reason::NothingToChange) => {}
+            Err(error) => return Err(status(&error)),
+        }
+        self.listed(Consistency::Linearizable).await
+    }
+
+    async fn listed(&self, consistency: Consistency) -> Result<Vec<pb::Member>, Status> {
+        let cluster = self.api.member_state().cluster;
+        let members = self.members(consistency).await?;
+        Ok(members.into_iter().map(|member| self.describe(cluster, member)).collect())
+    }
+
+    fn header(&self) -> Option<pb::ResponseHeader> {
+        // As in etcd, the header of these responses has no revision.
+        Some(pb::ResponseHeader { revision: 0, ..header::now(&self.api) })
+    }
+
+    fn describe(&self, cluster: u128, member: Member) -> pb::Member {
+        let Member { id, name, client, peer, role, .. } = member;
+        let url = |scheme: &str, address: String| {
+            if address.is_empty() { vec![] } else { vec![format!("{scheme}://{address}")] }
+        };
+        // As in etcd, a member has no name before it has started.
+        let name = if name.is_empty() && !client.is_empty() { format!("n{}", id.0) } else { name };
+        pb::Member {
+            id: member_id(cluster, id.0),
+            name,
+            peer_ur_ls: url(self.options.peer_scheme, peer),
+            client_ur_ls: url(self.options.client_scheme, client),
+            // Only members that wait for `member promote` count as learners. A joining member becomes a voter by
+            // itself.
+            is_learner: role == MemberRole::Learner,
+        }
+    }
+}
+
+/// The address in a URL such as `http://10.0.0.1:2380`.
+fn address(urls: &[String]) -> Result<String, Status> {
+    let [url] = urls else { return Err(Error::BAD_URLS.into()) };
+    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    let address = address.map(|address| address.trim_end_matches('/'));
+    match address.and_then(|address| address.rsplit_once(':').map(|(_, port)| (address, port.parse::<u16>())))
+    {
+        Some((address, Ok(_))) => Ok(address.to_owned()),
+        _ => Err(Error::BAD_URLS.into()),
+    }
+}
+
+#[tonic::async_trait]
+impl cluster_server::Cluster for Cluster {
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+        let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        let peer = address(&peer_ur_ls)?;
+        let members = self.members(Consistency::Linearizable).await?;
+        if members.iter().any(|member| member.peer == peer) {
+            return Err(Error::PEER_URL_EXISTS.into());
+        }
+        let added = self.api.client().expect_member(peer.clone(), !is_learner).await;
+        let nodes = added.map_err(|error| status(&error))?.configuration.nodes;
+        let id = nodes.into_iter().find(|(_, member)| member.address == peer).map(|(id, _)| id);
+        let id = id.map(|id| member_id(self.api.member_state().cluster, id.0));
+        let members = self.listed(Consistency::Linearizable).await?;
+        let member = members.iter().find(|member| Some(member.id) == id).cloned();
+        Ok(Response::new(pb::MemberAddResponse { header: self.header(), member, members }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+        let member = self.find(request.into_inner().id).await?;
+        let members = self.change(Change::Remove(member.id)).await?;
+        Ok(Response::new(pb::MemberRemoveResponse { header: self.header(), members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+        let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
+        let peer = address(&peer_ur_ls)?;
+        let Member { id, .. } = self.find(id).await?;
+        let members = self.members(Consistency::Linearizable).await?;
+        if members.iter().any(|member| member.id != id && member.peer == peer) {
+            return Err(Error::PEER_URL_EXISTS.into());
+        }
+        let membership = self.api.client().membership().await.map_err(|error| status(&error))?;
+        let member = membership.configuration.nodes.get(&id).cloned().ok_or(Error::MEMBER_NOT_FOUND)?;
+        let member = raft::core::Member { address: peer, ..member };
+        let members = self.change(Change::Update { id, member }).await?;
+        Ok(Response::new(pb::MemberUpdateResponse { header: self.header(), members }))
+    }
+
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Result<Response<pb::MemberListResponse>, Status> {
+        let members = self.listed(convert::consistency(!request.into_inner().linearizable)).await?;
+        Ok(Response::new(pb::MemberListResponse { header: self.header(), members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+        let member = self.find(request.into_inner().id).await?;
+        if !matches!(member.role, MemberRole::Learner | MemberRole::Joining) {
+            return Err(Error::NOT_LEARNER.into());
+        }
+        if !self.is_in_sync(member.id).await? {
+            return Err(Error::LEARNER_NOT_READY.into());
+        }
+        let members = self.change(Change::Promote(member.id)).await?;
+        Ok(Response::new(pb::MemberPromoteResponse { header: self.header(), members }))
+    }
+}
+
+impl Cluster {
+    /// Whether a learner has nine tenths of the log, which is what etcd requires to promote it.
+    async fn is_in_sync(&self, id: NodeId) -> Result<bool, Status> {
+        let leader = self.api.client().leader_status().await.map_err(|error| status(&error))?;
+        let peer = leader.peers.iter().find(|peer| peer.id == id.0);
+        // Rounded up, or one that has never started would be in sync with a short log.
+        let enough = leader.last - leader.last / 10;
+        Ok(peer.is_some_and(|peer| peer.answers && peer.matched >= enough))
+    }
+}

@@ -1,0 +1,58 @@
+//! gRPC over the simulated network, so that clients reach the real services of etcd's API on any member.
+//!
+//! HTTP/2 is not simulated. Each call has a connection of its own to the member's client port, which carries its headers,
+//! data and trailers (`frame`). So a call meets what the network does: delays, bounded buffers, cut links, resets, and members
+//! that pause or die. A client cancels a call by dropping it. The calls from one host share the limits of one connection.
+//!
+//! The generated clients run on a [`Channel`]:
+//!
+//! ```ignore
+//! let mut kv = KvClient::new(Channel::new(&context, client, node));
+//! let answer = grpc::within(&context, timeout_ns, kv.put(request)).await;
+//! ```
+
+mod channel;
+mod frame;
+mod server;
+
+use tonic::{Code, Response, Status};
+
+use super::record::Outcome;
+use crate::context::RunContext;
+pub use channel::Channel;
+pub use server::front_end;
+
+/// The message of a response, unless the client gives up after `timeout_ns` and cancels the call.
+pub async fn within<T>(
+    context: &RunContext,
+    timeout_ns: u64,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
+    tokio::select! {
+        biased;
+        response = call => response.map(Response::into_inner),
+        () = context.time.sleep(timeout_ns) => Err(Status::cancelled("the client gave up")),
+    }
+}
+
+/// Whether a call that failed may have had an effect. Programs repeat the others without checking.
+pub fn outcome(status: &Status) -> Outcome {
+    let is_not_done = match (status.code(), status.message()) {
+        (Code::Unavailable, text) => {
+            matches!(text, channel::NOT_CONNECTED | "etcdserver: no leader" | "etcdserver: leader changed")
+        }
+        (Code::ResourceExhausted, text) => !text.contains("was done"),
+        (
+            Code::InvalidArgument
+            | Code::OutOfRange
+            | Code::NotFound
+            | Code::FailedPrecondition
+            | Code::PermissionDenied
+            | Code::Unauthenticated
+            | Code::Unimplemented,
+            _,
+        ) => true,
+        _ => false,
+    };
+    if is_not_done { Outcome::Fail } else { Outcome::Info }
+}

@@ -1,0 +1,113 @@
+//! The member's end of calls: its front end.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd::CertificateName;
+use etcd::services::{Connection, ServiceOptions, Services};
+use futures_util::{StreamExt, stream};
+use http::Request;
+use http_body_util::StreamBody;
+use kv::auth::AuthSettings;
+use kv::server::{FrontEnd, MakeFrontEnd, Port};
+use parking_lot::Mutex;
+use raft::clock::BoxFuture;
+use raft::net::{BoxStream, Remote};
+use raft::node::Environment;
+use tokio::io::BufReader;
+use tokio::sync::mpsc;
+
+use super::frame;
+use crate::context::RunContext;
+use crate::random::Random;
+
+/// The front end of a process of `node` that starts now. In most runs, even small responses count as large.
+pub fn front_end(context: &RunContext, node: u8, environment: &Environment) -> MakeFrontEnd {
+    let mut random = Random::stream(context.seed, &format!("services of n{node}"));
+    let mut options = ServiceOptions::default();
+    options.options.progress_interval = Duration::from_millis(*random.pick(&[30, 200, 1_000]));
+    options.sizes.fragment_bytes = *random.pick(&[50, 300, 3_000]);
+    options.sizes.inline_events_max = *random.pick(&[0, 2, 1_024]);
+    options.sizes.inline_bytes_max = *random.pick(&[1 << 10, 256 << 10]);
+    options.sizes.backup_part_bytes = *random.pick(&[4 << 10, 16 << 10, 256 << 10]);
+    options.blocking = Arc::clone(&environment.blocking);
+    let entropy = Mutex::new(Random::new(random.next_u64() ^ context.time.now_ns()));
+    options.entropy = Arc::new(move |bytes| {
+        bytes.fill_with(|| entropy.lock().next_u64() as u8);
+        Ok(())
+    });
+    Arc::new(move |api| {
+        let cheapest = api.auth_settings().with_bcrypt_cost(*AuthSettings::BCRYPT_COSTS.start());
+        api.set_auth_settings(cheapest.unwrap_or_default());
+        Arc::new(Server { services: Services::new(&api, options.clone()), connections: Mutex::default() })
+    })
+}
+
+struct Server {
+    services: Services,
+    /// By the client's host.
+    connections: Mutex<BTreeMap<String, Connection>>,
+}
+
+impl FrontEnd for Server {
+    /// A connection has only one call, so it needs no notice of a shutdown.
+    fn serve(
+        &self,
+        stream: BoxStream,
+        from: Remote,
+        _: Port,
+        _: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        let mut connections = self.connections.lock();
+        let connection =
+            connections.entry(from.to_string()).or_insert_with(|| self.services.connect()).clone();
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                _ = serve(&connection, stream) => {}
+                () = connection.until_stuck() => {}
+            }
+        })
+    }
+}
+
+/// Answers one call. Ends when the client closes the connection, which cancels the call if it still runs.
+async fn serve(connection: &Connection, stream: BoxStream) -> io::Result<()> {
+    let (from, mut to) = tokio::io::split(stream);
+    let mut from = BufReader::with_capacity(1 << 10, from);
+    let mut headers = frame::receive_headers(&mut from).await?;
+    let mut take = |name| Some(headers.remove(name)?.to_str().ok()?.to_owned());
+    let (path, certificate) = (take(frame::PATH).unwrap_or_default(), take(frame::CERTIFICATE));
+    let (frames, mut received) = mpsc::channel(4);
+    let body = StreamBody::new(stream::poll_fn(move |cx| received.poll_recv(cx)).map(Ok::<_, Infallible>));
+    let mut request = Request::post(path).body(body).map_err(io::Error::other)?;
+    *request.headers_mut() = headers;
+    if let Some(name) = certificate {
+        request.extensions_mut().insert(CertificateName(name.into()));
+    }
+    let receiving = async {
+        loop {
+            let frame = frame::receive(&mut from).await?;
+            if !frame.is_data() {
+                break;
+            }
+            // A service may answer without reading everything.
+            let _ = frames.send(frame).await;
+        }
+        drop(frames);
+        frame::receive(&mut from).await.map(drop)
+    };
+    let answering = async {
+        let (response, body) = connection.call(request).await.into_parts();
+        frame::send(&mut to, &response.headers, body).await?;
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        closed = receiving => closed,
+        failed = answering => failed,
+    }
+}
