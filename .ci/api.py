@@ -11,6 +11,13 @@ from pathlib import Path
 # Auto traits that a program cannot name on stable Rust.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 
+# Crates whose items were released in another crate, which re-exports them.
+SPLIT_FROM = {"kv_client": "kv"}
+
+
+def origin(crate):
+    return SPLIT_FROM.get(crate, crate)
+
 
 class Api:
     """The facts of one crate: a value for each (path, aspect)."""
@@ -18,6 +25,7 @@ class Api:
     def __init__(self, file):
         self.crate = json.loads(file.read_text())
         self.facts = {}
+        self.reexports = {}
         root = self.item(self.crate["root"])
         self.name = root["name"]
         self.visit(root, self.name, ())
@@ -33,7 +41,7 @@ class Api:
             return value
         if "id" in value and "path" in value:
             defined = self.crate["paths"].get(str(value["id"]))
-            name = f"{defined['path'][0]}::{defined['path'][-1]}" if defined else value["path"].split("::")[-1]
+            name = f"{origin(defined['path'][0])}::{defined['path'][-1]}" if defined else value["path"].split("::")[-1]
             return [name, self.plain(value["args"])] if value["args"] else name
         if "is_c_variadic" in value:
             value = {**value, "inputs": [type for _, type in value["inputs"]]}
@@ -72,6 +80,8 @@ class Api:
             target = use and self.item(use["id"])
             if not use:
                 self.visit(item, f"{path}::{item['name']}", modules)
+            elif not target and use["source"].split("::")[0] in SPLIT_FROM:
+                self.reexports[f"{path}::{use['name']}"] = use["source"]
             elif not target:
                 self.facts[f"{path}::{use['name']}", "re-export"] = self.plain({"id": use["id"], "path": use["source"], "args": None})
             elif use["is_glob"]:
@@ -128,9 +138,14 @@ class Api:
 
 
 def facts(directory):
-    found = {}
+    found, reexports = {}, {}
     for file in sorted(directory.glob("*.json")):
-        found.update(Api(file).facts)
+        api = Api(file)
+        found.update(api.facts)
+        reexports.update(api.reexports)
+    for alias, source in reexports.items():
+        below = [(path, aspect) for path, aspect in found if f"{path}::".startswith(f"{source}::")]
+        found.update({(alias + path.removeprefix(source), aspect): found[path, aspect] for path, aspect in below})
     for package in json.loads((directory / "packages.metadata").read_text())["packages"]:
         found.update({(package["name"], f"feature {name}"): None for name in package["features"]})
         found.update({(package["name"], f"default feature {name}"): None for name in package["features"].get("default", [])})

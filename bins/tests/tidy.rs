@@ -14,7 +14,7 @@ use std::process::Command;
 
 const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 75;
-const CRATES: [&str; 5] = ["raft", "kv", "kv/etcd", "sim", "bins"];
+const CRATES: [&str; 6] = ["raft", "kv", "kv/client", "kv/etcd", "sim", "bins"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("bins has a parent").to_owned()
@@ -162,7 +162,7 @@ fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> {
     } else if name.starts_with("kv/src/store/") {
         // `sled` is not forbidden here: only the store may use it.
         &["raftkv_sim", "madsim", "tokio"]
-    } else if name.starts_with("kv/src/") {
+    } else if name.starts_with("kv/src/") || name.starts_with("kv/client/src/") {
         &["raftkv_sim", "madsim", "sled::"]
     } else if name == "kv/etcd/src/lib.rs" {
         // It leaves HTTP out of the simulator's build.

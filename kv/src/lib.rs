@@ -16,24 +16,24 @@
 //! A [`client::Session`] repeats writes safely when a node fails. [`server::Node`] runs a member inside your own program.
 //!
 //! [`command`] defines the operations. [`server`] accepts them from clients and replicates them, and [`state_machine`]
-//! applies them to a [`store`]. [`watch`] reports changes to clients. [`client`] is the library for programs that use a
-//! cluster. In comments, "rule 5" refers to `docs/design-rules.md`.
+//! applies them to a [`store`]. [`watch`] reports changes to clients. [`client`] comes from the crate `raftkv-client`: a
+//! program that only uses a cluster should depend on that, because this crate links sled and replaces `rename` in its process.
+//! In comments, "rule 5" refers to `docs/design-rules.md`.
 
 pub mod auth;
 pub mod backup;
-pub mod client;
-pub mod command;
-pub mod dry_run;
 mod intervals;
-pub mod limits;
 mod migration;
-mod renamed;
 pub mod server;
 pub mod state_machine;
 pub mod store;
 #[cfg(test)]
+#[allow(dead_code, reason = "some of it is only for the client's tests")]
+#[path = "../client/src/testing.rs"]
 mod testing;
 pub mod text;
 pub mod version;
 pub mod watch;
-pub mod wire;
+
+#[doc(inline)]
+pub use kv_client::{client, command, dry_run, limits, wire};

@@ -36,12 +36,6 @@ impl Auth {
     }
 }
 
-impl Access {
-    const fn includes(self, other: Self) -> bool {
-        matches!((self, other), (Self::ReadWrite, _) | (Self::Read, Self::Read) | (Self::Write, Self::Write))
-    }
-}
-
 impl Rights<'_> {
     /// Whether everything is allowed.
     #[must_use]

@@ -16,9 +16,9 @@ use tokio::sync::{oneshot, watch};
 
 use crate::wire::WireError;
 
-use super::api::Api;
-use super::service::{Origin, Service};
-use super::{Phase, connection};
+use super::Phase;
+use super::native::{self, Origin};
+use super::service::{Api, Service};
 
 /// Which of the server's addresses a client has connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,14 +59,14 @@ pub(super) async fn serve(
     mut phase: watch::Receiver<Phase>,
 ) -> Result<(), WireError> {
     let Some(front_end) = front_end else {
-        return connection::serve(service, stream, Origin::Client(from), phase).await;
+        return native::serve(service, stream, Origin::Client(from), phase).await;
     };
-    let timeout = service.options.handshake_timeout;
+    let timeout = service.local.options.handshake_timeout;
     let mut first = [0];
     let read = tokio::select! {
         biased;
         _ = phase.wait_for(|phase| *phase != Phase::Serving) => return Ok(()),
-        read = clock::timeout(&*service.clock, timeout, stream.read(&mut first)) => read,
+        read = clock::timeout(&*service.local.clock, timeout, stream.read(&mut first)) => read,
     };
     match read {
         Ok(Ok(0)) => return Ok(()),
@@ -80,7 +80,7 @@ pub(super) async fn serve(
     let [byte] = first;
     let stream: BoxStream = Box::new(FilteredStream::new(stream, FirstByte(Some(byte))));
     if port == Port::Clients && !byte.is_ascii_uppercase() && !front_end.is_exclusive(&from) {
-        return connection::serve(service, stream, Origin::Client(from), phase).await;
+        return native::serve(service, stream, Origin::Client(from), phase).await;
     }
     let (serving, drained) = oneshot::channel::<Infallible>();
     let draining = Box::pin(async move {

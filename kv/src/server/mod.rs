@@ -1,25 +1,9 @@
 //! The server side: accepts requests from clients and answers them.
 //!
-//! A [`Server`] listens for clients and passes their requests to the node. Commands go to
-//! [`RaftHandle::propose_start`]. Linearizable reads go to [`RaftHandle::read_index`] and then to the [`KvReader`]. A
-//! [`Node`] combines storage, consensus, state machine and server.
-//!
-//! | file | content |
-//! |---|---|
-//! | `connection.rs` | the connection to one client, with many concurrent requests |
-//! | `api/`, `front_end.rs` | the store for other protocols, and their connections on the same port |
-//! | `service.rs` | the handling of each request |
-//! | `leases.rs` | renewing leases, and revoking them when they expire |
-//! | `watches.rs` | watches |
-//! | `admission.rs`, `tokens.rs` | the sender of a request, and whether it is allowed |
-//! | `membership.rs` | membership changes and leadership transfers |
-//! | `new_members.rs` | members that were added before they ran |
-//! | `upgrade.rs` | raising the cluster version |
-//! | `announce.rs` | telling the cluster this member's name and address for clients |
-//! | `compaction.rs` | automatic compaction of the history |
-//! | `backup.rs`, `open_backups.rs` | backups that clients are reading |
-//! | `limits.rs` | limits on concurrent requests |
-//! | `node.rs` | starting and stopping a whole node |
+//! A [`Node`] combines storage, consensus, state machine and [`Server`]. The server listens for clients, and gives each
+//! connection to a front end: `native` for the store's own protocol, or a [`FrontEnd`] such as etcd's API. Front ends only
+//! decode and encode. The `service` behind them has every rule once; other crates reach it as [`Api`]. What needs the leader
+//! goes through `forward`, and `tasks` has what a server does by itself, such as revoking expired leases.
 //!
 //! Rules:
 //!
@@ -29,59 +13,48 @@
 //!   confirmed index is applied (rule 13, §6.4). Any member can serve such reads if the client allows it.
 //! - Limits are checked here, before a command reaches the log.
 //! - A client that sends invalid bytes is disconnected, and one line is logged. Other clients do not notice.
-//!
-//! Commands of the store's own protocol are deliberately not forwarded. A node that is not the leader returns the
-//! leader's address, and the client connects there. This saves a hop for every later request, and a node that fails
-//! between the client and the leader cannot make an outcome unknown. For other protocols, [`Api`] is such a client.
 
-mod admission;
-mod announce;
-mod api;
-mod backup;
-mod compaction;
-mod connection;
+mod forward;
 mod front_end;
-mod leases;
-mod limits;
-mod membership;
-mod new_members;
+mod local;
+mod native;
 mod node;
-mod open_backups;
+mod options;
 mod service;
-mod tokens;
-mod upgrade;
-mod watches;
+mod tasks;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft::clock;
-use raft::core::NodeId;
-use raft::net::{Listener, Remote, SharedNet};
+use raft::net::{Listener, Remote};
 use raft::node::{Environment, RaftHandle};
 use raft::transport::PeerStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::command::Response;
-use crate::limits::Limits;
 use crate::state_machine::KvReader;
 use crate::watch::WatchHub;
 use crate::wire::{Contact, WireError};
 
-use limits::Queue;
-use service::{Origin, Service};
+use local::Local;
+use native::Origin;
+use service::{Limiter, Service};
+use tasks::{announce, cluster_time, compaction, lease_expiry, new_members};
 
-pub use api::{Api, ConnectionQuota, Counts, MemberState, RequestPermit, WatchPermit};
-pub use backup::SavedState;
-pub use compaction::AutoCompaction;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
-pub use limits::{ServerLimits, Unread, UnreadAnswer};
 pub use node::{Node, NodeError, NodeSetup};
-pub use upgrade::UpgradeError;
+#[allow(deprecated, reason = "a released name")]
+pub use options::ProcessMeters;
+pub use options::{AutoCompaction, ProcessMetrics, ServerLimits, ServerOptions};
+pub use service::{
+    Api, ConnectionQuota, Counts, MemberChangeError, MemberState, RequestPermit, SavedState, Unread,
+    UnreadAnswer, UpgradeError, WatchPermit,
+};
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]
 /// counts. This is enough for a transaction with many small operations.
@@ -94,83 +67,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// further one closes the oldest, so idle connections cannot lock out a health check.
 const PAGES_CONNECTIONS_MAX: usize = 64;
 
-/// Use [`ProcessMetrics`].
-#[deprecated(since = "0.2.0", note = "renamed to `ProcessMetrics`")]
-pub type ProcessMeters = ProcessMetrics;
-
-/// Measurements of the node's process. The simulator does not provide them.
-#[derive(Clone, Default)]
-pub struct ProcessMetrics {
-    /// Returns the CPU time of the process in microseconds.
-    pub cpu_us: Option<fn() -> Option<u64>>,
-    /// Returns the size of the data directory in bytes.
-    pub disk_bytes: Option<Arc<dyn Fn() -> Option<u64> + Send + Sync>>,
-}
-
-/// Options of a [`Server`].
-#[derive(Clone)]
-pub struct ServerOptions {
-    /// The id of the server's node.
-    pub id: NodeId,
-    /// The address to listen on for clients.
-    pub listen: String,
-    /// Another address, where the front end serves only its pages for operators.
-    pub pages_listen: Option<String>,
-    /// The network for clients, if it is not the one for peers.
-    pub net: Option<SharedNet>,
-    /// The members' client addresses, as listed by the operator. When clients are redirected, these addresses override
-    /// those in the cluster's configuration.
-    pub clients: BTreeMap<NodeId, String>,
-    /// The members' peer addresses, which override the cluster's configuration likewise. Set by [`Node::start`].
-    pub peers: BTreeMap<NodeId, String>,
-    /// A member that has not answered the leader for this many ticks is reported as silent. [`Node::start`] sets this
-    /// to the election timeout.
-    pub silent_ticks_max: u32,
-    /// Limits on the size of requests.
-    pub requests: Limits,
-    /// Limits on concurrent requests.
-    pub limits: ServerLimits,
-    /// Timeout of the handshake of a new connection.
-    pub handshake_timeout: Duration,
-    /// Connections without traffic are closed after this time. Clients stop reusing a connection shortly before.
-    pub idle_max: Duration,
-    /// How long the server waits for running requests when it shuts down.
-    pub shutdown_timeout: Duration,
-    /// Measurements of the process, for status reports.
-    pub process: ProcessMetrics,
-    /// Serves other protocols on the same port.
-    pub front_end: Option<MakeFrontEnd>,
-    /// Automatic compaction of the history.
-    pub auto_compaction: Option<AutoCompaction>,
-}
-
-impl ServerOptions {
-    /// Defaults for a real node.
-    #[must_use]
-    pub fn new(id: NodeId, listen: String, clients: BTreeMap<NodeId, String>) -> Self {
-        Self {
-            id,
-            listen,
-            pages_listen: None,
-            net: None,
-            clients,
-            peers: BTreeMap::new(),
-            silent_ticks_max: u32::MAX,
-            requests: Limits::default(),
-            limits: ServerLimits::default(),
-            handshake_timeout: Duration::from_secs(5),
-            idle_max: Duration::from_secs(300),
-            shutdown_timeout: Duration::from_secs(5),
-            process: ProcessMetrics::default(),
-            front_end: None,
-            auto_compaction: None,
-        }
-    }
-}
+/// The election timeout that is assumed for a node whose options are not known.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The phases of a server, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
+pub(crate) enum Phase {
     Serving,
     /// Running requests may finish. New ones are refused.
     Draining,
@@ -199,8 +101,8 @@ impl Server {
         if let Some(pages) = &options.pages_listen {
             listeners.push((net.listen(pages).await?, Port::Pages));
         }
-        let service = Service::new(options, environment);
-        let front_end = service.options.front_end.as_ref();
+        let service = Service::new(Local::new(options, environment));
+        let front_end = service.local.options.front_end.as_ref();
         let front_end = front_end.map(|make| make(Api::new(&service)));
         let phase = Arc::new(watch::Sender::new(Phase::Serving));
         let accepting = listeners.into_iter().map(|listener| {
@@ -212,11 +114,21 @@ impl Server {
 
     /// Connects the server to a running node. Returns the hub of its watches.
     pub fn attach(&self, raft: RaftHandle<Response>, reader: KvReader) -> WatchHub {
-        let leadership = raft.leadership();
-        let watches = self.service.attach(raft, reader);
-        tokio::spawn(leases::expire(Arc::downgrade(&self.service), leadership));
-        if let Some(keep) = self.service.options.auto_compaction {
-            tokio::spawn(compaction::run(Arc::downgrade(&self.service), keep));
+        self.attach_with(raft, reader, ELECTION_TIMEOUT)
+    }
+
+    fn attach_with(
+        &self,
+        raft: RaftHandle<Response>,
+        reader: KvReader,
+        election_timeout: Duration,
+    ) -> WatchHub {
+        let (local, leadership) = (&self.service.local, raft.leadership());
+        let watches = local.attach(raft, reader, election_timeout);
+        tokio::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
+        tokio::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));
+        if let Some(keep) = local.options.auto_compaction {
+            tokio::spawn(compaction::run(Arc::downgrade(local), keep));
         }
         watches
     }
@@ -224,22 +136,22 @@ impl Server {
     /// Serves the requests that other members pass on, and completes members that were added before they ran. Clients
     /// reach this member at `own`, if that must be announced.
     pub(crate) fn serve_members(&self, mut streams: mpsc::Receiver<PeerStream>, own: Option<Contact>) {
-        tokio::spawn(new_members::complete(Arc::downgrade(&self.service)));
-        tokio::spawn(admission::advance_time(Arc::downgrade(&self.service)));
+        tokio::spawn(new_members::run(Arc::downgrade(&self.service)));
+        tokio::spawn(cluster_time::age_tokens(Arc::downgrade(&self.service)));
         if let Some(own) = own {
-            tokio::spawn(announce::announce(Api::new(&self.service), self.service.options.id, own));
+            tokio::spawn(announce::run(Api::new(&self.service), self.service.local.options.id, own));
         }
         let (service, phase) = (Arc::downgrade(&self.service), Arc::downgrade(&self.phase));
         tokio::spawn(async move {
             while let Some(PeerStream { remote, stream, .. }) = streams.recv().await {
                 let (Some(service), Some(phase)) = (service.upgrade(), phase.upgrade()) else { return };
-                serve(connection::serve(service, stream, Origin::Member, phase.subscribe()), remote);
+                serve(native::serve(service, stream, Origin::Member, phase.subscribe()), remote);
             }
         });
     }
 
     pub(crate) fn has_front_end(&self) -> bool {
-        self.service.options.front_end.is_some()
+        self.service.local.options.front_end.is_some()
     }
 
     /// The address that the server listens on, with the actual port.
@@ -250,7 +162,7 @@ impl Server {
 
     /// Waits until a read of the store fails, and returns the reason.
     pub async fn failed(&self) -> String {
-        let mut failed = self.service.failed();
+        let mut failed = self.service.local.failed();
         // Not inside the `match`: that would keep the channel's value locked while waiting forever.
         let reason =
             failed.wait_for(Option::is_some).await.ok().map(|reason| reason.clone().unwrap_or_default());
@@ -262,12 +174,15 @@ impl Server {
 
     /// Refuses new connections and requests, waits for running requests up to `shutdown_timeout`, and closes.
     pub async fn shutdown(self) {
-        self.service.stop();
+        self.service.local.stop();
         self.accepting.iter().for_each(JoinHandle::abort);
         self.phase.send_replace(Phase::Draining);
         // Every connection holds a receiver, so the channel closes when the last connection ends.
-        let drained =
-            clock::timeout(&*self.service.clock, self.service.options.shutdown_timeout, self.phase.closed());
+        let drained = clock::timeout(
+            &*self.service.local.clock,
+            self.service.local.options.shutdown_timeout,
+            self.phase.closed(),
+        );
         if drained.await.is_err() {
             tracing::warn!(
                 connections = self.phase.receiver_count(),
@@ -279,7 +194,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.service.stop();
+        self.service.local.stop();
         self.accepting.iter().for_each(JoinHandle::abort);
         self.phase.send_replace(Phase::Closed);
     }
@@ -291,14 +206,14 @@ async fn accept(
     front_end: Option<Arc<dyn FrontEnd>>,
     phase: Arc<watch::Sender<Phase>>,
 ) {
-    let max = service.options.limits.connections_max;
-    let (clients, mut pages) = (Queue::new(max), VecDeque::<JoinHandle<()>>::new());
+    let max = service.local.options.limits.connections_max;
+    let (clients, mut pages) = (Limiter::new(max), VecDeque::<JoinHandle<()>>::new());
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a client's connection");
-                clock::sleep(&*service.clock, ACCEPT_PAUSE).await;
+                clock::sleep(&*service.local.clock, ACCEPT_PAUSE).await;
                 continue;
             }
         };
@@ -315,8 +230,8 @@ async fn accept(
                 let _ = oldest.await;
             }
             pages.push_back(serve(serving, from));
-        } else if let Some(place) = clients.try_enter() {
-            serve(serving.inspect(move |_| drop(place)), from);
+        } else if let Some(permit) = clients.try_acquire() {
+            serve(serving.inspect(move |_| drop(permit)), from);
         } else {
             tracing::warn!(%from, max, "refused a client: too many connections");
         }

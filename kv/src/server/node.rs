@@ -17,7 +17,8 @@ use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
 use crate::wire::Contact;
 
-use super::{ENCODING_BYTES, Server, ServerOptions, UpgradeError, upgrade};
+use super::service::upgrade;
+use super::{ENCODING_BYTES, Server, ServerOptions, UpgradeError};
 
 /// How many streams of other members may wait to be served.
 const STREAMS_WAITING_MAX: usize = 16;
@@ -87,6 +88,7 @@ impl Node {
         options.command_bytes_max = options.command_bytes_max.max(command_bytes as u64);
 
         server.silent_ticks_max = options.core.election_timeout_ticks;
+        let election_timeout = options.tick.saturating_mul(options.core.election_timeout_ticks);
         server.peers = options.addresses();
         let own = options.members.get(&server.id).filter(|_| !options.overrides).map(Contact::of);
 
@@ -116,7 +118,7 @@ impl Node {
         let Some((reader, lost_store)) = opened.get().cloned() else {
             panic!("the node is running, but its state machine was never opened")
         };
-        let watches = server.attach(raft.clone(), reader.clone());
+        let watches = server.attach_with(raft.clone(), reader.clone(), election_timeout);
         if let Some(streams) = streams {
             server.serve_members(streams, own);
         }

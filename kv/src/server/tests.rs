@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft::clock::BoxFuture;
-use raft::core::{self, Reason, RequestError};
+use raft::core::{self, NodeId, Reason, RequestError};
 use raft::disk::RealDisk;
 use raft::net::{BoxStream, Net};
 use raft::node::NodeOptions;
@@ -27,6 +27,7 @@ use crate::wire::{
 };
 
 mod backup;
+mod forwarding;
 mod leases;
 mod membership;
 mod ranges;
@@ -110,6 +111,10 @@ async fn raw(net: &Arc<TestNet>) -> FrameStream {
 fn put(key: &str, value: Vec<u8>) -> RequestBody {
     let put = Put::new(Bytes::from(key.to_owned()), value);
     RequestBody::Propose(CommandBody::of(Operation::Put(put)))
+}
+
+fn leads(node: &Node) -> bool {
+    node.raft().leadership().borrow().role == core::RoleName::Leader
 }
 
 fn refused(reason: Reason) -> Outcome {
@@ -200,7 +205,7 @@ fn a_server_answers_before_its_node_is_running() {
         }
         let client = client(&net, &["client1"]);
         assert_eq!(client.members().await.unwrap().len(), 3);
-        server.service.stop();
+        server.service.local.stop();
         frames
             .push(&Request { timeout_ms: 60_000, token: Bytes::new(), id: 9, body: put("k", vec![]) })
             .unwrap();

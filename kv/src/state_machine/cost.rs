@@ -17,9 +17,8 @@ const UNKNOWN_BYTES: usize = 8 << 20;
 pub(crate) struct Cost {
     /// The size of the pairs in its answer.
     pub(crate) answer_bytes: usize,
-    /// The number of stored values that it writes again, and their size.
+    /// The number of stored values that it writes again.
     pub(crate) rewrites: usize,
-    pub(crate) rewritten_bytes: usize,
 }
 
 struct Estimate<'a> {
@@ -85,10 +84,7 @@ impl<'a> Estimate<'a> {
 
     fn update(&mut self, update: &Update) {
         self.put(&update.put);
-        if update.keep_value {
-            self.cost.rewrites += 1;
-            self.cost.rewritten_bytes += self.bytes(&Range::of(KeyRange::Key(update.put.key.clone())));
-        }
+        self.cost.rewrites += usize::from(update.keep_value);
     }
 
     fn answer(&mut self, range: &Range) {

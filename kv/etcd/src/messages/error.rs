@@ -35,6 +35,7 @@ impl Error {
     pub(crate) const BAD_URLS: Self = Self(Code::InvalidArgument, "given member URLs are invalid");
     pub(crate) const PEER_URL_EXISTS: Self = Self(Code::FailedPrecondition, "Peer URLs already exists");
     pub(crate) const NOT_LEARNER: Self = Self(Code::FailedPrecondition, "can only promote a learner member");
+    pub(crate) const UNHEALTHY: Self = Self(Code::Unavailable, "unhealthy cluster");
     pub(crate) const LEARNER_NOT_READY: Self =
         Self(Code::FailedPrecondition, "can only promote a learner member which is in sync with leader");
     pub(crate) const NOT_LEADER: Self = Self(Code::FailedPrecondition, "not leader");

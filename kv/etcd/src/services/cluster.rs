@@ -1,7 +1,7 @@
 //! The Cluster service: the members.
 
 use kv::client::Consistency;
-use kv::server::Api;
+use kv::server::{Api, MemberChangeError};
 use kv::wire::{Member, MemberRole};
 use raft::core::{Change, NodeId, Reason};
 use tonic::{Request, Response, Status};
@@ -34,10 +34,15 @@ impl Cluster {
 
     /// Makes a change, and returns the members after it.
     async fn change(&self, change: Change) -> Result<Vec<pb::Member>, Status> {
-        match self.api.client().change_members(vec![change], None).await {
+        match self.api.change_members(vec![change]).await {
             Ok(_) => {}
-            Err(error) if error.reason().raft() == Some(&Reason::NothingToChange) => {}
-            Err(error) => return Err(status(&error)),
+            Err(MemberChangeError::Failed(error))
+                if error.reason().raft() == Some(&Reason::NothingToChange) => {}
+            Err(MemberChangeError::Failed(error)) => return Err(status(&error)),
+            Err(refusal) => {
+                tracing::warn!("refused to change the members: {refusal}");
+                return Err(Error::UNHEALTHY.into());
+            }
         }
         self.listed(Consistency::Linearizable).await
     }
@@ -96,7 +101,7 @@ impl cluster_server::Cluster for Cluster {
         if members.iter().any(|member| member.peer == peer) {
             return Err(Error::PEER_URL_EXISTS.into());
         }
-        let added = self.api.client().expect_member(peer.clone(), !is_learner).await;
+        let added = self.api.expect_member(peer.clone(), !is_learner).await;
         let nodes = added.map_err(|error| status(&error))?.configuration.nodes;
         let id = nodes.into_iter().find(|(_, member)| member.address == peer).map(|(id, _)| id);
         let id = id.map(|id| member_id(self.api.member_state().cluster, id.0));
@@ -125,7 +130,7 @@ impl cluster_server::Cluster for Cluster {
         if members.iter().any(|member| member.id != id && member.peer == peer) {
             return Err(Error::PEER_URL_EXISTS.into());
         }
-        let membership = self.api.client().membership().await.map_err(|error| status(&error))?;
+        let membership = self.api.membership().await.map_err(|error| status(&error))?;
         let member = membership.configuration.nodes.get(&id).cloned().ok_or(Error::MEMBER_NOT_FOUND)?;
         let member = raft::core::Member { address: peer, ..member };
         let members = self.change(Change::Update { id, member }).await?;
@@ -159,7 +164,7 @@ impl cluster_server::Cluster for Cluster {
 impl Cluster {
     /// Whether a learner has nine tenths of the log, which is what etcd requires to promote it.
     async fn is_in_sync(&self, id: NodeId) -> Result<bool, Status> {
-        let leader = self.api.client().leader_status().await.map_err(|error| status(&error))?;
+        let leader = self.api.leader_status().await.map_err(|error| status(&error))?;
         let peer = leader.peers.iter().find(|peer| peer.id == id.0);
         // Rounded up, or one that has never started would be in sync with a short log.
         let enough = leader.last - leader.last / 10;

@@ -71,7 +71,7 @@ impl Maintenance {
 /// The members with an alarm, which a client has raised or a full disk.
 pub(crate) async fn alarmed(api: &Api) -> Result<Vec<u64>, Status> {
     let mut members = api.alarms().await.map_err(|error| status(&error))?;
-    let leader = api.client().leader_status().await.map_err(|error| status(&error))?;
+    let leader = api.leader_status().await.map_err(|error| status(&error))?;
     members.extend(full_members(api.member_state().cluster, &leader));
     Ok(members.into_iter().collect())
 }
@@ -187,7 +187,7 @@ impl maintenance_server::Maintenance for Maintenance {
             return Err(Error::NOT_LEADER.into());
         }
         let target = self.member(request.into_inner().target_id).await?.ok_or(Error::BAD_TRANSFEREE)?;
-        self.0.client().transfer_leader(Some(target)).await.map_err(|error| status(&error))?;
+        self.0.transfer_leader(Some(target)).await.map_err(|error| status(&error))?;
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))
     }
 

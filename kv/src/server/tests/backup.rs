@@ -99,8 +99,11 @@ fn a_restored_cluster_has_everything_acknowledged_before_the_backup() {
             caller: Caller::Anonymous,
             operation: Operation::Put(Put::new("k00", "late")),
         };
-        let called = client.propose_for_tests(body).await.unwrap();
-        assert_eq!(called, Response::Refused(Refusal::SessionExpired { session }), "sessions are dropped");
+        let called = Arc::clone(&nodes.iter().find(|node| leads(node)).unwrap().server.service)
+            .relay(RequestBody::Propose(body))
+            .await;
+        let expired = Response::Refused(Refusal::SessionExpired { session });
+        assert_eq!(called, Ok(Reply::Command(expired)), "sessions are dropped");
 
         // The restored nodes form one new cluster, which can be backed up like any other.
         let again = new.path().join("again");

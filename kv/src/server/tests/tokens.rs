@@ -17,9 +17,9 @@ fn the_token_of_a_member_is_refused_at_the_port_for_clients() {
         ] {
             api.operate(Operation::Auth(change)).await.unwrap();
         }
-        let (attached, auth) = (service.node().unwrap(), node.reader().auth());
+        let (attached, auth) = (service.local.node().unwrap(), node.reader().auth());
         let root = auth.caller("root").unwrap();
-        let (of_member, of_root) = (service.own_token(), attached.sign(&auth, root.clone()));
+        let (of_member, of_root) = (attached.member_token(), attached.sign(&auth, root.clone()));
         assert_eq!(attached.identify(&service.tokens, &auth, &of_member), Ok(Caller::Cluster));
 
         // etcd's API takes its callers from here.

@@ -1,7 +1,7 @@
 //! Watches of clients on running nodes.
 
 use super::*;
-use crate::server::connection::WATCHES_PER_REQUEST;
+use crate::server::service::WATCHES_PER_REQUEST;
 use crate::watch::WatchRequest;
 
 fn values(events: &[crate::watch::WatchEvent]) -> Vec<&[u8]> {

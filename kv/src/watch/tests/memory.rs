@@ -118,19 +118,19 @@ fn the_cost_of_a_command_is_known_before_it_is_applied() {
         let values = |steps: Vec<TxnOperation>| {
             let cost =
                 reader.cost(&Operation::Txn(Txn { compares: vec![], success: vec![], failure: steps }));
-            (cost.answer_bytes / VALUE_BYTES, cost.rewrites, cost.rewritten_bytes / VALUE_BYTES)
+            (cost.answer_bytes / VALUE_BYTES, cost.rewrites)
         };
         let read = |range| TxnOperation::Range(range);
         assert_eq!(reader.cost(&Operation::Put(put("k00", "v"))), Cost::default());
         assert_eq!(
             values(vec![read(Range::of(all())), read(Range { limit: 2, ..Range::of(all()) })]),
-            (10, 0, 0)
+            (10, 0)
         );
-        assert_eq!(values(vec![read(Range { revision: Some(4), ..Range::of(all()) })]), (3, 0, 0));
-        assert_eq!(values(vec![read(Range { keys_only: true, ..Range::of(all()) })]), (0, 0, 0));
+        assert_eq!(values(vec![read(Range { revision: Some(4), ..Range::of(all()) })]), (3, 0));
+        assert_eq!(values(vec![read(Range { keys_only: true, ..Range::of(all()) })]), (0, 0));
         let keep =
             Update { put: Put { prev_kv: true, ..put("k00", "") }, keep_value: true, keep_lease: false };
-        assert_eq!(values(vec![TxnOperation::Update(keep)]), (1, 1, 1));
+        assert_eq!(values(vec![TxnOperation::Update(keep)]), (1, 1));
         (0..2_048).for_each(|key| _ = member.put(&format!("a{key}"), ""));
         assert!(values(vec![read(Range::of(all()))]).0 >= 8, "too many keys to look at count as large");
     });

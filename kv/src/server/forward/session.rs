@@ -1,0 +1,130 @@
+//! The member's session. A retry of an operation in it is applied once (§6.3), so clients do not notice a change of leader.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use raft::clock::{self, Monotonic};
+use raft::core::Reason;
+
+use crate::client::internal::{OpenRequest, Window, result_in_session};
+use crate::client::{ClientError, ClientReason, Done};
+use crate::command::{Caller, CommandBody, Operation, Refusal, Response};
+use crate::server::local::{REQUEST_TIMEOUT, timed_out};
+use crate::wire::{Reply, RequestBody};
+
+use super::{Forwarder, Request, wrong_answer};
+
+/// How long the session lives after its last command, in milliseconds. It is kept alive while the member runs.
+const TTL_MS: u64 = 600_000;
+
+/// The maximum number of commands under way. The servers keep the responses of twice as many.
+const WINDOW: u64 = 2_048;
+
+#[derive(Default)]
+pub(super) struct MemberSession {
+    current: Mutex<Option<Arc<Window>>>,
+    /// Held while a session is opened.
+    opening: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl MemberSession {
+    fn current(&self) -> MutexGuard<'_, Option<Arc<Window>>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The next command opens a new session.
+    fn forget(&self, expired: &Arc<Window>) {
+        self.current().take_if(|current| Arc::ptr_eq(current, expired));
+    }
+}
+
+impl Forwarder {
+    /// Executes an operation of `caller` exactly once. With `until_known`, this does not time out while the outcome is unknown.
+    pub(crate) async fn operate(
+        self: &Arc<Self>,
+        caller: Caller,
+        operation: Operation,
+        until_known: bool,
+    ) -> Result<Done, ClientError> {
+        let deadline = self.local.clock.now() + REQUEST_TIMEOUT;
+        let (mut window, mut open) = self.begin(deadline).await?;
+        let mut body = open.body(caller, operation);
+        loop {
+            let mut request = Request { body, open: Some(&open), deadline, until_known, maybe_done: false };
+            let Reply::Command(response) = self.run(&mut request).await? else { return Err(wrong_answer()) };
+            match result_in_session(response, "the leader", request.maybe_done) {
+                Err(ClientError::NotDone(ClientReason::Refused(Refusal::SessionExpired { .. }))) => {}
+                result => return result,
+            }
+            raft::sometimes!("forward/session-expired");
+            self.session.forget(&window);
+            let refused = request.body;
+            (window, open) = self.begin(deadline).await?;
+            body = open.again(&refused);
+        }
+    }
+
+    /// Takes the next number of the session.
+    async fn begin(self: &Arc<Self>, deadline: Monotonic) -> Result<(Arc<Window>, OpenRequest), ClientError> {
+        let current = self.session.current().clone();
+        if let Some(window) = current
+            && let Some(open) = window.try_begin()
+        {
+            return Ok((window, open));
+        }
+        // Few commands wait, so the others need no space for it.
+        let begun = Box::pin(clock::timeout_at(&*self.local.clock, deadline, async {
+            let window = self.open_session().await?;
+            let open = window.begin().await;
+            Ok((window, open))
+        }));
+        begun.await.unwrap_or_else(|clock::Elapsed| Err(timed_out(None).into()))
+    }
+
+    /// Opens the session, unless it is open. That goes on if the caller gives up.
+    pub(crate) async fn open_session(self: &Arc<Self>) -> Result<Arc<Window>, ClientError> {
+        let opening = Arc::clone(&self.session.opening).lock_owned().await;
+        let current = self.session.current().clone();
+        if let Some(window) = current {
+            return Ok(window);
+        }
+        let forwarder = Arc::clone(self);
+        let opened = tokio::spawn(async move {
+            let _opening = opening;
+            // A retry may open a second session; the first one then expires.
+            let reply =
+                forwarder.call(RequestBody::Propose(CommandBody::OpenSession { ttl_ms: TTL_MS })).await;
+            // Whatever has become of the session, the caller's operation was not sent.
+            let window = match reply.map_err(|error| ClientError::NotDone(error.reason().clone()))? {
+                Reply::Command(Response::SessionOpened { session }) => {
+                    Window::new(session, WINDOW, Arc::clone(&forwarder.local.clock))
+                }
+                Reply::Command(Response::Refused(refusal)) => {
+                    return Err(ClientReason::Refused(refusal).into());
+                }
+                _ => return Err(wrong_answer()),
+            };
+            *forwarder.session.current() = Some(Arc::clone(&window));
+            tokio::spawn(keep_alive(Arc::downgrade(&forwarder), Arc::downgrade(&window)));
+            Ok(window)
+        });
+        opened.await.unwrap_or_else(|_| Err(self.local.error(Reason::Stopped)))
+    }
+}
+
+/// Sends a keep-alive whenever the session was unused for a third of its time to live.
+async fn keep_alive(forwarder: Weak<Forwarder>, window: Weak<Window>) {
+    while let (Some(forwarder), Some(window)) = (forwarder.upgrade(), window.upgrade()) {
+        let clock = Arc::clone(&forwarder.local.clock);
+        let due = window.used_at() + Duration::from_millis(TTL_MS / 3);
+        if clock.now() < due {
+            drop((forwarder, window));
+            clock.sleep_until(due).await;
+            continue;
+        }
+        // If the session has expired, the next operation finds that out.
+        let _ =
+            forwarder.call(RequestBody::Propose(CommandBody::KeepAlive { session: window.session() })).await;
+        window.touch();
+    }
+}

@@ -1,0 +1,215 @@
+//! This member: its options, its node once that runs, and whether it stops.
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use raft::blocking::{self, Worker};
+use raft::clock::{self, SharedClock};
+use raft::core::{Reason, RequestError, RoleName};
+use raft::node::{ClusterTime, Environment, Leadership, Membership, RaftHandle};
+use tokio::sync::{oneshot, watch};
+
+use crate::client::{ClientError, ClientReason};
+use crate::command::{Command, CommandBody, Response, SessionId};
+use crate::state_machine::KvReader;
+use crate::store::StoreError;
+use crate::watch::WatchHub;
+use crate::wire::ServerReason;
+
+use super::options::ServerOptions;
+
+/// How long a request of a front end may take, including retries after a change of leader.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// A command that changes nothing but the cluster time: no session has this id.
+pub(crate) const NO_OP: CommandBody = CommandBody::KeepAlive { session: SessionId(0) };
+
+/// Receives the response to a proposed command.
+pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
+
+/// What all parts of a server know about their own member.
+pub(crate) struct Local {
+    pub(crate) options: ServerOptions,
+    pub(crate) clock: SharedClock,
+    /// Empty until the node has formed or joined its cluster and read its log.
+    node: OnceLock<Attached>,
+    pub(crate) time: ClusterTime,
+    stopping: watch::Sender<bool>,
+    /// Set when a read of the store fails. The node must then stop (rule 2).
+    failed: watch::Sender<Option<String>>,
+    /// Runs blocking work: reading ranges and measuring directories.
+    pub(crate) worker: Arc<dyn Worker>,
+    /// Runs work that takes long, such as hashing the whole store.
+    pub(crate) slow_worker: Arc<dyn Worker>,
+    /// How many times this node has seen a new leader.
+    pub(crate) leader_changes: AtomicU64,
+}
+
+/// The running node behind a server.
+pub(crate) struct Attached {
+    pub(crate) raft: RaftHandle<Response>,
+    pub(crate) reader: KvReader,
+    pub(crate) watches: WatchHub,
+    /// Whether the node's state was up to date at any time since its start. Until then, it may lack the users and roles.
+    pub(crate) has_caught_up: AtomicBool,
+    /// The last term in which the node had no leader for long.
+    pub(crate) leaderless_term: AtomicU64,
+    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) membership: watch::Receiver<Membership>,
+    pub(crate) election_timeout: Duration,
+}
+
+impl Local {
+    pub(crate) fn new(options: ServerOptions, environment: &Environment) -> Arc<Self> {
+        Arc::new(Self {
+            options,
+            clock: Arc::clone(&environment.clock),
+            node: OnceLock::new(),
+            time: ClusterTime::new(Arc::clone(&environment.clock)),
+            stopping: watch::Sender::new(false),
+            failed: watch::Sender::new(None),
+            worker: environment.blocking.worker("reads"),
+            slow_worker: environment.blocking.worker("hashes"),
+            leader_changes: AtomicU64::new(0),
+        })
+    }
+
+    /// Connects the running node. Before that, all requests are answered with *no leader*.
+    pub(crate) fn attach(
+        self: &Arc<Self>,
+        raft: RaftHandle<Response>,
+        reader: KvReader,
+        election_timeout: Duration,
+    ) -> WatchHub {
+        let watches = self.new_hub(&reader);
+        let attached = Attached {
+            leadership: raft.leadership(),
+            membership: raft.membership(),
+            raft,
+            reader,
+            watches: watches.clone(),
+            has_caught_up: AtomicBool::new(false),
+            leaderless_term: AtomicU64::new(0),
+            election_timeout,
+        };
+        assert!(self.node.set(attached).is_ok(), "a server can have only one node");
+        watches
+    }
+
+    fn new_hub(self: &Arc<Self>, reader: &KvReader) -> WatchHub {
+        let local = Arc::downgrade(self);
+        let fail = move |error: &StoreError| {
+            if let Some(local) = local.upgrade() {
+                local.fail(error);
+            }
+        };
+        let (clock, worker) = (Arc::clone(&self.clock), Arc::clone(&self.worker));
+        WatchHub::new(reader.clone(), clock, worker, self.options.limits.watch_bytes_max, fail)
+    }
+
+    /// Refuses all new requests from now on, and ends all watches.
+    pub(crate) fn stop(&self) {
+        self.stopping.send_replace(true);
+        if let Some(node) = self.node.get() {
+            node.watches.stop();
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Tells when new requests are refused.
+    pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
+        self.stopping.subscribe()
+    }
+
+    /// Receives the reason when a read of the store fails.
+    pub(crate) fn failed(&self) -> watch::Receiver<Option<String>> {
+        self.failed.subscribe()
+    }
+
+    /// Returns the cluster time for a new command.
+    pub(crate) fn stamp(&self) -> u64 {
+        let Some(node) = self.node.get() else { return 0 };
+        let leadership = *node.leadership.borrow();
+        self.time.stamp(leadership, || node.reader.cluster_time_ms())
+    }
+
+    /// The node, once it is running.
+    pub(crate) fn node(&self) -> Option<&Attached> {
+        self.node.get()
+    }
+
+    /// The node, if it can take requests.
+    pub(crate) fn ready(&self) -> Result<&Attached, ServerReason> {
+        if self.is_stopping() {
+            return Err(Reason::Stopped.into());
+        }
+        Ok(self.node.get().ok_or(Reason::NotLeader { leader: None })?)
+    }
+
+    /// The node, if it can take requests and leads.
+    pub(crate) fn leading(&self) -> Result<&Attached, ServerReason> {
+        let node = self.ready()?;
+        let leadership = *node.leadership.borrow();
+        if leadership.role != RoleName::Leader {
+            return Err(Reason::NotLeader { leader: leadership.leader }.into());
+        }
+        Ok(node)
+    }
+
+    /// Passes a command to this node's log, with this cluster time.
+    pub(crate) fn propose_at(&self, cluster_time_ms: u64, body: &CommandBody) -> Result<Proposed, Reason> {
+        let node = self.node().ok_or(Reason::NotLeader { leader: None })?;
+        node.raft.propose_start(Command::encode_body(cluster_time_ms, body), body.growth())
+    }
+
+    /// Waits for a permit, as long as the client waits for its answer.
+    pub(crate) async fn in_time<T>(
+        &self,
+        timeout: Duration,
+        permit: impl Future<Output = T>,
+    ) -> Result<T, ServerReason> {
+        let what = || format!("the request waited for {} ms", timeout.as_millis());
+        clock::timeout(&*self.clock, timeout, permit)
+            .await
+            .map_err(|_| ServerReason::Overloaded { what: what() })
+    }
+
+    /// Names this member as the one that gives `reason`.
+    pub(crate) fn reason(&self, reason: impl Into<ServerReason>) -> ClientReason {
+        ClientReason::Server { endpoint: self.options.listen.clone(), reason: reason.into() }
+    }
+
+    /// The error of a request that this member did not do.
+    pub(crate) fn error(&self, reason: impl Into<ServerReason>) -> ClientError {
+        self.reason(reason).into()
+    }
+
+    /// The store cannot be read, so the node must stop (rule 2). Returns the reason for the client.
+    pub(crate) fn fail(&self, error: &StoreError) -> ServerReason {
+        self.stop();
+        self.failed.send_if_modified(|failed| {
+            let first = failed.is_none();
+            failed.get_or_insert_with(|| error.to_string());
+            first
+        });
+        Reason::Stopped.into()
+    }
+}
+
+/// The reason of a request that has run for [`REQUEST_TIMEOUT`].
+pub(crate) fn timed_out(last: Option<ClientReason>) -> ClientReason {
+    let after_ms = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+    ClientReason::TimedOut { after_ms, last: last.map(Box::new) }
+}
+
+/// Runs `job` on `worker`. Fails only when the process stops.
+pub(crate) async fn run_on<T: Send + 'static>(
+    worker: &Arc<dyn Worker>,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ServerReason> {
+    Ok(blocking::run_on(&**worker, job).await.ok_or(Reason::Stopped)?)
+}

@@ -1,0 +1,94 @@
+//! Checks who may use the store's own protocol.
+//!
+//! While authentication is enabled, only members and users with the role `root` may. A member sends a token, and also
+//! names the user that it asks for; [`apply`](crate::state_machine) checks what that user may do. A user sends a token, or is
+//! the one whose name is in its certificate. Everyone may read reports about nodes.
+
+use crate::auth::Rule;
+use crate::command::{AuthError, Caller, CommandBody};
+use crate::server::service::Service;
+use crate::wire::RequestBody;
+
+use super::Origin;
+
+/// The name of a request in the table of [rules](Rule).
+const fn method(body: &RequestBody) -> &'static str {
+    match body {
+        RequestBody::Propose(_) => "raftkv/Propose",
+        RequestBody::Range { .. } => "raftkv/Range",
+        RequestBody::Lease(_) => "raftkv/Lease",
+        RequestBody::Watch { .. } => "raftkv/Watch",
+        RequestBody::Status => "raftkv/Status",
+        RequestBody::LeaderStatus => "raftkv/LeaderStatus",
+        RequestBody::Members => "raftkv/Members",
+        RequestBody::Membership => "raftkv/Membership",
+        RequestBody::ChangeMembers { .. } => "raftkv/ChangeMembers",
+        RequestBody::AddMember { .. } => "raftkv/AddMember",
+        RequestBody::ExpectMember { .. } => "raftkv/ExpectMember",
+        RequestBody::TransferLeader { .. } => "raftkv/TransferLeader",
+        RequestBody::BackupBegin => "raftkv/BackupBegin",
+        RequestBody::BackupRead { .. } => "raftkv/BackupRead",
+        RequestBody::BackupEnd { .. } => "raftkv/BackupEnd",
+    }
+}
+
+impl Service {
+    /// Refuses a request that its sender may not send. Sets the caller of a command. For a read of a client, returns the sender:
+    /// it must be [admitted again](Self::admit_again).
+    pub(super) fn admit(
+        &self,
+        origin: &Origin,
+        token: &[u8],
+        body: &mut RequestBody,
+    ) -> Result<Option<Caller>, AuthError> {
+        let rule = Rule::of(method(body)).ok_or(AuthError::PermissionDenied)?;
+        if rule == Rule::Anyone || matches!(origin, Origin::InProcess) {
+            return Ok(None);
+        }
+        let sender = self.sender(origin, token)?;
+        if sender == Caller::Cluster {
+            return Ok(None);
+        }
+        Ok(match body {
+            RequestBody::Propose(CommandBody::Operate { caller, .. }) => {
+                *caller = sender;
+                None
+            }
+            RequestBody::Range { .. }
+            | RequestBody::Watch { .. }
+            | RequestBody::Lease(_)
+            | RequestBody::Membership
+            | RequestBody::BackupBegin
+            | RequestBody::BackupRead { .. } => Some(sender),
+            _ => None,
+        })
+    }
+
+    /// Finds the sender of a request, and refuses it unless it may do everything.
+    fn sender(&self, origin: &Origin, token: &[u8]) -> Result<Caller, AuthError> {
+        let Some(node) = self.local.node() else { return Ok(Caller::Anonymous) };
+        let auth = node.reader.auth();
+        let sender = match origin {
+            _ if !token.is_empty() => match node.identify(&self.tokens, &auth, token) {
+                Err(AuthError::NotEnabled) => Caller::Anonymous,
+                // The token of a member does not expire, so it must be of no use where clients connect.
+                Ok(Caller::Cluster) if matches!(origin, Origin::Client(_)) => Caller::Unknown,
+                checked => checked?,
+            },
+            Origin::Client(from) if auth.is_enabled() => match from.name() {
+                Some(name) => auth.caller(name).ok_or(AuthError::PermissionDenied)?,
+                None => Caller::Anonymous,
+            },
+            _ => Caller::Anonymous,
+        };
+        auth.rights(&sender)?.root()?;
+        Ok(sender)
+    }
+
+    /// Refuses the answer to a read if `sender` has lost its rights when the read has ended. A watch can wait for long, and a
+    /// member that has just started learns only while the read waits that authentication is enabled.
+    pub(super) fn admit_again(&self, sender: &Caller) -> Result<(), AuthError> {
+        let Some(node) = self.local.node() else { return Ok(()) };
+        node.reader.auth().rights(sender)?.root()
+    }
+}

@@ -1,0 +1,245 @@
+//! One client's connection: reads requests, starts them, and writes answers as they become ready.
+//!
+//! Each connection is a single task, without a task or channel per request. In each turn it first collects all
+//! answers that are ready and sends them with one write. Then it reads, and starts all requests that arrived with one
+//! read. So many concurrent requests cost few system calls, and a single request costs one read and one write.
+//!
+//! Requests continue while the client does not read its answers, because other clients may wait for their permits.
+//!
+//! Everything is bounded. While there are too many concurrent requests, or the client does not read its answers, no
+//! further requests are read. A connection without any traffic is closed after a while.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use raft::clock::{self, BoxFuture};
+use raft::codec::FrameError;
+use raft::core::RequestError;
+use raft::net::BoxStream;
+use tokio::sync::watch;
+
+use crate::wire::{
+    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, Outcome, REQUEST_OVERHEAD_BYTES,
+    Request, RequestBody, ServerHello, ServerReason, WireError,
+};
+
+use crate::server::Phase;
+use crate::server::service::{Service, WATCHES_PER_REQUEST};
+
+use super::Origin;
+use super::dispatch::{Answered, Dispatcher, Pending};
+
+/// While this many bytes wait to be sent, no answers are added and no requests are read.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
+
+/// Serves one client, which can be another member, until it disconnects, violates the protocol, or the server closes.
+pub(crate) async fn serve(
+    service: Arc<Service>,
+    stream: BoxStream,
+    origin: Origin,
+    mut phase: watch::Receiver<Phase>,
+) -> Result<(), WireError> {
+    let mut frames = FrameStream::new(stream, HELLO_BYTES_MAX);
+    let handshake_timeout = service.local.options.handshake_timeout;
+    let handshake =
+        clock::timeout(&*service.local.clock, handshake_timeout, shake_hands(&service, &mut frames));
+    let welcome = tokio::select! {
+        biased;
+        _ = phase.wait_for(|phase| *phase != Phase::Serving) => return Ok(()),
+        welcome = handshake => welcome,
+    };
+    match welcome {
+        Ok(Ok(true)) => {}
+        Ok(Ok(false)) => return Ok(()),
+        Ok(Err(error)) => return Err(error),
+        Err(clock::Elapsed) => {
+            return Err(WireError::Protocol(format!(
+                "the client sent no hello within {} ms",
+                handshake_timeout.as_millis()
+            )));
+        }
+    }
+    let mut connection = Connection {
+        next_phase: next_phase(phase, Phase::Serving),
+        phase: Phase::Serving,
+        idle: idle(&service),
+        moved_bytes: 0,
+        frames,
+        pending: FuturesUnordered::new(),
+        watches: FuturesUnordered::new(),
+        answered: VecDeque::new(),
+        dispatcher: Dispatcher::new(&service, origin),
+        service,
+    };
+    std::future::poll_fn(|cx| connection.turn(cx)).await
+}
+
+/// Waits until the server enters a later phase than `phase`.
+fn next_phase(mut phases: watch::Receiver<Phase>, phase: Phase) -> PhaseFuture {
+    Box::pin(async move {
+        // If the sender is gone, the server is, too.
+        let next = phases.wait_for(|now| *now > phase).await.map_or(Phase::Closed, |now| *now);
+        (phases, next)
+    })
+}
+
+type PhaseFuture = BoxFuture<'static, (watch::Receiver<Phase>, Phase)>;
+
+/// Exchanges hellos. Returns false if the client disconnected first.
+async fn shake_hands(service: &Service, frames: &mut FrameStream) -> Result<bool, WireError> {
+    let Some(hello) = frames.receive::<ClientHello>().await? else { return Ok(false) };
+    let request_bytes_max = service.local.options.requests.request_bytes_max + crate::server::ENCODING_BYTES;
+    let request_bytes_max = u32::try_from(request_bytes_max).unwrap_or(FRAME_BYTES_MAX);
+    let answer = ServerHello::answer(&hello, service.local.options.id, u64::from(request_bytes_max));
+    frames.push(&answer)?;
+    frames.send().await?;
+    if let ServerHello::Refused { reason } = answer {
+        return Err(WireError::Protocol(reason));
+    }
+    frames.set_limits(request_bytes_max.saturating_add(REQUEST_OVERHEAD_BYTES), FRAME_BYTES_MAX);
+    Ok(true)
+}
+
+fn idle(service: &Service) -> BoxFuture<'static, ()> {
+    service.local.clock.sleep_until(service.local.clock.now() + service.local.options.idle_max)
+}
+
+/// Continues requests until one of them has its answer.
+fn next_answer(requests: &mut FuturesUnordered<Pending>, cx: &mut Context<'_>) -> Option<Answered> {
+    // Polling an empty set reads memory that is seldom in the processor's cache.
+    if requests.is_empty() {
+        return None;
+    }
+    match requests.poll_next_unpin(cx) {
+        Poll::Ready(answered) => answered,
+        Poll::Pending => None,
+    }
+}
+
+struct Connection {
+    service: Arc<Service>,
+    frames: FrameStream,
+    pending: FuturesUnordered<Pending>,
+    /// The requests that wait for events. They take no permit of other requests, because they may wait for long.
+    watches: FuturesUnordered<Pending>,
+    /// Answers that wait for space in the output.
+    answered: VecDeque<Answered>,
+    dispatcher: Dispatcher,
+    phase: Phase,
+    next_phase: PhaseFuture,
+    /// Completes regularly, to check whether there was traffic since the last time.
+    idle: BoxFuture<'static, ()>,
+    /// The bytes sent and received up to the last check.
+    moved_bytes: u64,
+}
+
+impl Connection {
+    /// Does everything that is possible now. Returns `Ready` when the connection has ended.
+    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
+        while self.phase != Phase::Closed
+            && let Poll::Ready((phases, phase)) = self.next_phase.as_mut().poll(cx)
+        {
+            self.phase = phase;
+            self.next_phase = next_phase(phases, phase);
+        }
+        if self.phase == Phase::Closed {
+            return Poll::Ready(Ok(()));
+        }
+        if self.is_idle(cx) {
+            return Poll::Ready(Err(WireError::Protocol(
+                "there was no traffic on the connection for too long".into(),
+            )));
+        }
+        loop {
+            let has_more = self.collect_answers(cx)?;
+            let sent = self.frames.poll_send(cx)?.is_ready();
+            if self.phase == Phase::Draining && sent && self.running() == 0 {
+                return Poll::Ready(Ok(()));
+            }
+            if !sent && self.frames.unsent_bytes() >= OUTPUT_BYTES_MAX {
+                return Poll::Pending;
+            }
+            if has_more || self.begin_requests()? {
+                continue;
+            }
+            if self.is_full() {
+                // The next answer makes room for a request.
+                return Poll::Pending;
+            }
+            match self.frames.poll_receive(cx)? {
+                Poll::Ready(true) => {}
+                // The client has disconnected. Commands already proposed are still applied, but nobody reads the
+                // answers.
+                Poll::Ready(false) => return Poll::Ready(Ok(())),
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+
+    /// The number of requests whose answers are not in the output yet.
+    fn running(&self) -> usize {
+        self.pending.len() + self.watches.len() + self.answered.len()
+    }
+
+    fn is_full(&self) -> bool {
+        let max = self.service.local.options.limits.requests_per_connection_max;
+        self.pending.len() + self.answered.len() >= max
+            || self.watches.len() >= max.saturating_mul(WATCHES_PER_REQUEST)
+    }
+
+    /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
+    fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        while let Some(answered) = next_answer(&mut self.pending, cx) {
+            self.answered.push_back(answered);
+        }
+        while self.frames.unsent_bytes() < OUTPUT_BYTES_MAX {
+            // Events stay in the history until there is space for them.
+            let answered = self.answered.pop_front().or_else(|| next_answer(&mut self.watches, cx));
+            let Some(Answered { id, outcome, .. }) = answered else { return Ok(false) };
+            self.answer(id, outcome)?;
+        }
+        Ok(true)
+    }
+
+    /// Starts the requests that are in the input, up to the limit. Returns whether there were any.
+    fn begin_requests(&mut self) -> Result<bool, WireError> {
+        let mut any = false;
+        while self.frames.unsent_bytes() < OUTPUT_BYTES_MAX && !self.is_full() {
+            let Some(request) = self.frames.take::<Request>()? else { break };
+            any = true;
+            let is_watch = matches!(request.body, RequestBody::Watch { .. });
+            let requests = if is_watch { &self.watches } else { &self.pending };
+            requests.push(self.dispatcher.start(request));
+        }
+        Ok(any)
+    }
+
+    fn answer(&mut self, id: u64, outcome: Outcome) -> Result<(), WireError> {
+        let leader = self.dispatcher.leader_hint(&outcome);
+        match self.frames.push(&Answer { id, outcome, leader }) {
+            Err(WireError::Frame(FrameError::TooLarge { .. })) => {
+                let outcome = Err(RequestError::Unknown(ServerReason::AnswerTooLarge));
+                self.frames.push(&Answer { id, outcome, leader: None })
+            }
+            result => result,
+        }
+    }
+
+    /// Whether there was no traffic for so long that the client counts as gone. A connection is not idle while the
+    /// client waits for a running request.
+    fn is_idle(&mut self, cx: &mut Context<'_>) -> bool {
+        while self.idle.as_mut().poll(cx).is_ready() {
+            let client_waits = self.running() > 0 && self.frames.unsent_bytes() == 0;
+            let moved_bytes = self.frames.moved_bytes();
+            if moved_bytes == self.moved_bytes && !client_waits {
+                return true;
+            }
+            self.moved_bytes = moved_bytes;
+            self.idle = idle(&self.service);
+        }
+        false
+    }
+}

@@ -1,0 +1,54 @@
+//! Serves watches to raftkv's own clients.
+//!
+//! A client asks again and again for the events from some revision on, and each request waits until there are some. So
+//! the server keeps nothing between two requests, and the client can send the next one to another member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::clock;
+use raft::core::Reason;
+
+use crate::command::Refusal;
+use crate::server::local::Local;
+use crate::server::service::{Api, Running};
+use crate::watch::{WatchError, WatchRequest, Watcher};
+use crate::wire::{Outcome, Reply, ServerReason};
+
+/// Starts to wait for the next events of a watch, but for at most `wait`.
+pub(super) fn start(api: &Api, request: &WatchRequest, wait: Duration) -> Result<Running, ServerReason> {
+    let permits = (api.watch_permit(&request.range, 0)?, api.service.reserve_long_poll(&request.range)?);
+    let local = Arc::clone(&api.service.local);
+    check_connected(&local)?;
+    let watcher = local.ready()?.watches.watch(request);
+    Ok(Running::new(async move {
+        let _permits = permits;
+        next_events(&local, watcher, wait).await
+    }))
+}
+
+/// Refuses watches on a member that does not hear of new changes, so that clients go to another one.
+fn check_connected(local: &Local) -> Result<(), ServerReason> {
+    let leadership = *local.ready()?.leadership.borrow();
+    if leadership.leader.is_none() || leadership.state_behind {
+        return Err(Reason::NotLeader { leader: None }.into());
+    }
+    Ok(())
+}
+
+async fn next_events(local: &Local, mut watcher: Watcher, wait: Duration) -> Outcome {
+    let from = watcher.position().saturating_add(1);
+    match clock::timeout(&*local.clock, wait, watcher.next()).await {
+        Ok(Ok(batch)) => {
+            Ok(Reply::Events { events: batch.events().cloned().collect(), through: batch.through })
+        }
+        Ok(Err(WatchError::Compacted { compacted })) => {
+            Ok(Reply::RangeRefused(Refusal::RevisionCompacted { requested: from, oldest: compacted }))
+        }
+        Ok(Err(WatchError::Stopped)) => Err(ServerReason::from(Reason::Stopped).into()),
+        Err(clock::Elapsed) => {
+            check_connected(local)?;
+            Ok(Reply::Events { events: Vec::new(), through: watcher.position() })
+        }
+    }
+}

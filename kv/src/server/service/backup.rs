@@ -1,0 +1,112 @@
+//! Serves backups to clients.
+//!
+//! A backup is a snapshot file of this node. The node keeps the file while a client reads it, frame by frame. So a slow
+//! client costs disk space, but no memory, and it does not delay the removal of compacted history. The number of
+//! concurrent backups is limited, and a backup that is not read for a while is released.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft::clock::sleep;
+use raft::node::RaftHandle;
+use raft::snapshot::{ChunkReader, SnapshotError, SnapshotFile, SnapshotReader};
+
+use crate::backup::{self, State, Versions};
+use crate::command::Response;
+use crate::store::StoreError;
+use crate::wire::{BackupBegun, ServerReason};
+
+use super::open_backups::{BACKUPS_MAX, IDLE_MAX};
+use super::{Api, Service};
+use crate::client::ClientError;
+use crate::server::local::{Attached, run_on};
+
+impl Service {
+    /// Releases a backup.
+    pub(crate) fn end_backup(&self, backup: u64) {
+        self.backups.remove(backup);
+    }
+
+    /// Prepares a backup that a client reads frame by frame.
+    pub(crate) async fn begin_backup(self: &Arc<Self>) -> Result<BackupBegun, ServerReason> {
+        let busy = || ServerReason::Overloaded { what: format!("{BACKUPS_MAX} backups are being read") };
+        if self.backups.is_full() {
+            return Err(busy());
+        }
+        let node = self.local.ready()?;
+        let file = node.raft.snapshot().await.map_err(ServerReason::Raft)?;
+        let (last, bytes) = (file.meta.last, file.bytes);
+        let (raft, counted) = (node.raft.clone(), file.clone());
+        let count = move || raft.snapshot_frames(&counted)?.count();
+        let frames = run_on(&self.local.worker, count).await?.map_err(|error| unreadable(&error))?;
+        let backup = self.backups.insert(file, self.local.clock.now()).ok_or_else(busy)?;
+        let service = Arc::downgrade(self);
+        let clock = Arc::clone(&self.local.clock);
+        tokio::spawn(async move {
+            loop {
+                sleep(&*clock, IDLE_MAX).await;
+                let Some(service) = service.upgrade() else { return };
+                if service.local.is_stopping() || service.backups.expire(backup, clock.now()) {
+                    return;
+                }
+            }
+        });
+        tracing::info!(backup, %last, bytes, "a client began to read a backup");
+        let (index, term) = (last.index.0, last.term.0);
+        Ok(BackupBegun { backup, index, term, bytes, frames })
+    }
+
+    /// Reads a frame of a backup. It is empty after the last one.
+    pub(crate) async fn read_backup(&self, backup: u64, frame: u64) -> Result<Bytes, ServerReason> {
+        let file = self.backups.get(backup, self.local.clock.now()).ok_or_else(|| {
+            ServerReason::Invalid(format!("backup {backup} does not exist or has expired; begin a new one"))
+        })?;
+        let raft = self.local.ready()?.raft.clone();
+        let read = move || -> Result<Option<Bytes>, SnapshotError> {
+            let mut frames = raft.snapshot_frames(&file)?;
+            frames.skip(frame)?;
+            frames.next_chunk()
+        };
+        let frame = run_on(&self.local.worker, read).await?.map_err(|error| {
+            self.backups.remove(backup);
+            unreadable(&error)
+        })?;
+        Ok(frame.unwrap_or_default())
+    }
+}
+
+impl Api {
+    /// Saves this member's state, with everything that was acknowledged before the call. Without a majority, it may lack the
+    /// newest changes.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn save(&self) -> Result<SavedState, ClientError> {
+        let Attached { raft, reader, .. } = self.newest().await?;
+        let file = raft.snapshot_from(reader.applied().index).await;
+        let file = file.map_err(|reason| self.local_error(reason.into()))?;
+        Ok(SavedState { raft: raft.clone(), file })
+    }
+}
+
+/// The state of this member in a file, which is kept as long as this exists.
+pub struct SavedState {
+    raft: RaftHandle<Response>,
+    file: SnapshotFile,
+}
+
+impl SavedState {
+    /// Reads the state from its beginning. This and the versions block, so use them on a thread for such work.
+    ///
+    /// # Errors
+    /// The file is damaged, or the disk failed.
+    pub fn read(&self) -> Result<(State, Versions<SnapshotReader>), StoreError> {
+        let reader = self.raft.snapshot_frames(&self.file).and_then(ChunkReader::into_state);
+        backup::read(reader.map_err(|error| StoreError::io("open a snapshot", error.into()))?)
+    }
+}
+
+fn unreadable(error: &SnapshotError) -> ServerReason {
+    tracing::error!(%error, "cannot read a backup");
+    ServerReason::BackupUnreadable(error.to_string())
+}

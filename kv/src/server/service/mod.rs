@@ -1,0 +1,256 @@
+//! The service: every rule about requests, once, for all protocols.
+//!
+//! A front end decodes a request and calls the service. etcd's API and other front ends hold an [`Api`], on which any member
+//! takes any request: reads wait for this member's own state, and the rest is [forwarded](super::forward) to the leader. The
+//! [native](super::native) protocol calls the same steps without forwarding, because its clients go to the leader themselves.
+//!
+//! A write is admitted (limits and memory), waits if it is costly, and is proposed. A read is admitted, confirmed by a read
+//! index, and read from the store. What only the leader can do begins at [`Service::lead`].
+
+mod backup;
+mod lease;
+mod limits;
+mod members;
+mod open_backups;
+mod quorum_check;
+mod quotas;
+mod read;
+mod status;
+pub(super) mod tokens;
+pub(super) mod upgrade;
+mod users;
+mod write;
+
+use std::pin::Pin;
+use std::sync::{Arc, Once, OnceLock, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use raft::clock::BoxFuture;
+use raft::core::{Reason, RequestError};
+
+use crate::client::{Client, ClientError, ClientReason};
+use crate::command::{Caller, CommandBody};
+use crate::version::ClusterVersion;
+use crate::watch::WatchHub;
+use crate::wire::{Outcome, Reply, RequestBody, ServerReason};
+
+use super::forward::{Attempt, Forwarder};
+use super::local::{Local, Proposed};
+use open_backups::Backups;
+use quotas::WatchQuota;
+use read::Reads;
+use tokens::Tokens;
+use write::Writes;
+
+pub use backup::SavedState;
+pub(crate) use limits::{Limiter, Permit, Reservation};
+pub use limits::{Unread, UnreadAnswer};
+pub(crate) use members::check_changes;
+pub use quorum_check::MemberChangeError;
+pub(crate) use quotas::WATCHES_PER_REQUEST;
+pub use quotas::{ConnectionQuota, RequestPermit, WatchPermit};
+pub(crate) use read::ReadFailure;
+pub use status::{Counts, MemberState};
+pub use upgrade::UpgradeError;
+
+/// No further large ranges are read while the answers that clients have not read yet take this much memory.
+const UNREAD_BYTES_MAX: u64 = 256 << 20;
+
+/// The state that all connections of a server share.
+pub(crate) struct Service {
+    pub(crate) local: Arc<Local>,
+    forwarder: Arc<Forwarder>,
+    writes: Writes,
+    reads: Reads,
+    unread: Unread,
+    watches: WatchQuota,
+    backups: Backups,
+    pub(crate) tokens: Tokens,
+    /// Warns that tokens are not bound to the cluster yet.
+    unbound_tokens: Once,
+    /// Everyone may ask for a status, so only one at a time gets the worker to measure the data directory.
+    measurements: Limiter,
+    /// Held while this server changes the membership.
+    changing: tokio::sync::Mutex<()>,
+    /// Held while a new cluster raises its version.
+    founding: tokio::sync::Mutex<()>,
+    /// See [`Api::client`].
+    pub(crate) client: OnceLock<Client>,
+}
+
+/// A request that this member works on.
+pub(crate) enum Running {
+    /// A command in the log. It needs no allocation of its own.
+    Proposal {
+        proposed: Proposed,
+        _permit: Permit,
+    },
+    Other(BoxFuture<'static, Outcome>),
+}
+
+impl Running {
+    pub(crate) fn new(outcome: impl Future<Output = Outcome> + Send + 'static) -> Self {
+        Self::Other(Box::pin(outcome))
+    }
+
+    pub(crate) fn refused(reason: ServerReason) -> Self {
+        Self::new(std::future::ready(Err(reason.into())))
+    }
+}
+
+impl Future for Running {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        match &mut *self {
+            Self::Proposal { proposed, .. } => proposed.poll_unpin(cx).map(|answered| {
+                // The event loop may have ended before it could answer.
+                let result = answered.unwrap_or(Err(RequestError::Unknown(Reason::Stopped)));
+                result.map(Reply::Command).map_err(|error| error.map(ServerReason::Raft))
+            }),
+            Self::Other(outcome) => outcome.as_mut().poll(cx),
+        }
+    }
+}
+
+impl Service {
+    pub(crate) fn new(local: Arc<Local>) -> Arc<Self> {
+        let limits = local.options.limits;
+        Arc::new_cyclic(|service: &Weak<Self>| {
+            let (service, own) = (service.clone(), Arc::clone(&local));
+            let attempt = move |body: &RequestBody, timeout: Duration| -> Attempt {
+                let started = service.upgrade().ok_or_else(|| Reason::Stopped.into());
+                let running = started.and_then(|service| service.lead(body, timeout));
+                let own = Arc::clone(&own);
+                let named = move |outcome: Outcome| outcome.map_err(|error| error.map(|it| own.reason(it)));
+                Box::pin(running.unwrap_or_else(Running::refused).map(named))
+            };
+            Self {
+                forwarder: Forwarder::new(Arc::clone(&local), Box::new(attempt)),
+                local,
+                writes: Writes::new(&limits),
+                reads: Reads::new(&limits),
+                unread: Unread::new(UNREAD_BYTES_MAX),
+                watches: WatchQuota::of_node(),
+                backups: Backups::default(),
+                tokens: Tokens::default(),
+                unbound_tokens: Once::new(),
+                measurements: Limiter::new(1),
+                changing: tokio::sync::Mutex::new(()),
+                founding: tokio::sync::Mutex::new(()),
+                client: OnceLock::new(),
+            }
+        })
+    }
+
+    /// Starts a request that only the leader can do. A command must have been [admitted](Self::admit_command). The caller waits
+    /// for `timeout`.
+    pub(crate) fn lead(
+        self: &Arc<Self>,
+        body: &RequestBody,
+        timeout: Duration,
+    ) -> Result<Running, ServerReason> {
+        match body {
+            RequestBody::Propose(command) => self.propose(command, timeout),
+            RequestBody::Lease(request) => self.lead_lease_request(*request, timeout),
+            other => self.lead_members(other.clone()),
+        }
+    }
+
+    /// Forwards a request of [`Api::client`] as it is.
+    pub(crate) async fn relay(self: Arc<Self>, body: RequestBody) -> Outcome {
+        let _memory = match &body {
+            RequestBody::Propose(CommandBody::Operate { operation, .. }) => {
+                Some(self.admit_command(Some(operation), None, write::COMMAND_BYTES)?)
+            }
+            _ => None,
+        };
+        self.forwarder.call(body).await.map_err(|error| error.map(server_reason))
+    }
+}
+
+/// What a client of the native protocol is told if forwarding fails.
+fn server_reason(reason: ClientReason) -> ServerReason {
+    match reason {
+        ClientReason::Server { reason, .. } => reason,
+        _ => Reason::NotLeader { leader: None }.into(),
+    }
+}
+
+/// The store, as one caller sees it. Cheap to clone.
+#[derive(Clone)]
+pub struct Api {
+    pub(crate) service: Arc<Service>,
+    caller: Caller,
+    connection: Option<ConnectionQuota>,
+}
+
+impl Api {
+    pub(crate) fn new(service: &Arc<Service>) -> Self {
+        Self { service: Arc::clone(service), caller: Caller::Anonymous, connection: None }
+    }
+
+    /// The store for requests of another caller.
+    #[must_use]
+    pub fn for_caller(&self, caller: Caller) -> Self {
+        Self { service: Arc::clone(&self.service), caller, connection: self.connection.clone() }
+    }
+
+    /// The user that this handle acts for.
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// The maximum size of the keys and values in one request, in bytes.
+    #[must_use]
+    pub fn request_bytes_max(&self) -> usize {
+        self.service.local.options.requests.request_bytes_max
+    }
+
+    /// The maximum number of operations in each branch of a transaction, and of its comparisons.
+    #[must_use]
+    pub fn txn_operations_max(&self) -> usize {
+        self.service.local.options.requests.txn_operations_max
+    }
+
+    /// The cluster version that this member has applied, once it is running.
+    #[must_use]
+    pub fn cluster_version(&self) -> Option<ClusterVersion> {
+        self.service.local.node().map(|node| node.reader.cluster_version())
+    }
+
+    /// See [`Node::finish_upgrade`](super::Node::finish_upgrade).
+    ///
+    /// # Errors
+    /// See [`UpgradeError`].
+    pub async fn finish_upgrade(&self) -> Result<ClusterVersion, UpgradeError> {
+        self.service.finish_upgrade().await
+    }
+
+    /// The watches on this member, once it is running.
+    #[must_use]
+    pub fn watches(&self) -> Option<&WatchHub> {
+        self.service.local.node().map(|node| &node.watches)
+    }
+
+    /// Completes after a while, by the server's clock.
+    #[must_use]
+    pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let clock = &self.service.local.clock;
+        clock.sleep_until(clock.now() + duration)
+    }
+
+    /// Completes when this server stops: it takes no new requests, and streams should end.
+    pub async fn stopping(&self) {
+        // If the sender is gone, the server is, too.
+        let _ = self.service.local.stopping().wait_for(|stopping| *stopping).await;
+    }
+
+    /// The error of a request that this member did not do.
+    fn local_error(&self, reason: ServerReason) -> ClientError {
+        self.service.local.error(reason)
+    }
+}

@@ -1,0 +1,201 @@
+//! Finds out who a caller is, and what it may do.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::clock;
+
+use super::Api;
+use crate::auth::{Auth, AuthSettings, Rights, Rule};
+use crate::client::{ClientError, ClientReason, Consistency};
+use crate::command::{AuthError, Caller};
+use crate::server::local::{Attached, REQUEST_TIMEOUT, timed_out};
+use crate::version::ClusterVersion;
+
+/// How long a login waits for a new cluster to raise its version.
+const FOUNDING_MAX: Duration = Duration::from_secs(2);
+
+impl Api {
+    /// This member's settings for tokens and passwords.
+    #[must_use]
+    pub fn auth_settings(&self) -> AuthSettings {
+        self.service.tokens.settings()
+    }
+
+    /// Replaces this member's settings for tokens and passwords, for all protocols. Call it when the front end is made.
+    pub fn set_auth_settings(&self, settings: AuthSettings) {
+        self.service.tokens.set_settings(settings);
+    }
+
+    /// Finds the user that a token belongs to.
+    ///
+    /// # Errors
+    /// This member cannot judge the token yet, and cannot reach the cluster.
+    pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
+        let check = || {
+            let node = self.service.local.node().ok_or(AuthError::Behind)?;
+            node.identify(&self.service.tokens, &node.reader.auth(), token)
+        };
+        let mut checked = check();
+        if checked == Err(AuthError::Behind) {
+            self.up_to_date(Consistency::Linearizable).await?;
+            checked = check();
+        }
+        Ok(match checked {
+            Ok(caller @ Caller::User { .. }) => caller,
+            Err(AuthError::NotEnabled) => Caller::Anonymous,
+            // The tokens of members are only for their own protocol.
+            Ok(_) | Err(_) => Caller::Unknown,
+        })
+    }
+
+    /// The user with this name, which the caller has proved by a certificate.
+    pub async fn user(&self, name: &str) -> Caller {
+        // If this fails, every request that depends on the user fails, too.
+        let _ = self.know_users().await;
+        let auth = self.service.local.node().map(|node| node.reader.auth());
+        match auth.filter(|auth| auth.is_enabled()) {
+            Some(auth) => auth.caller(name).unwrap_or(Caller::Unknown),
+            None => Caller::Anonymous,
+        }
+    }
+
+    /// Signs a token for a caller who has proved who they are.
+    ///
+    /// # Errors
+    /// Authentication is disabled, the user has another password by now, or this member cannot reach the cluster.
+    pub async fn token(&self, caller: Caller) -> Result<Bytes, ClientError> {
+        // Under a leader that does not advance cluster time by itself, the commands of the session do.
+        let opened = clock::timeout(
+            &*self.service.local.clock,
+            REQUEST_TIMEOUT,
+            self.service.forwarder.open_session(),
+        );
+        opened.await.map_err(|clock::Elapsed| timed_out(None))??;
+        // A cluster that was just restored is about to raise its version, which would end the token at once.
+        let service = &self.service;
+        let _ = clock::timeout(&*service.local.clock, FOUNDING_MAX, service.founding.lock()).await;
+        let node = self.up_to_date(Consistency::Linearizable).await?;
+        let auth = node.reader.auth();
+        if !auth.is_enabled() {
+            return Err(refused(AuthError::NotEnabled));
+        }
+        auth.rights(&caller).map_err(refused)?;
+        let feature = "binding tokens to one cluster, so that others from the same backup refuse them,";
+        if let Err(error) = node.reader.cluster_version().require(ClusterVersion::V3, feature) {
+            self.service.unbound_tokens.call_once(|| tracing::warn!("{error}"));
+        }
+        Ok(node.sign(&auth, caller))
+    }
+
+    /// The users and roles.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn auth(&self) -> Result<Arc<Auth>, ClientError> {
+        Ok(self.up_to_date(Consistency::Linearizable).await?.reader.auth())
+    }
+
+    /// The users and roles, for requests about this member alone. Without a majority, they are those that it knows.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn auth_of_member(&self) -> Result<Arc<Auth>, ClientError> {
+        Ok(self.newest().await?.reader.auth())
+    }
+
+    /// Waits until this member knows the users. Just after its start, it may not even know that authentication is enabled.
+    ///
+    /// # Errors
+    /// This member cannot reach the cluster.
+    pub async fn know_users(&self) -> Result<(), ClientError> {
+        let has_caught_up = |node: &Attached| node.has_caught_up.load(Ordering::Relaxed);
+        if !self.service.local.node().is_some_and(has_caught_up) {
+            self.up_to_date(Consistency::Linearizable).await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses the caller as far as that is possible without the content of its request.
+    ///
+    /// # Errors
+    /// The caller is refused, or this member cannot reach the cluster.
+    pub async fn admit(&self, rule: Rule) -> Result<(), ClientError> {
+        let users = match rule {
+            Rule::Anyone | Rule::Keys => return Ok(()),
+            Rule::Watches => return self.know_users().await,
+            Rule::User | Rule::KeysBehind | Rule::Own => return self.check(|_| Ok(())).await,
+            // The method may have to wait for the cluster. Authentication must not be enabled after the check and before that.
+            Rule::Root => self.auth().await?,
+            Rule::RootOfMember => self.auth_of_member().await?,
+        };
+        users.rights(&self.caller).and_then(|rights| rights.root()).map_err(refused)
+    }
+
+    /// The [revision](Auth::revision) of the users and roles that this member knows.
+    #[must_use]
+    pub fn users_revision(&self) -> u64 {
+        self.service.local.node().map_or(0, |node| node.reader.auth().revision())
+    }
+
+    /// Completes when this member knows other users and roles than those of `revision`.
+    pub async fn users_change(&self, revision: u64) {
+        let Some(node) = self.service.local.node() else { return };
+        loop {
+            let mut changed = pin!(node.watches.users_changed().notified());
+            // From here on no notification is missed.
+            changed.as_mut().enable();
+            if self.users_revision() != revision {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Completes as soon as this member knows that the caller's rights do not pass `check`. For requests that wait.
+    pub async fn until_refused(
+        &self,
+        check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
+    ) -> AuthError {
+        loop {
+            let revision = self.users_revision();
+            if let Err(error) = self.check_here(&check) {
+                return error;
+            }
+            self.users_change(revision).await;
+        }
+    }
+
+    /// Refuses the caller while authentication is enabled, unless it is a user whose rights pass `check`.
+    ///
+    /// # Errors
+    /// The caller is refused, or this member cannot reach the cluster.
+    pub async fn check(
+        &self,
+        check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
+    ) -> Result<(), ClientError> {
+        self.know_users().await?;
+        if self.check_here(&check).is_ok() {
+            return Ok(());
+        }
+        // This member may not know the newest roles yet.
+        let _ = self.up_to_date(Consistency::Linearizable).await;
+        self.check_here(&check).map_err(refused)
+    }
+
+    /// Like [`check`](Self::check), as far as this member knows now. Call [`know_users`](Self::know_users) first.
+    ///
+    /// # Errors
+    /// The caller is refused.
+    pub fn check_here(&self, check: impl Fn(Rights<'_>) -> Result<(), AuthError>) -> Result<(), AuthError> {
+        let node = self.service.local.node().ok_or(AuthError::Behind)?;
+        check(node.reader.auth().rights(&self.caller)?)
+    }
+}
+
+pub(crate) fn refused(error: AuthError) -> ClientError {
+    ClientReason::Refused(error.into()).into()
+}

@@ -1,0 +1,7 @@
+//! What a server does by itself. Each task ends with its server.
+
+pub(super) mod announce;
+pub(super) mod cluster_time;
+pub(super) mod compaction;
+pub(super) mod lease_expiry;
+pub(super) mod new_members;
