@@ -59,7 +59,18 @@ fn the_steady_benchmark_measures_every_second() {
 }
 
 #[test]
-fn a_wrong_path_to_etcd_is_reported_at_once() {
+fn the_steady_benchmark_reads_and_writes_over_grpc() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = bench(dir.path(), "steady --grpc --reads 50 --seconds 1 --keys 50 --clients 4 --json");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for name in ["puts_per_second", "gets_per_second", "get_ms_p50"] {
+        assert!(report["raftkv"][name].as_f64() > Some(0.0), "{name} in {report}");
+    }
+}
+
+#[test]
+fn a_wrong_path_to_a_binary_is_reported_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let output = bench(dir.path(), "steady --etcd /no/such/etcd");
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -68,4 +79,7 @@ fn a_wrong_path_to_etcd_is_reported_at_once() {
     let output = bench(dir.path(), "steady --etcd false");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("of etcd has stopped: exit status: 1"), "{errors}");
+    let output = bench(dir.path(), "steady --raftkv /no/such/raftkv");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(errors.contains("cannot start /no/such/raftkv"), "{errors}");
 }

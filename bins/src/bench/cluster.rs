@@ -97,8 +97,8 @@ impl Drop for Scratch {
 
 /// The program that the nodes run.
 pub(super) enum Program {
-    /// This program, with limits and timeouts from a configuration file.
-    Raftkv { config: Option<PathBuf> },
+    /// A binary of raftkv, by default this program, with limits and timeouts from a configuration file.
+    Raftkv { binary: Option<PathBuf>, config: Option<PathBuf> },
     /// The binary of etcd, with its defaults.
     Etcd(PathBuf),
 }
@@ -168,7 +168,7 @@ impl Cluster {
         let log = File::options().create(true).append(true).open(self.log(id));
         let log = log.map_err(|e| failure("open a node's log", &e))?;
         let mut command = match &self.program {
-            Program::Raftkv { config } => self.raftkv(id, config.as_deref())?,
+            Program::Raftkv { binary, config } => self.raftkv(id, binary.clone(), config.as_deref())?,
             Program::Etcd(binary) => self.etcd(id, binary),
         };
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
@@ -179,9 +179,9 @@ impl Cluster {
         Ok(())
     }
 
-    fn raftkv(&self, id: usize, config: Option<&Path>) -> Result<Command, Failure> {
-        let exe = std::env::current_exe().map_err(|e| failure("find this program", &e))?;
-        let mut command = Command::new(exe);
+    fn raftkv(&self, id: usize, binary: Option<PathBuf>, config: Option<&Path>) -> Result<Command, Failure> {
+        let binary = binary.map_or_else(std::env::current_exe, Ok);
+        let mut command = Command::new(binary.map_err(|e| failure("find this program", &e))?);
         command.arg("serve").arg("--id").arg(id.to_string()).arg("--stop-with-stdin");
         command.arg("--data-dir").arg(self.data_dir(id));
         for (member, (client, peer)) in (1..).zip(&self.addresses) {

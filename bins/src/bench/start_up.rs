@@ -108,7 +108,8 @@ fn drop_page_cache(dir: &Path) -> std::io::Result<()> {
 }
 
 pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(&args.fdatasync_dir, "start-up", Program::Raftkv { config: None })?;
+    let program = Program::Raftkv { binary: args.raftkv.clone(), config: None };
+    let mut cluster = Cluster::new(&args.fdatasync_dir, "start-up", program)?;
     measure(args, &mut cluster).await.inspect_err(|_| eprint!("{}", cluster.last_lines()))
 }
 

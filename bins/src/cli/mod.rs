@@ -533,8 +533,8 @@ pub(crate) struct BenchArgs {
     /// Number of different keys [with `catch-up`: 500000, which makes 1 GB; with `steady`: 50000]
     #[arg(long, default_value_t = 10_000, default_value_ifs([("kind", "catch-up", "500000"), ("kind", "steady", "50000")]), value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
-    /// With `mixed`: percentage of reads
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
+    /// With `mixed` and `steady`: percentage of reads [with `steady`: 0]
+    #[arg(long, default_value_t = 50, default_value_if("kind", "steady", "0"), value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) reads: u8,
     /// Let all members answer reads, in turn
     #[arg(long)]
@@ -558,13 +558,19 @@ pub(crate) struct BenchArgs {
     /// With `steady`: pause between compactions of the whole history
     #[arg(long, default_value = "10", value_parser = seconds, value_name = "SECONDS")]
     pub(crate) compact_every: Duration,
-    /// With `steady`: the most puts per second. Otherwise the clients put as fast as they can, and a faster system has
+    /// With `steady`: the most puts per second, reads included. Otherwise the clients put as fast as they can, and a faster system has
     /// more history to keep
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "PUTS")]
     pub(crate) puts_per_second: Option<u32>,
     /// With `steady`: put the same load on three nodes of this etcd binary, and compare
     #[arg(long, value_name = "PATH")]
     pub(crate) etcd: Option<PathBuf>,
+    /// With `steady`: send the requests to raftkv over etcd's gRPC API, instead of its own protocol
+    #[arg(long)]
+    pub(crate) grpc: bool,
+    /// With `start-up`, `catch-up` and `steady`: run the nodes from this raftkv binary [default: this program]
+    #[arg(long, value_name = "PATH")]
+    pub(crate) raftkv: Option<PathBuf>,
     /// The global options. Copied here after parsing.
     #[arg(skip)]
     pub(crate) global: GlobalArgs,

@@ -132,7 +132,7 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
     if args.keys < u64::from(args.clients) {
         return Err(Failure::NotDone("there must be a key for each client: raise --keys".to_owned()));
     }
-    let program = Program::Raftkv { config: args.node_config.clone() };
+    let program = Program::Raftkv { binary: args.raftkv.clone(), config: args.node_config.clone() };
     let mut cluster = Cluster::new(&args.fdatasync_dir, "catch-up", program)?;
     let result = measure(args, &mut cluster).await;
     result.inspect_err(|_| eprint!("{}", cluster.last_lines()))

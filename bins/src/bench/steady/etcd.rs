@@ -20,6 +20,7 @@ use super::{BenchArgs, Store, connections};
 use crate::failure::Failure;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
@@ -29,6 +30,12 @@ struct PutRequest {
     key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     value: Bytes,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct RangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -55,12 +62,12 @@ struct ResponseHeader {
 struct Response {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
-    /// Only in the response to a [`StatusRequest`].
+    /// Means that only in the response to a [`StatusRequest`].
     #[prost(uint64, tag = "4")]
     leader: u64,
 }
 
-/// A client with one connection to each node. It sends puts to the leader.
+/// A client with one connection to each node. It sends its requests to the leader.
 #[derive(Clone)]
 pub(super) struct EtcdClient {
     nodes: Vec<(String, Channel)>,
@@ -110,6 +117,10 @@ impl Store for EtcdClient {
     async fn put(&self, key: Bytes, value: Bytes) -> Result<u64, ClientError> {
         let response = self.call(self.leader.get(), PUT, PutRequest { key, value }).await?;
         Ok(response.header.map_or(0, |header| header.revision as u64))
+    }
+
+    async fn get(&self, key: Bytes) -> Result<(), ClientError> {
+        self.call(self.leader.get(), RANGE, RangeRequest { key }).await.map(|_| ())
     }
 
     async fn compact(&self, revision: u64) -> Result<(), ClientError> {

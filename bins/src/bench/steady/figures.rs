@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::super::Counts;
 use super::super::cluster::{Cluster, Usage};
+use super::super::histogram::Histogram;
 use super::BenchArgs;
 use crate::serve::cpu_us;
 
@@ -20,15 +21,24 @@ struct Metric {
     key: &'static str,
     title: &'static str,
     decimals: usize,
-    /// `None` if there were no puts, or where the system does not report it.
+    /// `None` if there were no such requests, or where the system does not report it.
     of: fn(&Figures) -> Option<f64>,
 }
 
-const METRICS: [Metric; 8] = [
-    Metric { key: "puts_per_second", title: "puts/s", decimals: 0, of: Figures::rate },
-    Metric { key: "put_ms_p50", title: "put p50 ms", decimals: 2, of: |f| f.wait_ms(0.5) },
-    Metric { key: "put_ms_p99", title: "p99 ms", decimals: 2, of: |f| f.wait_ms(0.99) },
-    Metric { key: "put_ms_max", title: "longest ms", decimals: 1, of: |f| f.wait_ms(1.0) },
+const PUTS: [Metric; 4] = [
+    Metric { key: "puts_per_second", title: "puts/s", decimals: 0, of: |f| f.rate(&f.counts.puts) },
+    Metric { key: "put_ms_p50", title: "put p50 ms", decimals: 2, of: |f| wait_ms(&f.counts.puts, 0.5) },
+    Metric { key: "put_ms_p99", title: "p99 ms", decimals: 2, of: |f| wait_ms(&f.counts.puts, 0.99) },
+    Metric { key: "put_ms_max", title: "longest ms", decimals: 1, of: |f| wait_ms(&f.counts.puts, 1.0) },
+];
+
+const GETS: [Metric; 3] = [
+    Metric { key: "gets_per_second", title: "gets/s", decimals: 0, of: |f| f.rate(&f.counts.gets) },
+    Metric { key: "get_ms_p50", title: "get p50 ms", decimals: 2, of: |f| wait_ms(&f.counts.gets, 0.5) },
+    Metric { key: "get_ms_p99", title: "p99 ms", decimals: 2, of: |f| wait_ms(&f.counts.gets, 0.99) },
+];
+
+const RESOURCES: [Metric; 4] = [
     Metric { key: "disk_mib", title: "disk MiB", decimals: 0, of: |f| Some(f.nodes.disk as f64 / MIB) },
     Metric { key: "rss_mib", title: "RSS MiB", decimals: 0, of: |f| f.nodes.rss.map(|b| b as f64 / MIB) },
     Metric {
@@ -45,6 +55,17 @@ const METRICS: [Metric; 8] = [
     },
 ];
 
+/// The figures that this load has.
+fn metrics(args: &BenchArgs) -> impl Iterator<Item = &'static Metric> {
+    let (has_puts, has_gets) = (args.reads < 100, args.reads > 0);
+    PUTS.iter().filter(move |_| has_puts).chain(GETS.iter().filter(move |_| has_gets)).chain(&RESOURCES)
+}
+
+fn wait_ms(waits: &Histogram, share: f64) -> Option<f64> {
+    let wait = if share < 1.0 { waits.percentile_ms(share) } else { waits.max_ms() };
+    (waits.count() > 0).then_some(wait)
+}
+
 /// The state of the meters at one moment.
 pub(super) struct Reading {
     at: Monotonic,
@@ -59,7 +80,7 @@ impl Reading {
     }
 }
 
-/// The puts of a period, and the resources that they took.
+/// The requests of a period, and the resources that they took.
 pub(super) struct Figures {
     elapsed: Duration,
     counts: Counts,
@@ -99,29 +120,23 @@ impl Figures {
         }
     }
 
-    fn rate(&self) -> Option<f64> {
-        Some(self.counts.puts.count() as f64 / self.elapsed.as_secs_f64())
+    fn rate(&self, requests: &Histogram) -> Option<f64> {
+        Some(requests.count() as f64 / self.elapsed.as_secs_f64())
     }
 
-    fn wait_ms(&self, share: f64) -> Option<f64> {
-        let waits = &self.counts.puts;
-        let wait = if share < 1.0 { waits.percentile_ms(share) } else { waits.max_ms() };
-        (waits.count() > 0).then_some(wait)
-    }
-
-    /// Seconds of CPU time per thousand puts.
+    /// Seconds of CPU time per thousand requests.
     fn per_thousand(&self, cpu: Option<Duration>) -> Option<f64> {
-        let puts = self.counts.puts.count();
-        cpu.filter(|_| puts > 0).map(|cpu| cpu.as_secs_f64() * 1e3 / puts as f64)
+        let done = self.counts.done();
+        cpu.filter(|_| done > 0).map(|cpu| cpu.as_secs_f64() * 1e3 / done as f64)
     }
 
-    fn json(&self) -> Map<String, Value> {
-        METRICS.iter().map(|metric| (metric.key.to_owned(), (metric.of)(self).into())).collect()
+    fn json(&self, args: &BenchArgs) -> Map<String, Value> {
+        metrics(args).map(|metric| (metric.key.to_owned(), (metric.of)(self).into())).collect()
     }
 
     /// A row of the table of seconds.
-    pub(super) fn row(&self, second: usize) -> String {
-        let cells = METRICS.iter().map(|metric| cell((metric.of)(self), metric.decimals));
+    pub(super) fn row(&self, args: &BenchArgs, second: usize) -> String {
+        let cells = metrics(args).map(|metric| cell((metric.of)(self), metric.decimals));
         format!("{second:>6}{}", cells.collect::<String>())
     }
 }
@@ -132,8 +147,8 @@ fn cell(value: Option<f64>, decimals: usize) -> String {
 }
 
 /// The headings of the table of seconds.
-pub(super) fn headings() -> String {
-    let titles = METRICS.iter().map(|metric| format!("  {:>COLUMN$}", metric.title));
+pub(super) fn headings(args: &BenchArgs) -> String {
+    let titles = metrics(args).map(|metric| format!("  {:>COLUMN$}", metric.title));
     format!("second{}", titles.collect::<String>())
 }
 
@@ -148,15 +163,15 @@ pub(super) struct Run {
 }
 
 impl Run {
-    fn json(&self) -> Value {
+    fn json(&self, args: &BenchArgs) -> Value {
         let total = Figures::total(&self.seconds);
-        let mut object = total.json();
+        let mut object = total.json(args);
         object.insert("puts".into(), total.counts.puts.count().into());
         object.insert("failed".into(), total.counts.failed.into());
         object.insert("unknown".into(), total.counts.unknown.into());
         object.insert("elections".into(), self.elections.into());
         object.insert("fdatasync_median_ms".into(), self.fdatasync_ms.into());
-        let seconds = self.seconds.iter().map(|second| Value::from(second.json()));
+        let seconds = self.seconds.iter().map(|second| Value::from(second.json(args)));
         object.insert("each_second".into(), seconds.collect());
         object.into()
     }
@@ -167,7 +182,7 @@ impl Run {
         let elections = self.elections.map_or("unknown".to_owned(), |elections| elections.to_string());
         let last = last_error.as_ref().map_or(String::new(), |error| format!("; last: {error}"));
         format!(
-            "{}: bare fdatasync {:.3} ms before the start; elections: {elections}; puts failed: {failed}, unknown: {unknown}{last}",
+            "{}: bare fdatasync {:.3} ms before the start; elections: {elections}; requests failed: {failed}, unknown: {unknown}{last}",
             self.name, self.fdatasync_ms
         )
     }
@@ -186,30 +201,32 @@ pub(super) fn json_of(args: &BenchArgs, connections: u32, runs: &[Run]) -> Value
         "connections": connections,
         "keys": args.keys,
         "value_size": args.value_size,
+        "reads_percent": args.reads,
+        "grpc": args.grpc,
         "seconds": args.seconds.as_secs_f64(),
         "puts_per_second_max": args.puts_per_second,
         "compact_every_seconds": args.compact_every.as_secs_f64(),
     });
     for run in runs {
-        document[run.name] = run.json();
+        document[run.name] = run.json(args);
     }
     if let [ours, theirs] = runs {
         let (ours, theirs) = (Figures::total(&ours.seconds), Figures::total(&theirs.seconds));
-        let ratios = METRICS.iter().map(|m| (m.key.to_owned(), ratio(m.of, &ours, &theirs).into()));
+        let ratios = metrics(args).map(|m| (m.key.to_owned(), ratio(m.of, &ours, &theirs).into()));
         document["ratios"] = ratios.collect::<Map<_, _>>().into();
     }
     document
 }
 
 /// The figures over all. `runs` begins with raftkv.
-pub(super) fn summary(runs: &[Run]) -> String {
+pub(super) fn summary(args: &BenchArgs, runs: &[Run]) -> String {
     let totals: Vec<_> = runs.iter().map(|run| Figures::total(&run.seconds)).collect();
     let names = runs.iter().map(|run| format!("  {:>COLUMN$}", run.name)).collect::<String>();
     let mut lines = vec![format!("{:>COLUMN$}{names}", "over all")];
     if runs.len() == 2 {
         lines[0].push_str("       ratio");
     }
-    for metric in &METRICS {
+    for metric in metrics(args) {
         let mut line = format!("{:>COLUMN$}", metric.title);
         line.extend(totals.iter().map(|total| cell((metric.of)(total), metric.decimals)));
         if let [ours, theirs] = &totals[..] {

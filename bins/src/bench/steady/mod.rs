@@ -1,7 +1,7 @@
 //! `raftkv bench steady`: measures three nodes whose keys are overwritten all the time.
 //!
-//! Each client puts a random value to a random key, again and again, while the history is compacted at intervals. With
-//! `--etcd`, three nodes of etcd get the same load first. Their clients also talk directly to the leader.
+//! Each client puts a random value to a random key, or reads one, again and again, while the history is compacted at
+//! intervals. With `--etcd`, three nodes of etcd get the same load first. All clients talk directly to the leader.
 
 mod etcd;
 mod figures;
@@ -40,6 +40,9 @@ trait Store: Clone + 'static {
     /// Sets a key. Returns the new revision.
     async fn put(&self, key: Bytes, value: Bytes) -> Result<u64, ClientError>;
 
+    /// Reads a key, linearizably.
+    async fn get(&self, key: Bytes) -> Result<(), ClientError>;
+
     /// Deletes history before `revision`.
     async fn compact(&self, revision: u64) -> Result<(), ClientError>;
 
@@ -56,6 +59,10 @@ impl Store for Client {
 
     async fn put(&self, key: Bytes, value: Bytes) -> Result<u64, ClientError> {
         Writer::put(self, key, value).await
+    }
+
+    async fn get(&self, key: Bytes) -> Result<(), ClientError> {
+        Client::get(self, key).await.map(|_| ())
     }
 
     async fn compact(&self, revision: u64) -> Result<(), ClientError> {
@@ -80,7 +87,7 @@ struct Shared {
     revision: Cell<u64>,
 }
 
-/// A client that writes random values, one at a time.
+/// A client that writes random values or reads them, one at a time.
 struct Load<S> {
     store: S,
     random: SplitMix64,
@@ -98,6 +105,16 @@ impl<S: Store> Load<S> {
         let revision = outcome.inspect_err(|error| counts.fail(error))?;
         counts.puts.add(took);
         self.shared.revision.set(revision.max(self.shared.revision.get()));
+        Ok(())
+    }
+
+    async fn get(&self, number: u64) -> Result<(), ClientError> {
+        let begun = RealClock.now();
+        let outcome = self.store.get(key(number)).await;
+        let took = RealClock.now().since(begun);
+        let mut counts = self.shared.counts.borrow_mut();
+        outcome.inspect_err(|error| counts.fail(error))?;
+        counts.gets.add(took);
         Ok(())
     }
 
@@ -125,7 +142,9 @@ impl<S: Store> Load<S> {
                 next = next + pause;
             }
             let number = self.random.below(self.args.keys);
-            if self.put(number).await.is_err() {
+            let is_read = self.random.below(100) < u64::from(self.args.reads);
+            let outcome = if is_read { self.get(number).await } else { self.put(number).await };
+            if outcome.is_err() {
                 clock::sleep(&RealClock, FAILURE_PAUSE).await;
             }
         }
@@ -134,11 +153,16 @@ impl<S: Store> Load<S> {
 
 /// Compacts the whole history at intervals, and follows the leader.
 async fn compact(store: impl Store, every: Duration, shared: Rc<Shared>) {
+    let mut compacted = 0;
     loop {
         clock::sleep(&RealClock, every).await;
         store.find_leader().await;
-        if let Err(error) = store.compact(shared.revision.get()).await {
-            eprintln!("raftkv: cannot compact: {error}");
+        let revision = shared.revision.get();
+        if revision > compacted {
+            match store.compact(revision).await {
+                Ok(()) => compacted = revision,
+                Err(error) => eprintln!("raftkv: cannot compact: {error}"),
+            }
         }
     }
 }
@@ -150,12 +174,17 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
     if let Some(binary) = &args.etcd {
         runs.push(trial::<EtcdClient>(args, Program::Etcd(binary.clone()), &mut signals).await?);
     }
-    let program = Program::Raftkv { config: args.node_config.clone() };
-    runs.insert(0, trial::<Client>(args, program, &mut signals).await?);
+    let program = Program::Raftkv { binary: args.raftkv.clone(), config: args.node_config.clone() };
+    let ours = if args.grpc {
+        trial::<EtcdClient>(args, program, &mut signals).await?
+    } else {
+        trial::<Client>(args, program, &mut signals).await?
+    };
+    runs.insert(0, ours);
     if args.global.json {
         println!("{}", figures::json_of(args, connections(args), &runs));
     } else {
-        println!("{}", figures::summary(&runs));
+        println!("{}", figures::summary(args, &runs));
     }
     Ok(())
 }
@@ -237,7 +266,7 @@ async fn run_load<S: Store>(
             progress.suspend(|| println!("{line}"))
         }
     };
-    say(format!("{name}\n{}", figures::headings()));
+    say(format!("{name}\n{}", figures::headings(args)));
     shared.counts.replace(Counts::new());
     let mut before = Reading::take(cluster);
     let begun = RealClock.now();
@@ -253,12 +282,12 @@ async fn run_load<S: Store>(
         if next < end {
             RealClock.sleep_until(next).await;
         } else {
-            // The last second lasts until every put has ended.
+            // The last second lasts until every request has ended.
             while clients.join_next().await.is_some() {}
         }
         let after = Reading::take(cluster);
         let figures = Figures::between(&before, &after, shared.counts.replace(Counts::new()));
-        say(figures.row(seconds.len() + 1));
+        say(figures.row(args, seconds.len() + 1));
         progress.set_position(seconds.len() as u64 + 1);
         seconds.push(figures);
         before = after;
