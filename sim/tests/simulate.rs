@@ -5,9 +5,13 @@
 //!
 //! - fixed seeds, on sled and in memory, so that the result depends only on the commit;
 //! - the plans in `regressions/`, each of which once broke a rule (one with a planted bug must fail only with it);
-//! - runs whose clocks drift more than leases allow: some of them must fail;
-//! - some runs twice, in separate processes, alone and within a sweep: all events must be equal;
-//! - failing runs that are shrunk: the smaller ones must fail for the same reason.
+//! - some runs twice, in separate processes, alone and within a sweep: all events must be equal.
+//!
+//! The parts whose names begin with `tools_` test the simulator itself, with hundreds of runs more. The normal build
+//! skips them, and `.ci/run` has a step for them: `cargo sim-test --test simulate tools_`.
+//!
+//! - Runs whose clocks drift more than leases allow: some of them must fail.
+//! - Failing runs are explained and shrunk: the smaller ones must fail for the same reason.
 //!
 //! `RAFTKV_SIM_SEEDS` sets the number of runs of each kind. An argument selects the parts whose names contain it.
 
@@ -40,7 +44,7 @@ mod imp {
         // With a shared target directory, the two builds would invalidate each other.
         cargo.env_remove("CARGO_TARGET_DIR").env_remove("CARGO_BUILD_TARGET_DIR");
         cargo.args(["test", "--config", ".cargo/madsim.toml", "--profile", "sim", "-p", "raftkv-sim"]);
-        cargo.args(["--lib", "--test", "environment", "--test", "simulate", "--"]).args(arguments);
+        cargo.args(["--test", "simulate", "--", "--skip", "tools_"]).args(arguments);
         match cargo.status() {
             Ok(status) if status.success() => ExitCode::SUCCESS,
             Ok(_) => ExitCode::FAILURE,
@@ -56,10 +60,14 @@ mod imp {
 mod imp {
     use super::*;
     use std::path::{Path, PathBuf};
+    use std::sync::LazyLock;
 
     const PROGRAM: &str = env!("CARGO_BIN_EXE_raftkv-sim");
     /// The rules that a stale read breaks. Which one depends on who notices it first.
     const STALE_READ: [&str; 2] = ["linearizability", "reads see everything that was committed"];
+
+    /// Two parts need it, and it takes 200 runs.
+    static RUN_WITH_STALE_READ: LazyLock<Result<String, String>> = LazyLock::new(stale_read);
 
     /// A part of the test.
     struct Part {
@@ -72,10 +80,19 @@ mod imp {
     }
 
     pub(crate) fn main(arguments: &[String]) -> ExitCode {
-        let filters: Vec<&String> = arguments.iter().filter(|argument| !argument.starts_with('-')).collect();
+        let (mut filters, mut skipped) = (Vec::new(), Vec::new());
+        let mut words = arguments.iter();
+        while let Some(word) = words.next() {
+            if word == "--skip" {
+                skipped.extend(words.next());
+            } else if !word.starts_with('-') {
+                filters.push(word);
+            }
+        }
         let mut parts = parts();
         let all = parts.len();
         parts.retain(|part| filters.is_empty() || filters.iter().any(|filter| part.name.contains(*filter)));
+        parts.retain(|part| !skipped.iter().any(|filter| part.name.contains(*filter)));
         if arguments.iter().any(|argument| argument == "--list") {
             parts.iter().for_each(|part| println!("{}: test", part.name));
             println!("\n{} tests, 0 benchmarks", parts.len());
@@ -109,16 +126,18 @@ mod imp {
             part("fixed_seeds_on_sled", move || run(&["--seeds", &fixed])),
             part("fixed_seeds_in_memory", move || run(&["--seeds", &in_memory, "--store", "memory"])),
             part("a_seed_always_gives_the_same_run", a_seed_always_gives_the_same_run),
-            part("finds_stale_reads_if_clocks_drift_too_much", || stale_read().map(drop)),
-            part("determinism", || {
+            part("tools_finds_stale_reads_if_clocks_drift_too_much", || {
+                RUN_WITH_STALE_READ.clone().map(drop)
+            }),
+            part("tools_determinism", || {
                 exit(&["determinism", "--seeds", "0..3", "--store", "memory"], 0).map(drop)
             }),
-            part("json_has_one_line_for_each_seed", json_lines),
-            part("exit_codes", exit_codes),
-            part("shrinks_a_failing_run", shrinks_a_failing_run),
-            part("a_stuck_cluster_says_what_it_waits_for", a_stuck_cluster_says_what_it_waits_for),
-            part("stuck_snapshots_are_explained", stuck_snapshots_are_explained),
-            part("shrinking_keeps_the_cause", shrinking_keeps_the_cause),
+            part("tools_json_has_one_line_for_each_seed", json_lines),
+            part("tools_exit_codes", exit_codes),
+            part("tools_shrinks_a_failing_run", shrinks_a_failing_run),
+            part("tools_a_stuck_cluster_says_what_it_waits_for", a_stuck_cluster_says_what_it_waits_for),
+            part("tools_stuck_snapshots_are_explained", stuck_snapshots_are_explained),
+            part("tools_shrinking_keeps_the_cause", shrinking_keeps_the_cause),
         ];
         for plan in regressions() {
             let name = plan.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -219,7 +238,7 @@ mod imp {
     /// it.
     fn shrinks_a_failing_run() -> Result<(), String> {
         let arguments = ["--store", "memory", "--leases", "unsafe"];
-        let seed = field(&stale_read()?, "run").ok_or("a run without a name")?;
+        let seed = field(&RUN_WITH_STALE_READ.clone()?, "run").ok_or("a run without a name")?;
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let path = dir.path().join("small.json").display().to_string();
         let shrink =
