@@ -42,6 +42,7 @@ pub use crate::store::StoreError;
 use crate::store::block::Block;
 use crate::store::index::IndexBuilder;
 use crate::store::row::{Position, RowRef, Stamp};
+use crate::store::rows::StoredLease;
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
@@ -187,7 +188,7 @@ impl From<Head> for State {
             compacted: meta.compacted,
             cluster_time_ms: meta.cluster_time_ms,
             state_hash: meta.chain.0,
-            leases,
+            leases: leases.into_iter().map(|(id, lease)| (id, lease.ttl_ms)).collect(),
             auth,
         }
     }
@@ -491,8 +492,9 @@ pub fn restore_state(
     let mut writer =
         staged.create(&SnapshotMeta { last: state.last, configuration: Configuration::default() })?;
     let no_sessions = BTreeMap::new();
-    let mut out =
-        StateWriter::begin(&mut writer, &meta, &no_sessions, &state.leases, &state.auth).map_err(&at)?;
+    let leases =
+        state.leases.iter().map(|(id, &ttl_ms)| (*id, StoredLease { ttl_ms, checkpoint_ms: None })).collect();
+    let mut out = StateWriter::begin(&mut writer, &meta, &no_sessions, &leases, &state.auth).map_err(&at)?;
     let mut last = Position::default();
     for version in versions {
         let version = version?;

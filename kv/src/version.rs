@@ -23,7 +23,7 @@ pub struct ClusterVersion(u32);
 impl ClusterVersion {
     /// Release 0.1.0, commit `38be29ae`. Every state has this version until an entry raises it.
     pub const V2: Self = Self(2);
-    /// Release 0.2.0. A token is valid in one cluster only, and members of 0.1.0 are refused.
+    /// Release 0.2.0. A token is valid in one cluster only, leases keep their remaining time across leaders, and members of 0.1.0 are refused.
     pub const V3: Self = Self(3);
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V2;

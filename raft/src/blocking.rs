@@ -2,7 +2,7 @@
 //!
 //! A *worker* runs its jobs one at a time, in order. Different workers run in parallel. A real worker is a thread with
 //! a queue. In simulation, a job runs inline after a random delay, and a crash can happen before it, after it, or
-//! between any two of its disk calls.
+//! between any two of its disk calls. Jobs of other workers can run at its [preemption points](preemption_point).
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -51,6 +51,26 @@ pub async fn run_on<T: Send + 'static>(
         }
     }));
     receiver.await.ok()
+}
+
+/// Marks a place in a job where jobs of other workers can get in between, such as before a lock is taken. The caller must
+/// hold no lock that they need, except that of the state machine. Only a simulation does anything here.
+#[inline]
+pub fn preemption_point() {
+    #[cfg(madsim)]
+    if let Some(preempt) = PREEMPT.take() {
+        if preempt() {
+            crate::sometimes!("storage/job-between-two-locks");
+        }
+        PREEMPT.set(Some(preempt));
+    }
+}
+
+#[cfg(madsim)]
+thread_local! {
+    /// Set by the simulator during a job. May run other jobs, and returns whether it did.
+    #[doc(hidden)]
+    pub static PREEMPT: std::cell::Cell<Option<Box<dyn Fn() -> bool>>> = const { std::cell::Cell::new(None) };
 }
 
 /// Starts a thread for each worker.

@@ -31,6 +31,11 @@ pub struct RunContext {
 }
 
 impl RunContext {
+    /// The node from which client `number` has just received an answer.
+    pub fn answered(&self, client: u16) -> Option<u8> {
+        self.network.last_heard(usize::from(self.scenario.machines()) + usize::from(client) - 1)
+    }
+
     /// Adds an event to the trace.
     pub fn record(&self, source: Source, event: &Event<'_>) {
         self.trace.record(self.time.now_ns(), source, event);

@@ -137,6 +137,7 @@ mod imp {
             part("tools_shrinks_a_failing_run", shrinks_a_failing_run),
             part("tools_a_stuck_cluster_says_what_it_waits_for", a_stuck_cluster_says_what_it_waits_for),
             part("tools_stuck_snapshots_are_explained", stuck_snapshots_are_explained),
+            part("tools_failures_of_the_store_are_explained", failures_of_the_store_are_explained),
             part("tools_shrinking_keeps_the_cause", shrinking_keeps_the_cause),
         ];
         for plan in regressions() {
@@ -292,6 +293,36 @@ mod imp {
             let text = exit(&["replay", &plan, "--why"], 1)?;
             if !text.contains(cause) {
                 return Err(format!("{cause:?} is missing:\n{text}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Planted bugs of watches, the store and leases name their site, and the event that led to them.
+    fn failures_of_the_store_are_explained() -> Result<(), String> {
+        for (bug, expected) in [
+            ("watch-late", &["\n  on n", ", revision ", ", key \""][..]),
+            ("watch-compacted", &["\n  on n", "storage: compacted the history"]),
+            ("snap-sessions", &["\n  on n", "storage: began a snapshot", "storage: loaded a snapshot"]),
+            ("ttl-not-cleared", &[", lease ", "storage: checkpointed a lease", "storage: a lease expired"]),
+        ] {
+            let with_bug = |arguments: &[&str]| {
+                let mut command = Command::new(PROGRAM);
+                let output =
+                    command.args(arguments).args(["--store", "memory"]).env("RAFTKV_MUTANT", bug).output();
+                output
+                    .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+                    .map_err(|e| e.to_string())
+            };
+            let runs =
+                ["run", "--seeds", "0..100", "--jobs", "1", "--failures-max", "1", "--json", "--no-pages"];
+            let runs = with_bug(&runs)?;
+            let failed = runs.lines().find(|line| line.contains("\"passed\":false"));
+            let seed =
+                failed.and_then(|line| field(line, "run")).ok_or_else(|| format!("{bug} was not found"))?;
+            let text = with_bug(&["replay", &seed, "--why"])?;
+            if expected.iter().any(|words| !text.contains(words)) || text.contains("votes for") {
+                return Err(format!("{bug}: expected {expected:?}, and no election:\n{text}"));
             }
         }
         Ok(())

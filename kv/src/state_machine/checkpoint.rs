@@ -19,6 +19,7 @@ use std::sync::Arc;
 use raft::core::LogId;
 use raft::state_machine::{CheckpointJob, StateMachineError};
 
+use super::STORAGE;
 use super::meta::Meta;
 use super::sessions::Session;
 use super::view::Shared;
@@ -37,7 +38,7 @@ pub(crate) struct Checkpoint {
     pub(crate) blocks: Arc<Blocks>,
     pub(crate) frozen: Arc<Recent>,
     pub(crate) sessions: Vec<(SessionId, Option<Arc<Session>>)>,
-    pub(crate) leases: Vec<(LeaseId, Option<u64>)>,
+    pub(crate) leases: Vec<(LeaseId, Option<rows::StoredLease>)>,
     /// The users and roles, if they changed.
     pub(crate) auth: Option<Arc<Auth>>,
     pub(crate) meta: Meta,
@@ -83,6 +84,8 @@ impl Checkpoint {
             Stage::Record => {
                 let durable = self.store_dir.advance(engine, self.meta.applied)?;
                 self.publish();
+                let (index, revision) = (self.meta.applied.index.0, self.meta.revision);
+                tracing::debug!(target: STORAGE, index, revision, "wrote a checkpoint");
                 Ok(ControlFlow::Break(durable))
             }
         }
@@ -95,7 +98,7 @@ impl Checkpoint {
         for (id, session) in &self.sessions {
             session_rows(engine, *id, session.as_deref(), &mut batch)?;
         }
-        batch.extend(self.leases.iter().map(|(id, ttl_ms)| rows::lease_row(*id, *ttl_ms)));
+        batch.extend(self.leases.iter().map(|(id, lease)| rows::lease_row(*id, *lease)));
         if let Some(auth) = &self.auth {
             auth_rows(engine, auth, &mut batch)?;
         }

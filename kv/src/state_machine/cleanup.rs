@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use raft::state_machine::{Cleanup, StateMachineError};
 
+use super::STORAGE;
 use super::view::Shared;
 use crate::command::Revision;
 use crate::store::blocks::{BlockWriter, Blocks, Sizes};
@@ -41,6 +42,8 @@ pub(crate) struct StoreCleanup {
     step_bytes: usize,
     dead_bytes_min: u64,
     progress: Mutex<Progress>,
+    /// Stores that a snapshot has replaced since the last step. An installation must not wait for a step to end.
+    retired: Mutex<Vec<Arc<Blocks>>>,
 }
 
 #[derive(Default)]
@@ -105,14 +108,21 @@ impl StoreCleanup {
             let blocks = Arc::downgrade(&view.versions.blocks);
             Progress { blocks, trimmed: view.versions.saved_floor, ..Progress::default() }
         };
-        Self { store_dir, shared, step_bytes, dead_bytes_min, progress: Mutex::new(progress) }
+        Self {
+            store_dir,
+            shared,
+            step_bytes,
+            dead_bytes_min,
+            progress: Mutex::new(progress),
+            retired: Mutex::default(),
+        }
     }
 
     /// Removes a replaced store, in parts, when nobody reads it any more. The last reader must not do that, because its
     /// thread may also serve other connections.
     pub(crate) fn remove_later(&self, blocks: Arc<Blocks>) {
         blocks.engine().retire();
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).replaced.push(blocks);
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(blocks);
     }
 
     fn next(&self, spare_bytes: u64) -> Result<Option<u64>, StoreError> {
@@ -122,6 +132,7 @@ impl StoreCleanup {
         };
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = &mut *progress;
+        progress.replaced.append(&mut self.retired.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }
@@ -184,6 +195,7 @@ impl StoreCleanup {
         if copy.is_kept {
             view.versions.blocks = copy.blocks.clone();
             old.engine().retire();
+            tracing::debug!(target: STORAGE, "copied the store");
         }
         Ok(copy.is_kept)
     }
@@ -229,6 +241,7 @@ impl Progress {
             copy.kept_deletions = true;
         }
         if trim.from.is_none() {
+            tracing::debug!(target: STORAGE, revision = trim.limit.floor, "removed compacted history");
             self.trimmed = trim.limit.floor;
             self.trim = None;
         }

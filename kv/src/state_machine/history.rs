@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::STORAGE;
 use super::range::pair;
 use super::reader::KvReader;
 use super::view::Pinned;
@@ -68,6 +69,9 @@ impl History {
         after: Revision,
         mut visit: impl FnMut(RowRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
+        if !self.is_in_memory(after) {
+            tracing::trace!(target: STORAGE, after, revision = self.view.versions.saved, "read history from disk");
+        }
         let mut at = Position::end_of(after);
         let visited = self.view.versions.visit_rows(&mut at, self.newest(), |row| Ok(visit(row)));
         visited.map(|_| ())

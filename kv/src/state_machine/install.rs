@@ -140,7 +140,7 @@ impl Filling {
         for (id, session) in &sessions {
             checkpoint::session_rows(blocks.engine(), *id, Some(session), &mut batch)?;
         }
-        batch.extend(leases.iter().map(|(id, ttl_ms)| rows::lease_row(*id, Some(*ttl_ms))));
+        batch.extend(leases.iter().map(|(id, lease)| rows::lease_row(*id, Some(*lease))));
         checkpoint::auth_rows(blocks.engine(), &auth, &mut batch)?;
         summary::add(&blocks, &mut batch)?;
         // Nothing needs to be atomic here: the store does not count until it is the current one.

@@ -1,11 +1,12 @@
 //! Leases: keys that are removed together when nobody renews their lease.
 //!
-//! The replicated state has the leases with their times to live, and each version of a key names its lease. It has no
-//! deadlines, because applying an entry must not depend on a clock. The leader keeps [deadlines](Leases::lead) in
-//! cluster time, and proposes to revoke a lease when its time is over. A new leader gives every lease its full time
-//! again.
+//! The replicated state has the leases with their times to live, and each version of a key names its lease. Applying an
+//! entry must not depend on a clock. So the leader keeps [deadlines](Leases::lead) in cluster time, and proposes to revoke
+//! a lease when its time is over. The next leader knows only the deadlines that have [`checkpoints`].
 //!
 //! The keys of each lease are found when a store is opened, and then kept up to date.
+
+mod checkpoints;
 
 use std::collections::{BTreeMap, BTreeSet, btree_set};
 use std::num::NonZeroU64;
@@ -13,20 +14,39 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::core::Term;
+use raft::core::{Reason, RequestError, Term};
 
+pub(crate) use checkpoints::{CheckpointEntry, PendingRenewal, Proposal};
+
+use super::STORAGE;
 use super::meta::Chain;
 use crate::command::{LeaseId, Revision};
 use crate::store::index::Index;
+use crate::store::rows::StoredLease;
+use checkpoints::Schedule;
 
-/// The times to live of all leases, in milliseconds.
-pub(crate) type Ttls = BTreeMap<LeaseId, u64>;
+/// All leases, as stores and snapshots have them.
+pub(crate) type StoredLeases = BTreeMap<LeaseId, StoredLease>;
 
 #[derive(Debug, Default)]
 struct Lease {
     ttl_ms: u64,
+    checkpoint_ms: Option<u64>,
     keys: BTreeSet<Bytes>,
     deadline: Deadline,
+}
+
+impl Lease {
+    const fn stored(&self) -> StoredLease {
+        StoredLease { ttl_ms: self.ttl_ms, checkpoint_ms: self.checkpoint_ms }
+    }
+
+    const fn deadline_ms(&self) -> Option<u64> {
+        match self.deadline {
+            Deadline::At(at) => Some(at),
+            Deadline::Over => None,
+        }
+    }
 }
 
 /// When a lease ends. Only the leader looks at it.
@@ -46,9 +66,11 @@ fn hash(id: LeaseId, ttl_ms: u64) -> u64 {
 }
 
 /// The answer to a request to keep a lease alive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Renewed {
     Yes,
+    /// It holds under later leaders only when the lease's checkpoint is cleared.
+    Pending(PendingRenewal),
     /// Its time is over, and it is about to be revoked.
     TooLate,
     NoLease,
@@ -58,13 +80,15 @@ pub(crate) enum Renewed {
 #[derive(Default)]
 pub(crate) struct Leases {
     open: BTreeMap<LeaseId, Lease>,
-    /// The leases that were granted or revoked since the last checkpoint began.
+    /// The leases that changed since the last checkpoint of the store began.
     dirty: BTreeSet<LeaseId>,
     hash: u64,
     /// The term in which this node leads and the deadlines hold.
     term: Term,
     by_deadline: BTreeSet<(u64, LeaseId)>,
-    /// Called when a lease gets the earliest deadline.
+    by_checkpoint: BTreeSet<(u64, LeaseId)>,
+    schedule: Schedule,
+    /// Called when the leader has something to do sooner than it knows.
     alarm: Option<Alarm>,
 }
 
@@ -73,11 +97,12 @@ pub(crate) type Alarm = Arc<dyn Fn() + Send + Sync>;
 
 impl Leases {
     /// The leases of a store or a snapshot. `index` has the keys at `revision`.
-    pub(crate) fn new(ttls: Ttls, index: &Index, revision: Revision) -> Self {
+    pub(crate) fn new(stored: StoredLeases, index: &Index, revision: Revision) -> Self {
         let mut leases = Self::default();
-        for (id, ttl_ms) in ttls {
+        for (id, StoredLease { ttl_ms, checkpoint_ms }) in stored {
             leases.hash ^= hash(id, ttl_ms);
-            leases.open.insert(id, Lease { ttl_ms, ..Lease::default() });
+            leases.open.insert(id, Lease { ttl_ms, checkpoint_ms, ..Lease::default() });
+            leases.by_checkpoint.extend(checkpoint_ms.map(|at| (at, id)));
         }
         if !leases.is_empty() {
             index.scan(Bound::Included(&[]), None, revision, usize::MAX, |key, stamp| {
@@ -118,8 +143,8 @@ impl Leases {
         ids.into_iter().find(|id| !self.contains(*id)).unwrap_or(LeaseId(NonZeroU64::MAX))
     }
 
-    pub(crate) fn ttls(&self) -> Ttls {
-        self.open.iter().map(|(id, lease)| (*id, lease.ttl_ms)).collect()
+    pub(crate) fn stored(&self) -> StoredLeases {
+        self.open.iter().map(|(id, lease)| (*id, lease.stored())).collect()
     }
 
     /// The time to live of a lease and its keys, in order.
@@ -128,9 +153,9 @@ impl Leases {
     }
 
     /// Returns the leases that changed since the last call, with `None` for those that were revoked.
-    pub(crate) fn take_dirty(&mut self) -> Vec<(LeaseId, Option<u64>)> {
+    pub(crate) fn take_dirty(&mut self) -> Vec<(LeaseId, Option<StoredLease>)> {
         let dirty = std::mem::take(&mut self.dirty);
-        dirty.into_iter().map(|id| (id, self.open.get(&id).map(|lease| lease.ttl_ms))).collect()
+        dirty.into_iter().map(|id| (id, self.open.get(&id).map(Lease::stored))).collect()
     }
 
     /// Adds a lease, which must not exist.
@@ -138,18 +163,49 @@ impl Leases {
         self.hash ^= hash(id, ttl_ms);
         self.open.insert(id, Lease { ttl_ms, ..Lease::default() });
         self.dirty.insert(id);
-        self.set_deadline(id, now_ms);
+        self.set_deadline(id, now_ms.saturating_add(ttl_ms));
+        self.schedule_checkpoint(id, now_ms.saturating_add(checkpoints::first_idle_ms_max(ttl_ms)));
     }
 
-    /// Removes a lease, whose keys must have been removed.
-    pub(crate) fn revoke(&mut self, id: LeaseId) {
-        let Some(lease) = self.open.remove(&id) else { return };
-        assert!(lease.keys.is_empty(), "lease {id} was revoked, but still has keys");
+    /// Removes a lease, whose keys must have been removed. Returns its checkpoint.
+    pub(crate) fn revoke(&mut self, id: LeaseId) -> Option<u64> {
+        let checkpoint_ms = self.set_checkpoint(id, None);
+        let lease = self.open.remove(&id)?;
+        assert!(lease.keys.is_empty(), "lease {id} was revoked, but still has the keys {:?}", lease.keys);
         self.hash ^= hash(id, lease.ttl_ms);
         self.dirty.insert(id);
         if let Deadline::At(at) = lease.deadline {
             self.by_deadline.remove(&(at, id));
         }
+        self.schedule.cancel(id);
+        checkpoint_ms
+    }
+
+    /// Applies an entry at the cluster time `now_ms`, and adds its effects to `chain`.
+    pub(crate) fn apply(&mut self, entry: &CheckpointEntry, now_ms: u64, chain: &mut Chain) {
+        for &id in &entry.cleared {
+            chain.lease(id, self.set_checkpoint(id, None).unwrap_or(0));
+        }
+        for &(id, deadline_ms) in &entry.set {
+            let Some(lease) = self.open.get(&id) else { continue };
+            // The id may have been revoked and granted again since the leader looked. So the first checkpoint is one that
+            // is safe for any lease, and a second one makes it exact.
+            let least_ms =
+                if lease.checkpoint_ms.is_some() { 0 } else { now_ms.saturating_add(lease.ttl_ms) };
+            let checkpoint_ms = deadline_ms.max(least_ms).max(1);
+            tracing::trace!(target: STORAGE, lease = id.get(), checkpoint_ms, "checkpointed a lease");
+            chain.lease(id, self.set_checkpoint(id, Some(checkpoint_ms)).unwrap_or(0));
+            chain.word(checkpoint_ms);
+        }
+    }
+
+    /// Returns the checkpoint before.
+    fn set_checkpoint(&mut self, id: LeaseId, checkpoint_ms: Option<u64>) -> Option<u64> {
+        let before = std::mem::replace(&mut self.open.get_mut(&id)?.checkpoint_ms, checkpoint_ms);
+        before.inspect(|at| _ = self.by_checkpoint.remove(&(*at, id)));
+        self.by_checkpoint.extend(checkpoint_ms.map(|at| (at, id)));
+        self.dirty.insert(id);
+        before
     }
 
     /// Records that a new version of a key moved it from one lease to another.
@@ -162,18 +218,26 @@ impl Leases {
         }
     }
 
-    /// Gives a lease its full time from `now_ms` on.
-    fn set_deadline(&mut self, id: LeaseId, now_ms: u64) {
+    fn set_deadline(&mut self, id: LeaseId, at: u64) {
         let Some(lease) = self.open.get_mut(&id) else { return };
         if let Deadline::At(before) = lease.deadline {
             self.by_deadline.remove(&(before, id));
         }
-        let at = now_ms.saturating_add(lease.ttl_ms);
         lease.deadline = Deadline::At(at);
         self.by_deadline.insert((at, id));
-        if self.by_deadline.first() == Some(&(at, id))
-            && let Some(alarm) = &self.alarm
-        {
+        if self.by_deadline.first() == Some(&(at, id)) {
+            self.wake();
+        }
+    }
+
+    fn schedule_checkpoint(&mut self, id: LeaseId, at_ms: u64) {
+        if !raft::mutant!("ttl-endless") && self.schedule.set(id, at_ms) {
+            self.wake();
+        }
+    }
+
+    fn wake(&self) {
+        if let Some(alarm) = &self.alarm {
             alarm();
         }
     }
@@ -183,30 +247,46 @@ impl Leases {
         self.term == term
     }
 
-    /// Begins to lead in `term`, unless that was done before: every lease gets its full time again, because this node
-    /// does not know which ones earlier leaders have renewed. The caller must have applied everything that was
-    /// committed before the term.
+    /// Begins to lead in `term`, unless that was done before. A lease without a checkpoint gets its full time again, because
+    /// earlier leaders may have renewed it. The caller must have applied everything that was committed before the term.
     pub(crate) fn lead(&mut self, term: Term, now_ms: u64) {
-        if self.term != term {
-            self.term = term;
-            if raft::mutant!("ttl-forgotten") {
-                return;
+        if self.term == term {
+            return;
+        }
+        (self.term, self.schedule) = (term, Schedule::new(now_ms));
+        tracing::debug!(target: STORAGE, term = term.0, now_ms, "began to time leases");
+        for (id, StoredLease { ttl_ms, checkpoint_ms }) in self.stored() {
+            match checkpoint_ms {
+                Some(checkpoint_ms) => {
+                    self.set_deadline(id, checkpoints::resumed(checkpoint_ms, ttl_ms, now_ms))
+                }
+                None if raft::mutant!("ttl-forgotten") => {}
+                None => {
+                    self.set_deadline(id, now_ms.saturating_add(ttl_ms));
+                    // This term may be too short to see whether the lease is abandoned.
+                    self.schedule_checkpoint(id, now_ms);
+                }
             }
-            let ids: Vec<LeaseId> = self.open.keys().copied().collect();
-            ids.into_iter().for_each(|id| self.set_deadline(id, now_ms));
         }
     }
 
     /// Gives a lease its full time again.
     pub(crate) fn keep_alive(&mut self, id: LeaseId, now_ms: u64) -> Renewed {
-        match self.open.get(&id).map(|lease| lease.deadline) {
-            None => Renewed::NoLease,
-            Some(Deadline::At(at)) if at > now_ms => {
-                self.set_deadline(id, now_ms);
-                Renewed::Yes
-            }
-            Some(_) => Renewed::TooLate,
+        let Some(lease) = self.open.get(&id) else { return Renewed::NoLease };
+        if lease.deadline_ms().is_none_or(|at| at <= now_ms) {
+            return Renewed::TooLate;
         }
+        let (ttl_ms, has_checkpoint) =
+            (lease.ttl_ms, lease.checkpoint_ms.is_some() || self.schedule.is_proposed(id));
+        self.set_deadline(id, now_ms.saturating_add(ttl_ms));
+        self.schedule_checkpoint(id, now_ms.saturating_add(checkpoints::idle_ms_max(ttl_ms)));
+        if !has_checkpoint || raft::mutant!("ttl-not-cleared") {
+            return Renewed::Yes;
+        }
+        raft::sometimes!("leases/renewal-clears-checkpoint");
+        let pending = self.schedule.clear(id);
+        self.wake();
+        Renewed::Pending(pending)
     }
 
     /// How much time a lease has left.
@@ -229,6 +309,7 @@ impl Leases {
             if let Some(lease) = self.open.get_mut(&id) {
                 lease.deadline = Deadline::Over;
             }
+            tracing::debug!(target: STORAGE, lease = id.get(), deadline_ms = at, now_ms, "a lease expired");
             expired.push(id);
         }
         expired
@@ -244,81 +325,45 @@ impl Leases {
         }
     }
 
+    /// When the next [`CheckpointEntry`] is due, if the last applied entry has the cluster time `applied_ms`.
+    pub(crate) fn next_proposal_ms(&self, applied_ms: u64) -> Option<u64> {
+        self.schedule.next_ms(applied_ms, self.by_checkpoint.first().map(|(at, _)| *at))
+    }
+
+    /// The entry to propose now. Report its outcome to [`proposal_ended`](Self::proposal_ended) before taking the next one.
+    pub(crate) fn take_proposal(&mut self, now_ms: u64) -> Proposal {
+        self.schedule.take(self.term, now_ms, |id| self.open.get(&id)?.deadline_ms())
+    }
+
+    /// The entry was applied in its term, or not. Answers the renewals that wait for it.
+    pub(crate) fn proposal_ended(&mut self, proposal: Proposal, outcome: Result<(), RequestError>) {
+        let CheckpointEntry { term, cluster_time_ms, set, .. } = &proposal.entry;
+        if *term == self.term && !matches!(outcome, Err(RequestError::Unknown(_))) {
+            self.schedule.decided();
+            for &(id, deadline_ms) in set {
+                let Some(lease) = self.open.get(&id) else { continue };
+                let is_exact = lease
+                    .checkpoint_ms
+                    .is_some_and(|at| at <= deadline_ms.saturating_add(checkpoints::PAUSE_MS));
+                if !is_exact && !self.schedule.is_scheduled(id) {
+                    self.schedule_checkpoint(id, *cluster_time_ms);
+                }
+            }
+        }
+        let outcome: Result<(), Reason> = outcome.map_err(|error| error.reason().clone());
+        proposal.answer(&outcome);
+    }
+
     /// The earliest deadline, in cluster time.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.by_deadline.first().map(|(at, _)| *at)
     }
 
-    /// Calls `alarm` when a lease gets the earliest deadline.
+    /// Calls `alarm` when a deadline or an entry is due sooner than before.
     pub(crate) fn set_alarm(&mut self, alarm: Alarm) {
         self.alarm = Some(alarm);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const A: LeaseId = LeaseId(NonZeroU64::MIN);
-    const B: LeaseId = LeaseId(NonZeroU64::MAX);
-
-    /// Two leases, granted at 1,000, for 100 and 200 ms.
-    fn granted() -> Leases {
-        let mut leases = Leases::default();
-        leases.grant(A, 100, 1_000);
-        leases.grant(B, 200, 1_000);
-        leases
-    }
-
-    #[test]
-    fn a_lease_ends_unless_it_is_renewed_in_time() {
-        let mut leases = granted();
-        assert_eq!(leases.take_expired(1_099, 9), []);
-        assert_eq!(leases.keep_alive(A, 1_099), Renewed::Yes);
-        assert_eq!((leases.left_ms(A, 1_100), leases.next_deadline()), (99, Some(1_199)));
-        assert_eq!(leases.take_expired(1_198, 9), []);
-        assert_eq!(leases.keep_alive(A, 1_199), Renewed::TooLate, "it may be about to be revoked");
-        assert_eq!(leases.take_expired(1_200, 1), [A]);
-        assert_eq!(leases.take_expired(1_200, 9), [B]);
-        assert_eq!(leases.next_deadline(), None);
-        assert_eq!(leases.keep_alive(A, 1_200), Renewed::TooLate);
-        leases.revoke(A);
-        assert_eq!(leases.keep_alive(A, 1_200), Renewed::NoLease);
-    }
-
-    #[test]
-    fn a_lease_that_could_not_be_revoked_is_returned_again() {
-        let mut leases = granted();
-        assert_eq!(leases.take_expired(1_150, 9), [A]);
-        leases.not_revoked(A, 1_150);
-        assert_eq!(leases.keep_alive(A, 1_150), Renewed::TooLate);
-        assert_eq!(leases.take_expired(1_150, 9), [A]);
-        leases.revoke(A);
-        leases.not_revoked(A, 1_150);
-        assert_eq!(leases.next_deadline(), Some(1_200));
-    }
-
-    #[test]
-    fn a_new_leader_gives_every_lease_its_full_time_again() {
-        let mut leases = granted();
-        assert_eq!(leases.take_expired(1_150, 9), [A]);
-        leases.lead(Term(3), 5_000);
-        assert!(leases.is_led_in(Term(3)));
-        assert_eq!((leases.left_ms(A, 5_000), leases.left_ms(B, 5_000)), (100, 200));
-        leases.lead(Term(3), 5_090);
-        assert_eq!(leases.take_expired(5_100, 9), [A], "it begins to lead only once in a term");
-        leases.lead(Term(5), 5_150);
-        assert_eq!(leases.take_expired(5_249, 9), []);
-        assert_eq!(leases.take_expired(5_350, 9), [A, B]);
-    }
-
-    #[test]
-    fn a_chosen_id_is_new_and_fits_a_signed_number() {
-        let mut leases = granted();
-        assert_eq!(leases.unused(0).get(), 2);
-        assert_eq!(leases.unused(u64::MAX).get(), u64::MAX >> 1);
-        leases.grant(LeaseId(NonZeroU64::MAX), 1, 1);
-        leases.grant(leases.unused(u64::MAX), 1, 1);
-        assert_eq!(leases.unused(u64::MAX).get(), 2);
-    }
-}
+mod tests;

@@ -75,13 +75,17 @@ use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
 use execute::{LeaseChange, Outcome};
 use install::Install;
-use leases::Leases;
+use leases::{CheckpointEntry, Leases};
 use mark::VersionMark;
 use meta::Meta;
 use open::Loaded;
 use sessions::{Admission, SMALL_RESPONSE_BYTES, Sessions};
 use snapshot::SnapshotOfState;
 use view::{Published, Shared};
+
+/// The target of log messages that tell where a state comes from and what became of its history. The simulator explains
+/// failures with them (`sim/src/explain/storage.rs`).
+pub(crate) const STORAGE: &str = "kv::storage";
 
 /// Added to [`StateMachine::unsaved_bytes`] for each entry, besides its own size: the overhead of its row in memory.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
@@ -135,6 +139,7 @@ enum Action<'a> {
     Command(Command),
     /// Raises the cluster version.
     Raise(ClusterVersion),
+    LeaseCheckpoints(CheckpointEntry),
 }
 
 /// The replicated key-value state.
@@ -178,6 +183,8 @@ impl KvStateMachine {
         let open::Opened { store_dir, loaded, lost } =
             open::open(disk, options.dir, options.store, supported)?;
         let Loaded { meta, sessions, leases, auth, versions } = loaded;
+        let (index, revision) = (meta.applied.index.0, meta.revision);
+        tracing::debug!(target: STORAGE, index, revision, is_lost = lost.is_some(), "opened the store");
         let leases = Leases::new(leases, &versions.index, meta.revision);
         let published = Published::of(&meta, sessions.len(), leases.hash(), auth.clone());
         let shared = Shared::new(published, versions, leases);
@@ -226,6 +233,9 @@ impl KvStateMachine {
         }
         let published = self.published();
         self.shared.lock().published = published;
+        if raft::mutant!("view-overwritten") {
+            self.shared.lock().versions = versions;
+        }
         self.shared.announce();
         Ok(())
     }
@@ -265,6 +275,12 @@ impl KvStateMachine {
                 (response, is_complete) = self.apply_command(versions, index, command, ranges_bytes_max)?;
             }
             Action::Raise(to) => self.raise(to)?,
+            Action::LeaseCheckpoints(checkpoints) if checkpoints.term == entry.term => {
+                let now = self.advance_time(checkpoints.cluster_time_ms);
+                self.shared.leases().apply(&checkpoints, now, &mut self.meta.chain);
+            }
+            // Another leader came between the proposal and its entry, and may have renewed the leases.
+            Action::LeaseCheckpoints(_) => {}
         }
         self.meta.chain.word(outcome_code(&response));
         self.meta.chain.word(self.sessions.len() as u64);
@@ -284,6 +300,11 @@ impl KvStateMachine {
             Payload::Configuration(configuration) => return Ok(Action::Configuration(configuration)),
             Payload::Command(payload) => payload,
         };
+        if let Some(entry) =
+            CheckpointEntry::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V3)
+        {
+            return Ok(Action::LeaseCheckpoints(entry));
+        }
         let what = match (Command::decode(payload), decode_raise(payload)) {
             (Ok(command), _) => return Ok(Action::Command(command)),
             (_, Some(to)) if to <= self.mark.supported() => return Ok(Action::Raise(to)),
@@ -305,16 +326,10 @@ impl KvStateMachine {
         Ok(())
     }
 
-    /// Applies a command. Returns also whether the response is complete.
-    fn apply_command(
-        &mut self,
-        versions: &Versions,
-        index: Index,
-        command: Command,
-        ranges_bytes_max: u64,
-    ) -> Result<(Response, bool), StoreError> {
+    /// Advances cluster time to the timestamp of an entry, if that is later. Returns the new time.
+    fn advance_time(&mut self, stamp_ms: u64) -> u64 {
         let before = self.meta.cluster_time_ms;
-        let mut now = before.max(command.cluster_time_ms);
+        let mut now = before.max(stamp_ms);
         if raft::mutant!("clock-apply") {
             now = std::time::UNIX_EPOCH.elapsed().map_or(now, |time| now.max(time.as_millis() as u64));
         }
@@ -324,6 +339,18 @@ impl KvStateMachine {
         }
         self.meta.chain.word(now);
         self.sessions.time_passed(before, now);
+        now
+    }
+
+    /// Applies a command. Returns also whether the response is complete.
+    fn apply_command(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        command: Command,
+        ranges_bytes_max: u64,
+    ) -> Result<(Response, bool), StoreError> {
+        let now = self.advance_time(command.cluster_time_ms);
         Ok(match command.body {
             CommandBody::OpenSession { ttl_ms } => {
                 (Response::SessionOpened { session: self.sessions.open(index, ttl_ms, now) }, true)
@@ -372,16 +399,22 @@ impl KvStateMachine {
         }
         match lease {
             Some(LeaseChange::Grant { lease, ttl_ms }) => {
+                tracing::trace!(target: STORAGE, lease = lease.get(), ttl_ms, "granted a lease");
                 self.meta.chain.lease(lease, ttl_ms);
                 self.shared.leases().grant(lease, ttl_ms, self.meta.cluster_time_ms);
             }
             Some(LeaseChange::Revoke(lease)) => {
+                tracing::trace!(target: STORAGE, lease = lease.get(), revision = self.meta.revision, "a lease ended");
                 self.meta.chain.word(lease.get());
-                self.shared.leases().revoke(lease);
+                // Hashed so that a node that has lost the checkpoint is noticed.
+                if let Some(checkpoint_ms) = self.shared.leases().revoke(lease) {
+                    self.meta.chain.word(checkpoint_ms);
+                }
             }
             None => {}
         }
         if let Some(revision) = compact {
+            tracing::debug!(target: STORAGE, revision, "compacted the history");
             self.meta.compacted = revision;
             self.meta.chain.word(revision);
         }
@@ -415,6 +448,7 @@ impl KvStateMachine {
         // If this fails, either store may be the current one after a crash, so both must be kept.
         self.store_dir.switch(loaded.versions.blocks.engine(), last)?;
         self.meta = loaded.meta;
+        tracing::debug!(target: STORAGE, index = last.index.0, revision = self.meta.revision, "loaded a snapshot");
         self.hashes.reset(last.index, self.meta.chain.0);
         self.sessions = Sessions::restore(self.limits, loaded.sessions);
         (self.auth, self.is_auth_dirty) = (loaded.auth, false);
@@ -490,10 +524,12 @@ impl StateMachine for KvStateMachine {
 
     fn begin_snapshot(&mut self) -> Box<dyn SnapshotJob> {
         let Ok(pinned) = self.shared.pin(|now| Ok::<_, std::convert::Infallible>(now.compacted));
+        let (index, revision) = (self.meta.applied.index.0, self.meta.revision);
+        tracing::debug!(target: STORAGE, index, revision, compacted = self.meta.compacted, "began a snapshot");
         Box::new(SnapshotOfState {
             meta: self.meta.clone(),
             sessions: self.sessions.all(),
-            leases: self.shared.leases().ttls(),
+            leases: self.shared.leases().stored(),
             auth: self.auth.clone(),
             pinned,
             step_bytes: self.step_bytes,

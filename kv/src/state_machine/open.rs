@@ -9,7 +9,7 @@ use raft::core::LogId;
 use raft::disk::SharedDisk;
 
 use super::checkpoint;
-use super::leases::Ttls;
+use super::leases::StoredLeases;
 use super::meta::Meta;
 use super::sessions::Session;
 use crate::auth::Auth;
@@ -26,7 +26,7 @@ use crate::version::ClusterVersion;
 pub(super) struct Loaded {
     pub(super) meta: Meta,
     pub(super) sessions: BTreeMap<SessionId, Arc<Session>>,
-    pub(super) leases: Ttls,
+    pub(super) leases: StoredLeases,
     pub(super) auth: Arc<Auth>,
     pub(super) versions: Versions,
 }
@@ -74,7 +74,13 @@ fn empty(store_dir: &StoreDir) -> Result<Loaded, StoreError> {
     begin_store(store_dir, &blocks, &meta)?;
     store_dir.clear_condemned()?;
     let versions = Versions::new(Arc::new(blocks), Index::default(), meta.revision, meta.compacted);
-    Ok(Loaded { meta, sessions: BTreeMap::new(), leases: Ttls::new(), auth: Arc::default(), versions })
+    Ok(Loaded {
+        meta,
+        sessions: BTreeMap::new(),
+        leases: StoredLeases::new(),
+        auth: Arc::default(),
+        versions,
+    })
 }
 
 /// Makes a store that holds nothing but this metadata the current one.

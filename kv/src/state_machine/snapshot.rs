@@ -4,7 +4,7 @@
 //! "rkvS"  format: u32
 //! length: u32  metadata                       applied position, revisions, cluster time, hash
 //! count: u64  { id: u64  length: u32  session }*
-//! count: u64  { id: u64  time to live: u64 }*       leases
+//! count: u64  { id: u64  time to live: u64 }*       leases; in format 6 each with its checkpoint: u64, or 0
 //! length: u32  users and roles
 //! { 1  first revision: u64  first order: u32  length: u32  block }*
 //! 0  blocks: u64  crc32c: u32
@@ -16,12 +16,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
 use raft::state_machine::{SnapshotJob, StateMachineError};
 
-use super::leases::Ttls;
+use super::leases::StoredLeases;
 use super::meta::{Chain, Meta};
 use super::sessions::Session;
 use super::view::{Pinned, Published};
@@ -30,6 +30,7 @@ use crate::command::{LeaseId, Revision, SessionId};
 use crate::limits::KEY_BYTES_MAX;
 use crate::store::block::{Block, BlockBuilder};
 use crate::store::row::{Position, RowRef};
+use crate::store::rows::StoredLease;
 use crate::store::versions::Versions;
 use crate::store::{StoreError, rows};
 use crate::version::{ClusterVersion, WrittenEarlier, written_later};
@@ -39,6 +40,8 @@ const MAGIC: &[u8; 4] = b"rkvS";
 const FORMAT: u32 = 4;
 /// The format from cluster version 3 on. Only the metadata differs.
 const FORMAT_WITH_VERSION: u32 = 5;
+/// The format from cluster version 3 on, while a lease has a checkpoint.
+const FORMAT_WITH_CHECKPOINTS: u32 = 6;
 const BLOCK: u8 = 1;
 const END: u8 = 0;
 /// The same on every node, whatever the size of the blocks in its store. Such a block fits into one row of sled.
@@ -72,7 +75,7 @@ pub(crate) fn hash(versions: &Versions, compacted: Revision, revision: Revision)
 pub(crate) struct SnapshotOfState {
     pub(crate) meta: Meta,
     pub(crate) sessions: BTreeMap<SessionId, Arc<Session>>,
-    pub(crate) leases: Ttls,
+    pub(crate) leases: StoredLeases,
     pub(crate) auth: Arc<Auth>,
     pub(crate) pinned: Pinned,
     pub(crate) step_bytes: usize,
@@ -134,13 +137,16 @@ impl StateWriter {
         out: &mut dyn Write,
         meta: &Meta,
         sessions: &BTreeMap<SessionId, Arc<Session>>,
-        leases: &Ttls,
+        leases: &StoredLeases,
         auth: &Auth,
     ) -> Result<Self, StoreError> {
         let buffer = Vec::with_capacity(2 * BUFFER_BYTES);
         let mut stream = Self { buffer, crc: 0, builder: BlockBuilder::new(BLOCK_BYTES_MAX), blocks: 0 };
         stream.put(out, MAGIC)?;
-        stream.put(out, &format_at(meta.version).to_le_bytes())?;
+        let has_checkpoints = leases.values().any(|lease| lease.checkpoint_ms.is_some());
+        let format =
+            if has_checkpoints { FORMAT_WITH_CHECKPOINTS } else { *formats_at(meta.version).start() };
+        stream.put(out, &format.to_le_bytes())?;
         // The header of the snapshot file holds the configuration. Leaving it out here makes the states of two nodes
         // equal, whether they got the configuration from an entry, from a snapshot, or when the cluster formed.
         stream.put_sized(out, &Meta { configuration: None, ..meta.clone() }.encode())?;
@@ -150,9 +156,13 @@ impl StateWriter {
             stream.put_sized(out, &session.encode())?;
         }
         stream.put(out, &(leases.len() as u64).to_le_bytes())?;
-        for (id, ttl_ms) in leases {
+        for (id, lease) in leases {
             stream.put(out, &id.get().to_le_bytes())?;
-            stream.put(out, &ttl_ms.to_le_bytes())?;
+            stream.put(out, &lease.ttl_ms.to_le_bytes())?;
+            if has_checkpoints {
+                let checkpoint_ms = lease.checkpoint_ms.filter(|_| !raft::mutant!("ttl-snapshot"));
+                stream.put(out, &checkpoint_ms.unwrap_or(0).to_le_bytes())?;
+            }
         }
         stream.put_sized(out, &auth.encode())?;
         Ok(stream)
@@ -217,7 +227,7 @@ pub(crate) struct StateReader {
 pub(crate) struct Head {
     pub(crate) meta: Meta,
     pub(crate) sessions: BTreeMap<SessionId, Arc<Session>>,
-    pub(crate) leases: Ttls,
+    pub(crate) leases: StoredLeases,
     pub(crate) auth: Arc<Auth>,
 }
 
@@ -225,8 +235,12 @@ fn damaged(what: impl Into<String>) -> StoreError {
     StoreError::corrupt("read a snapshot", what)
 }
 
-fn format_at(version: ClusterVersion) -> u32 {
-    if version == ClusterVersion::V2 { FORMAT } else { FORMAT_WITH_VERSION }
+fn formats_at(version: ClusterVersion) -> RangeInclusive<u32> {
+    if version == ClusterVersion::V2 {
+        FORMAT..=FORMAT
+    } else {
+        FORMAT_WITH_VERSION..=FORMAT_WITH_CHECKPOINTS
+    }
 }
 
 /// Reads the start of a state, and returns its format. Refuses one that a release with the version `supported` does not write.
@@ -238,7 +252,7 @@ pub(super) fn read_format(from: &mut dyn Read, supported: ClusterVersion) -> Res
     }
     from.read_exact(&mut format).map_err(|e| StoreError::io("read a snapshot", e))?;
     let format = u32::from_le_bytes(format);
-    if (FORMAT..=format_at(supported)).contains(&format) {
+    if (FORMAT..=*formats_at(supported).end()).contains(&format) {
         return Ok(format);
     }
     let what = format!("its state has format {format}");
@@ -264,7 +278,7 @@ impl StateReader {
         let crc = crc32c::crc32c_append(crc32c::crc32c(MAGIC), &format.to_le_bytes());
         let mut input = Self { crc, blocks: 0, last: Position::default(), revision: 0 };
         let meta = Meta::decode(&input.sized(from, HEAD_BYTES_MAX)?, supported, "read a snapshot")?;
-        if format != format_at(meta.version) {
+        if !formats_at(meta.version).contains(&format) {
             return Err(damaged(format!(
                 "format {format} does not belong to cluster version {}",
                 meta.version
@@ -279,13 +293,18 @@ impl StateReader {
             }
             sessions.insert(id, Arc::new(session));
         }
-        let mut leases = Ttls::new();
+        let mut leases = StoredLeases::new();
         for _ in 0..input.number(from)? {
             let id = LeaseId::new(input.number(from)?);
             let Some(id) = id.filter(|id| leases.last_key_value().is_none_or(|(last, _)| last < id)) else {
                 return Err(damaged("a lease is out of order"));
             };
-            leases.insert(id, input.number(from)?);
+            let ttl_ms = input.number(from)?;
+            let checkpoint_ms = if format == FORMAT_WITH_CHECKPOINTS { input.number(from)? } else { 0 };
+            leases.insert(
+                id,
+                StoredLease { ttl_ms, checkpoint_ms: (checkpoint_ms > 0).then_some(checkpoint_ms) },
+            );
         }
         // There can be any number of users and roles.
         let auth = Auth::decode(&input.sized(from, u32::MAX)?).map_err(damaged)?;
@@ -380,9 +399,14 @@ mod tests {
             // The lowest byte of the last revision in the header.
             bytes[4] = last;
             let (mut file, meta) = (Vec::new(), Meta { revision: 5, ..Meta::default() });
-            let mut writer =
-                StateWriter::begin(&mut file, &meta, &BTreeMap::new(), &Ttls::new(), &Auth::default())
-                    .unwrap();
+            let mut writer = StateWriter::begin(
+                &mut file,
+                &meta,
+                &BTreeMap::new(),
+                &StoredLeases::new(),
+                &Auth::default(),
+            )
+            .unwrap();
             writer.block(&mut file, &Block { bytes: bytes.into(), ..block }).unwrap();
             writer.end(&mut file).unwrap();
             let from = &mut file.as_slice();

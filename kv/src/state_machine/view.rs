@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use raft::blocking::preemption_point;
 use raft::core::LogId;
 
 use super::leases::Leases;
@@ -101,10 +102,12 @@ impl Shared {
 
     /// All leases. Only the apply worker adds and removes them. Hold the lock only for a short time.
     pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {
+        preemption_point();
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, View> {
+        preemption_point();
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -117,7 +120,10 @@ impl Shared {
         let published = view.published.clone();
         let floor = floor(&published)?;
         *view.pins.entry(floor).or_default() += 1;
-        Ok(Pinned { shared: self.clone(), versions: view.versions.clone(), published, floor })
+        let pinned = Pinned { shared: self.clone(), versions: view.versions.clone(), published, floor };
+        drop(view);
+        preemption_point();
+        Ok(pinned)
     }
 }
 

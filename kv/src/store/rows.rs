@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | block | `V`, first revision, first order, part number | part of a block of versions ([`block`](super::block)) |
 //! | session | `S`, session id, part number | part of an encoded session |
-//! | lease | `L`, lease id | time to live in milliseconds |
+//! | lease | `L`, lease id | time to live in milliseconds; from cluster version 3 on, then its checkpoint if it has one |
 //! | auth | `A`, part number | part of the encoded users and roles |
 //! | meta | `M`, part number | part of the encoded metadata: applied position, configuration, revisions and others |
 //! | summary | `T` | totals of all other rows ([`summary`](super::summary)) |
@@ -63,16 +63,27 @@ pub(crate) fn parse_block_key(row: &[u8]) -> Option<(Position, u32)> {
     Some((first, u32::from_be_bytes(part.try_into().ok()?)))
 }
 
-/// The row of a lease. Without a time to live, the row is removed.
-pub(crate) fn lease_row(id: LeaseId, ttl_ms: Option<u64>) -> RowChange {
-    let key = [&[LEASE][..], &id.get().to_be_bytes()].concat();
-    (key, ttl_ms.map(|ttl_ms| ttl_ms.to_be_bytes().to_vec()))
+/// The replicated state of a lease, besides its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StoredLease {
+    pub(crate) ttl_ms: u64,
+    /// No acknowledged renewal reaches beyond this cluster time. Never 0.
+    pub(crate) checkpoint_ms: Option<u64>,
 }
 
-/// Splits the row of a lease into its id and its time to live.
-pub(crate) fn parse_lease_row(row: &[u8], value: &[u8]) -> Option<(LeaseId, u64)> {
+/// The row of a lease. `None` removes it.
+pub(crate) fn lease_row(id: LeaseId, lease: Option<StoredLease>) -> RowChange {
+    let key = [&[LEASE][..], &id.get().to_be_bytes()].concat();
+    let numbers = lease.map(|lease| std::iter::once(lease.ttl_ms).chain(lease.checkpoint_ms));
+    (key, numbers.map(|numbers| numbers.flat_map(u64::to_be_bytes).collect()))
+}
+
+/// Splits the row of a lease into its id and its state.
+pub(crate) fn parse_lease_row(row: &[u8], value: &[u8]) -> Option<(LeaseId, StoredLease)> {
     let id = u64::from_be_bytes(row.strip_prefix(&[LEASE])?.try_into().ok()?);
-    Some((LeaseId::new(id)?, u64::from_be_bytes(value.try_into().ok()?)))
+    let (ttl_ms, rest) = value.split_first_chunk::<8>()?;
+    let checkpoint_ms = if rest.is_empty() { None } else { Some(u64::from_be_bytes(rest.try_into().ok()?)) };
+    Some((LeaseId::new(id)?, StoredLease { ttl_ms: u64::from_be_bytes(*ttl_ms), checkpoint_ms }))
 }
 
 /// The key of the row with one part of the users and roles.

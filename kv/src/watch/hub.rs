@@ -16,8 +16,8 @@ use super::interests::Interest;
 use super::past::{Loan, Pages, PastReads};
 use super::turns::Turns;
 use crate::command::{Refusal, Revision};
-use crate::state_machine::KvReader;
 use crate::state_machine::history::History;
+use crate::state_machine::{KvReader, STORAGE};
 use crate::store::StoreError;
 
 /// The number of changes that the hub looks at before it lets other tasks run. The worker looks at revisions with more.
@@ -307,6 +307,7 @@ impl Inner {
             }
             None => {
                 raft::sometimes!("kv/watch_skips_to_the_newest_revision");
+                tracing::debug!(target: STORAGE, after, revision = newest, "watchers must read the history");
                 (state.groups.skip_to(newest), newest)
             }
         };

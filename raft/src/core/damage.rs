@@ -68,7 +68,9 @@ impl Raft {
     /// The leader says that this node has acknowledged everything up to `matched`. If the log does not contain that
     /// entry, it lost entries unnoticed: the damaged end looked like unfinished writes.
     pub(super) fn notice_loss(&mut self, matched: LogId) {
-        if !self.holds(matched) && self.shared.log.last() < matched && self.shared.damage < Some(matched) {
+        let is_lost =
+            !self.holds(matched) && self.shared.log.last() < matched && !crate::mutant!("loss-unnoticed");
+        if is_lost && self.shared.damage < Some(matched) {
             crate::sometimes!("damage/reported-by-leader");
             self.shared.damage = Some(matched);
             self.shared.outbox.lost = Some(matched);

@@ -64,7 +64,13 @@ impl Raft {
         for write in &mut shared.writes {
             write.last = None;
         }
-        shared.configurations = Configurations::new(meta.last.index, meta.configuration.clone());
+        let has_later_configuration = shared.configurations.newest().0 > meta.last.index;
+        if has_later_configuration {
+            crate::sometimes!("snapshot/replaces-later-configuration");
+        }
+        if !(has_later_configuration && crate::mutant!("snap-conf")) {
+            shared.configurations = Configurations::new(meta.last.index, meta.configuration.clone());
+        }
         shared.commit = meta.last.index;
         self.load(meta, true);
         self.shared.tell_configuration();

@@ -310,6 +310,9 @@ impl Progress {
         if self.state != ProgressState::Snapshot || is_given_up {
             return;
         }
+        if crate::mutant!("match-delivered") {
+            self.matched = self.matched.max(delivered.unwrap_or_default());
+        }
         self.become_probe();
         self.next = self.next.max(delivered.map_or(Index::ZERO, Index::next));
         self.append_due = false;

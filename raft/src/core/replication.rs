@@ -195,6 +195,14 @@ impl Raft {
         progress.lost();
     }
 
+    /// The entry at each follower's match index, if this node leads and its log still has that entry.
+    pub fn matched_entries(&self) -> impl Iterator<Item = (NodeId, LogId)> + '_ {
+        let progress = if let Role::Leader(leader) = &self.role { Some(&leader.progress) } else { None };
+        let entry =
+            |(peer, progress): (&NodeId, &Progress)| Some((*peer, self.shared.log.id_at(progress.matched)?));
+        progress.into_iter().flatten().filter_map(entry)
+    }
+
     pub(super) fn progress_of(&mut self, peer: NodeId) -> Option<&mut Progress> {
         match &mut self.role {
             Role::Leader(leader) => leader.progress.get_mut(&peer),

@@ -112,11 +112,16 @@ impl Raft {
         if message.term < term {
             crate::sometimes!("election/message-of-earlier-term");
             self.report_later_term(message);
+            let is_outdated_ack = self.is_ack_of_replaced_entry(message);
+            if is_outdated_ack {
+                crate::sometimes!("replication/ack-of-replaced-entry");
+            }
             let is_vote = matches!(message.body, MessageBody::VoteResponse { .. });
             return matches!(
                 message.body,
                 MessageBody::PreVoteResponse { .. } | MessageBody::InstallSnapshot { .. }
-            ) || (is_vote && crate::mutant!("stale-votes"));
+            ) || (is_vote && crate::mutant!("stale-votes"))
+                || (is_outdated_ack && crate::mutant!("stale-ack"));
         }
         if message.term == term {
             return true;
@@ -132,6 +137,12 @@ impl Raft {
         let leader = message.body.comes_from_leader().then_some(message.from);
         self.become_follower(message.term, leader);
         true
+    }
+
+    /// Whether this node leads again, and the message acknowledges an entry of its earlier term that was replaced since.
+    fn is_ack_of_replaced_entry(&self, message: &Message) -> bool {
+        let MessageBody::AppendAccepted { matched } = message.body else { return false };
+        matches!(self.role, Role::Leader(_)) && self.shared.log.term_at(matched) > Some(message.term)
     }
 
     /// Answers a message of an earlier term if its sender would otherwise continue in that term.

@@ -175,6 +175,10 @@ impl<S: StateMachine> EventLoop<S> {
             self.carry_out(ready);
         }
         self.received.clear();
+        if let Some(observer) = &self.options.observer {
+            let term = self.raft.hard_state().term;
+            self.raft.matched_entries().for_each(|(follower, entry)| observer.matched(term, follower, entry));
+        }
         let behind = self.raft.is_state_behind();
         self.leadership.send_if_modified(|now| std::mem::replace(&mut now.state_behind, behind) != behind);
         self.is_over()
@@ -362,6 +366,9 @@ impl<S: StateMachine> EventLoop<S> {
                     self.send_snapshot_file(peer, file.clone());
                 }
                 self.storage.compact_log(&self.raft.status());
+            }
+            Completion::SnapshotVerified { at_least, waiter } => {
+                self.storage.hand_out_snapshot(at_least, waiter)
             }
             Completion::Loaded { file, abort, result } => {
                 let last = file.meta.last;

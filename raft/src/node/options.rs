@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use crate::blocking::SharedBlocking;
 use crate::clock::SharedClock;
 use crate::core::{
-    self, Entry, Event, HardState, LogId, Member, Message, NodeId, ReadyNumber, SnapshotOutcome,
+    self, Entry, Event, HardState, LogId, Member, Message, NodeId, ReadyNumber, SnapshotOutcome, Term,
 };
 use crate::disk::SharedDisk;
 use crate::net::SharedNet;
@@ -66,6 +66,11 @@ pub trait Observer: Send + Sync + 'static {
     /// The Ready with this number is durable, and so are all before it.
     fn durable(&self, number: ReadyNumber) {
         let _ = number;
+    }
+    /// This node leads in `term`, and believes that `follower` durably has its log up to `entry`. Called after each turn of
+    /// the event loop.
+    fn matched(&self, term: Term, follower: NodeId, entry: LogId) {
+        let _ = (term, follower, entry);
     }
     /// The snapshot that ends at `last` is being sent to a member, or its transfer has ended with this outcome.
     fn snapshot_transfer(&self, to: NodeId, last: LogId, outcome: Option<SnapshotOutcome>) {

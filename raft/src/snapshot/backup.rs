@@ -5,10 +5,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::SnapshotError;
 use super::error::Context;
 use super::format::{FRAME_HEAD_BYTES, Fault, Sequence, peek_cluster};
 use super::reader::{ChunkReader, SnapshotReader};
+use super::{DamageFlag, SnapshotError};
 use crate::core::{LogId, SnapshotMeta};
 use crate::disk::{OpenMode, SharedDisk};
 
@@ -35,7 +35,7 @@ pub fn open_backup(disk: &SharedDisk, path: &Path) -> Result<(SnapshotLabel, Sna
     let Some(cluster) = head.get(..read).and_then(peek_cluster) else {
         return Err(SnapshotError::in_file(Fault::Damaged("this is not a snapshot"), path, 0, 0));
     };
-    let mut chunks = ChunkReader::new(file, path.into(), cluster);
+    let mut chunks = ChunkReader::new(file, path.into(), cluster, DamageFlag::default());
     let meta = chunks.header()?;
     Ok((SnapshotLabel { cluster, meta, bytes }, SnapshotReader::new(chunks)))
 }

@@ -9,7 +9,9 @@
 //! - A snapshot exists completely or not at all. It is written under a temporary name, synced and renamed, and the
 //!   directory is synced. Only then are older ones removed. Temporary files that remain after a crash are removed at
 //!   the next start.
-//! - Committing a snapshot that is not newer than the newest one changes nothing.
+//! - Committing a snapshot that is not newer than the newest one changes nothing, unless that one is damaged.
+//! - A file that any reader fails to read is *damaged*. It no longer counts as the newest, and the next commit replaces
+//!   it.
 //! - A file is kept as long as anyone holds its [`SnapshotFile`] or reads it. If it is not the newest any more, the
 //!   next commit after that removes it.
 //! - A chunk is used only after its checksum has been verified. A reader reports the end of the state only after the
@@ -32,6 +34,7 @@ mod tests;
 mod writer;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::core::{Index, LogId, SnapshotMeta};
@@ -66,9 +69,34 @@ pub struct SnapshotFile {
     pub checksum: u32,
     /// Shared by all clones. The file is not removed as long as there is one.
     path: Arc<Path>,
+    damage: DamageFlag,
+}
+
+/// Set when a file cannot be read. Shared by its readers and by all clones of its [`SnapshotFile`].
+#[derive(Clone, Debug, Default)]
+struct DamageFlag(Arc<AtomicBool>);
+
+/// Files are equal whether or not damage was found.
+impl PartialEq for DamageFlag {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for DamageFlag {}
+
+impl DamageFlag {
+    fn set(&self) {
+        self.0.store(!crate::mutant!("snap-damaged"), Ordering::Relaxed);
+    }
 }
 
 impl SnapshotFile {
+    /// Whether a reader has failed to read the file.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.damage.0.load(Ordering::Relaxed)
+    }
+
     /// The file's path, for messages.
     #[must_use]
     pub fn path(&self) -> &Path {
@@ -203,10 +231,15 @@ impl SnapshotDir {
         Ok(Self { folder: Arc::new(folder) })
     }
 
-    /// The newest snapshot.
+    /// The newest snapshot, unless a reader has found that it is damaged.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotFile> {
-        self.folder.lock().newest.clone()
+        self.folder.lock().newest.clone().filter(|file| !file.is_damaged())
+    }
+
+    /// Whether the newest snapshot is damaged, so that another one should be written.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.folder.lock().newest.as_ref().is_some_and(SnapshotFile::is_damaged)
     }
 
     /// The last index of the newest snapshot and the length of its file, or zeros if there is none. This is cheaper than
@@ -222,7 +255,10 @@ impl SnapshotDir {
     pub fn discard(&self, file: &SnapshotFile) -> Result<(), SnapshotError> {
         let folder = &self.folder;
         let _committing = folder.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(file) = folder.lock().newest.take_if(|newest| newest == file) else { return Ok(()) };
+        // Its replacement can be equal to it.
+        let is_same =
+            |newest: &mut SnapshotFile| newest == file && (newest.is_damaged() || !file.is_damaged());
+        let Some(file) = folder.lock().newest.take_if(is_same) else { return Ok(()) };
         folder.disk.remove_file(&file.path).during("remove", &file.path)?;
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)
     }
@@ -287,7 +323,7 @@ impl SnapshotDir {
     /// # Errors
     /// A newer one has replaced it, or the disk failed.
     pub fn chunks(&self, file: &SnapshotFile) -> Result<ChunkReader, SnapshotError> {
-        self.folder.chunks(&file.path)
+        self.folder.chunks(&file.path, file.damage.clone())
     }
 }
 
@@ -297,14 +333,18 @@ impl Folder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn chunks(&self, path: &Arc<Path>) -> Result<ChunkReader, SnapshotError> {
-        let file = self.disk.open(path, OpenMode::Read).during("open", path)?;
-        Ok(ChunkReader::new(file, Arc::clone(path), self.cluster))
+    fn chunks(&self, path: &Arc<Path>, damage: DamageFlag) -> Result<ChunkReader, SnapshotError> {
+        let opened = self.disk.open(path, OpenMode::Read);
+        // Other errors, such as too many open files, say nothing about this file.
+        if opened.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+            damage.set();
+        }
+        Ok(ChunkReader::new(opened.during("open", path)?, Arc::clone(path), self.cluster, damage))
     }
 
     /// Verifies the header, footer and length of a snapshot.
     fn inspect(&self, path: PathBuf, last: LogId) -> Result<SnapshotFile, SnapshotError> {
-        let meta = self.chunks(&path.as_path().into())?.header()?;
+        let meta = self.chunks(&path.as_path().into(), DamageFlag::default())?.header()?;
         let corrupt = |offset, reason: &str| {
             Err(SnapshotError::Corrupt { path: path.clone(), offset, reason: reason.to_owned() })
         };
@@ -318,7 +358,7 @@ impl Folder {
         let read = file.read_at(&mut footer, at).during("read", &path)?;
         match footer.get(..read).and_then(peek_footer) {
             Some((state_bytes, checksum)) if state_bytes < bytes => {
-                Ok(SnapshotFile { meta, bytes, checksum, path: path.into() })
+                Ok(SnapshotFile { meta, bytes, checksum, path: path.into(), damage: DamageFlag::default() })
             }
             _ => corrupt(at, "it does not end with a footer"),
         }
@@ -349,6 +389,7 @@ impl Folder {
         }
         if let Some(old) = &old
             && old.meta.last.index >= staged.meta.last.index
+            && !old.is_damaged()
         {
             return Ok(old.clone());
         }
@@ -357,11 +398,15 @@ impl Folder {
         staged.committed = true;
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)?;
         let (meta, bytes) = (staged.meta.clone(), staged.written);
-        let file = SnapshotFile { meta, bytes, checksum, path: path.into() };
+        let file = SnapshotFile { meta, bytes, checksum, path: path.into(), damage: DamageFlag::default() };
         drop(old);
         for path in folder.replace_newest(file.clone()) {
             // Needs no sync: if the name reappears after a crash, the next start removes it.
-            folder.disk.remove_large_file(&path).during("remove", &path)?;
+            match folder.disk.remove_large_file(&path) {
+                // An operator may have removed a damaged file.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                removed => removed.during("remove", &path)?,
+            }
         }
         Ok(file)
     }
@@ -369,11 +414,12 @@ impl Folder {
     /// Makes `file` the newest, and returns the paths of older ones that nobody uses any more.
     fn replace_newest(&self, file: SnapshotFile) -> Vec<Arc<Path>> {
         let mut state = self.lock();
-        // A damaged file may have had the same name.
-        state.replaced.retain(|path| *path != file.path);
+        let name = Arc::clone(&file.path);
         if let Some(old) = state.newest.replace(file) {
             state.replaced.push(old.path);
         }
+        // A damaged file may have had the same name.
+        state.replaced.retain(|path| *path != name);
         let (unused, used) =
             std::mem::take(&mut state.replaced).into_iter().partition(|path| Arc::strong_count(path) == 1);
         state.replaced = used;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::SnapshotError;
 use super::error::Context;
 use super::format::{FOOTER_BYTES, FRAME_HEAD_BYTES, Fault, Frame, Sequence, payload_bytes};
+use super::{DamageFlag, SnapshotError};
 use crate::core::SnapshotMeta;
 use crate::disk::File;
 
@@ -22,11 +22,12 @@ pub struct ChunkReader {
     cluster: u128,
     at: u64,
     sequence: Sequence,
+    damage: DamageFlag,
 }
 
 impl ChunkReader {
-    pub(super) fn new(file: Box<dyn File>, path: Arc<Path>, cluster: u128) -> Self {
-        Self { file, path, cluster, at: 0, sequence: Sequence::new(cluster) }
+    pub(super) fn new(file: Box<dyn File>, path: Arc<Path>, cluster: u128, damage: DamageFlag) -> Self {
+        Self { file, path, cluster, at: 0, sequence: Sequence::new(cluster), damage }
     }
 
     /// Reads the state instead of the frames. Must be called first, and reads the header.
@@ -87,6 +88,10 @@ impl ChunkReader {
 
     /// The number of data frames after the header, the length of all but the last, and the offset of the footer.
     fn measure(&self) -> Result<(u64, u64, u64), SnapshotError> {
+        self.read_layout().inspect_err(|_| self.damage.set())
+    }
+
+    fn read_layout(&self) -> Result<(u64, u64, u64), SnapshotError> {
         let bytes = self.file.len().during("get the length of", &self.path)?;
         let footer_at = bytes.saturating_sub(FOOTER_BYTES as u64);
         // The node that wrote the snapshot chose the size of its chunks, so the first one tells it.
@@ -98,6 +103,10 @@ impl ChunkReader {
     }
 
     pub(super) fn next_frame(&mut self) -> Result<Option<(Frame, Bytes)>, SnapshotError> {
+        self.read_frame().inspect_err(|_| self.damage.set())
+    }
+
+    fn read_frame(&mut self) -> Result<Option<(Frame, Bytes)>, SnapshotError> {
         let mut frame = vec![0; FRAME_HEAD_BYTES];
         let read = self.file.read_at(&mut frame, self.at).during("read", &self.path)?;
         if read == 0 && self.sequence.is_complete() {

@@ -315,3 +315,31 @@ fn format_version_1_is_written_and_read() {
 fn the_header_of_format_version_1_does_not_change() {
     crate::golden_bytes::check_with("snapshot-1-header", |meta| format::Sequence::new(0xc1).header(&meta));
 }
+
+#[test]
+fn a_file_that_cannot_be_read_is_replaced_by_one_of_the_same_entry() {
+    let flip = |path: &Path| {
+        let mut bytes = std::fs::read(path).unwrap();
+        bytes[2_000] ^= 1;
+        std::fs::write(path, bytes).unwrap();
+    };
+    let remove = |path: &Path| std::fs::remove_file(path).unwrap();
+    for (damage, next) in [(&flip as &dyn Fn(&Path), 10), (&flip, 9), (&remove, 10), (&remove, 11)] {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = open(dir.path()).unwrap();
+        let file = write(&snapshots, 10, &state(5_000));
+        assert!(snapshots.chunks(&file).unwrap().skip(99).is_err());
+        assert!(!snapshots.is_damaged(), "a wrong request is no damage");
+        damage(file.path());
+        assert!(read(&snapshots).is_err());
+        assert!(file.is_damaged() && snapshots.is_damaged() && snapshots.newest().is_none());
+        let held = Some(file).filter(|_| next == 10);
+
+        let new = write(&snapshots, next, &state(5_000));
+        // The reader that found the damage may come late.
+        held.inspect(|file| snapshots.discard(file).unwrap());
+        assert_eq!((snapshots.is_damaged(), snapshots.newest()), (false, Some(new)));
+        assert_eq!(read(&snapshots).unwrap(), state(5_000));
+        assert_eq!(names(dir.path()), [name_of(meta(next).last)]);
+    }
+}

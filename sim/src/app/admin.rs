@@ -3,6 +3,7 @@
 use raft::clock::BoxFuture;
 use raft::core::{Change, Configuration, Index, Member, NodeId, Reason, RequestError};
 use raft::node::{Membership, NodeStatus, RaftHandle};
+use raft::snapshot::SnapshotError;
 
 /// The error of an administrative request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +45,9 @@ pub trait Admin: Send + Sync {
     /// Waits until this node has applied all entries that were committed before the call. Returns the last of them.
     fn read_index(&self) -> BoxFuture<'_, Result<Index, Reason>>;
 
+    /// Asks for a snapshot that reaches this applied entry, as a backup does, and reads all of it.
+    fn read_snapshot(&self, at_least: Index) -> BoxFuture<'_, Result<Result<(), SnapshotError>, Reason>>;
+
     /// The current configuration of the node.
     fn membership(&self) -> Membership;
 
@@ -78,6 +82,13 @@ impl<R: Send + 'static> Admin for RaftHandle<R> {
 
     fn read_index(&self) -> BoxFuture<'_, Result<Index, Reason>> {
         Box::pin(self.read_index())
+    }
+
+    fn read_snapshot(&self, at_least: Index) -> BoxFuture<'_, Result<Result<(), SnapshotError>, Reason>> {
+        Box::pin(async move {
+            let file = self.snapshot_from(at_least).await?;
+            Ok(self.snapshot_frames(&file).and_then(|frames| frames.into_state()?.verify()))
+        })
     }
 
     fn membership(&self) -> Membership {

@@ -305,7 +305,7 @@ impl Workload for KvWorkload {
         let context = self.setup.context.clone();
         let mut timeout_ns = self.setup.context.scenario.workload.timeout_ns;
         let (last_step, groups) = (Arc::clone(&self.last_step), self.groups.clone());
-        let nodes = nodes.clone();
+        let (nodes, setup) = (nodes.clone(), self.setup.clone());
         self.setup.clients.spawn(async move {
             *last_step.lock() = LastStep::Read;
             let mut number = READ_ALL_NUMBER;
@@ -325,7 +325,10 @@ impl Workload for KvWorkload {
             client.grant_lease().await;
             client.outlive_leases().await;
             let written = |revision| *last_step.lock() = LastStep::Watch { revision };
-            watcher::finish(&context, &connect(&context, 1, endpoints), written).await;
+            let client = connect(&context, 1, endpoints);
+            watcher::finish(&context, &client, written).await;
+            *last_step.lock() = LastStep::OutliveLeases;
+            crate::workload::changing_leaders::check(&setup, &client).await;
         })
     }
 
@@ -338,11 +341,15 @@ impl Workload for KvWorkload {
                 Some(("leases do not end", "a client waits until all leases have ended".to_owned()))
             }
             LastStep::Watch { revision } => {
-                let behind = self.setup.context.invariants.rules().watches.behind(revision);
-                let text = behind.iter().map(|(watch, next)| {
-                    format!("watch {watch} has reported nothing from revision {next} on, of {revision}")
+                let rules = self.setup.context.invariants.rules();
+                let text = rules.watches.behind(revision).into_iter().map(|(watch, next)| {
+                    let site = rules.watches.site(watch);
+                    format!(
+                        "watch {watch} has reported nothing from revision {next} on, of {revision}\n  {site}"
+                    )
                 });
-                Some(("a watch reports nothing", text.collect::<Vec<_>>().join("\n  ")))
+                let text: Vec<String> = text.collect();
+                Some(("a watch reports nothing", text.join("\n  ")))
             }
         }
     }

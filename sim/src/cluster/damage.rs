@@ -1,11 +1,12 @@
 //! Damages files as failing disks do: silently, and also in the durable content.
 //!
-//! Only data that was known to be durable is damaged. A node cannot tell damage to its last writes from writes that a
-//! crash interrupted, and no node survives that (`raft::wal`).
+//! Faults damage only data that was known to be durable. A node cannot tell damage to its last writes from writes that a
+//! crash interrupted (`raft::wal`), so a cluster survives [that](lose_tail) only if nothing else fails.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raft::core::Index;
 use raft::disk::SharedDisk;
 
 use crate::env::disk::SimDisk;
@@ -36,6 +37,26 @@ pub(super) fn damage(disk: &SimDisk, dir: &Path, file: DamagedFile, random: &mut
     // Usually the newest file, which has the data that other nodes may not have.
     let last = regions.pop()?;
     let region = if regions.is_empty() || random.chance(600) { &last } else { random.pick(&regions) };
+    damage_region(disk, region, random)
+}
+
+/// Damages the newest snapshot of a running node, unless the node still has to load it.
+pub(super) fn damage_snapshot(
+    disk: &SimDisk,
+    dir: &Path,
+    applied: Index,
+    random: &mut Random,
+) -> Option<String> {
+    let mut files = files_in(disk, &dir.join("snapshots")).into_iter();
+    let newest = files.rfind(|file| file.path.extension().is_some_and(|extension| extension == "snap"))?;
+    let (index, _) = newest.path.file_name()?.to_str()?.split_once('-')?;
+    if u64::from_str_radix(index, 16).ok()? > applied.0 {
+        return None;
+    }
+    damage_region(disk, &newest, random)
+}
+
+fn damage_region(disk: &SimDisk, region: &Region, random: &mut Random) -> Option<String> {
     let from = random.between(region.from, region.to - 1);
     let length = random.between(1, BYTES_MAX).min(region.to - from);
     let mut bytes = disk.content(&region.path).ok()?;
@@ -47,6 +68,17 @@ pub(super) fn damage(disk: &SimDisk, dir: &Path, file: DamagedFile, random: &mut
     }
     disk.damage(&region.path, from, &bytes).ok()?;
     Some(format!("{length} bytes at {from} of {}", region.path.display()))
+}
+
+/// Clears the last writes to the log, which the log does not know to be durable.
+pub(super) fn lose_tail(disk: &SimDisk, dir: &Path) -> Option<String> {
+    let shared: SharedDisk = Arc::new(disk.clone());
+    let segments = raft::wal::inspect(&shared, &dir.join("logs")).ok()?.segments;
+    let newest = segments.into_iter().rfind(|segment| segment.is_live)?;
+    let content = newest.content.ok().filter(|content| content.synced >= HEADER_BYTES)?;
+    let length = content.end.checked_sub(content.synced).filter(|length| *length > 0)?;
+    disk.damage(&newest.path, content.synced, &vec![0; length as usize]).ok()?;
+    Some(format!("the last {length} bytes of {}", newest.path.display()))
 }
 
 /// The parts of the log that were known to be synced, oldest first.

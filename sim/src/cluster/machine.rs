@@ -14,7 +14,7 @@ use raft::transport::PeerOptions;
 use raft::wal::WalOptions;
 use tokio::sync::{Notify, mpsc};
 
-use super::{Ended, Signal, Unsynced, Watch, damage, host, start_seed};
+use super::{Ended, Signal, Unsynced, Watch, damage, host, start_seed, storage_log};
 use crate::app::{App, DurableStore, Start};
 use crate::check::invariants::{FoundLog, durability};
 use crate::context::RunContext;
@@ -163,6 +163,19 @@ impl Machine {
         Some(damaged)
     }
 
+    /// Damages the last writes to the log of a stopped machine.
+    pub(crate) fn lose_tail(&mut self) -> Option<String> {
+        let before = self.disk.durable_image();
+        let damaged = damage::lose_tail(&self.disk, &PathBuf::from(format!("/n{}", self.node)))?;
+        self.before_damage.push((before, *self.stored.lock()));
+        Some(damaged)
+    }
+
+    /// Damages the newest snapshot while the node runs, if its state contains that snapshot. So it loses nothing.
+    pub(crate) fn damage_snapshot(&self, applied: Index, random: &mut Random) -> Option<String> {
+        damage::damage_snapshot(&self.disk, &PathBuf::from(format!("/n{}", self.node)), applied, random)
+    }
+
     pub(crate) const fn starts(&self) -> u32 {
         self.starts
     }
@@ -262,6 +275,7 @@ impl Machine {
             Err(error) => panic!("cannot prepare the store of n{}: {error}", self.node),
         };
         let handle = Handle::current().create_node().name(format!("n{}.{}", self.node, self.starts)).build();
+        storage_log::follow(handle.id(), context, self.node);
         let boot = Boot {
             app: Arc::clone(app),
             number: self.starts,

@@ -11,6 +11,7 @@ mod machine;
 mod observer;
 mod reads;
 pub mod releases;
+pub(crate) mod storage_log;
 mod triggers;
 
 use std::collections::BTreeSet;
@@ -238,11 +239,38 @@ impl Cluster {
     pub fn damage(&self, node: u8, file: DamagedFile) {
         let context = &self.shared.context;
         let damaged = self.machine(node).damage(file, context.seed);
+        if damaged.is_some() && file == DamagedFile::Log {
+            context.invariants.rules().match_index.lost_entries(NodeId(u64::from(node)));
+        }
+        self.note_damage(node, damaged);
+    }
+
+    /// Restarts a node without the last writes to its log, which it may have acknowledged.
+    pub fn lose_tail(&self, node: u8) {
+        self.crash(node, false, Unsynced::Lost);
+        let damaged = self.machine(node).lose_tail();
+        if damaged.is_some() {
+            let (id, mut rules) = (NodeId(u64::from(node)), self.context().invariants.rules());
+            rules.stable_storage.lost_tail(id);
+            rules.match_index.lost_entries(id);
+        }
+        self.note_damage(node, damaged);
+        self.start(node);
+    }
+
+    /// Damages the newest snapshot of a running node, if that node does not need it for itself.
+    pub fn damage_idle_snapshot(&self, node: u8, random: &mut Random) {
+        let Some(view) = self.view(node) else { return };
+        let damaged = self.machine(node).damage_snapshot(view.applied().index, random);
+        self.note_damage(node, damaged);
+    }
+
+    fn note_damage(&self, node: u8, damaged: Option<String>) {
         let text = match damaged {
             Some(damaged) => format!("damaged on the disk of n{node}: {damaged}"),
             None => format!("n{node} has no such file to damage"),
         };
-        context.record(Source::Simulation, &Event::Note { text: &text });
+        self.context().record(Source::Simulation, &Event::Note { text: &text });
     }
 
     /// The current leader, as reported by the nodes. If several nodes lead, the one with the latest term.

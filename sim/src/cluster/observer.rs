@@ -282,6 +282,7 @@ impl Observer for NodeObserver {
             let node = NodeId(u64::from(self.node));
             let mut rules = self.watch.context.invariants.rules();
             rules.stable_storage.writes(node, number, hard_state, entries);
+            rules.match_index.writes(node, number, hard_state, entries);
         }
         let entries = entries.first().zip(entries.last()).map(|(first, last)| (first.index, last.index));
         self.record(&Event::Writes { number: number.0, hard_state, entries });
@@ -290,12 +291,24 @@ impl Observer for NodeObserver {
     fn durable(&self, number: ReadyNumber) {
         if self.is_current() {
             let id = NodeId(u64::from(self.node));
+            self.watch.context.invariants.rules().match_index.durable(id, number);
             if self.watch.context.invariants.rules().stable_storage.durable(id, number) {
                 // At the end of the run, nothing receives signals any more.
                 let _ = self.watch.signals.send(Signal::LogRestarted { node: self.node });
             }
         }
         self.record(&Event::Durable { number: number.0 });
+    }
+
+    fn matched(&self, term: Term, follower: NodeId, entry: LogId) {
+        if self.is_current() {
+            let leader = NodeId(u64::from(self.node));
+            self.watch
+                .context
+                .invariants
+                .check(|rules| rules.match_index.matched(leader, term, follower, entry));
+            self.note_violation();
+        }
     }
 
     fn snapshot_transfer(&self, to: NodeId, last: LogId, outcome: Option<SnapshotOutcome>) {

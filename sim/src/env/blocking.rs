@@ -3,11 +3,16 @@
 //! The delay comes *before* the job, so that its effects appear only when it is done, as on a real disk. A crash
 //! during the delay finds the job not done. A crash after the job, but before the node hears of it, finds it done and
 //! unacknowledged. [`SimDisk`](crate::env::disk::SimDisk) simulates crashes between two disk calls of one job.
+//!
+//! Real workers are threads, so their jobs overlap. In some processes, a job that reaches a
+//! [preemption point](raft::blocking::preemption_point) is interrupted there, and waiting jobs of other workers run first.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use raft::blocking::{Blocking, Job, Worker};
+use parking_lot::Mutex;
+use raft::blocking::{Blocking, Job, PREEMPT, Worker};
 use tokio::sync::mpsc;
 
 use crate::env::time::VirtualTime;
@@ -17,8 +22,15 @@ use crate::scenario::JobDelays;
 
 /// How often a job on a slow disk checks whether the disk is still slow.
 const SLOW_STEP_NS: u64 = 10_000_000;
+/// In how many of 1,000 processes jobs are preempted.
+const PREEMPTED_PER_MILLE: u32 = 300;
+/// The workers that share the state machine's store.
+const OF_STORE: [&str; 4] = ["apply", "checkpoint", "snapshot", "reads"];
+/// How many jobs can run at one preemption point.
+const JOBS_BETWEEN_MAX: u64 = 4;
 
 /// The workers of one process.
+#[derive(Clone)]
 pub struct SimBlocking {
     time: VirtualTime,
     trace: Trace,
@@ -27,6 +39,20 @@ pub struct SimBlocking {
     scenario: JobDelays,
     slowness: Arc<AtomicU32>,
     after_job: AfterJob,
+    /// `None` if jobs are not preempted.
+    preemption: Option<Arc<Mutex<Preemption>>>,
+}
+
+struct Preemption {
+    random: Random,
+    queues: Vec<Arc<Queue>>,
+}
+
+/// The jobs that wait for one worker.
+struct Queue {
+    name: &'static str,
+    /// Each job has its number, from 1.
+    jobs: Mutex<VecDeque<(u64, Job)>>,
 }
 
 /// Called after each job, with the name of its worker.
@@ -44,7 +70,44 @@ impl SimBlocking {
         slowness: Arc<AtomicU32>,
         after_job: AfterJob,
     ) -> Self {
-        Self { time, trace, node, seed, scenario, slowness, after_job }
+        let mut random = Random::stream(seed, "preemption");
+        let is_preempted = random.chance(PREEMPTED_PER_MILLE);
+        let preemption =
+            is_preempted.then(|| Arc::new(Mutex::new(Preemption { random, queues: Vec::new() })));
+        Self { time, trace, node, seed, scenario, slowness, after_job, preemption }
+    }
+
+    fn run(&self, worker: &'static str, (number, job): (u64, Job)) {
+        self.trace.record(self.time.now_ns(), Source::Node(self.node), &Event::Job { worker, number });
+        job();
+        (self.after_job)(worker);
+    }
+
+    /// Interrupts a job of the worker `running`, and may run jobs of other workers. Returns whether it did.
+    fn preempt(&self, running: &str) -> bool {
+        let Some(preemption) = &self.preemption else { return false };
+        // A step of loading a snapshot holds the lock of the state machine.
+        let can_run = |queue: &&Arc<Queue>| {
+            queue.name != running
+                && (running, queue.name) != ("snapshot", "apply")
+                && !queue.jobs.lock().is_empty()
+        };
+        let mut has_run = false;
+        for _ in 0..JOBS_BETWEEN_MAX {
+            let mut state = preemption.lock();
+            let waiting: Vec<Arc<Queue>> = state.queues.iter().filter(can_run).cloned().collect();
+            if waiting.is_empty() || self.slowness.load(Ordering::Relaxed) > 1 || state.random.chance(700) {
+                break;
+            }
+            let queue = state.random.pick(&waiting);
+            drop(state);
+            let Some(job) = queue.jobs.lock().pop_front() else { break };
+            let text = format!("a job of the worker {} interrupts one of {running}", queue.name);
+            self.trace.record(self.time.now_ns(), Source::Node(self.node), &Event::Note { text: &text });
+            self.run(queue.name, job);
+            has_run = true;
+        }
+        has_run
     }
 
     fn delay(&self, name: &str) -> Delay {
@@ -60,23 +123,44 @@ impl SimBlocking {
 
 impl Blocking for SimBlocking {
     fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
-        let (jobs, mut queue) = mpsc::unbounded_channel::<Job>();
-        let (time, trace, node) = (self.time.clone(), self.trace.clone(), self.node);
-        let (slowness, delay) = (Arc::clone(&self.slowness), self.delay(name));
-        let mut random = Random::stream(self.seed, name);
-        let after_job = Arc::clone(&self.after_job);
+        let (submitted, mut numbers) = mpsc::unbounded_channel();
+        let queue = Arc::new(Queue { name, jobs: Mutex::default() });
+        let preemption = self.preemption.as_ref().filter(|_| OF_STORE.contains(&name));
+        let is_preempted =
+            preemption.map(|preemption| preemption.lock().queues.push(Arc::clone(&queue))).is_some();
+        let (workers, delay, mut random) = (self.clone(), self.delay(name), Random::stream(self.seed, name));
+        let own = OwnQueue(Arc::clone(&queue));
         // The task runs on the node's simulated machine, so that it dies and pauses with it.
         tokio::spawn(async move {
-            let mut number = 0;
-            while let Some(job) = queue.recv().await {
-                work(&time, &slowness, delay.draw(&mut random)).await;
-                number += 1;
-                trace.record(time.now_ns(), Source::Node(node), &Event::Job { worker: name, number });
-                job();
-                after_job(name);
+            while let Some(number) = numbers.recv().await {
+                work(&workers.time, &workers.slowness, delay.draw(&mut random)).await;
+                // The job may have run already, in the middle of another one.
+                let Some(job) = own.take(number) else { continue };
+                if is_preempted {
+                    let workers = workers.clone();
+                    PREEMPT.set(Some(Box::new(move || workers.preempt(name))));
+                }
+                workers.run(name, job);
+                PREEMPT.set(None);
             }
         });
-        Arc::new(SimWorker { jobs })
+        Arc::new(SimWorker { queue, count: AtomicU64::new(0), submitted })
+    }
+}
+
+/// A queue, as its worker holds it. The jobs are dropped when the process dies.
+struct OwnQueue(Arc<Queue>);
+
+impl OwnQueue {
+    fn take(&self, number: u64) -> Option<(u64, Job)> {
+        self.0.jobs.lock().pop_front_if(|(first, _)| *first == number)
+    }
+}
+
+impl Drop for OwnQueue {
+    fn drop(&mut self) {
+        let jobs = std::mem::take(&mut *self.0.jobs.lock());
+        drop(jobs);
     }
 }
 
@@ -98,12 +182,17 @@ async fn work(time: &VirtualTime, slowness: &AtomicU32, mut left_ns: u64) {
 }
 
 struct SimWorker {
-    jobs: mpsc::UnboundedSender<Job>,
+    queue: Arc<Queue>,
+    count: AtomicU64,
+    submitted: mpsc::UnboundedSender<u64>,
 }
 
 impl Worker for SimWorker {
     fn submit(&self, job: Job) {
+        let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         // The worker's task ends only with its process.
-        let _ = self.jobs.send(job);
+        if self.submitted.send(number).is_ok() {
+            self.queue.jobs.lock().push_back((number, job));
+        }
     }
 }

@@ -6,12 +6,16 @@
 
 mod links;
 pub mod page;
+mod site;
+pub mod storage;
 pub mod trace;
 pub mod why;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::{Event as CoreEvent, Index, RoleName, Term};
+
+pub use site::Site;
 
 use crate::explain::trace::{Fact, Record, Source};
 use crate::report::{Failure, Witness};
@@ -123,11 +127,15 @@ fn conclude(records: &mut Vec<Record>, failure: &Failure) {
         return;
     }
     let node = panicked(&failure.detail);
+    let mut failure = failure.clone().seen_in(node.map(|node| Witness::Node { node }));
+    if node.is_some() && failure.to_string().contains("kv/src/") {
+        failure = failure.at(Site::on(node));
+    }
     records.push(Record {
         at_ns: records.last().map_or(0, |record| record.at_ns),
         source: node.map_or(Source::Simulation, Source::Node),
-        fact: Fact::Violation(failure.clone().seen_in(node.map(|node| Witness::Node { node }))),
         text: format!("VIOLATED: {failure}"),
+        fact: Fact::Violation(failure),
     });
 }
 

@@ -6,13 +6,16 @@
 //! append, and from a client's answer to the entries that the node had applied. It adds the crashes and other faults
 //! of the nodes involved, and the writes that were lost in those crashes.
 //!
+//! A failure of the store, a watch or a lease names a [`Site`]. Consensus has worked then, so the search ends at the
+//! direct causes of the witnesses, and [`storage`] adds what the node did with its store.
+//!
 //! The selection is a heuristic, not a proof: an event that is left out may still matter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::{Event as CoreEvent, Index, RoleName, Term};
 
-use super::Timeline;
+use super::{Site, Timeline, storage};
 use crate::explain::trace::{Fact, MessageRecord, Source};
 
 /// The events that matter, with their causes.
@@ -26,7 +29,11 @@ impl Why {
     /// Selects the events that the violation of `timeline` depends on. Returns none if there is no violation.
     pub fn of(timeline: &Timeline) -> Self {
         let mut why = Self::default();
-        let Some((violation, _)) = timeline.violation() else { return why };
+        let Some((violation, failure)) = timeline.violation() else { return why };
+        let sites = Site::all_of(failure);
+        if !sites.is_empty() {
+            return Self::of_sites(timeline, violation, &sites);
+        }
         let witnesses = timeline.witnesses();
         // Each event is explained either itself, or only the commit index in it.
         let mut open: Vec<(usize, bool)> = witnesses.iter().map(|at| (*at, false)).collect();
@@ -43,6 +50,20 @@ impl Why {
             why.causes.entry(at).or_default().extend(causes);
         }
         why.add_surroundings(timeline, violation);
+        why
+    }
+
+    fn of_sites(timeline: &Timeline, violation: usize, sites: &[Site]) -> Self {
+        let mut why = Self::default();
+        let mut causes = timeline.witnesses();
+        for &at in &causes {
+            let direct = Past { timeline, at }.causes(false);
+            why.causes.insert(at, direct.into_iter().collect());
+        }
+        causes.extend(sites.iter().flat_map(|site| storage::causes(timeline, site, violation)));
+        why.causes.insert(violation, causes);
+        let all: Vec<usize> = why.causes.values().flatten().copied().collect();
+        all.into_iter().for_each(|at| why.note(at));
         why
     }
 

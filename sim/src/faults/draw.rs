@@ -62,6 +62,10 @@ pub fn faults(seed: u64, scenario: &Scenario) -> Vec<ScheduledFault> {
         let before_ns = draw.random.between(100, 1_500) * MILLISECOND;
         draw.lost_state(scenario.chaos_ns.saturating_sub(before_ns));
     }
+    draw.random = Random::stream(seed, "held acknowledgement");
+    if scenario.nodes >= 5 && !scenario.chaos_from_birth && draw.random.chance(600) {
+        draw.held_acknowledgement();
+    }
     draw.faults.sort_by_key(|scheduled| scheduled.at_ns);
     draw.faults.iter_mut().zip(0..).for_each(|(scheduled, number)| scheduled.number = number);
     draw.faults

@@ -5,13 +5,13 @@
 //! are writes. That cannot be seen in a cluster without clients.
 //!
 //! If the others can do without it, one member is first cut off until the log has moved on. If that member is the leader,
-//! it appends many entries that nobody else gets, so its log may be longer than the snapshot that replaces it. The leader
-//! may change while the member catches up, and in the end that member may have to lead itself.
+//! it appends many entries that nobody else gets, so its log may be longer than the snapshot that replaces it, and may end
+//! with a configuration. The leader may change while the member catches up, and in the end that member may have to lead itself.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use madsim::task::JoinHandle;
-use raft::core::{Index, NodeId};
+use raft::core::{Change, Index, Lease, NodeId};
 
 use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
 use crate::cluster::healed_nodes::is_enough;
@@ -33,6 +33,8 @@ const AWAY_NS_MAX: u64 = SECOND;
 const LEADER_PER_MILLE: u32 = 500;
 /// How many writes a leader gets when it is cut off.
 const LOST_WRITES: usize = 60;
+/// In how many of 1,000 cases it then also gets a new configuration.
+const LOST_CHANGE_PER_MILLE: u32 = 700;
 
 impl Simulation {
     /// Writes until every healed member has caught up.
@@ -99,8 +101,14 @@ impl Simulation {
         let late = *random.pick(&candidates);
         let others = without(late);
         let network = &self.context.network;
-        let links =
-            || others.iter().flat_map(|other| [(host(late), host(*other)), (host(*other), host(late))]);
+        // A follower whose acknowledgements are lost has more entries than the leader believes.
+        let still_hears =
+            !is_leader && Random::stream(self.context.seed, "lost acknowledgements").chance(300);
+        let links = || {
+            let both =
+                others.iter().flat_map(|other| [(host(late), host(*other)), (host(*other), host(late))]);
+            both.filter(|(from, _)| !still_hears || *from == host(late))
+        };
         self.note(&format!("n{late} falls behind"));
         links().for_each(|(from, to)| network.cut(from, to));
         if is_leader {
@@ -114,12 +122,16 @@ impl Simulation {
             self.check_safety()?;
         }
         writes.iter().for_each(JoinHandle::abort);
+        let is_damaged = self.damage_snapshots(&others);
         self.note(&format!("n{late} returns"));
         if random.chance(700) {
             // Otherwise, it first gets the entries that were sent while it was away.
             others.iter().for_each(|other| network.reset(host(late), host(*other), true));
         }
         links().for_each(|(from, to)| network.heal(from, to));
+        if is_damaged {
+            self.catches_up_alone(late, healed).await?;
+        }
         if random.chance(500) {
             self.context.time.sleep(random.exponential(200 * MILLISECOND)).await;
             // It may be asked to hand over to a voter that cannot be reached, and then goes on.
@@ -135,7 +147,19 @@ impl Simulation {
         let writes: Vec<_> = (0..LOST_WRITES).map(|_| self.workload.write_through(leader)).collect();
         self.watch_until(self.context.time.now_ns() + timeout_ns / 2).await?;
         writes.iter().for_each(JoinHandle::abort);
+        if Random::stream(self.context.seed, "lost change").chance(LOST_CHANGE_PER_MILLE) {
+            self.lose_change(leader);
+        }
         self.watch_until(self.context.time.now_ns() + 2 * timeout_ns).await
+    }
+
+    /// Asks a leader that is cut off for a new configuration. It changes no member, in case the leader is elected again.
+    fn lose_change(&self, leader: u8) {
+        let Some(view) = self.cluster.view(leader) else { return };
+        let lease =
+            view.raft().membership().configuration.lease.unwrap_or(Lease { duration_ms: 0, drift_ppm: 0 });
+        let longer = Change::SetLease(Some(Lease { duration_ms: lease.duration_ms + 1, ..lease }));
+        tokio::spawn(async move { view.raft().change(vec![longer]).await });
     }
 
     /// Starts writes through these nodes until enough of them are in progress.

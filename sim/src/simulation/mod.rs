@@ -27,7 +27,7 @@ use crate::check::invariants::Invariants;
 use crate::cli::program;
 use crate::cluster::healed_nodes;
 use crate::cluster::releases::Releases;
-use crate::cluster::{Cluster, host};
+use crate::cluster::{Cluster, host, storage_log};
 use crate::context::RunContext;
 use crate::env::network::Network;
 use crate::env::time::VirtualTime;
@@ -39,8 +39,10 @@ use crate::report::{Failure, Report};
 use crate::scenario::StoreKind;
 
 mod catch_up;
+mod damaged_snapshots;
 mod full_disks;
 mod joining;
+mod lost_tail;
 mod removal;
 mod settled;
 mod stuck;
@@ -71,11 +73,7 @@ pub struct Options {
 
 /// Runs a simulation in this process. Call it once per process, because some libraries have global state.
 pub fn run_app(app: Arc<dyn App>, plan: Plan, options: Options) -> Report {
-    if std::env::var_os("RUST_LOG").is_some() {
-        // Prints the nodes' own logs between the lines of the timeline. They may differ from run to run.
-        let filter = tracing_subscriber::EnvFilter::from_default_env();
-        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).init();
-    }
+    storage_log::install();
     let scratch = match program::scratch_directory() {
         Ok(directory) => directory,
         Err(error) => panic!("no directory for the stores: {error}"),
@@ -96,6 +94,7 @@ fn run_here(app: Arc<dyn App>, plan: Plan, options: Options, scratch: PathBuf) -
         if let Some(failure) = &failure {
             simulation.note_violation(failure);
         }
+        storage_log::forget();
         simulation.report(failure, &options)
     })
 }
@@ -210,6 +209,8 @@ impl Simulation {
         self.change_ends(&healed).await?;
         self.upgrade_ends(&healed).await?;
         self.all_requests_are_answered(&healed).await?;
+        self.damaged_backup(&healed).await?;
+        self.lost_tail(&healed).await?;
         self.full_disks(&healed).await?;
         self.removal(&healed).await?;
         let read = self.workload.read_all(&healed);

@@ -148,7 +148,7 @@ impl SimClient {
                 repeat::perform(&self.context, &self.client, &self.views, number, key).await
             }
             OperationKind::Lease { renewals } => {
-                lease::perform(&self.context, &self.client, number, renewals).await
+                lease::perform(&self.context, &self.client, self.number, number, renewals).await
             }
             OperationKind::GetAt { key, node } => self.get_at(number, key, node).await,
             OperationKind::GetStale { key, node } => self.get_stale(number, key, node).await,
@@ -402,8 +402,8 @@ impl SimClient {
 
     /// Waits until all leases have ended. Nobody renews them any more.
     ///
-    /// Each new leader gives them their full time again. If leaders change all the time, they do not expire, so the
-    /// client revokes them.
+    /// At cluster version 2, each new leader gives them their full time again. If leaders change all the time, they do
+    /// not expire, so the client revokes them.
     pub async fn outlive_leases(&self) {
         let revokes = !self.context.scenario.leaders_can_last();
         loop {

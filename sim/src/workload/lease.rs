@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv::client::{Client, ClientError, ClientReason, Writer};
-use kv::command::{KeyRange, LeaseId, Put, Refusal, Txn, TxnOperation};
+use kv::client::{Client, ClientError, ClientReason, Consistency, Writer};
+use kv::command::{KeyRange, LeaseId, Put, Range, Refusal, Txn, TxnOperation};
 
 use super::record::{Ended, Outcome};
 use super::{FREE, freed_name, leased_names};
 use crate::context::RunContext;
+use crate::explain::Site;
 use crate::random::Random;
 
 const MILLISECOND: u64 = 1_000_000;
@@ -19,12 +20,12 @@ const MILLISECOND: u64 = 1_000_000;
 const LATE_NS_MAX: u64 = 100 * MILLISECOND;
 
 /// The time to live of the lease of operation `number`.
-const fn ttl_ns(number: u32) -> u64 {
+pub(super) const fn ttl_ns(number: u32) -> u64 {
     (300 + 400 * (number as u64 % 4)) * MILLISECOND
 }
 
 /// Records that the lease lives for its time to live after `asked_ns`, by any node's clock.
-fn promised(context: &RunContext, number: u32, asked_ns: u64) {
+pub(super) fn promised(context: &RunContext, number: u32, asked_ns: u64) {
     let drift_ppm = context.scenario.clocks.iter().map(|clock| clock.drift_ppm).max().unwrap_or(0).max(0);
     let shortest_ns = ttl_ns(number) * 1_000_000 / (1_000_000 + drift_ppm.unsigned_abs());
     // Servers count whole milliseconds.
@@ -32,12 +33,25 @@ fn promised(context: &RunContext, number: u32, asked_ns: u64) {
     context.invariants.rules().lease_time.promised(number, end_ns);
 }
 
-/// Records that a client was told that the lease has ended.
-fn ended(context: &RunContext, number: u32) {
-    context.invariants.check(|rules| rules.lease_time.ended(number, context.time.now_ns()));
+/// Records that the client with the number `host` was just told that the lease has ended.
+pub(super) async fn ended(context: &RunContext, client: &Client, host: u16, number: u32, lease: LeaseId) {
+    let now_ns = context.time.now_ns();
+    let Err(failure) = context.invariants.rules().lease_time.ended(number, now_ns) else { return };
+    let [key, _] = leased_names(number);
+    let mut site = Site::on(context.answered(host)).time(now_ns).lease(lease.get()).key(&key);
+    if let Ok(found) = client.range(Range::of(KeyRange::Key(key.into())), Consistency::Linearizable).await {
+        site = site.revision(found.revision);
+    }
+    context.invariants.fail(failure.at(site));
 }
 
-pub(super) async fn perform(context: &RunContext, client: &Client, number: u32, renewals: u8) -> Ended {
+pub(super) async fn perform(
+    context: &RunContext,
+    client: &Client,
+    host: u16,
+    number: u32,
+    renewals: u8,
+) -> Ended {
     let asked_ns = context.time.now_ns();
     let lease = match client.grant_lease(None, Duration::from_nanos(ttl_ns(number))).await {
         Ok(lease) => lease,
@@ -48,7 +62,7 @@ pub(super) async fn perform(context: &RunContext, client: &Client, number: u32, 
     if let Err(ClientError::NotDone(ClientReason::Refused(Refusal::LeaseNotFound { .. }))) =
         client.txn(attach(number, lease)).await
     {
-        ended(context, number);
+        ended(context, client, host, number, lease).await;
         return (Outcome::Ok, format!("lease {lease} ended before it had keys"));
     }
     if number.is_multiple_of(2) {
@@ -74,7 +88,7 @@ pub(super) async fn perform(context: &RunContext, client: &Client, number: u32, 
         match client.keep_lease_alive(lease).await {
             Ok(Some(_)) => promised(context, number, asked_ns),
             Ok(None) => {
-                ended(context, number);
+                ended(context, client, host, number, lease).await;
                 return (Outcome::Ok, format!("lease {lease} ended after {renewal} renewals"));
             }
             Err(_) => {}
@@ -84,7 +98,7 @@ pub(super) async fn perform(context: &RunContext, client: &Client, number: u32, 
 }
 
 /// Attaches the keys at one revision.
-fn attach(number: u32, lease: LeaseId) -> Txn {
+pub(super) fn attach(number: u32, lease: LeaseId) -> Txn {
     let put = |key: String| {
         let value = Bytes::from_static(b"leased");
         TxnOperation::Put(Put { key: key.into(), value, prev_kv: false, lease: Some(lease) })

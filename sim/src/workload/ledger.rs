@@ -20,9 +20,9 @@ use super::record::Effects;
 use super::view::KvView;
 use super::writer_of;
 use crate::app::Views;
-use crate::explain::trace;
+use crate::explain::{Site, trace};
 use crate::random::Random;
-use crate::report::{Failure, Witness};
+use crate::report::Failure;
 
 /// How many of the last revisions nodes are asked about.
 const RECENT: usize = 32;
@@ -100,8 +100,8 @@ impl Ledger {
                 .iter()
                 .filter_map(|(node, view)| Some((*node, &view.as_any().downcast_ref::<KvView>()?.reader)))
         };
-        if let Some((_, reader)) = readers().max_by_key(|(_, reader)| reader.revision()) {
-            self.read_from(reader)?;
+        if let Some((node, reader)) = readers().max_by_key(|(_, reader)| reader.revision()) {
+            self.read_from(node, reader)?;
         }
         let mut state = self.shared.lock();
         state.updates += 1;
@@ -113,15 +113,17 @@ impl Ledger {
         }
     }
 
-    fn read_from(&self, reader: &KvReader) -> Result<(), Failure> {
+    fn read_from(&self, node: u8, reader: &KvReader) -> Result<(), Failure> {
         let mut state = self.shared.lock();
         let newest = reader.revision();
         while state.read < newest {
             let revision = state.read + 1;
+            let site = Site::on(node).revision(revision);
             let read = |range, keys_only| {
                 let range = Range { revision: Some(revision), keys_only, ..Range::of(range) };
                 reader.range(&range).map(|found| found.kvs).map_err(|error| {
                     Failure::new("history is readable", format!("revision {revision} of {newest}: {error}"))
+                        .at(site.clone())
                 })
             };
             let mut pairs = read(KeyRange::Prefix(Bytes::new()), true)?;
@@ -134,7 +136,7 @@ impl Ledger {
                         .map_or_else(Bytes::new, |pair| pair.value),
                 };
             }
-            state.add(revision, pairs)?;
+            state.add(site, revision, pairs)?;
         }
         Ok(())
     }
@@ -148,6 +150,15 @@ impl Ledger {
 /// A hash of these keys with their states and values.
 fn hash(pairs: &[KeyValue]) -> u64 {
     pairs.iter().fold(0, |before, pair| trace::hash(&(before, &pair.key, &pair.value, KeyState::of(pair))))
+}
+
+/// Names the first pair that only one side has, and the revision that wrote it.
+fn first_difference(node: u8, revision: Revision, found: &[KeyValue], expected: Option<&[KeyValue]>) -> Site {
+    let differs = expected.and_then(|expected| {
+        expected.iter().chain(found).find(|pair| !found.contains(pair) || !expected.contains(pair))
+    });
+    let site = Site::on(node).revision(revision);
+    differs.map_or(site.clone(), |pair| site.revision(pair.mod_revision).key(&pair.key))
 }
 
 impl State {
@@ -168,7 +179,9 @@ impl State {
             return Ok(());
         }
         let text = format!("n{node} has other keys than another node at revision {}", found.revision);
-        Err(Failure::new("state machine safety", text).seen_in([Witness::Node { node }]))
+        let known = self.recent.iter().find(|(revision, _)| *revision == found.revision);
+        let site = first_difference(node, found.revision, &found.kvs, known.map(|(_, pairs)| &pairs[..]));
+        Err(Failure::new("state machine safety", text).at(site))
     }
 
     /// Asks a node for a random part of a recent revision, as programs do.
@@ -186,7 +199,8 @@ impl State {
             // The node is about to stop.
             Err(ReadError::Store(_)) => return Ok(()),
             Err(ReadError::Refused(refusal)) => {
-                return Err(Failure::new("ranges are answered", format!("n{node}, {range:?}: {refusal}")));
+                let failure = Failure::new("ranges are answered", format!("n{node}, {range:?}: {refusal}"));
+                return Err(failure.at(Site::on(node).revision(*revision)));
             }
         };
         let expected = queries::answer(&range, pairs);
@@ -194,10 +208,11 @@ impl State {
             return Ok(());
         }
         let text = format!("n{node} answers {range:?} with {found:?} instead of {expected:?}");
-        Err(Failure::new("ranges are answered", text).seen_in([Witness::Node { node }]))
+        let site = first_difference(node, *revision, &found.kvs, Some(&expected.kvs));
+        Err(Failure::new("ranges are answered", text).at(site))
     }
 
-    fn add(&mut self, revision: Revision, pairs: Vec<KeyValue>) -> Result<(), Failure> {
+    fn add(&mut self, site: Site, revision: Revision, pairs: Vec<KeyValue>) -> Result<(), Failure> {
         self.hashes.insert(revision, hash(&pairs));
         self.recent.push_back((revision, pairs.clone()));
         if self.recent.len() > RECENT {
@@ -211,7 +226,7 @@ impl State {
             let expected = if is_changed { Some(KeyState::written(before, revision)) } else { before };
             if expected != Some(found) {
                 let text = format!("{:?} is {found:?} at revision {revision}, after {before:?}", pair.key);
-                return Err(Failure::new("history is readable", text));
+                return Err(Failure::new("history is readable", text).at(site.key(&pair.key)));
             }
             if is_changed {
                 changes += 1;
@@ -232,7 +247,7 @@ impl State {
         }
         if changes == 0 {
             let text = format!("revision {revision} changed nothing");
-            return Err(Failure::new("history is readable", text));
+            return Err(Failure::new("history is readable", text).at(site));
         }
         self.keys = keys;
         self.read = revision;

@@ -5,6 +5,8 @@ pub mod draw;
 pub mod record;
 
 #[cfg(madsim)]
+pub mod changing_leaders;
+#[cfg(madsim)]
 pub mod client;
 #[cfg(madsim)]
 pub mod group;

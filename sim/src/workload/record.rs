@@ -11,6 +11,7 @@ use super::{FREE, leased_names};
 use crate::check::checker::witness::Position;
 use crate::check::history::{Answer, End, History, Misuse, OperationId, Process, Request};
 use crate::check::invariants::ExactlyOnce;
+use crate::explain::Site;
 use crate::report::{Failure, Witness};
 use parking_lot::Mutex;
 
@@ -235,6 +236,9 @@ impl Effects {
                 let text =
                     format!("the keys of operation #{number} changed like this: {first:?} and {second:?}");
                 let failure = Failure::new("the keys of a lease are removed together", text);
+                let last = [first, second].into_iter().flatten().filter_map(|changes| changes.last()).max();
+                let [key, _] = leased_names(number);
+                let failure = failure.at(Site::everywhere().revision(last.map_or(0, |(at, _)| *at)).key(key));
                 return Err(failure.seen_in([Witness::Operation { number }]));
             }
         }
@@ -243,7 +247,8 @@ impl Effects {
                 |pair: &&[(u64, Option<String>)]| pair[0].1.as_deref() == Some(FREE) && pair[1].1.is_none();
             if let Some([_, (revision, _)]) = changes.windows(2).find(is_lost) {
                 let text = format!("revision {revision} deleted {key}, which belonged to no lease any more");
-                return Err(Failure::new("a lease removes only its own keys", text));
+                let site = Site::everywhere().revision(*revision).key(key);
+                return Err(Failure::new("a lease removes only its own keys", text).at(site));
             }
         }
         Ok(())

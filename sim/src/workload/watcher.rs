@@ -99,6 +99,11 @@ impl SimWatch {
         (self.number - 1) % self.setup.context.scenario.workload.clients + 1
     }
 
+    fn served_by(&self, node: Option<u8>) {
+        let context = &self.setup.context;
+        context.invariants.rules().watches.served_by(self.number, node, context.time.now_ns());
+    }
+
     fn report<'a>(&mut self, events: impl IntoIterator<Item = &'a WatchEvent>, next: u64) {
         let events: Vec<&WatchEvent> = events.into_iter().collect();
         let changes: Vec<Change> = events.iter().copied().map(change).collect();
@@ -126,7 +131,9 @@ impl SimWatch {
     /// Reports changes until the history is compacted.
     async fn follow(&mut self, mut watch: Watch) -> u64 {
         loop {
-            match watch.next().await {
+            let answer = watch.next().await;
+            self.served_by(self.setup.context.answered(self.client()));
+            match answer {
                 Ok(events) => self.report(&events, watch.next_revision()),
                 Err(ClientError::NotDone(ClientReason::Refused(Refusal::RevisionCompacted {
                     requested,
@@ -147,7 +154,7 @@ impl SimWatch {
         loop {
             node = node % machines + 1;
             if let Some(hub) = self.hub(node)
-                && let Some(oldest) = self.follow_hub(&hub, &mut next).await
+                && let Some(oldest) = self.follow_hub(node, &hub, &mut next).await
             {
                 return oldest;
             }
@@ -162,7 +169,7 @@ impl SimWatch {
     }
 
     /// Stays on one hub until it stops or is silent. Returns the oldest readable revision if the history is compacted.
-    async fn follow_hub(&mut self, hub: &WatchHub, next: &mut u64) -> Option<u64> {
+    async fn follow_hub(&mut self, node: u8, hub: &WatchHub, next: &mut u64) -> Option<u64> {
         let mut watcher = hub.watch(&self.request(Some(*next)));
         loop {
             let result = tokio::select! {
@@ -178,6 +185,7 @@ impl SimWatch {
                 Some(Ok(batch)) => batch.events().collect(),
                 _ => Vec::new(),
             };
+            self.served_by(Some(node));
             self.report(events, *next);
             match result {
                 Some(Ok(_)) => {}

@@ -2,6 +2,7 @@
 
 mod cluster_version;
 mod durability;
+mod match_index;
 mod membership;
 mod stable_storage;
 mod watches;

@@ -1,7 +1,7 @@
 //! The causes of a violation, in small timelines that are written by hand.
 
 use raft::core::{Event as CoreEvent, Index, LogId, NodeId, RoleName, Term};
-use raftkv_sim::explain::{Timeline, why::Why};
+use raftkv_sim::explain::{Site, Timeline, why::Why};
 use raftkv_sim::report::{Failure, Witness};
 use raftkv_sim::trace::{Fact, MessageRecord, Record, Source};
 
@@ -147,4 +147,61 @@ fn a_panic_is_shown_on_its_node() {
     let (violation, _) = timeline.violation().unwrap();
     assert_eq!((timeline.records[violation].at_ns, timeline.records[violation].source), (6, Source::Node(7)));
     assert_eq!(timeline.witnesses(), [0].into());
+}
+
+/// The texts of the events that explain a failure at `site`, after these events of nodes.
+fn explained(events: &[(&str, Fact, &str)], site: Site) -> Vec<String> {
+    let records = (0..).zip(events).map(|(at, (source, fact, text))| record(at, source, fact.clone(), text));
+    let failure = Failure::new("a rule", "is broken").at(site.clone());
+    assert_eq!(Site::all_of(&failure), [site], "{failure}");
+    let timeline = Timeline::new(records.collect(), Some(&failure));
+    let causes = Why::of(&timeline).causes.into_keys().filter(|at| *at < events.len());
+    causes.map(|at| timeline.records[at].text.trim_start_matches("storage: ").to_owned()).collect()
+}
+
+#[test]
+fn a_failure_of_the_store_shows_what_that_node_did_with_that_revision() {
+    let note = |source, text| (source, Fact::Note, text);
+    let events = [
+        ("n1", role(RoleName::Leader), "becomes leader"),
+        note("n1", "storage: began a snapshot index=30 revision=20 compacted=0"),
+        note("n1", "storage: began a snapshot index=35 revision=25 compacted=0"),
+        note("n2", "storage: loaded a snapshot index=30 revision=20"),
+        note("n2", "storage: wrote a checkpoint index=50 revision=41"),
+        ("n2", Fact::Stopped, "killed"),
+        ("n2", Fact::Started, "starts"),
+        note("n2", "storage: compacted the history revision=22"),
+        note("n3", "storage: compacted the history revision=23"),
+        note("n2", "storage: read history from disk after=30 revision=41"),
+        note("n2", "storage: read history from disk after=40 revision=41"),
+        note("n2", "storage: compacted the history revision=41"),
+    ];
+    let expected = [
+        "began a snapshot index=30 revision=20 compacted=0",
+        "loaded a snapshot index=30 revision=20",
+        "wrote a checkpoint index=50 revision=41",
+        "killed",
+        "starts",
+        "compacted the history revision=22",
+        "read history from disk after=30 revision=41",
+    ];
+    assert_eq!(explained(&events, Site::on(2).time(10).revision(40).key(b"a, \"b\n")), expected);
+}
+
+#[test]
+fn a_failure_of_a_lease_shows_the_leader_that_ended_it() {
+    let note = |source, text| (source, Fact::Note, text);
+    let events = [
+        ("n1", role(RoleName::Leader), "n1 leads"),
+        note("n1", "storage: began to time leases term=1 now_ms=0"),
+        note("n2", "storage: checkpointed a lease lease=7 checkpoint_ms=900"),
+        ("n2", role(RoleName::Leader), "n2 leads"),
+        note("n2", "storage: began to time leases term=2 now_ms=800"),
+        note("n2", "storage: a lease expired lease=70 deadline_ms=850"),
+        note("n2", "storage: a lease expired lease=7 deadline_ms=900"),
+        note("n2", "storage: a lease ended lease=7 revision=12"),
+    ];
+    let expected = [2, 3, 4, 6, 7].map(|at| events[at].2.trim_start_matches("storage: "));
+    assert_eq!(explained(&events, Site::on(3).lease(7)), expected);
+    assert_eq!(explained(&events, Site::everywhere().revision(12)), expected);
 }

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use super::rust_files;
 
 /// The required invariants and the files that check them. Checks at the end of a run are not in this list.
-const REQUIRED: [(&str, &str); 11] = [
+const REQUIRED: [(&str, &str); 12] = [
     ("election safety", "election_safety"),
     ("log matching, state-machine safety of commands", "log_agreement"),
+    ("the match index agrees with the follower's log", "match_index"),
     ("leader completeness", "leader_completeness"),
     ("monotonic indexes", "monotonic_indexes"),
     ("durability on a quorum of disks", "durability"),

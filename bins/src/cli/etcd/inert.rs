@@ -10,7 +10,7 @@ use crate::config::units;
 /// Flags that are accepted with any value, and why they change nothing.
 const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     (
-        "a new leader gives each lease its full time",
+        "leases always keep their remaining time across leaders and restarts, from cluster version 3 on",
         &["experimental-enable-lease-checkpoint", "experimental-enable-lease-checkpoint-persist"],
     ),
     ("all metrics are always there", &["metrics"]),

@@ -1,7 +1,7 @@
 //! Renews leases and reports on them.
 //!
-//! Only the leader knows how long a lease still lives. Renewing a lease takes no log entry. The leader confirms that it
-//! leads, as for a linearizable read, and then changes the deadline in its memory.
+//! Only the leader knows how long a lease still lives. Renewing a lease usually takes no log entry. The leader confirms
+//! that it leads, as for a linearizable read, and then changes the deadline in its memory.
 //!
 //! The permissions are etcd's. Renewing a lease keeps its keys, so it needs the permission to write them. The list of leases gives
 //! their ids away, so it needs the permission to read the keys of all.
@@ -37,23 +37,33 @@ impl Service {
         Ok(Running::new(async move {
             let _permits = (service.permit_for_read(timeout).await?, memory);
             let now_ms = service.lead_leases().await?;
+            if let LeaseRequest::KeepAlive { lease } = request {
+                service.renew(lease, now_ms).await?;
+            }
             service.answer_about_leases(request, now_ms)
         }))
     }
 
+    /// Gives a lease its full time again, if it exists.
+    async fn renew(&self, lease: LeaseId, now_ms: u64) -> Result<(), ServerReason> {
+        let renewed = self.local.ready()?.reader.leases().keep_alive(lease, now_ms);
+        match renewed {
+            Renewed::Yes | Renewed::NoLease => Ok(()),
+            Renewed::Pending(renewal) => Ok(renewal.replicated().await?),
+            Renewed::TooLate => Err(ServerReason::LeaseEnding { lease }),
+        }
+    }
+
     fn answer_about_leases(&self, request: LeaseRequest, now_ms: u64) -> Outcome {
-        let mut leases = self.local.ready()?.reader.leases();
+        let leases = self.local.ready()?.reader.leases();
         let (lease, with_keys) = match request {
             LeaseRequest::List => {
-                let mut listed: Vec<LeaseId> = leases.ttls().into_keys().collect();
+                let mut listed: Vec<LeaseId> = leases.stored().into_keys().collect();
                 listed.sort_by_cached_key(|lease| leases.left_ms(*lease, now_ms));
                 return Ok(Reply::Leases(listed));
             }
             LeaseRequest::Show { lease, with_keys } => (lease, with_keys),
-            LeaseRequest::KeepAlive { lease } => match leases.keep_alive(lease, now_ms) {
-                Renewed::TooLate => return Err(ServerReason::LeaseEnding { lease }.into()),
-                Renewed::Yes | Renewed::NoLease => (lease, false),
-            },
+            LeaseRequest::KeepAlive { lease } => (lease, false),
         };
         let left_ms = leases.left_ms(lease, now_ms);
         Ok(Reply::Lease(leases.get(lease).map(|(ttl_ms, keys)| LeaseReport {

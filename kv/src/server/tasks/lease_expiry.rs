@@ -62,7 +62,7 @@ impl Service {
     }
 }
 
-/// Revokes expired leases until the node stops.
+/// Revokes expired leases and proposes checkpoints until the node stops.
 pub(crate) async fn run(service: Weak<Service>, mut leadership: watch::Receiver<Leadership>) {
     let sooner = Arc::new(Notify::new());
     let alarm = Arc::clone(&sooner);
@@ -75,7 +75,7 @@ pub(crate) async fn run(service: Weak<Service>, mut leadership: watch::Receiver<
     loop {
         leadership.mark_unchanged();
         let Some(strong) = service.upgrade() else { return };
-        let wait = strong.revoke_expired().await;
+        let wait = strong.revoke_expired().await.into_iter().chain(strong.checkpoint_leases().await).min();
         drop(strong);
         let next = async {
             match wait {

@@ -3,5 +3,6 @@
 pub(super) mod announce;
 pub(super) mod cluster_time;
 pub(super) mod compaction;
+mod lease_checkpoints;
 pub(super) mod lease_expiry;
 pub(super) mod new_members;

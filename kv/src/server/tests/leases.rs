@@ -81,6 +81,10 @@ fn a_lease_lives_while_it_is_renewed_and_then_takes_its_keys_with_it() {
         let report = client.lease(lease, true).await.unwrap().unwrap();
         assert_eq!((report.ttl_ms, report.keys), (600_000, vec!["a".into(), "b".into()]));
         assert!((1..=600_000).contains(&report.left_ms), "{} ms", report.left_ms);
+        // A first renewal that comes late takes an entry.
+        for lease in [lease, long] {
+            client.keep_lease_alive(lease).await.unwrap();
+        }
         for _ in 0..8 {
             clock.jump(TTL / 4);
             let entries = node.raft().status().await.unwrap().core.last;
@@ -102,14 +106,22 @@ fn a_lease_lives_while_it_is_renewed_and_then_takes_its_keys_with_it() {
 }
 
 #[test]
-fn a_new_leader_gives_every_lease_its_full_time_again() {
+fn a_new_leader_keeps_the_remaining_time_and_every_renewal() {
     run(async {
         let (net, dir, clock) = (net(), tempfile::tempdir().unwrap(), Arc::default());
         let (nodes, client) = start(&net, dir.path(), &clock, 3).await;
         let lease = client.grant_lease(None, 4 * TTL).await.unwrap();
         client.operate(leased("k", lease)).await.unwrap();
         clock.jump(2 * TTL);
-        assert!(client.lease(lease, false).await.unwrap().unwrap().left_ms <= 1_200_000);
+        let checkpoint_ms = |node: &Node| node.reader().leases().stored().get(&lease)?.checkpoint_ms;
+        while !nodes.iter().all(|node| checkpoint_ms(node).is_some_and(|at| at < 3_000_000)) {
+            pause().await;
+        }
+        client.transfer_leader(None).await.unwrap();
+        let left_ms = client.lease(lease, false).await.unwrap().unwrap().left_ms;
+        assert!((1_100_000..=1_201_000).contains(&left_ms), "{left_ms} ms");
+
+        client.keep_lease_alive(lease).await.unwrap().unwrap();
         client.transfer_leader(None).await.unwrap();
         let left_ms = client.lease(lease, false).await.unwrap().unwrap().left_ms;
         assert!(left_ms > 1_800_000, "{left_ms} ms");

@@ -1,10 +1,11 @@
 //! The results that storage workers report to the event loop.
 
-use crate::core::{Entry, LogId, LogRead, ReadyNumber};
+use crate::core::{Entry, Index, LogId, LogRead, ReadyNumber};
 use crate::snapshot::SnapshotFile;
 use crate::wal::WalStats;
 
 use super::loading::AbortFlag;
+use super::snapshots::SnapshotWaiter;
 
 /// A finished piece of work.
 pub(crate) enum Completion {
@@ -24,6 +25,8 @@ pub(crate) enum Completion {
     CleanedUp { bytes: Option<u64> },
     /// A snapshot file was written; `None` if it was given up.
     SnapshotTaken { file: Option<SnapshotFile> },
+    /// The snapshot file for this client was read to its end, or is now known to be damaged.
+    SnapshotVerified { at_least: Index, waiter: SnapshotWaiter },
     /// The state machine has loaded a snapshot, or failed to.
     Loaded { file: SnapshotFile, abort: AbortFlag, result: Result<(), LoadFault> },
     /// The free disk space was measured; `None` if that failed.

@@ -23,6 +23,7 @@ use crate::state_machine::{
 
 use super::completion::{Completion, LoadFault, StateSizes};
 use super::loading::AbortFlag;
+use super::snapshots::SnapshotWaiter;
 use crate::node::handle::ProposalWaiter;
 
 /// The client that waits for a committed entry, if the entry was proposed here.
@@ -187,6 +188,17 @@ impl<S: StateMachine> MachineWorker<S> {
         }));
     }
 
+    /// Reads a snapshot file for a client, so that damage shows before the client gets the file.
+    pub(crate) fn verify(&self, file: SnapshotFile, at_least: Index, waiter: SnapshotWaiter) {
+        let (snapshots, mut chunks, mut waiter) = (Arc::clone(&self.snapshots), None, Some(waiter));
+        in_steps(Arc::clone(&self.snapshot), self.completions.clone(), move || {
+            let chunks = chunks.get_or_insert_with(|| snapshots.chunks(&file).ok());
+            let has_more = chunks.as_mut().is_some_and(|chunks| matches!(chunks.next_chunk(), Ok(Some(_))));
+            let waiter = waiter.take_if(|waiter| !has_more || waiter.is_closed())?;
+            Some(Completion::SnapshotVerified { at_least, waiter })
+        });
+    }
+
     /// Durably discards the state, and all snapshots that contain the entry at `from`. Then reports a failure, which
     /// stops the node.
     pub(crate) fn condemn(&self, from: Index, why: String) {
@@ -275,10 +287,14 @@ fn in_steps(
     mut step: impl FnMut() -> Option<Completion> + Send + 'static,
 ) {
     let next = Arc::clone(&worker);
-    worker.submit(Box::new(move || match step() {
-        Some(completion) => _ = completions.send(completion),
-        None if completions.is_closed() => {}
-        None => in_steps(next, completions, step),
+    worker.submit(Box::new(move || {
+        if completions.is_closed() {
+            return;
+        }
+        match step() {
+            Some(completion) => _ = completions.send(completion),
+            None => in_steps(next, completions, step),
+        }
     }));
 }
 

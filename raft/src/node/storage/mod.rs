@@ -164,6 +164,9 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn tick(&mut self, is_quiet: bool) {
         self.space.tick();
         self.checkpoints.tick();
+        if self.snapshots.is_damaged() && self.snapshots.begin(&self.space) {
+            self.machine.snapshot();
+        }
         self.write_store();
         let limits = &self.limits;
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
@@ -358,6 +361,15 @@ impl<S: StateMachine> Storage<S> {
     /// Sends a snapshot that reaches at least to `at_least` to `waiter`, as soon as there is one. Refuses if it would not
     /// fit on the disk.
     pub(crate) fn want_snapshot(&mut self, at_least: Index, waiter: SnapshotWaiter) {
+        // The file of an idle node can be months old. Verifying it costs less than writing one, as a busy node must.
+        match self.snapshots.newest().filter(|file| file.meta.last.index >= at_least) {
+            Some(file) => self.machine.verify(file, at_least, waiter),
+            None => self.hand_out_snapshot(at_least, waiter),
+        }
+    }
+
+    /// Does the same without verifying the newest file.
+    pub(crate) fn hand_out_snapshot(&mut self, at_least: Index, waiter: SnapshotWaiter) {
         if self.snapshots.wanted(at_least, waiter, &self.space) {
             self.machine.snapshot();
         }

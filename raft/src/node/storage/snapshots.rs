@@ -265,6 +265,10 @@ impl Snapshots {
         if self.taking.is_some() || self.loading || !space.fits(bytes) {
             return false;
         }
+        if self.is_damaged() {
+            crate::sometimes!("snapshot/damaged-file-replaced");
+            tracing::error!("the newest snapshot file cannot be read: writing a new one; check the disk");
+        }
         tracing::debug!(bytes, "snapshot started");
         self.unsaved_bytes = 0;
         self.taking = Some(bytes);
@@ -300,6 +304,11 @@ impl Snapshots {
     /// Disk space is low, or no longer. A new snapshot lets the node remove old parts of its log.
     pub(crate) fn free_space(&mut self, is_low: bool) {
         self.frees_space = is_low;
+    }
+
+    /// Whether a reader has found that the newest file is damaged.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.dir.is_damaged()
     }
 
     /// Whether followers, clients or the disk need a snapshot.
@@ -377,11 +386,11 @@ impl Snapshots {
         !self.wanted.is_empty() && self.begin_for_clients(space)
     }
 
-    /// The file to send to a follower. It must reach at least to `compacted`, so that the log continues it. If there is
-    /// none, the follower waits for the next one.
+    /// The file to send to a follower. It must reach at least to `compacted`, so that the log continues it, and not be
+    /// damaged. If there is none, the follower waits for the next one.
     pub(crate) fn for_peer(&mut self, peer: NodeId, compacted: Index) -> Option<SnapshotFile> {
         self.forget_failed_transfers();
-        let reaches = |file: &SnapshotFile| file.meta.last.index >= compacted;
+        let reaches = |file: &SnapshotFile| file.meta.last.index >= compacted && !file.is_damaged();
         let log_bytes = self.recent_log.bytes;
         let begun = self.sending.remove(&peer).filter(|sending| reaches(&sending.file));
         let newest =

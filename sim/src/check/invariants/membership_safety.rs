@@ -8,7 +8,7 @@
 //!   change that it does not know may be committed. (This is Ongaro's correction of single-server changes from 2015;
 //!   joint changes need it too.)
 //! - The configuration is a function of the log: committed configurations at the same index are equal on all nodes and
-//!   in all snapshots.
+//!   in all snapshots. When a snapshot replaces a log, its configuration is in force.
 //! - A learner that becomes a voter by itself has caught up (§4.2.1): it has at least the entry that made it a learner.
 //! - Only a voter is elected. It must be a voter in the newest configuration of its log, or in an older one that may
 //!   still be in force. A node that the newest configuration removes may be needed until that one is committed
@@ -35,6 +35,8 @@ struct Known {
     term: Term,
     /// Whether it has committed an entry of `term` as the leader of that term.
     established: bool,
+    /// A snapshot that ends here has just replaced the log, and the node has not reported its configuration yet.
+    restarted_at: Option<Index>,
 }
 
 impl Known {
@@ -96,12 +98,25 @@ impl MembershipSafety {
         configuration: &Configuration,
     ) -> Result<(), Failure> {
         let known = self.nodes.entry(node).or_default();
+        if let Some(end) = known.restarted_at.take().filter(|end| *end != index) {
+            let text = format!(
+                "a snapshot up to {end} replaced the log of {node}, but it uses the configuration at {index}"
+            );
+            return Err(
+                Failure::new(RULE, text).seen_in([Witness::Snapshot { node: Witness::node_number(node) }])
+            );
+        }
         let is_new = known.configurations.last().is_none_or(|(newest, _)| *newest < index);
         let made = is_new && known.certain && known.role == RoleName::Leader;
         let result = if made { made_by_leader(node, known, index, configuration) } else { Ok(()) };
         known.configurations.retain(|(at, _)| *at < index);
         known.configurations.push((index, configuration.clone()));
         result
+    }
+
+    /// Records that a snapshot that ends at `end` replaces the log of `node`.
+    pub fn restarts_log(&mut self, node: NodeId, end: Index) {
+        self.nodes.entry(node).or_default().restarted_at = Some(end);
     }
 
     /// An operator asks to make this member a voter, whether it has caught up or not.

@@ -11,6 +11,7 @@ pub mod exactly_once;
 pub mod leader_completeness;
 pub mod lease_time;
 pub mod log_agreement;
+pub mod match_index;
 pub mod membership_safety;
 pub mod monotonic_indexes;
 pub mod stable_storage;
@@ -45,6 +46,7 @@ pub struct Rules {
     pub lease_time: lease_time::LeaseTime,
     pub log_agreement: log_agreement::LogAgreement,
     pub membership_safety: membership_safety::MembershipSafety,
+    pub(crate) match_index: match_index::MatchIndex,
     pub state_hash: state_hash::StateHash,
     pub watches: watches::Watches,
     pub wiped_disk: wiped_disk::WipedDisk,
@@ -88,6 +90,7 @@ impl Invariants {
 
     /// Records the log that the next process of `node` will find, and whether a part of it was damaged on purpose.
     pub fn restarted(&self, node: NodeId, found: &FoundLog, is_damaged: bool) {
+        self.rules().match_index.restarted(node, found);
         self.check(|rules| rules.stable_storage.restarted(node, found, is_damaged));
     }
 
@@ -104,6 +107,7 @@ impl Invariants {
         let mut rules = self.rules();
         rules.wiped_disk.wiped(node);
         rules.stable_storage.wiped(node);
+        rules.match_index.lost_entries(node);
     }
 
     /// Whether `node` was removed by a committed configuration.
@@ -156,6 +160,8 @@ impl Invariants {
                 rules.installs += 1;
                 if *restarts_log {
                     rules.stable_storage.restarts_log(node, meta.last);
+                    rules.match_index.restarts_log(node, meta.last.index);
+                    rules.membership_safety.restarts_log(node, meta.last.index);
                     note(rules.monotonic_indexes.committed(node, meta.last));
                 }
                 // A snapshot contains only committed entries.

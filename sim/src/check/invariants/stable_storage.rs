@@ -136,6 +136,11 @@ impl StableStorage {
         Err(Failure::new("learners catch up before they vote", text).seen_in([Witness::last_of(learner)]))
     }
 
+    /// A fault has taken the last writes of `node`, in a way that the node cannot notice.
+    pub fn lost_tail(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
     pub fn wiped(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::core::{Index, NodeId};
 
+use crate::explain::Site;
 use crate::report::{Failure, Witness};
 
 /// The state's hash at each index, and the first node that reported it.
@@ -21,6 +22,7 @@ impl StateHash {
         let text =
             format!("at {index} the state of {first} has hash {first_hash:016x}, that of {node} {hash:016x}");
         let both = [Witness::applied(first, index), Witness::applied(node, index)];
-        Err(Failure::new("state machine safety", text).seen_in(both))
+        let [first, second] = [first, node].map(|node| Site::on(Witness::node_number(node)));
+        Err(Failure::new("state machine safety", text).at(first).at(second).seen_in(both))
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::explain::Site;
 use crate::report::{Failure, Witness};
 
 /// A change of a key: its revision, the key, and the new value unless the key was deleted.
@@ -28,6 +29,25 @@ struct Watch {
     seen: Vec<Change>,
     /// The values before each change, if the watch asks for them.
     previous: Vec<Change>,
+    /// Who gave each answer and when, with the first revision that the watch needed then.
+    answers: Vec<(u64, Site)>,
+}
+
+impl Watch {
+    fn next(&self) -> u64 {
+        self.covered.last().map_or(0, |(_, end)| *end)
+    }
+
+    /// The answer that should have contained this revision.
+    fn site(&self, revision: u64) -> Site {
+        let answer = self.answers.iter().rfind(|(from, _)| *from <= revision);
+        answer.map(|(_, site)| site.clone()).unwrap_or_default().revision(revision)
+    }
+
+    /// The last answer.
+    fn last_site(&self, revision: u64) -> Site {
+        self.site(u64::MAX).revision(revision)
+    }
 }
 
 fn broken(watch: u16, text: String) -> Failure {
@@ -42,28 +62,40 @@ impl Watches {
         watch.covered.push((from, from));
     }
 
+    /// The next answer to a watch comes from this node at this time. Failures name both.
+    pub fn served_by(&mut self, watch: u16, node: impl Into<Option<u8>>, at_ns: u64) {
+        let watch = self.all.entry(watch).or_default();
+        let from = watch.next();
+        watch.answers.pop_if(|(before, _)| *before == from);
+        watch.answers.push((from, Site::on(node).time(at_ns)));
+    }
+
+    /// The last answer to a watch, and the revision that it needs next.
+    pub fn site(&self, watch: u16) -> Site {
+        self.all.get(&watch).map(|watch| watch.last_site(watch.next())).unwrap_or_default()
+    }
+
     /// A watch has reported these changes. It has now reported everything before revision `next`.
     ///
     /// # Errors
     /// A change came twice, in the wrong order, or too early.
     pub fn reported(&mut self, watch: u16, changes: Vec<Change>, next: u64) -> Result<(), Failure> {
         let Some(state) = self.all.get_mut(&watch) else { panic!("watch {watch} has not begun") };
-        let Some((_, end)) = state.covered.last_mut() else { panic!("watch {watch} has not begun") };
-        let (mut last, mut keys) = (*end, BTreeSet::new());
+        let (mut last, mut keys) = (state.next(), BTreeSet::new());
         for (revision, key, _) in &changes {
+            let wrong = |what: &str| {
+                let text = format!("{key} of revision {revision} {what}");
+                Err(broken(watch, text).at(state.last_site(*revision).key(key)))
+            };
             if *revision < last || *revision >= next {
-                return Err(broken(
-                    watch,
-                    format!(
-                        "{key} of revision {revision} came after everything before {last}, and before {next}"
-                    ),
-                ));
+                return wrong(&format!("came after everything before {last}, and before {next}"));
             }
             if !keys.insert((*revision, key)) {
-                return Err(broken(watch, format!("{key} of revision {revision} came twice")));
+                return wrong("came twice");
             }
             last = *revision;
         }
+        let Some((_, end)) = state.covered.last_mut() else { panic!("watch {watch} has not begun") };
         *end = next.max(*end);
         state.seen.extend(changes);
         Ok(())
@@ -88,11 +120,11 @@ impl Watches {
         let text = format!(
             "it needs revision {next}, and was told that {requested} is compacted and {oldest} is readable"
         );
-        Err(broken(watch, text))
+        Err(broken(watch, text).at(self.site(watch)))
     }
 
     fn next(&self, watch: u16) -> u64 {
-        self.all.get(&watch).and_then(|watch| watch.covered.last()).map_or(0, |(_, end)| *end)
+        self.all.get(&watch).map_or(0, Watch::next)
     }
 
     /// The watches that have not reported everything up to a revision, and the next revision of each.
@@ -120,7 +152,7 @@ impl Watches {
                 let what = if is_missing { "is missing" } else { "never happened" };
                 let text = format!("revision {revision} of {key} with value {value:?} {what}");
                 let writer = value.as_deref().and_then(crate::workload::writer_of);
-                let failure = broken(*number, text);
+                let failure = broken(*number, text).at(watch.site(*revision).key(key));
                 return Err(match writer {
                     Some(number) => failure.seen_in([Witness::Operation { number }]),
                     None => failure,
@@ -146,7 +178,7 @@ impl Watches {
                 let text = format!(
                     "before revision {revision}, {key} had the value {expected:?}, and not {found:?}"
                 );
-                return Err(broken(*number, text));
+                return Err(broken(*number, text).at(self.all[number].site(*revision).key(key)));
             }
         }
         Ok(())

@@ -150,7 +150,7 @@ impl State {
         reader: &Waker,
     ) -> Read {
         let now_ns = shared.time.now_ns();
-        let Self { connections, links, down, scenario, .. } = self;
+        let Self { connections, links, down, scenario, last_heard, .. } = self;
         let Some(connection) = connections.get_mut(&number) else { return Read::Broken };
         if connection.is_broken(end, now_ns) {
             return Read::Broken;
@@ -182,6 +182,7 @@ impl State {
         };
         take_front(&mut pipe.data, taken, buffer);
         pipe.arrived -= taken;
+        last_heard[here] = Some(there);
         if acknowledged {
             pipe.taken = pipe.data.len();
             connection.ends[1 - end].alarm.wake_side(Side::Write);

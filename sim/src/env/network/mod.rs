@@ -63,6 +63,8 @@ struct State {
     names: Vec<String>,
     /// The hosts whose machines are down.
     down: Vec<bool>,
+    /// The host whose bytes each host has read last.
+    last_heard: Vec<Option<HostId>>,
     links: Links,
     listeners: BTreeMap<String, Backlog>,
     connections: BTreeMap<u64, Connection>,
@@ -82,6 +84,7 @@ impl Network {
     ) -> Self {
         let state = State {
             down: vec![false; names.len()],
+            last_heard: vec![None; names.len()],
             links: Links::new(seed, &names),
             scenario,
             names,
@@ -138,6 +141,12 @@ impl Network {
     /// Whether data from `from` reaches `to`.
     pub fn reaches(&self, from: HostId, to: HostId) -> bool {
         self.lock().reaches(from, to)
+    }
+
+    /// The number of the node whose bytes `host` has read last. Right after an answer, that is the node that gave it,
+    /// unless another answer arrived at the same moment.
+    pub fn last_heard(&self, host: HostId) -> Option<u8> {
+        self.lock().last_heard[host].and_then(|from| u8::try_from(from + 1).ok())
     }
 
     /// Removes all cuts, delays and losses of all links.

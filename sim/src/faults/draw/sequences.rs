@@ -141,6 +141,31 @@ impl Draw<'_> {
         self.add(at_ns + away_ns + 50 * MILLISECOND, Fault::Transfer { to: Some(leader) });
     }
 
+    /// Holds a follower's acknowledgements until the leader has lost these entries and leads again (rule 6). That takes five
+    /// nodes: the other three must elect a leader that lacks the entries. Any other fault would spoil this, so it comes first.
+    pub(super) fn held_acknowledgement(&mut self) {
+        let order = self.shuffled_members();
+        let (leader, follower) = (order[0], order[1]);
+        let timeout_ns = self.scenario.raft.election_timeout_ns();
+        let at_ns = timeout_ns + self.random.between(0, 100) * MILLISECOND;
+        // Together shorter than the time after which a silent connection is closed.
+        let (away_ns, back_ns) = ((5 * timeout_ns).min(1_800 * MILLISECOND), 300 * MILLISECOND);
+        // The first leader lease keeps its time.
+        for later in self.faults.iter_mut().filter(|scheduled| scheduled.at_ns > 0) {
+            later.at_ns += at_ns + away_ns + back_ns;
+        }
+        self.add(at_ns - timeout_ns, Fault::Transfer { to: Some(leader) });
+        let cut =
+            |left: u8| Cut::Between { left: [left].into(), right: order[2..].iter().copied().collect() };
+        let held = Cut::OneWay { from: [follower].into(), to: [leader].into() };
+        self.add(at_ns, Fault::Cut { cut: held, for_ns: away_ns + back_ns });
+        self.add(at_ns, Fault::Cut { cut: cut(follower), for_ns: away_ns + back_ns });
+        self.add(at_ns, Fault::Cut { cut: cut(leader), for_ns: away_ns });
+        for attempt in 1..=2 {
+            self.add(at_ns + away_ns + attempt * back_ns / 3, Fault::Transfer { to: Some(leader) });
+        }
+    }
+
     /// The leader's clock stops or runs slowly, and a partition hides from it that another leader was elected. It must
     /// not answer reads from its own state alone (§6.4).
     pub(super) fn deposed_leader(&mut self, mut at_ns: u64) {

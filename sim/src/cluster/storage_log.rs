@@ -1,0 +1,68 @@
+//! Copies the nodes' log messages about their storage into the trace, where they [explain](crate::explain::storage)
+//! failures. So these messages must not contain anything that can differ between two runs of a seed.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+
+use madsim::task::NodeId as ProcessId;
+use tracing::field::Field;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer};
+
+use crate::context::RunContext;
+use crate::explain::storage::PREFIX;
+use crate::explain::trace::{Event, Source};
+
+const TARGET: &str = "kv::storage";
+
+thread_local! {
+    /// The run and the node of each simulated process.
+    static PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8)>> = RefCell::default();
+}
+
+/// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
+pub(crate) fn install() {
+    let storage = StorageLog.with_filter(filter_fn(|metadata| metadata.target() == TARGET));
+    let subscriber = tracing_subscriber::registry().with(storage);
+    // Fails only if a test has installed its own subscriber.
+    if std::env::var_os("RUST_LOG").is_some() {
+        let print = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+        let _ = subscriber.with(print.with_filter(EnvFilter::from_default_env())).try_init();
+    } else {
+        let _ = tracing::subscriber::set_global_default(subscriber);
+    }
+}
+
+/// Attributes the messages of a simulated process to `node`.
+pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8) {
+    PROCESSES.with_borrow_mut(|processes| processes.insert(process, (context.clone(), node)));
+}
+
+/// Forgets the processes of a run that has ended.
+pub(crate) fn forget() {
+    drop(PROCESSES.take());
+}
+
+struct StorageLog;
+
+impl<S: tracing::Subscriber> Layer<S> for StorageLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        PROCESSES.with_borrow(|processes| {
+            if processes.is_empty() {
+                return;
+            }
+            let Some((context, node)) = processes.get(&madsim::plugin::node()) else { return };
+            let mut text = PREFIX.to_owned();
+            event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+                let _ = match field.name() {
+                    "message" => write!(text, "{value:?}"),
+                    name => write!(text, " {name}={value:?}"),
+                };
+            });
+            context.record(Source::Node(*node), &Event::Note { text: &text });
+        });
+    }
+}
