@@ -109,13 +109,19 @@ pub fn timeout<F: Future>(
     timeout_at(clock, clock.now() + duration, future)
 }
 
-/// The real clock: `CLOCK_BOOTTIME`, which continues while the machine is suspended (rule 13).
+/// The system's clock that continues while the machine is suspended. On macOS, `CLOCK_MONOTONIC` does.
+#[cfg(not(target_vendor = "apple"))]
+const SYSTEM_CLOCK: rustix::time::ClockId = rustix::time::ClockId::Boottime;
+#[cfg(target_vendor = "apple")]
+const SYSTEM_CLOCK: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
+
+/// The real clock, which continues while the machine is suspended (rule 13): `CLOCK_BOOTTIME` on Linux.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealClock;
 
 impl Clock for RealClock {
     fn now(&self) -> Monotonic {
-        let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        let t = rustix::time::clock_gettime(SYSTEM_CLOCK);
         let secs = u64::try_from(t.tv_sec).unwrap_or(0);
         let nanos = u64::try_from(t.tv_nsec).unwrap_or(0);
         Monotonic(secs.saturating_mul(1_000_000_000).saturating_add(nanos))
@@ -145,6 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn the_real_clock_includes_suspend_time() {
         let boottime = || {
             let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);

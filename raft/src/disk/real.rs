@@ -1,13 +1,15 @@
 //! The operating system's files.
 //!
 //! Each call is the system call of that name, without buffering or retries. Callers decide what to do about errors.
+//!
+//! On macOS, `fsync` leaves data in the drive's cache. So all syncs go through the standard library, which uses
+//! `F_FULLFSYNC` there.
 
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::Path;
-
-use rustix::fs::FallocateFlags;
 
 use super::{DirLock, Disk, File, LOCK_FILE, OpenMode};
 
@@ -59,12 +61,9 @@ impl File for RealFile {
         if at >= len {
             return Ok(());
         }
-        // Reserving first reports a full disk before anything is written. With KEEP_SIZE the length tells after a crash
+        // Reserving first reports a full disk before anything is written. The length tells after a crash
         // how many zeros were written. File systems that cannot reserve still get the zeros.
-        match rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, at, len - at) {
-            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {}
-            Err(error) => return Err(error.into()),
-        }
+        allocate(&self.file, at..len, Length::Keep)?;
         while at < len {
             let piece = (len - at).min(ZEROS.len() as u64);
             let piece = ZEROS.get(..piece as usize).unwrap_or(&ZEROS);
@@ -76,7 +75,7 @@ impl File for RealFile {
 
     fn will_grow_to(&self, len: u64) {
         // If there is not enough space, `preallocate` will say so.
-        let _ = rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len);
+        let _ = allocate(&self.file, 0..len, Length::Keep);
     }
 
     fn reserve(&self, len: u64) -> io::Result<()> {
@@ -84,11 +83,35 @@ impl File for RealFile {
         if at >= len {
             return Ok(());
         }
-        match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), at, len - at) {
-            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => self.preallocate(len),
-            other => Ok(other?),
-        }
+        if allocate(&self.file, at..len, Length::Extend)? { Ok(()) } else { self.preallocate(len) }
     }
+}
+
+/// What [`allocate`] does with the length of the file.
+#[derive(Clone, Copy)]
+enum Length {
+    Keep,
+    Extend,
+}
+
+/// Reserves disk space for a part of a file. Returns false if the file system cannot do that.
+#[cfg(target_os = "linux")]
+fn allocate(file: &fs::File, part: Range<u64>, length: Length) -> io::Result<bool> {
+    use rustix::fs::FallocateFlags;
+    let flags = match length {
+        Length::Keep => FallocateFlags::KEEP_SIZE,
+        Length::Extend => FallocateFlags::empty(),
+    };
+    match rustix::fs::fallocate(file, flags, part.start, part.end - part.start) {
+        Ok(()) => Ok(true),
+        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn allocate(_: &fs::File, _: Range<u64>, _: Length) -> io::Result<bool> {
+    Ok(false)
 }
 
 impl Disk for RealDisk {
