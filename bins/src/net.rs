@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, Listener, Net, Remote, TcpNet};
+use raftkv_tls::Credentials;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::config::listen_addresses;
-use crate::tls::Credentials;
 
 /// A silent stream is probed after this time. Otherwise, nobody would notice that the other computer has vanished.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
@@ -45,8 +45,7 @@ impl Net for NodeNet {
         Box::pin(async move {
             let stream = TCP.connect(&address).await?;
             let Some(credentials) = credentials else { return Ok(stream) };
-            let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-            credentials.connect(stream, host).await
+            credentials.connect(stream, &address).await
         })
     }
 

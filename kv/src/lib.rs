@@ -31,7 +31,7 @@ pub mod store;
 #[allow(dead_code, reason = "some of it is only for the client's tests")]
 #[path = "../client/src/testing.rs"]
 mod testing;
-pub mod text;
+pub use raft::text;
 pub mod version;
 pub mod watch;
 

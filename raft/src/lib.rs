@@ -87,6 +87,8 @@ mod release;
 pub mod snapshot;
 #[cfg(feature = "node")]
 pub mod state_machine;
+#[doc(hidden)]
+pub mod text;
 #[cfg(feature = "node")]
 pub mod transport;
 #[cfg(feature = "node")]

@@ -153,6 +153,13 @@ pub trait StateMachine: Send + 'static {
     /// are then applied again from the log.
     fn applied(&self) -> Applied;
 
+    /// For a state machine without a store: the last entry that it knows to be committed, or [`LogId::ZERO`]. The node then
+    /// installs its newest snapshot and applies its log up to that entry before it starts. Called once, with the last entry in
+    /// the log.
+    fn replay_through(&mut self, _log_end: LogId) -> Option<LogId> {
+        None
+    }
+
     /// Applies consecutive entries, starting after [`applied`](Self::applied), and returns one response per entry. Data
     /// and applied position change together or not at all.
     ///
@@ -170,7 +177,8 @@ pub trait StateMachine: Send + 'static {
         self.apply(entries).map(drop)
     }
 
-    /// Roughly how many bytes a checkpoint would write now. The node begins one when this exceeds its limit.
+    /// Roughly how many bytes a checkpoint would write now. The node begins one when this exceeds its limit. If it
+    /// is always 0, the node begins one after each snapshot.
     fn unsaved_bytes(&self) -> u64;
 
     /// Freezes the current state and returns a job that makes it durable. The node runs at most one such job at a time.

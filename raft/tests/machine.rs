@@ -1,7 +1,11 @@
 //! A replicated type on three real nodes in this process.
 
+#[path = "machine/operations.rs"]
+mod operations;
 #[path = "common/ports.rs"]
 mod ports;
+#[path = "machine/versions.rs"]
+mod versions;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,6 +17,9 @@ use raft::machine::{Context, Machine, Node, Observer, Options, Reason, RequestEr
 use raft::node::{Environment, StopReason};
 use serde::{Deserialize, Serialize};
 
+/// `apply` panics after it has added this word.
+const POISON: &str = "poison";
+
 /// A list of words. Each command adds one and returns its place.
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Words(Vec<String>);
@@ -23,6 +30,7 @@ impl Machine for Words {
 
     fn apply(&mut self, word: String, _: &Context) -> usize {
         self.0.push(word);
+        assert!(!self.0.ends_with(&[POISON.to_owned()]), "a bug");
         self.0.len()
     }
 }
@@ -39,7 +47,11 @@ fn addresses<const COUNT: usize>() -> [String; COUNT] {
 
 impl Cluster {
     fn new() -> Self {
-        let members = (1..).zip(addresses::<3>()).collect();
+        Self::of::<3>()
+    }
+
+    fn of<const COUNT: usize>() -> Self {
+        let members = (1..).zip(addresses::<COUNT>()).collect();
         Self { dir: tempfile::tempdir().unwrap(), members }
     }
 
@@ -64,7 +76,7 @@ impl Cluster {
     }
 }
 
-async fn leader(node: &Node<Words>) -> NodeId {
+async fn leader<M: Machine>(node: &Node<M>) -> NodeId {
     let mut leadership = node.raft().leadership();
     let now = *leadership.wait_for(|now| now.leader.is_some()).await.unwrap();
     now.leader.unwrap()
@@ -174,6 +186,7 @@ async fn the_leader_can_be_replaced_through_another_member() {
     while let Err(error) = others[0].add_member(4, &address).await {
         assert!(matches!(error.reason(), Reason::NotReady { .. }), "it does not listen yet, but: {error}");
     }
+    assert!(others[0].raft().membership().borrow().configuration.is_voter(NodeId(4)));
     let new = new.await.unwrap().unwrap();
     assert_eq!(new.call("word 2".to_owned()).await.unwrap(), 2);
 

@@ -24,7 +24,7 @@ use raft::clock::RealClock;
 use crate::cli::GlobalArgs;
 use crate::failure::{Failure, NEGATIVE};
 use crate::net::NodeNet;
-use crate::tls::{Credentials, TlsFiles};
+use crate::tls::TlsFiles;
 
 /// A command gives up when no node has listened for this long. A node that is restarted listens again sooner.
 pub(crate) const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,8 +37,8 @@ pub(crate) fn client(global: &GlobalArgs, seed: u64) -> Result<Client, Failure> 
 pub(crate) fn net(global: &GlobalArgs) -> Result<NodeNet, Failure> {
     let (ca, cert, key) = (global.tls_ca.clone(), global.tls_cert.clone(), global.tls_key.clone());
     let files = TlsFiles { ca, cert, key, ..TlsFiles::default() };
-    let credentials = files.ca.is_some().then(|| Credentials::load(files)).transpose();
-    Ok(NodeNet { credentials: credentials.map_err(Failure::NotDone)? })
+    let credentials = files.ca.is_some().then(|| raftkv_tls::Credentials::load(files.into())).transpose();
+    Ok(NodeNet { credentials: credentials.map_err(|error| Failure::NotDone(error.to_string()))? })
 }
 
 pub(crate) fn client_with(global: &GlobalArgs, options: ClientOptions) -> Result<Client, Failure> {

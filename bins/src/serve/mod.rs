@@ -30,7 +30,7 @@ use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addres
 use crate::failure::Failure;
 use crate::net::NodeNet;
 use crate::serve::observer::Measurements;
-use crate::tls::{Credentials, TlsFiles};
+use crate::tls::TlsFiles;
 
 const MIB: u64 = 1 << 20;
 
@@ -162,9 +162,11 @@ impl Nets {
         let net =
             |files: &Option<TlsFiles>, listen: &str, own: Option<&String>| -> Result<SharedNet, Failure> {
                 let Some(files) = files else { return Ok(Arc::new(NodeNet::default())) };
-                files.prepare(hosts(listen, own)).map_err(Failure::NotDone)?;
-                let credentials = Credentials::load(files.clone()).map_err(Failure::NotDone)?;
-                tokio::spawn(Arc::clone(&credentials).follow());
+                let files = raftkv_tls::TlsFiles::from(files.clone());
+                let loaded =
+                    files.prepare(hosts(listen, own)).and_then(|()| raftkv_tls::Credentials::load(files));
+                let credentials = loaded.map_err(|error| Failure::NotDone(error.to_string()))?;
+                credentials.follow();
                 Ok(Arc::new(NodeNet { credentials: Some(credentials) }))
             };
         let Tls { clients, peers } = &config.tls;

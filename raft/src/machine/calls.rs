@@ -12,8 +12,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::wire::{Body, Reply, Request, Stamp, pack};
-use crate::clock::{SharedClock, sleep, timeout, timeout_at};
+use super::encoding::encode;
+use super::shared::Shared;
+use super::wire::{Body, Reply, Request, Stamp, pack, pack_entry};
+use crate::clock::{SharedClock, sleep, timeout};
 use crate::core::{Change, Index, NodeId, Reason, RequestError};
 use crate::node::{ClusterTime, Leadership, RaftHandle};
 use crate::transport::PeerRequest;
@@ -21,15 +23,16 @@ use crate::transport::PeerRequest;
 /// How many calls may be open between the oldest and the newest. Limits the answers that the replicated state keeps.
 const OPEN_MAX: u64 = 4096;
 /// The wait before a call is sent again, unless the leader changes earlier.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
 /// Sends the calls of this process.
 pub(super) struct Calls {
-    raft: RaftHandle<Reply>,
-    clock: SharedClock,
+    pub(super) raft: RaftHandle<Reply>,
+    pub(super) clock: SharedClock,
+    pub(super) shared: Arc<Shared>,
+    /// How long calls and reads try.
+    pub(super) timeout: Duration,
     time: ClusterTime,
-    /// The cluster time of the last applied command.
-    applied_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Distinguishes this process from earlier ones of the same member.
     process: u64,
     leadership: watch::Receiver<Leadership>,
@@ -81,11 +84,13 @@ impl Calls {
         raft: RaftHandle<Reply>,
         clock: SharedClock,
         process: u64,
-        applied_ms: impl Fn() -> u64 + Send + Sync + 'static,
+        shared: Arc<Shared>,
+        timeout: Duration,
     ) -> Self {
         Self {
             time: ClusterTime::new(Arc::clone(&clock)),
-            applied_ms: Box::new(applied_ms),
+            shared,
+            timeout,
             process,
             leadership: raft.leadership(),
             news: Notify::new(),
@@ -101,23 +106,25 @@ impl Calls {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies a command, and returns the encoded response.
-    pub(super) async fn call(&self, command: &[u8], within: Duration) -> Result<Bytes, RequestError> {
-        let sent = AtomicBool::new(false);
-        let deadline = self.clock.now() + within;
-        match timeout_at(&*self.clock, deadline, self.call_once(command, &sent)).await {
-            Ok(result) => result,
-            Err(_) => Err(unless(&sent, timed_out(within))),
-        }
-    }
-
-    async fn call_once(&self, command: &[u8], sent: &AtomicBool) -> Result<Bytes, RequestError> {
+    /// Applies a command of this version, and returns the encoded response. `None` if the state has another version: the
+    /// command is then not done. Afterwards, `sent` says whether it may have been applied, or may still be.
+    pub(super) async fn call(
+        &self,
+        version: u32,
+        command: &[u8],
+        sent: &AtomicBool,
+    ) -> Result<Option<Bytes>, RequestError> {
         loop {
             // If no session can be opened, this attempt has sent nothing.
             let open = self.begin().await.map_err(|error| unless(sent, error.reason().clone()))?;
-            let request = || Request::Append(Body::Call { stamp: open.stamp(), command });
+            let request = || Request::Append(Body::call(version, open.stamp(), command));
             match self.deliver(request, sent).await? {
-                Reply::Done(response) => return Ok(response),
+                Reply::Done(response) => return Ok(Some(response)),
+                // The session would have the answer of an earlier attempt, and versions only rise.
+                Reply::Nothing => {
+                    sent.store(false, Ordering::Relaxed);
+                    return Ok(None);
+                }
                 Reply::BadResponse(error) => return Err(RequestError::Unknown(Reason::Encoding(error))),
                 // Another process of this member has opened a session, or an old request of an earlier one arrived
                 // late.
@@ -127,21 +134,21 @@ impl Calls {
                         return Err(RequestError::Unknown(Reason::ResponseLost));
                     }
                 }
-                Reply::AnswerLost | Reply::Opened(_) | Reply::Nothing => {
+                Reply::AnswerLost | Reply::Opened(_) => {
                     return Err(RequestError::Unknown(Reason::ResponseLost));
                 }
             }
         }
     }
 
-    /// Changes the membership. If an earlier attempt has already done so, a repeated one is refused with `done`.
+    /// Changes the membership or the version. If an earlier attempt has already done so, a repeated one may be refused with
+    /// `done`.
     pub(super) async fn change<'a>(
         &self,
         request: impl Fn() -> Request<'a>,
         done: Reason,
-        within: Duration,
     ) -> Result<(), RequestError> {
-        let sent = AtomicBool::new(false);
+        let (sent, within) = (AtomicBool::new(false), self.timeout);
         match timeout(&*self.clock, within, self.deliver(request, &sent)).await {
             Ok(Err(RequestError::Unknown(reason))) if reason == done => Ok(()),
             Ok(result) => result.map(drop),
@@ -225,11 +232,12 @@ impl Calls {
         }
     }
 
-    async fn attempt(&self, leader: NodeId, request: Request<'_>) -> Result<Reply, RequestError> {
-        if leader == self.raft.id() {
+    /// Sends a request to one member, once.
+    pub(super) async fn attempt(&self, member: NodeId, request: Request<'_>) -> Result<Reply, RequestError> {
+        if member == self.raft.id() {
             return self.perform(request).await;
         }
-        let answer = self.raft.ask(leader, pack(&request)?.into()).await.map_err(|error| match error {
+        let answer = self.raft.ask(member, pack(&request)?.into()).await.map_err(|error| match error {
             // The leader was added to the cluster while this member was away.
             RequestError::NotDone(Reason::NotMember(_)) => Reason::NotLeader { leader: None }.into(),
             error => error,
@@ -240,11 +248,15 @@ impl Calls {
         }
     }
 
-    /// Does what a member asks. This node should lead.
+    /// Does what a member asks.
     async fn perform(&self, request: Request<'_>) -> Result<Reply, RequestError> {
         let changed = match request {
             Request::Append(body) => {
-                return self.raft.propose(pack(&(self.stamp_time(), body))?.into()).await;
+                return self.raft.propose(pack_entry(self.stamp_time(), &body)?).await;
+            }
+            Request::Version => {
+                let newest = encode(&self.shared.versions.newest().number()).map_err(Reason::Encoding)?;
+                return Ok(Reply::Done(newest.into()));
             }
             Request::AddMember(id, address) => {
                 self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
@@ -254,14 +266,41 @@ impl Calls {
         changed.map(|_| Reply::Nothing)
     }
 
+    /// Refuses the command of another member if it would stop this one.
+    fn check(&self, request: &Request<'_>) -> Result<(), Reason> {
+        let Request::Append(body) = request else { return Ok(()) };
+        let Some((version, _, command)) = body.as_call() else { return Ok(()) };
+        let refused = |why| {
+            Reason::Encoding(format!("the leader, member {}, refuses the command: {why}", self.raft.id().0))
+        };
+        match self.shared.versions.get(version) {
+            Ok(known) => known.read_command(command).map(drop).map_err(|misfit| {
+                refused(format!("{misfit}; the type was changed without a new `Machine::VERSION`"))
+            }),
+            // This program stops when it reaches the switch.
+            Err(_) if version > self.shared.versions.newest().number() => {
+                Err(Reason::NotLeader { leader: None })
+            }
+            // The state will say that it is late.
+            Err(_) if self.shared.version().is_some() => Ok(()),
+            Err(why) => Err(refused(why)),
+        }
+    }
+
+    async fn answer(&self, request: &[u8]) -> Result<Reply, RequestError> {
+        let request = postcard::from_bytes(request).map_err(|error| other_version("request", &error))?;
+        self.check(&request)?;
+        self.perform(request).await
+    }
+
     fn stamp_time(&self) -> u64 {
         let leadership = *self.leadership.borrow();
         // If this leader's state was behind when it was elected, the time catches up with it.
-        self.time.stamp_applied(leadership, (self.applied_ms)())
+        self.time.stamp_applied(leadership, self.shared.time_ms())
     }
 
     /// The event loop closes the channel when it ends.
-    fn has_stopped(&self) -> bool {
+    pub(super) fn has_stopped(&self) -> bool {
         self.leadership.has_changed().is_err()
     }
 
@@ -278,7 +317,8 @@ impl Calls {
     }
 
     /// Waits until this node has applied everything that was committed before the call.
-    pub(super) async fn catch_up(&self, within: Duration) -> Result<(), Reason> {
+    pub(super) async fn catch_up(&self) -> Result<(), Reason> {
+        let within = self.timeout;
         let confirm = async {
             loop {
                 // A forwarded request can get lost.
@@ -311,14 +351,18 @@ impl Calls {
                     self.stamp_time();
                     self.news.notify_waiters();
                 }
+                () = self.shared.snapshot_wanted.notified() => {
+                    let (raft, last) = (self.raft.clone(), self.shared.live().state.applied.last);
+                    tokio::spawn(async move {
+                        if let Err(reason) = raft.snapshot_from(last.index).await {
+                            tracing::warn!("no snapshot was written, so a start applies the log before {last} again: {reason}");
+                        }
+                    });
+                }
                 Some(request) = requests.recv() => {
                     let calls = Arc::clone(&self);
                     tokio::spawn(async move {
-                        let result = match postcard::from_bytes(&request.request) {
-                            Ok(asked) => calls.perform(asked).await,
-                            Err(error) => Err(other_version("request", &error).into()),
-                        };
-                        if let Ok(answer) = pack(&result) {
+                        if let Ok(answer) = pack(&calls.answer(&request.request).await) {
                             request.answer(answer.into());
                         }
                     });
@@ -326,6 +370,7 @@ impl Calls {
             }
         }
         self.news.notify_waiters();
+        self.shared.end_feeds();
     }
 }
 
@@ -335,11 +380,11 @@ fn other_version(what: &str, error: &postcard::Error) -> Reason {
     ))
 }
 
-fn timed_out(after: Duration) -> Reason {
+pub(super) fn timed_out(after: Duration) -> Reason {
     Reason::TimedOut { after_ms: u64::try_from(after.as_millis()).unwrap_or(u64::MAX) }
 }
 
 /// The request was not done, unless an attempt was `sent` whose outcome is unknown.
-fn unless(sent: &AtomicBool, reason: Reason) -> RequestError {
+pub(super) fn unless(sent: &AtomicBool, reason: Reason) -> RequestError {
     if sent.load(Ordering::Relaxed) { RequestError::Unknown(reason) } else { RequestError::NotDone(reason) }
 }

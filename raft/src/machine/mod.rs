@@ -35,19 +35,60 @@
 //!
 //! # Limits
 //!
-//! The state is in memory. Every snapshot clones it, and commands wait for the clone. A start decodes the newest
-//! snapshot and applies the log after it. So this is meant for states that are quickly cloned. For larger ones, share
-//! parts of the state between clones with [`Arc`](std::sync::Arc) or persistent collections, or implement
-//! [`StateMachine`](crate::state_machine::StateMachine), which can keep its state on disk.
+//! The state is in memory, twice: every snapshot clones it, and the clone is kept to undo a command that panics. Commands
+//! wait for the clone. A start decodes the newest snapshot and applies the log after it. So this is meant for states that
+//! are quickly cloned. For larger ones, share parts of the state between clones with [`Arc`](std::sync::Arc) or persistent
+//! collections, or implement [`StateMachine`](crate::state_machine::StateMachine), which can keep its state on disk.
+//!
+//! A snapshot is due after 32 MiB of log, or as much as the last snapshot has if that is more. The log on disk stays below
+//! twice that plus 64 MiB, unless a member is catching up.
 //!
 //! # Changing the type
 //!
-//! Commands, responses and the state are stored as [MessagePack](https://msgpack.org) with the names of their fields. So
-//! serde's usual rules apply: new variants are compatible, and so are new fields with `#[serde(default)]`.
+//! Keep the old type as it is. Give the new one a higher [`VERSION`](Machine::VERSION), and say how to convert:
 //!
-//! - Update all members before one sends a new kind of command: a member that cannot read a command stops.
-//! - Old commands must keep their effect, because members may apply them again after an update. For another effect, add
-//!   a new command.
+//! ```
+//! # use raft::machine::{Context, Machine, Previous};
+//! # use serde::{Deserialize, Serialize};
+//! # mod v1 {
+//! #     #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+//! #     pub struct Counter { pub value: i64 }
+//! #     impl raft::machine::Machine for Counter {
+//! #         type Command = i64;
+//! #         type Response = i64;
+//! #         fn apply(&mut self, add: i64, _: &raft::machine::Context) -> i64 { self.value += add; self.value }
+//! #     }
+//! # }
+//! #[derive(Default, Clone, Serialize, Deserialize)]
+//! struct Counter {
+//!     value: i64,
+//!     peak: i64,
+//! }
+//!
+//! impl Machine for Counter {
+//!     type Command = i64;
+//!     type Response = i64;
+//!     const VERSION: u32 = 2;
+//!
+//!     fn previous() -> Option<Previous<Self>> {
+//!         let state = |old: v1::Counter| Self { value: old.value, peak: old.value };
+//!         Some(Previous::new(state, |response| response))
+//!     }
+//!
+//!     fn apply(&mut self, add: i64, _: &Context) -> i64 {
+//!         self.value += add;
+//!         self.peak = self.peak.max(self.value);
+//!         self.value
+//!     }
+//! }
+//! ```
+//!
+//! Restart the members with it, one at a time. The old type applies all commands, and a command that it would not fully
+//! understand is *not done*. When all members have the new type, a log entry converts the state. From then on no member can
+//! go back. `docs/tutorial-upgrade.md` shows how to simulate that first.
+//!
+//! Without a new version, a changed type is not safe in a running cluster. A member stops if it meets a field or a variant that
+//! it does not know, or if its responses differ from those of the majority.
 //!
 //! # Changing the members
 //!
@@ -59,26 +100,42 @@
 //! let new = Node::<M>::start(Options::new(4, "data", members).joining()).await?;
 //!
 //! // On any member.
-//! node.add_member(4, "10.0.0.4:7000").await?;
-//! node.remove_member(3).await?;
+//! node.replace_member(3, 4, "10.0.0.4:7000").await?;
 //! # Ok(())
 //! # }
 //! ```
 
+mod backup;
 mod calls;
+mod changes;
 mod context;
+mod encoding;
+mod members;
+mod metrics;
 mod node;
+mod observer;
+mod position;
+#[doc(hidden)]
+pub mod raw;
 mod replica;
 mod sessions;
+mod shared;
+mod state;
+mod switch;
+mod versions;
 mod wire;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use changes::{Change, Changes};
 pub use context::Context;
+pub use encoding::{decode, encode};
+pub use metrics::Metrics;
 pub use node::{Node, Options};
-pub use replica::Observer;
-pub use wire::{Reply, decode, encode};
+pub use observer::Observer;
+pub use versions::Previous;
+pub use wire::Reply;
 
 pub use crate::core::{Reason, RequestError};
 
@@ -102,6 +159,23 @@ pub trait Machine: Default + Clone + Serialize + DeserializeOwned + Send + Sync 
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The answer to a command.
     type Response: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The version of this type, from 1. Raise it with every change of the state, the commands, the responses or their effects:
+    /// see [Changing the type](self#changing-the-type).
+    const VERSION: u32 = 1;
+
+    /// Whether a member undoes and skips a command whose `apply` panics, instead of stopping. Its caller gets an error.
+    ///
+    /// A cluster that a panic has stopped goes on when its members start with this set; that needs no new version. Undoing
+    /// applies the log since the last snapshot again, and needs `panic = "unwind"`, which is the default.
+    const SKIPS_PANICS: bool = false;
+
+    /// The version before this one. It can be dropped from the program once the cluster has switched, and no backup of that
+    /// version is needed any more.
+    #[must_use]
+    fn previous() -> Option<Previous<Self>> {
+        None
+    }
 
     /// Applies a command. Refuse a command with a response that says so, not with a panic: a panic stops all members.
     fn apply(&mut self, command: Self::Command, context: &Context) -> Self::Response;

@@ -24,7 +24,7 @@ struct Session {
     /// Identifies the process that opened it.
     process: u64,
     ended_below: u64,
-    /// The answer to each call; `None` if it was too long to keep.
+    /// The answer to each call; `None` if there was none, or it was too long to keep.
     answers: BTreeMap<u64, Option<Bytes>>,
 }
 
@@ -66,10 +66,10 @@ impl Sessions {
         Some(answer.clone().map_or(Reply::AnswerLost, Reply::Done))
     }
 
-    /// Keeps the answer to a call that was applied.
-    pub(super) fn keep(&mut self, stamp: &Stamp, answer: &Bytes) {
+    /// Keeps the answer to a call that was applied; `None` for one that was skipped.
+    pub(super) fn keep(&mut self, stamp: &Stamp, answer: Option<&Bytes>) {
         if let Some(session) = self.0.get_mut(&stamp.member) {
-            let kept = (answer.len() <= ANSWER_BYTES_MAX).then(|| answer.clone());
+            let kept = answer.filter(|answer| answer.len() <= ANSWER_BYTES_MAX).cloned();
             session.answers.insert(stamp.request, kept);
         }
     }
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(sessions.open(ONE, 7, Index(4)), id, "the request to open it was repeated");
         for request in [1, 2] {
             assert!(sessions.reply(&stamp(id, request, 0)).is_none());
-            sessions.keep(&stamp(id, request, 0), &Bytes::from(vec![request as u8]));
+            sessions.keep(&stamp(id, request, 0), Some(&Bytes::from(vec![request as u8])));
         }
         assert!(matches!(sessions.reply(&stamp(id, 1, 0)), Some(Reply::Done(answer)) if answer == [1][..]));
         assert!(sessions.reply(&stamp(id, 3, 2)).is_none());
@@ -121,7 +121,7 @@ mod tests {
     fn long_answers_are_not_kept() {
         let mut sessions = Sessions::default();
         let id = sessions.open(ONE, 7, Index(3));
-        sessions.keep(&stamp(id, 1, 0), &Bytes::from(vec![0; ANSWER_BYTES_MAX + 1]));
+        sessions.keep(&stamp(id, 1, 0), Some(&Bytes::from(vec![0; ANSWER_BYTES_MAX + 1])));
         assert!(matches!(sessions.reply(&stamp(id, 1, 0)), Some(Reply::AnswerLost)));
     }
 }

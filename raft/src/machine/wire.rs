@@ -1,14 +1,21 @@
-//! The requests that a member sends to the leader, and the replies.
-
-use std::any::type_name;
+//! The requests that a member sends to another, the replies, and the entries in the log.
+//!
+//! | format | release | entry |
+//! |---|---|---|
+//! | 1 | 0.1.0 | the cluster time in milliseconds, stamped by the leader; a [`Body`] |
+//! | 2 | 0.2.0 | the same, and the format as one byte |
+//!
+//! 0.1.0 ignores that byte, and stops at a variant that it does not know. Those are written only for types with versions.
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::core::{Index, NodeId, Reason};
 
-/// What a member asks the leader to do.
+/// The format of new entries. Unlike format 1, it lets no member skip a field of a command or of the state.
+pub(super) const FORMAT: u8 = 2;
+
+/// What a member asks another one to do, usually the leader.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request<'a> {
     /// Append this to the log, and answer when it is applied.
@@ -18,9 +25,11 @@ pub(super) enum Request<'a> {
     AddMember(NodeId, &'a str),
     /// Remove a member.
     RemoveMember(NodeId),
+    /// Answer with the newest version of the type that the program has.
+    Version,
 }
 
-/// An entry in the log is the cluster time in milliseconds, stamped by the leader, and then this.
+/// What an entry does.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Body<'a> {
     /// Opens the session of a member's process.
@@ -29,12 +38,53 @@ pub(super) enum Body<'a> {
         /// Distinguishes this process of the member from its earlier ones.
         process: u64,
     },
-    /// Applies a command.
+    /// Applies a command, if the state has version 1.
     Call {
         stamp: Stamp,
         #[serde(borrow)]
         command: &'a [u8],
     },
+    /// Applies a command, if the state has this version.
+    VersionedCall {
+        version: u32,
+        stamp: Stamp,
+        #[serde(borrow)]
+        command: &'a [u8],
+    },
+    /// Converts the state, if it still has the version `from`, and all members are among those that were `asked`.
+    Switch { from: Option<u32>, to: u32, asked: Vec<NodeId> },
+}
+
+impl<'a> Body<'a> {
+    pub(super) fn call(version: u32, stamp: Stamp, command: &'a [u8]) -> Self {
+        if version == 1 {
+            Self::Call { stamp, command }
+        } else {
+            Self::VersionedCall { version, stamp, command }
+        }
+    }
+
+    /// The version, stamp and command of a call.
+    pub(super) fn as_call(&self) -> Option<(u32, Stamp, &'a [u8])> {
+        match *self {
+            Self::Call { stamp, command } => Some((1, stamp, command)),
+            Self::VersionedCall { version, stamp, command } => Some((version, stamp, command)),
+            Self::Open { .. } | Self::Switch { .. } => None,
+        }
+    }
+}
+
+pub(super) fn pack_entry(time_ms: u64, body: &Body<'_>) -> Result<Bytes, Reason> {
+    Ok(pack(&(time_ms, body, FORMAT))?.into())
+}
+
+/// The time, body and format of an entry; `None` if a later release has written it.
+pub(super) fn unpack_entry(entry: &[u8]) -> Option<(u64, Body<'_>, u8)> {
+    match postcard::take_from_bytes(entry).ok()? {
+        ((time_ms, body), []) => Some((time_ms, body, 1)),
+        ((time_ms, body), [FORMAT]) => Some((time_ms, body, FORMAT)),
+        _ => None,
+    }
 }
 
 /// Identifies a call.
@@ -53,13 +103,13 @@ pub(super) struct Stamp {
 /// The result of a request, for [`Node`](super::Node).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The entry was no command, or the membership was changed.
+    /// The entry was no command, or a command for another version than the state's. Or the membership was changed.
     Nothing,
     /// The session with this id is open.
     Opened(Index),
     /// The command was applied. Contains the encoded response.
     Done(Bytes),
-    /// The command was applied, but its response cannot be encoded.
+    /// The command has no response, because that cannot be encoded or `apply` panicked.
     BadResponse(String),
     /// The command was not applied now, because its session has ended.
     SessionEnded,
@@ -72,68 +122,49 @@ pub(super) fn pack(value: &impl Serialize) -> Result<Vec<u8>, Reason> {
     postcard::to_stdvec(value).map_err(|error| Reason::Encoding(error.to_string()))
 }
 
-/// Encodes a state, command or response, as it is stored and sent.
-///
-/// # Errors
-/// The type refuses to be encoded.
-pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    rmp_serde::to_vec_named(value).map_err(|error| format!("cannot encode a {}: {error}", type_name::<T>()))
-}
-
-/// Decodes a state, command or response, for example for an [`Observer`](super::Observer).
-///
-/// # Errors
-/// The bytes are of another type. The message says how to fix it.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    rmp_serde::from_slice(bytes).map_err(|error| unreadable::<T>(&error))
-}
-
-/// Says why stored bytes are no `T`, and how to fix it.
-pub(super) fn unreadable<T>(error: &rmp_serde::decode::Error) -> String {
-    format!(
-        "cannot read a {}: {error}. If the type has changed, make it read the old data, for example with \
-         `#[serde(default)]` for a new field. If other members run a newer program, update this one.",
-        type_name::<T>()
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::core::RequestError;
-
-    #[derive(Serialize)]
-    enum Old {
-        Add { name: String },
-    }
-
-    #[derive(Debug, PartialEq, Deserialize)]
-    enum New {
-        Remove,
-        Add {
-            #[serde(default)]
-            priority: u8,
-            name: String,
-        },
-    }
-
-    #[derive(Debug, Deserialize)]
-    enum Incompatible {
-        Add { _priority: u8 },
-    }
+    use crate::golden_bytes::{check, check_with};
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {
-        crate::golden_bytes::check::<Request<'_>>("machine-1-requests");
-        crate::golden_bytes::check::<Result<Reply, RequestError>>("machine-1-replies");
-        crate::golden_bytes::check::<(u64, Body<'_>)>("machine-1-entries");
+        check::<Request<'_>>("machine-2-requests");
+        check::<Result<Reply, RequestError>>("machine-1-replies");
+        check_with("machine-2-entries", |(time_ms, body)| pack_entry(time_ms, &body).unwrap().to_vec());
     }
 
+    /// Format 2 only adds variants.
     #[test]
-    fn a_type_can_get_new_variants_and_fields() {
-        let stored = encode(&Old::Add { name: "a".to_owned() }).unwrap();
-        assert_eq!(decode::<New>(&stored).unwrap(), New::Add { priority: 0, name: "a".to_owned() });
-        let error = decode::<Incompatible>(&stored).unwrap_err();
-        assert!(error.contains("missing field") && error.contains("#[serde(default)]"), "{error}");
+    fn format_1_keeps_its_meaning() {
+        #[derive(Deserialize)]
+        enum Body1<'a> {
+            Open { member: NodeId, process: u64 },
+            Call { stamp: Stamp, command: &'a [u8] },
+        }
+        #[derive(Deserialize)]
+        enum Request1<'a> {
+            Append(#[serde(borrow)] Body1<'a>),
+            AddMember(NodeId, &'a str),
+            RemoveMember(NodeId),
+        }
+        let body = |old| match old {
+            Body1::Open { member, process } => Body::Open { member, process },
+            Body1::Call { stamp, command } => Body::call(1, stamp, command),
+        };
+        check_with("machine-1-entries", |(time_ms, old): (u64, _)| {
+            let entry = pack(&(time_ms, body(old))).unwrap();
+            assert!(matches!(unpack_entry(&entry), Some((_, _, 1))));
+            entry
+        });
+        check_with("machine-1-requests", |old| {
+            let request = match old {
+                Request1::Append(old) => Request::Append(body(old)),
+                Request1::AddMember(id, address) => Request::AddMember(id, address),
+                Request1::RemoveMember(id) => Request::RemoveMember(id),
+            };
+            pack(&request).unwrap()
+        });
     }
 }

@@ -111,12 +111,7 @@ fn the_reference_of_settings_is_current() {
     let defaults = (Limits::default(), DiskLimits::new(&Limits::default(), u64::MAX));
     settings(&mut page, "`[limits]`", (limits, "Limits"), &format!("{defaults:#?}"));
     settings(&mut page, "`[tls]`", (file, "Tls"), "");
-    settings(
-        &mut page,
-        "`[tls.clients]` and `[tls.peers]`",
-        (include_str!("../../tls/mod.rs"), "TlsFiles"),
-        "",
-    );
+    settings(&mut page, "`[tls.clients]` and `[tls.peers]`", (include_str!("../../tls.rs"), "TlsFiles"), "");
     expect_page("settings.md", &page);
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::StartError;
 use super::lock::DataLock;
-use super::{formats, origin};
+use super::{formats, origin, replay};
 use crate::clock::Monotonic;
 use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
@@ -123,6 +123,7 @@ pub(super) fn open_storage<S: StateMachine>(
     }
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir) };
     restart_after_state(&mut opened)?;
+    replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     Ok(opened)
 }
 

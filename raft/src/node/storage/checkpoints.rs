@@ -56,6 +56,8 @@ pub(crate) struct Checkpoints {
     before_cut: usize,
     /// The total size of the other groups.
     given_bytes: u64,
+    /// Whether the state machine has ever reported unsaved bytes.
+    has_store: bool,
     has_cleanup: bool,
     cleanup: CleanupPace,
 }
@@ -88,6 +90,7 @@ impl Checkpoints {
             given: VecDeque::new(),
             before_cut: 0,
             given_bytes: 0,
+            has_store: false,
             has_cleanup,
             cleanup: CleanupPace { is_needed: has_cleanup, follows: false, owed_bytes: 0, ticks_left: 0 },
         }
@@ -112,6 +115,7 @@ impl Checkpoints {
     /// more than the group's size that has grown.
     pub(crate) fn applied(&mut self, unsaved_bytes: u64) -> u64 {
         let Some(bytes) = self.given.pop_front() else { panic!("applied a group that was never passed on") };
+        self.has_store |= unsaved_bytes > 0;
         let before = std::mem::replace(&mut self.reported_bytes, unsaved_bytes);
         if self.before_cut > 0 {
             self.before_cut -= 1;
@@ -135,6 +139,12 @@ impl Checkpoints {
     /// Requests a checkpoint, unless one is being written.
     pub(crate) fn request(&mut self) {
         self.requested = self.running != Some(StoreJob::Checkpoint);
+    }
+
+    /// A snapshot that ends at `last` was written. The log is kept from the last checkpoint, so a state machine that never has
+    /// unsaved bytes needs one now.
+    pub(crate) fn snapshot_taken(&mut self, last: LogId) {
+        self.requested |= !self.has_store && self.last < last && !crate::mutant!("machine-log-kept");
     }
 
     /// Counts a tick.

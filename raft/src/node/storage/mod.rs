@@ -207,7 +207,7 @@ impl<S: StateMachine> Storage<S> {
     /// the newest snapshot, so that a lost store can be rebuilt. Followers may need more, and the log keeps it while
     /// there is enough disk space.
     pub(crate) fn compact_log(&mut self, status: &Status) {
-        let Some(newest) = self.snapshots.newest() else { return };
+        let Some(newest) = self.snapshots.newest().filter(|_| !crate::mutant!("log-kept")) else { return };
         let mut through = newest.meta.last.index.min(self.checkpoint().index);
         if status.space == Space::Ample {
             through = through.min(self.snapshots.log_needed_from(status, self.limits.silent_ticks_max));
@@ -347,6 +347,7 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn snapshot_taken(&mut self, file: &SnapshotFile) -> BTreeSet<NodeId> {
         tracing::debug!(last = %file.meta.last, bytes = file.bytes, "snapshot written");
         let waiting = self.snapshots.taken(file);
+        self.checkpoints.snapshot_taken(file.meta.last);
         if self.snapshots.hand_out(file, &self.space) {
             self.machine.snapshot();
         }

@@ -1,8 +1,12 @@
 //! Chooses cipher suites by their IANA names.
 
+use rustls::crypto::CryptoProvider;
 use rustls::{SupportedCipherSuite, version};
 
-use super::provider;
+/// Unlike ring, AWS-LC has P-521 and ECDSA with SHA-512, which Go accepts.
+pub(super) fn provider() -> CryptoProvider {
+    rustls::crypto::aws_lc_rs::default_provider()
+}
 
 /// Whether `name` means this suite. Go also writes those of ChaCha20 without their hash.
 fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {

@@ -1,16 +1,4 @@
-//! TLS, with certificates from files.
-//!
-//! The files may change while a node runs: new connections use the new certificates, and accepted ones end if their
-//! certificate is revoked. If the new files are broken, the
-//! old certificates stay in use, and the log says what is wrong.
-
-mod authorities;
-mod ciphers;
-mod pem;
-mod restrictions;
-mod self_signed;
-#[cfg(test)]
-mod tests;
+//! Loads certificates, follows their files, and makes handshakes with them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,68 +16,68 @@ use rustls::pki_types::ServerName;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, ClientConfig, ServerConfig, SupportedProtocolVersion};
-use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
 use x509_parser::parse_x509_certificate;
 
-use crate::config::units::in_file;
-use authorities::{Authorities, OLD_VERSION, SHORT_KEY, has_old_version, has_short_key};
-use restrictions::{Restrictions, common_name};
-use self_signed::AnyServer;
+use crate::authorities::{Authorities, OLD_VERSION, SHORT_KEY, has_old_version, has_short_key};
+use crate::ciphers::provider;
+use crate::restrictions::{Restrictions, common_name};
+use crate::self_signed::{self, AnyServer};
+use crate::{ciphers, pem};
 
 /// How often to check whether the files have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 const KEY_KINDS: &str = "P-256, P-384, P-521, Ed25519, or RSA with at least 2048 bits";
 
+/// Why certificates cannot be used. The message names the file, and says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TlsError(pub(crate) String);
+
 /// Files in PEM format, and how they are used.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct TlsFiles {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TlsFiles {
     /// This side's certificate, followed by any intermediate certificates.
-    pub(crate) cert: Option<PathBuf>,
+    pub cert: Option<PathBuf>,
     /// The key of the certificate.
-    pub(crate) key: Option<PathBuf>,
+    pub key: Option<PathBuf>,
     /// The authorities that must have signed the certificates of the other side.
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// The certificate that this side shows when it connects, if that is not `cert`.
-    pub(crate) client_cert: Option<PathBuf>,
+    pub client_cert: Option<PathBuf>,
     /// The key of that certificate.
-    pub(crate) client_key: Option<PathBuf>,
+    pub client_key: Option<PathBuf>,
     /// The certificates of the other side that are revoked.
-    pub(crate) crl: Option<PathBuf>,
+    pub crl: Option<PathBuf>,
     /// If there are any, the other side's certificate must have one of these common names.
-    #[serde(default)]
-    pub(crate) allowed_names: Vec<String>,
+    pub allowed_names: Vec<String>,
     /// If there are any, the other side's certificate must be valid for one of these hosts.
-    #[serde(default)]
-    pub(crate) allowed_hosts: Vec<String>,
+    pub allowed_hosts: Vec<String>,
     /// If there are any, only these cipher suites are offered.
-    #[serde(default)]
-    pub(crate) cipher_suites: Vec<String>,
+    pub cipher_suites: Vec<String>,
     /// Whether to ignore the name in a client's certificate. Otherwise it is the client's user name.
-    #[serde(default, deserialize_with = "in_file::boolean")]
-    pub(crate) ignore_names: bool,
-    /// The versions of TLS that are offered: `1.2`, `1.3`, or by default `all`.
-    #[serde(default, deserialize_with = "in_file::word::<_, Versions, _>")]
-    pub(crate) versions: Versions,
+    pub ignore_names: bool,
+    /// The versions of TLS that are offered.
+    pub versions: Versions,
     /// If this is set, the node creates its own certificate, valid for this many years, and accepts any certificate of a
     /// server.
-    #[serde(skip)]
-    pub(crate) self_signed_years: Option<u32>,
+    pub self_signed_years: Option<u32>,
 }
 
 /// Versions of TLS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Versions {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Versions {
     /// 1.2 and 1.3.
     #[default]
     All,
-    #[value(name = "1.2", alias = "TLS1.2")]
+    /// Only 1.2.
     Only12,
-    #[value(name = "1.3", alias = "TLS1.3")]
+    /// Only 1.3.
     Only13,
 }
 
@@ -124,7 +112,7 @@ struct Loaded {
 }
 
 /// The current certificates for connections of clients, or for those between members.
-pub(crate) struct Credentials {
+pub struct Credentials {
     files: TlsFiles,
     loaded: RwLock<Loaded>,
     /// How often `loaded` was replaced.
@@ -132,10 +120,21 @@ pub(crate) struct Credentials {
 }
 
 impl TlsFiles {
+    /// This side's certificate and key, and the authority of the other side.
+    #[must_use]
+    pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
+        Self { cert: Some(cert.into()), key: Some(key.into()), ca: Some(ca.into()), ..Self::default() }
+    }
+
     /// Makes the certificate for these names and addresses, if the node must do that.
-    pub(crate) fn prepare(&self, hosts: BTreeSet<String>) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// The files cannot be written.
+    pub fn prepare(&self, hosts: BTreeSet<String>) -> Result<(), TlsError> {
         match (&self.cert, &self.key, self.self_signed_years) {
-            (Some(cert), Some(key), Some(years)) => self_signed::prepare(cert, key, years, hosts),
+            (Some(cert), Some(key), Some(years)) => {
+                self_signed::prepare(cert, key, years, hosts).map_err(TlsError)
+            }
             _ => Ok(()),
         }
     }
@@ -306,34 +305,39 @@ impl Identity {
     }
 }
 
-/// Unlike ring, AWS-LC has P-521 and ECDSA with SHA-512, which Go accepts.
-fn provider() -> CryptoProvider {
-    rustls::crypto::aws_lc_rs::default_provider()
-}
-
 fn name(path: &Option<PathBuf>) -> String {
     path.as_deref().unwrap_or(Path::new("")).display().to_string()
 }
 
 impl Credentials {
     /// Reads the files.
-    pub(crate) fn load(files: TlsFiles) -> Result<Arc<Self>, String> {
-        let loaded = files.load(&files.read()?)?;
+    ///
+    /// # Errors
+    /// One cannot be read, or is not usable.
+    pub fn load(files: TlsFiles) -> Result<Arc<Self>, TlsError> {
+        let loaded = files.read().and_then(|contents| files.load(&contents)).map_err(TlsError)?;
         Ok(Arc::new(Self { files, loaded: RwLock::new(loaded), renewals: AtomicU64::new(0) }))
     }
 
-    /// Reads the files again whenever they change.
-    pub(crate) async fn follow(self: Arc<Self>) {
-        let mut seen = None;
-        loop {
-            let files = self.files.clone();
-            let Ok(read) = tokio::task::spawn_blocking(move || files.read()).await else { return };
-            if seen.as_ref().is_some_and(|seen| *seen != read) {
-                self.renew(&read);
+    /// Starts a task that reads the files again whenever they change, for as long as these credentials exist.
+    pub fn follow(self: &Arc<Self>) {
+        let (credentials, files) = (Arc::downgrade(self), self.files.clone());
+        tokio::spawn(async move {
+            let mut seen = None;
+            loop {
+                let files = files.clone();
+                let Ok(read) = tokio::task::spawn_blocking(move || files.read()).await else { return };
+                match credentials.upgrade() {
+                    Some(credentials) if seen.as_ref().is_some_and(|seen| *seen != read) => {
+                        credentials.renew(&read)
+                    }
+                    Some(_) => {}
+                    None => return,
+                }
+                seen = Some(read);
+                clock::sleep(&RealClock, CHECK_INTERVAL).await;
             }
-            seen = Some(read);
-            clock::sleep(&RealClock, CHECK_INTERVAL).await;
-        }
+        });
     }
 
     fn renew(&self, read: &Result<Contents, String>) {
@@ -348,7 +352,7 @@ impl Credentials {
     }
 
     /// Accepts a connection. The handshake begins when the stream is first read.
-    pub(crate) fn accept(self: &Arc<Self>, stream: BoxStream, remote: &Remote) -> BoxStream {
+    pub fn accept(self: &Arc<Self>, stream: BoxStream, remote: &Remote) -> BoxStream {
         let renewals = self.renewals.load(Ordering::Acquire);
         let acceptor = self.loaded.read().unwrap_or_else(PoisonError::into_inner).acceptor.clone();
         match acceptor {
@@ -362,10 +366,14 @@ impl Credentials {
         }
     }
 
-    /// Makes the TLS handshake with `host`, if this side uses TLS.
-    pub(crate) async fn connect(&self, stream: BoxStream, host: &str) -> io::Result<BoxStream> {
+    /// Makes the TLS handshake with the host in `address`, if this side uses TLS.
+    ///
+    /// # Errors
+    /// One side refuses the other, or the stream breaks.
+    pub async fn connect(&self, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
         let connector = self.loaded.read().unwrap_or_else(PoisonError::into_inner).connector.clone();
         let Some(connector) = connector else { return Ok(stream) };
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(|error| io::Error::other(error.to_string()))?;
         Ok(Box::new(Opened(connector.connect(name, stream).await.map_err(explain)?)))
@@ -524,3 +532,6 @@ impl AsyncWrite for Accepted {
         ready!(self.poll_open(cx))?.poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,8 +5,7 @@ use super::*;
 
 /// A certificate and its key that OpenSSL has made for these tests.
 fn made_by_openssl(name: &str) -> TlsFiles {
-    let path =
-        |name| Some(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/certificates/{name}.pem")));
+    let path = |name| Some(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/{name}.pem")));
     TlsFiles { cert: path(name), key: path(name), ca: path("authorities"), ..TlsFiles::default() }
 }
 
@@ -121,7 +120,7 @@ async fn both_sides_learn_why_a_connection_fails() {
 
     let stranger = TlsFiles { ca: Some(authority.dir.path().join("ca")), ..Authority::new().sign("x", 4000) };
     // The files of the other authority are gone with it.
-    assert!(Credentials::load(stranger).is_err_and(|error| error.contains("cannot read")));
+    assert!(Credentials::load(stranger).is_err_and(|error| error.0.contains("cannot read")));
     let other = Authority::new();
     let stranger = TlsFiles { ca: Some(authority.dir.path().join("ca")), ..other.sign("x", 4000) };
     let (read, ..) = exchange(&server, &Credentials::load(stranger).unwrap()).await;
@@ -162,7 +161,7 @@ async fn what_is_not_supported_is_named() {
     let error = connect(&made_by_openssl("sha512"), &made_by_openssl("sha1")).await.unwrap_err();
     assert!(error.contains("sign it with SHA-256"), "{error}");
     let short = made_by_openssl("rsa1024");
-    assert!(Credentials::load(short.clone()).is_err_and(|error| error.contains("use P-256")));
+    assert!(Credentials::load(short.clone()).is_err_and(|error| error.0.contains("use P-256")));
     let contents = short.read().unwrap();
     let verifier = short.authorities(&contents.ca.unwrap(), &Arc::default()).unwrap().of_clients().unwrap();
     let chain = pem::certificates(&contents.cert.unwrap()).unwrap();
@@ -269,7 +268,9 @@ async fn a_revoked_certificate_is_refused_also_on_an_open_connection() {
         (authority.sign("alice", 4000), authority.sign("bob", 4000), authority.dir.path().join("crl"));
     let server = TlsFiles { crl: Some(crl.clone()), ..authority.sign("server", 4000) };
     std::fs::write(&crl, "junk").unwrap();
-    assert!(Credentials::load(server.clone()).is_err_and(|error| error.contains("is not a revocation list")));
+    assert!(
+        Credentials::load(server.clone()).is_err_and(|error| error.0.contains("is not a revocation list"))
+    );
     std::fs::write(&crl, authority.revoke(&["bob"]).der()).unwrap();
     assert!(connect(&server, &bob).await.unwrap_err().contains("is revoked"));
     assert!(connect(&bob, &server).await.unwrap_err().contains("is revoked"));
@@ -314,7 +315,8 @@ async fn only_listed_cipher_suites_are_used() {
         assert_eq!(connect(&other, &own).await.is_ok(), agree, "{listed}");
     }
     assert!(
-        Credentials::load(with(Versions::Only12, CBC)).is_err_and(|error| error.contains("no cipher suite"))
+        Credentials::load(with(Versions::Only12, CBC))
+            .is_err_and(|error| error.0.contains("no cipher suite"))
     );
 }
 
@@ -334,5 +336,26 @@ async fn files_work_however_they_were_saved() {
             std::fs::write(path, save(std::fs::read_to_string(path).unwrap())).unwrap();
         }
         assert_eq!(connect(&files, &files).await.as_deref(), Ok("alice"));
+    }
+}
+
+#[tokio::test]
+async fn members_accept_only_each_other() {
+    let (authority, other) = (Authority::new(), Authority::new());
+    let net = |files| crate::environment(files).map(|environment| environment.net);
+    let member = authority.sign("member", 4000);
+    assert!(
+        net(TlsFiles { ca: None, ..member.clone() }).is_err_and(|error| error.0.contains("an authority"))
+    );
+    let mut listener = net(member.clone()).unwrap().listen("127.0.0.1:0").await.unwrap();
+    let address = listener.local_address().replace("127.0.0.1", "localhost");
+    let stranger = TlsFiles { ca: member.ca.clone(), ..other.sign("stranger", 4000) };
+    for (files, is_accepted) in [(member, true), (stranger, false)] {
+        let send = async {
+            let mut stream = net(files).unwrap().connect(&address).await?;
+            stream.write_u8(7).await.and(stream.flush().await).map(|()| stream)
+        };
+        let (_stream, received) = tokio::join!(send, async { listener.accept().await?.0.read_u8().await });
+        assert_eq!(received.ok(), is_accepted.then_some(7));
     }
 }

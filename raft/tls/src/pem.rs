@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv::text::{self, BYTE_ORDER_MARK};
+use raft::text::{self, BYTE_ORDER_MARK};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use x509_parser::num_bigint::BigUint;

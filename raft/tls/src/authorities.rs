@@ -18,7 +18,7 @@ use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
-use super::provider;
+use super::ciphers::provider;
 use super::restrictions::Restrictions;
 
 /// Says of a certificate why the TLS library refuses it, and what to do.

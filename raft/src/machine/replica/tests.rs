@@ -1,0 +1,221 @@
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::*;
+use crate::core::{Configuration, NodeId, Payload, Term};
+use crate::golden_bytes::{check_text, hex};
+use crate::machine::versions::Versions;
+use crate::machine::wire::{Body, Stamp, pack, pack_entry};
+use crate::machine::{Context, Machine, Previous, encode};
+
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Sum(i64);
+
+impl Machine for Sum {
+    type Command = i64;
+    type Response = (i64, u64);
+
+    fn apply(&mut self, add: i64, context: &Context) -> (i64, u64) {
+        self.0 += add;
+        assert!(add > 0, "not a positive number: {add}");
+        (self.0, context.time().as_secs())
+    }
+}
+
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Total {
+    value: i64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Add {
+    amount: i64,
+}
+
+impl Machine for Total {
+    type Command = Add;
+    type Response = i64;
+    const VERSION: u32 = 2;
+    const SKIPS_PANICS: bool = true;
+
+    fn previous() -> Option<Previous<Self>> {
+        Some(Previous::new(|Sum(value)| Self { value }, |(value, _)| value))
+    }
+
+    fn apply(&mut self, add: Add, _: &Context) -> i64 {
+        self.value += add.amount;
+        self.value
+    }
+}
+
+const SESSION: Index = Index(1);
+
+fn new<M: Machine>() -> Replica {
+    Replica::new(Arc::new(Shared::new(Arc::new(Versions::of::<M>()))), None, None)
+}
+
+fn entry(index: u64, time_ms: u64, body: &Body<'_>) -> Entry {
+    Entry {
+        term: Term(1),
+        index: Index(index),
+        payload: Payload::Command(pack_entry(time_ms, body).unwrap()),
+    }
+}
+
+/// An entry as 0.1.0 writes it.
+fn old_entry(index: u64, time_ms: u64, body: &Body<'_>) -> Entry {
+    Entry { payload: Payload::Command(pack(&(time_ms, body)).unwrap().into()), ..entry(index, time_ms, body) }
+}
+
+fn stamp(request: u64) -> Stamp {
+    Stamp { member: NodeId(1), session: SESSION, request, ended_below: 0 }
+}
+
+fn add(index: u64, request: u64, number: i64) -> Entry {
+    entry(index, index * 1_000, &Body::call(1, stamp(request), &encode(&number).unwrap()))
+}
+
+fn switch(index: u64, from: Option<u32>) -> Entry {
+    entry(index, 0, &Body::Switch { from, to: 2, asked: vec![NodeId(1)] })
+}
+
+fn done(sum: i64, seconds: u64) -> Reply {
+    Reply::Done(encode(&(sum, seconds)).unwrap().into())
+}
+
+fn opened<M: Machine>() -> Replica {
+    let mut replica = new::<M>();
+    let open = entry(1, 0, &Body::Open { member: NodeId(1), process: 9 });
+    assert_eq!(replica.apply(&[open]).unwrap(), [Reply::Opened(SESSION)]);
+    replica
+}
+
+fn snapshot(replica: &mut Replica) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    replica.begin_snapshot().run(&mut bytes).unwrap();
+    bytes
+}
+
+fn install<M: Machine>(bytes: &[u8], last: u64) -> Result<Replica, StateMachineError> {
+    let mut replica = new::<M>();
+    replica
+        .install(&SnapshotMeta { last: LogId::new(1, last), ..SnapshotMeta::default() }, &mut &bytes[..])?;
+    Ok(replica)
+}
+
+fn sum(replica: &Replica) -> i64 {
+    replica.shared.live().state.machine.downcast::<Sum>().unwrap().0
+}
+
+#[test]
+fn the_state_and_its_hash_do_not_change() {
+    let (member, command) = (NodeId(2), encode(&5_i64).unwrap());
+    let stamp = Stamp { member, session: SESSION, request: 1, ended_below: 1 };
+    let bodies = [Body::Open { member, process: 7 }, Body::Call { stamp, command: &command }];
+    let mut replica = new::<Total>();
+    replica.apply(&[old_entry(1, 1_000, &bodies[0]), old_entry(2, 3_000, &bodies[1])]).unwrap();
+    let format_1 = snapshot(&mut replica);
+    check_text("machine-1-state", &format!("{}\n", hex(&format_1)));
+
+    let mut replica = install::<Total>(&format_1, 2).unwrap();
+    replica.apply(&[entry(3, 0, &bodies[0])]).unwrap();
+    let version_1 = snapshot(&mut replica);
+    replica.apply(&[switch(4, Some(1))]).unwrap();
+    check_text("machine-2-state", &format!("{}\n{}\n", hex(&version_1), hex(&snapshot(&mut replica))));
+}
+
+#[test]
+fn a_snapshot_contains_the_state_the_time_and_the_answers() {
+    let mut replica = opened::<Sum>();
+    let replies = replica.apply(&[add(2, 1, 5), add(3, 2, 6), add(4, 1, 5)]).unwrap();
+    assert_eq!(replies, [done(5, 2), done(11, 3), done(5, 2)]);
+    let mut bytes = Vec::new();
+    let mut job = replica.begin_snapshot();
+    replica.apply(&[add(5, 3, 100)]).unwrap();
+    job.run(&mut bytes).unwrap();
+
+    let mut copy = install::<Sum>(&bytes, 4).unwrap();
+    assert_eq!(copy.applied().last, LogId::new(1, 4));
+    assert_eq!(copy.apply(&[add(5, 2, 6), add(6, 4, 1)]).unwrap(), [done(11, 3), done(12, 6)]);
+    assert_ne!(copy.state_hashes().unwrap().at(Index(6)), replica.state_hashes().unwrap().at(Index(5)));
+}
+
+#[test]
+fn a_damaged_snapshot_or_an_unknown_entry_is_an_error() {
+    let damaged = install::<Sum>(&[255; 3], 1).err().unwrap();
+    assert!(damaged.to_string().contains("reading the snapshot"), "{damaged}");
+    let unknown = Entry { payload: Payload::Command(Bytes::from_static(b"\xff")), ..add(2, 1, 1) };
+    let error = opened::<Sum>().apply(&[unknown]).unwrap_err();
+    assert!(error.to_string().contains("newer program"), "{error}");
+}
+
+#[test]
+fn a_call_is_applied_only_by_the_version_that_it_was_encoded_for() {
+    let mut replica = opened::<Total>();
+    let replies = replica.apply(&[add(2, 1, 5), switch(3, Some(1)), add(4, 1, 5), add(5, 2, 6)]).unwrap();
+    assert_eq!(replies, [done(5, 2), Reply::Nothing, done(5, 2), Reply::Nothing]);
+    let mut replica = install::<Total>(&snapshot(&mut replica), 5).unwrap();
+    let call = entry(6, 0, &Body::call(2, stamp(3), &encode(&Add { amount: 6 }).unwrap()));
+    assert_eq!(replica.apply(&[call]).unwrap(), [Reply::Done(encode(&11).unwrap().into())]);
+
+    let error = install::<Sum>(&snapshot(&mut replica), 6).err().unwrap().to_string();
+    assert!(error.contains("needs version 2") && error.contains("cannot go back"), "{error}");
+}
+
+#[test]
+fn a_switch_has_no_effect_if_it_is_late_or_a_member_was_not_asked() {
+    let mut replica = opened::<Sum>();
+    let added = Configuration::of_voters([NodeId(1), NodeId(2)]);
+    let added = Entry { payload: Payload::Configuration(added), ..switch(4, None) };
+    replica.apply(&[add(2, 1, 5), switch(3, None), added, switch(5, Some(1))]).unwrap();
+    assert_eq!(replica.shared.version(), Some(1));
+}
+
+#[test]
+fn an_unknown_field_stops_the_node_unless_release_0_1_0_has_stored_it() {
+    #[derive(Serialize)]
+    struct Longer {
+        amount: i64,
+        factor: i64,
+    }
+    let command = encode(&Longer { amount: 2, factor: 3 }).unwrap();
+    let mut replica = opened::<Total>();
+    replica.apply(&[switch(2, None), old_entry(3, 0, &Body::call(2, stamp(1), &command))]).unwrap();
+    let error = replica.apply(&[entry(4, 0, &Body::call(2, stamp(2), &command))]).unwrap_err().to_string();
+    assert!(error.contains("no field `factor`") && error.contains("VERSION"), "{error}");
+}
+
+#[test]
+fn a_command_that_panics_is_undone_and_stops_the_node() {
+    let mut replica = opened::<Sum>();
+    replica.apply(&[add(2, 1, 5)]).unwrap();
+    snapshot(&mut replica);
+    let error = replica.apply(&[add(3, 2, 6), add(4, 3, -1)]).unwrap_err().to_string();
+    assert!(error.contains("panicked at 4") && error.contains("not a positive number: -1"), "{error}");
+    assert_eq!((replica.applied().last.index, sum(&replica)), (Index(3), 11));
+}
+
+#[test]
+fn a_skipped_command_is_not_tried_again() {
+    let mut replica = opened::<Total>();
+    let entries = [add(2, 1, 5), add(3, 2, -1), add(4, 2, -1), add(5, 3, -2), add(6, 4, 1)];
+    let replies = replica.apply(&entries).unwrap();
+    assert!(matches!(&replies[1], Reply::BadResponse(why) if why.contains("skipped")), "{replies:?}");
+    assert_eq!((&replies[2], &replies[4]), (&Reply::AnswerLost, &done(6, 6)));
+    assert_eq!(replica.shared.skipped_commands.load(Ordering::Relaxed), 2);
+}
+
+#[test]
+fn a_full_disk_is_reported_as_such() {
+    struct Full;
+    impl Write for Full {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::StorageFull.into())
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let error = opened::<Sum>().begin_snapshot().run(&mut Full).unwrap_err();
+    assert_eq!(error.source.kind(), io::ErrorKind::StorageFull);
+}

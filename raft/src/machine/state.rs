@@ -1,0 +1,273 @@
+//! The replicated state: what an entry does to it, and its encoding in snapshots.
+//!
+//! A snapshot is a MessagePack map. Format 1 has the keys `time_ms`, `hash`, `sessions` and `machine`. Format 2 begins with
+//! `format` and `version`, which 0.1.0 ignores. From version 2 of the type on, the last key is `state`, so that 0.1.0 stops.
+
+use std::io::{self, BufWriter, Write};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rmp_serde::encode::write_named;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::Context;
+use super::encoding::UnknownFields;
+use super::sessions::Sessions;
+use super::versions::{ApplyError, Instance, Versions};
+use super::wire::{Body, FORMAT, Reply, Stamp, unpack_entry};
+use crate::core::{Entry, Index, NodeId, Payload, SplitMix64};
+use crate::state_machine::Applied;
+
+const NEWER_RELEASE: &str = "it is damaged, or other members run a newer program: update this one";
+const NEEDS_VERSION: &str =
+    "the type was changed without a new `Machine::VERSION`; start the program that has written it";
+
+#[derive(Clone)]
+pub(super) struct State {
+    /// Not encoded: a snapshot's header has it.
+    pub(super) applied: Applied,
+    pub(super) time_ms: u64,
+    /// Depends on all responses so far, so that members can compare them. 0 before the first command.
+    pub(super) hash: u64,
+    /// The newest format among the applied entries.
+    format: u8,
+    sessions: Sessions,
+    pub(super) machine: Instance,
+}
+
+/// A command that was applied, in the encoding of the state's version.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct AppliedCommand {
+    /// Its position in the log.
+    pub index: u64,
+    /// Its time.
+    pub time: Duration,
+    /// The version that has applied it.
+    pub version: u32,
+    /// The command.
+    pub command: Bytes,
+    /// The response; empty if it cannot be encoded.
+    pub response: Bytes,
+}
+
+/// What an entry has done to the user's state.
+pub(super) enum Effect {
+    None,
+    Command(AppliedCommand),
+    Switch,
+}
+
+/// Why an entry cannot be applied.
+pub(super) enum Fault {
+    /// This program does not understand it. The user's state is unchanged.
+    Unsupported(String),
+    /// `apply` panicked with this message. The state is changed in part.
+    Panicked(String),
+}
+
+/// What to do with the command in an entry.
+#[derive(Clone, Copy)]
+pub(super) enum Mode<'a> {
+    Apply,
+    /// Leave it out, because `apply` has panicked with this message.
+    Skip(&'a str),
+}
+
+impl State {
+    pub(super) fn new(versions: &Versions) -> Self {
+        let (applied, sessions, machine) =
+            (Applied::default(), Sessions::default(), versions.oldest().initial());
+        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, machine }
+    }
+
+    /// The version of the type; `None` in a new cluster, which can still begin at any version.
+    pub(super) fn version(&self) -> Option<u32> {
+        (self.hash != 0).then(|| self.machine.version())
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        versions: &Versions,
+        entry: &Entry,
+        mode: Mode<'_>,
+    ) -> Result<(Reply, Effect), Fault> {
+        let outcome = match &entry.payload {
+            Payload::Noop => (Reply::Nothing, Effect::None),
+            Payload::Command(bytes) => self.execute(versions, entry.index, bytes, mode)?,
+            Payload::Configuration(configuration) => {
+                self.sessions.retain(configuration);
+                self.applied.configuration = Some(configuration.clone());
+                (Reply::Nothing, Effect::None)
+            }
+        };
+        self.applied.last = entry.log_id();
+        Ok(outcome)
+    }
+
+    fn execute(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        entry: &Bytes,
+        mode: Mode<'_>,
+    ) -> Result<(Reply, Effect), Fault> {
+        let (time_ms, body, format) =
+            unpack_entry(entry).ok_or_else(|| Fault::Unsupported(NEWER_RELEASE.to_owned()))?;
+        self.time_ms = self.time_ms.max(time_ms);
+        self.format = self.format.max(format);
+        let (version, stamp, command) = match body {
+            Body::Open { member, process } => {
+                return Ok((Reply::Opened(self.sessions.open(member, process, index)), Effect::None));
+            }
+            Body::Switch { from, to, asked } => {
+                let effect = self.switch(versions, index, (from, to), &asked).map_err(Fault::Unsupported)?;
+                return Ok((Reply::Nothing, effect));
+            }
+            Body::Call { stamp, command } => (1, stamp, command),
+            Body::VersionedCall { version, stamp, command } => (version, stamp, command),
+        };
+        if let Some(reply) = self.sessions.reply(&stamp) {
+            return Ok((reply, Effect::None));
+        }
+        // The caller translates it again, because it must know which version answers.
+        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+            return Ok((Reply::Nothing, Effect::None));
+        }
+        if self.version().is_none() {
+            versions.get(version).map_err(Fault::Unsupported)?;
+        }
+        if let Mode::Skip(panic) = mode {
+            self.answered(index, &stamp, None);
+            let reply =
+                Reply::BadResponse(format!("the command was skipped, because `apply` panicked: {panic}"));
+            return Ok((reply, Effect::None));
+        }
+        self.call(index, &stamp, entry.slice_ref(command), unknown_fields(format))
+    }
+
+    fn call(
+        &mut self,
+        index: Index,
+        stamp: &Stamp,
+        command: Bytes,
+        unknown: UnknownFields,
+    ) -> Result<(Reply, Effect), Fault> {
+        let time = Duration::from_millis(self.time_ms);
+        let (response, reply) = match self.machine.apply(&command, unknown, &Context::new(index.0, time)) {
+            Ok(response) => {
+                let response = Bytes::from(response);
+                (response.clone(), Reply::Done(response))
+            }
+            Err(ApplyError::BadResponse(error)) => (Bytes::new(), Reply::BadResponse(error)),
+            Err(ApplyError::Misfit(misfit)) => {
+                return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
+            }
+            Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
+        };
+        self.answered(index, stamp, Some(&response));
+        let version = self.machine.version();
+        Ok((reply, Effect::Command(AppliedCommand { index: index.0, time, version, command, response })))
+    }
+
+    fn answered(&mut self, index: Index, stamp: &Stamp, response: Option<&Bytes>) {
+        self.add_to_hash(index, response.map_or(b"\xc1skipped", |response| &response[..]));
+        self.sessions.keep(stamp, response);
+    }
+
+    fn add_to_hash(&mut self, index: Index, bytes: &[u8]) {
+        self.hash = bytes.chunks(8).fold(SplitMix64::derived(self.hash, index.0).next_u64(), mix);
+    }
+
+    fn switch(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        (from, to): (Option<u32>, u32),
+        asked: &[NodeId],
+    ) -> Result<Effect, String> {
+        let members = self.applied.configuration.iter().flat_map(|configuration| configuration.members());
+        if from != self.version() || from >= Some(to) || !{ members }.all(|member| asked.contains(&member)) {
+            return Ok(Effect::None);
+        }
+        self.machine = match from {
+            Some(_) => versions.upgrade(self.machine.clone(), to)?,
+            None => versions.get(to)?.initial(),
+        };
+        self.add_to_hash(index, &to.to_le_bytes());
+        Ok(Effect::Switch)
+    }
+
+    pub(super) fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        let out = &mut BufWriter::new(out);
+        let version = self.version().filter(|_| !crate::mutant!("machine-snap-version")).unwrap_or(1);
+        if self.format == 1 {
+            out.write_all(&[MAP | 4])?;
+        } else {
+            out.write_all(&[MAP | 6])?;
+            write_pair(out, "format", &self.format)?;
+            write_pair(out, "version", &version)?;
+        }
+        write_pair(out, "time_ms", &self.time_ms)?;
+        write_pair(out, "hash", &self.hash)?;
+        write_pair(out, "sessions", &self.sessions)?;
+        write_named(out, if version == 1 { "machine" } else { "state" }).map_err(disk_error)?;
+        self.machine.write_to(out).map_err(disk_error)?;
+        out.flush()
+    }
+
+    /// Decodes a snapshot.
+    pub(super) fn read(versions: &Versions, applied: Applied, bytes: &[u8]) -> Result<Self, String> {
+        let mut state = Self { applied, ..Self::new(versions) };
+        let (mut rest, mut version) = (bytes.get(1..).unwrap_or_default(), 1);
+        loop {
+            match take::<String>(&mut rest)?.as_str() {
+                "format" => state.format = take(&mut rest)?,
+                _ if state.format > FORMAT => return Err(NEWER_RELEASE.to_owned()),
+                "version" => version = take(&mut rest)?,
+                "time_ms" => state.time_ms = take(&mut rest)?,
+                "hash" => state.hash = take(&mut rest)?,
+                "sessions" => state.sessions = take(&mut rest)?,
+                "machine" | "state" => break,
+                _ => return Err(NEWER_RELEASE.to_owned()),
+            }
+        }
+        if state.version().is_some() {
+            let loaded = versions.get(version)?.load(rest, unknown_fields(state.format));
+            state.machine = loaded.map_err(|misfit| format!("{misfit}; {NEEDS_VERSION}"))?;
+        }
+        Ok(state)
+    }
+}
+
+/// The first byte of a MessagePack map, without its length.
+const MAP: u8 = 0x80;
+
+fn unknown_fields(format: u8) -> UnknownFields {
+    if format == 1 { UnknownFields::Warn } else { UnknownFields::Refuse }
+}
+
+/// Adds up to 8 bytes to a hash.
+fn mix(hash: u64, bytes: &[u8]) -> u64 {
+    let word = bytes.iter().fold(bytes.len() as u64, |word, byte| (word << 8) | u64::from(*byte));
+    SplitMix64::new(hash ^ word).next_u64()
+}
+
+fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, String> {
+    rmp_serde::from_read(rest).map_err(|error| format!("{error}; {NEWER_RELEASE}"))
+}
+
+fn write_pair(out: &mut impl Write, key: &str, value: &impl Serialize) -> io::Result<()> {
+    write_named(out, key).and_then(|()| write_named(out, value)).map_err(disk_error)
+}
+
+/// The error of the disk, or of the encoding if the disk is not the cause.
+fn disk_error(error: rmp_serde::encode::Error) -> io::Error {
+    let cause =
+        std::error::Error::source(&error).and_then(|cause| cause.source()?.downcast_ref::<io::Error>());
+    match cause {
+        Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
+        None => io::Error::other(error),
+    }
+}

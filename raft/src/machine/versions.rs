@@ -1,0 +1,314 @@
+//! The versions of a user's type, behind one interface without type parameters.
+//!
+//! A program contains its type and the [earlier ones](Previous). The state is of one of them, and that type's code applies the
+//! commands. Callers always see the newest type: their commands are translated down, and responses and states up.
+
+use std::any::{Any, type_name};
+use std::io::Write;
+use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::encoding::{Misfit, UnknownFields, decode, decode_whole, difference, encode, parse};
+use super::{Context, Machine};
+
+/// The version before the type `M`, and how to convert it: see [`Machine::previous`].
+pub struct Previous<M> {
+    versions: Versions,
+    conversion: Conversion,
+    next: PhantomData<fn() -> M>,
+}
+
+impl<M: Machine> Previous<M> {
+    /// `Old` is the type of the previous version, unchanged.
+    ///
+    /// - `state` converts its state when the cluster switches. Like `apply`, it must do the same on every member. Until the
+    ///   switch, reads see the state through it.
+    /// - `response` converts its responses, for the callers of this version before the switch.
+    ///
+    /// Commands need no function. One that both types can read without loss is valid in both versions.
+    #[must_use]
+    pub fn new<Old: Machine>(state: fn(Old) -> M, response: fn(Old::Response) -> M::Response) -> Self {
+        const { assert!(Old::VERSION < M::VERSION, "`VERSION` must be higher than that of the previous type") };
+        let conversion = Conversion {
+            state: Box::new(move |old| Instance(Box::new(state(old.into_machine())))),
+            response: Box::new(move |old| encode(&response(decode(old)?))),
+        };
+        Self { versions: Versions::of::<Old>(), conversion, next: PhantomData }
+    }
+}
+
+type ConvertResponse = dyn Fn(&[u8]) -> Result<Vec<u8>, String> + Send + Sync;
+
+/// Converts the values of one version to the next.
+struct Conversion {
+    state: Box<dyn Fn(Instance) -> Instance + Send + Sync>,
+    response: Box<ConvertResponse>,
+}
+
+/// One version of the user's type.
+pub struct Version {
+    number: u32,
+    initial: fn() -> Instance,
+    load: fn(&[u8], UnknownFields) -> Result<Instance, Misfit>,
+    reencode_command: fn(&[u8], UnknownFields) -> Result<Vec<u8>, Misfit>,
+    /// From the version before; `None` for the oldest.
+    conversion: Option<Conversion>,
+}
+
+impl Version {
+    /// Its [`Machine::VERSION`].
+    #[must_use]
+    pub fn number(&self) -> u32 {
+        self.number
+    }
+
+    /// The state of a cluster that begins at this version.
+    #[must_use]
+    pub fn initial(&self) -> Instance {
+        (self.initial)()
+    }
+
+    /// Decodes a state.
+    ///
+    /// # Errors
+    /// It is of another type.
+    pub fn load(&self, state: &[u8], unknown: UnknownFields) -> Result<Instance, Misfit> {
+        (self.load)(state, unknown)
+    }
+
+    /// The command as this version would encode it.
+    ///
+    /// # Errors
+    /// This version does not understand all of it.
+    pub fn read_command(&self, command: &[u8]) -> Result<Vec<u8>, Misfit> {
+        (self.reencode_command)(command, UnknownFields::Refuse)
+    }
+}
+
+/// All versions that a program can run.
+pub struct Versions {
+    /// Oldest first.
+    earlier: Vec<Version>,
+    newest: Version,
+    /// [`Machine::SKIPS_PANICS`] of the newest.
+    pub(super) skips_panics: bool,
+}
+
+impl Versions {
+    /// `M` and the types before it.
+    #[must_use]
+    pub fn of<M: Machine>() -> Self {
+        const { assert!(M::VERSION > 0, "versions begin at 1") };
+        let (earlier, conversion) = match M::previous() {
+            Some(Previous { versions: Self { mut earlier, newest, .. }, conversion, .. }) => {
+                earlier.push(newest);
+                (earlier, Some(conversion))
+            }
+            None => (Vec::new(), None),
+        };
+        let newest = Version {
+            number: M::VERSION,
+            initial: || Instance(Box::new(M::default())),
+            load: |state, unknown| Ok(Instance(Box::new(decode_whole::<M>(state, unknown)?))),
+            reencode_command: |command, unknown| {
+                let command: M::Command = match unknown {
+                    UnknownFields::Refuse => decode_whole(command, unknown)?,
+                    UnknownFields::Warn => decode(command).map_err(Misfit::Unreadable)?,
+                };
+                encode(&command).map_err(Misfit::Unreadable)
+            },
+            conversion,
+        };
+        Self { earlier, newest, skips_panics: M::SKIPS_PANICS }
+    }
+
+    /// The program's own type.
+    #[must_use]
+    pub fn newest(&self) -> &Version {
+        &self.newest
+    }
+
+    pub(super) fn oldest(&self) -> &Version {
+        self.earlier.first().unwrap_or(&self.newest)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Version> {
+        self.earlier.iter().chain([&self.newest])
+    }
+
+    /// The version with this number.
+    ///
+    /// # Errors
+    /// The program does not have it. The message says what to do.
+    pub fn get(&self, number: u32) -> Result<&Version, String> {
+        self.all().find(|version| version.number == number).ok_or_else(|| {
+            let advice = if number > self.newest.number {
+                "start the newer program; a member cannot go back after the switch"
+            } else {
+                "keep the type of that version, and name it in `Machine::previous`"
+            };
+            let own: Vec<String> = self.all().map(|version| version.number.to_string()).collect();
+            format!(
+                "this program has version {} of the type, but needs version {number}: {advice}",
+                own.join(" and ")
+            )
+        })
+    }
+
+    fn conversions(&self, from: u32, to: u32) -> impl Iterator<Item = &Conversion> {
+        let between = self.all().filter(move |version| from < version.number && version.number <= to);
+        between.filter_map(|version| version.conversion.as_ref())
+    }
+
+    /// Converts a state to the version `to`.
+    ///
+    /// # Errors
+    /// The program lacks one of the two versions, or the user's function panicked.
+    pub fn upgrade(&self, state: Instance, to: u32) -> Result<Instance, String> {
+        let from = state.version();
+        self.get(from).and(self.get(to))?;
+        catch(|| self.conversions(from, to).fold(state, |state, conversion| (conversion.state)(state)))
+            .map_err(|panic| format!("the conversion from version {from} to {to} panicked: {panic}"))
+    }
+
+    /// Converts a response of version `from` to the newest.
+    ///
+    /// # Errors
+    /// It cannot be decoded or encoded.
+    pub fn upgrade_response(&self, from: u32, response: &[u8]) -> Result<Vec<u8>, String> {
+        let mut conversions = self.conversions(from, self.newest.number);
+        conversions.try_fold(response.to_vec(), |response, conversion| (conversion.response)(&response))
+    }
+
+    /// Translates a command of the newest version for version `to`. Nothing is lost if the result reads as the same command
+    /// again, so a new field may be left out only while it has its default value. Bytes after the command are kept.
+    ///
+    /// # Errors
+    /// That version would not understand all of it.
+    pub(super) fn downgrade_command(&self, command: &[u8], to: u32) -> Result<Vec<u8>, String> {
+        let read = |version: &Version, command: &[u8]| {
+            (version.reencode_command)(command, UnknownFields::Warn).map_err(|error| error.to_string())
+        };
+        let mut old = read(self.get(to)?, command)?;
+        if let Some(field) = difference(command, &read(&self.newest, &old)?)
+            && !crate::mutant!("machine-field-dropped")
+        {
+            return Err(format!("it would lose {}", if field.is_empty() { "its value" } else { &field }));
+        }
+        old.extend(parse(command).map_or(&[][..], |(_, rest)| rest));
+        Ok(old)
+    }
+}
+
+/// Why a command has no response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ApplyError {
+    /// The type does not understand it. The state is unchanged.
+    Misfit(Misfit),
+    /// `apply` panicked with this message. The state may be changed in part.
+    Panicked(String),
+    /// It was applied, but its response cannot be encoded.
+    BadResponse(String),
+}
+
+/// A state of any version.
+pub struct Instance(Box<dyn AnyMachine>);
+
+trait AnyMachine: Any + Send + Sync {
+    fn number(&self) -> u32;
+    fn duplicate(&self) -> Instance;
+    fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error>;
+    fn run(
+        &mut self,
+        command: &[u8],
+        unknown: UnknownFields,
+        context: &Context,
+    ) -> Result<Vec<u8>, ApplyError>;
+}
+
+impl<M: Machine> AnyMachine for M {
+    fn number(&self) -> u32 {
+        M::VERSION
+    }
+
+    fn duplicate(&self) -> Instance {
+        Instance(Box::new(self.clone()))
+    }
+
+    fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
+        rmp_serde::encode::write_named(out, self)
+    }
+
+    fn run(
+        &mut self,
+        command: &[u8],
+        unknown: UnknownFields,
+        context: &Context,
+    ) -> Result<Vec<u8>, ApplyError> {
+        let command = decode_whole(command, unknown).map_err(ApplyError::Misfit)?;
+        let response = catch(|| self.apply(command, context)).map_err(ApplyError::Panicked)?;
+        encode(&response).map_err(ApplyError::BadResponse)
+    }
+}
+
+impl Clone for Instance {
+    fn clone(&self) -> Self {
+        self.0.duplicate()
+    }
+}
+
+impl Instance {
+    /// The version of its type.
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        self.0.number()
+    }
+
+    /// The state, if it is an `M`.
+    #[must_use]
+    pub fn downcast<M: Machine>(&self) -> Option<&M> {
+        (&*self.0 as &dyn Any).downcast_ref()
+    }
+
+    /// The state, which must be an `M`.
+    pub(super) fn as_machine<M: Machine>(&self) -> &M {
+        self.downcast().unwrap_or_else(|| panic!("the state is no {}", type_name::<M>()))
+    }
+
+    /// The state, which must be an `M`.
+    pub(super) fn into_machine<M: Machine>(self) -> M {
+        *(self.0 as Box<dyn Any>)
+            .downcast()
+            .unwrap_or_else(|_| panic!("the state is no {}", type_name::<M>()))
+    }
+
+    /// Encodes the state.
+    ///
+    /// # Errors
+    /// The type refuses, or `out` fails.
+    pub fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
+        self.0.write_to(out)
+    }
+
+    /// Applies an encoded command, and returns the encoded response.
+    ///
+    /// # Errors
+    /// See [`ApplyError`].
+    pub fn apply(
+        &mut self,
+        command: &[u8],
+        unknown: UnknownFields,
+        context: &Context,
+    ) -> Result<Vec<u8>, ApplyError> {
+        self.0.run(command, unknown, context)
+    }
+}
+
+/// Runs the user's code. The error is the message of its panic.
+fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()
+    })
+}
