@@ -6,6 +6,8 @@
 //! raftkv_sim::test!(counter::Counter, |random| random.range(1..10));
 //! ```
 //!
+//! [`upgrade_test!`] does the same while the members change from one type to the next.
+//!
 //! [`cli`] runs many simulations, each in a process of its own. A `simulation` starts a `cluster` of complete nodes in a
 //! simulated [`env`](mod@env)ironment, and runs a [`plan`]: the [`faults`] to inject, and the operations of the [`workload`].
 //! [`check`] decides whether the run was correct. If not, [`shrink`] finds a smaller one, and [`explain`] shows the cause.

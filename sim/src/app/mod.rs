@@ -24,9 +24,10 @@ use raft::core::{Index, LogId};
 use raft::node::{Environment, NodeOptions, StopReason};
 
 use self::admin::Admin;
+use crate::cluster::releases::Releases;
 use crate::context::RunContext;
 use crate::env::disk::SimDisk;
-use crate::plan::Operation;
+use crate::plan::{Operation, Plan};
 use crate::report::Failure;
 
 /// A simulated application.
@@ -47,6 +48,16 @@ pub trait App: Send + Sync + 'static {
 
     /// Whether its nodes can serve etcd's API.
     fn has_etcd_api(&self) -> bool {
+        false
+    }
+
+    /// The release on each machine at the start of a run, and how the operator changes that.
+    fn releases(&self, plan: &Plan) -> Releases {
+        if self.has_previous_release() { Releases::of(plan) } else { Releases::default() }
+    }
+
+    /// Whether a process has rightly stopped because its release is too old. The operator then upgrades it.
+    fn needs_current_release(&self, _why_stopped: &str) -> bool {
         false
     }
 }
@@ -103,6 +114,21 @@ pub trait Process: Send + Sync {
 pub trait View: Send + Sync + 'static {
     /// The last entry applied.
     fn applied(&self) -> LogId;
+
+    /// The last entry in the store, when the process has just started.
+    fn stored_at_start(&self) -> Index {
+        self.applied().index
+    }
+
+    /// Whether the process is known to be of the current release.
+    fn runs_current_release(&self) -> bool {
+        false
+    }
+
+    /// Whether the cluster has finished its upgrade without the operator.
+    fn has_upgraded_by_itself(&self) -> bool {
+        false
+    }
 
     /// The hash of the state, and the index of the last entry in it.
     fn state_hash(&self) -> (Index, u64);

@@ -35,6 +35,13 @@ pub struct Planted {
     pub found: bool,
 }
 
+impl Planted {
+    /// Whether only the runs of a [`Machine`](raft::machine::Machine) can find it, and not those of the key-value store.
+    pub fn is_of_machine(&self) -> bool {
+        self.id.starts_with("machine-")
+    }
+}
+
 /// All planted bugs: first those in the product, sorted by name, then those in the simulator.
 pub fn all() -> Vec<Planted> {
     let rows = ROWS.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("`: "));

@@ -11,7 +11,9 @@ use std::process::{Command, Stdio};
 use raft::machine::Machine;
 
 use crate::cli::program;
-use crate::machine::{Step, Test};
+#[cfg(madsim)]
+use crate::machine::program::{Program, Test};
+use crate::machine::{Check, Draw, Step};
 use crate::random::Random;
 
 /// The variable with the command to run instead of the default one, such as `replay 17`.
@@ -56,7 +58,57 @@ pub fn run<M: Machine>(
     draw: impl Fn(&mut Random, &M) -> M::Command + Send + Sync + 'static,
     check: impl Fn(&Step<'_, M>) + Send + Sync + 'static,
 ) {
-    run_here(place, Test { draw: Box::new(draw), check: Box::new(check) });
+    let (draw, check): (Draw<M>, Check<M>) = (Box::new(draw), Box::new(check));
+    #[cfg(madsim)]
+    run_here(place, Test { old: None, new: Program::new(Some(draw), check), intended: &[] });
+    #[cfg(not(madsim))]
+    drop((draw, check));
+    run_commands(place);
+}
+
+/// The arguments of [`upgrade_test!`](crate::upgrade_test).
+#[doc(hidden)]
+#[cfg_attr(not(madsim), expect(dead_code, reason = "used only in the simulation"))]
+pub struct Upgrade<Old: Machine, New: Machine> {
+    old: Draw<Old>,
+    new: Option<Draw<New>>,
+    check: Check<New>,
+    intended: &'static [&'static str],
+}
+
+impl<Old: Machine, New: Machine> Upgrade<Old, New> {
+    pub fn new(draw: impl Fn(&mut Random, &Old) -> Old::Command + Send + Sync + 'static) -> Self {
+        const { assert!(Old::VERSION <= New::VERSION, "the old type has a higher version than the new one") };
+        Self { old: Box::new(draw), new: None, check: Box::new(|_| {}), intended: &[] }
+    }
+
+    pub fn new_commands(
+        self,
+        draw: impl Fn(&mut Random, &New) -> New::Command + Send + Sync + 'static,
+    ) -> Self {
+        Self { new: Some(Box::new(draw)), ..self }
+    }
+
+    pub fn check(self, check: impl Fn(&Step<'_, New>) + Send + Sync + 'static) -> Self {
+        Self { check: Box::new(check), ..self }
+    }
+
+    pub fn intended(self, intended: &'static [&'static str]) -> Self {
+        Self { intended, ..self }
+    }
+
+    pub fn run(self, place: &Place) {
+        #[cfg(madsim)]
+        {
+            let old = Some(Program::new(Some(self.old), Box::new(|_| {})));
+            run_here(place, Test { old, new: Program::new(self.new, self.check), intended: self.intended });
+        }
+        run_commands(place);
+    }
+}
+
+/// Builds the test for the simulator, and runs it with each command.
+fn run_commands(place: &Place) {
     let program = build(place);
     for command in commands(place) {
         let mut simulation = program::command_of_test(&program, &place.function());
@@ -90,7 +142,7 @@ fn commands(place: &Place) -> Vec<Vec<OsString>> {
 
 /// Runs the command that another process of this program asks for.
 #[cfg(madsim)]
-fn run_here<M: Machine>(place: &Place, test: Test<M>) {
+fn run_here(place: &Place, test: Test) {
     let own: Vec<_> = std::env::args_os().skip_while(|argument| argument != "--").collect();
     if own.is_empty() {
         return;
@@ -101,9 +153,6 @@ fn run_here<M: Machine>(place: &Place, test: Test<M>) {
     // The test harness would print its own result.
     std::process::exit(code.into());
 }
-
-#[cfg(not(madsim))]
-fn run_here<M: Machine>(_: &Place, _: Test<M>) {}
 
 /// The test, built for the simulator.
 #[cfg(madsim)]
@@ -164,16 +213,63 @@ macro_rules! test {
     ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, $check:expr $(,)?) => {
         #[test]
         fn simulation() {
-            const PLACE: $crate::cli::test::Place = $crate::cli::test::Place {
-                package: env!("CARGO_MANIFEST_DIR"),
-                target: env!("CARGO_CRATE_NAME"),
-                module: module_path!(),
-                scratch: env!(
-                    "CARGO_TARGET_TMPDIR",
-                    "raftkv_sim::test! only works in a file below tests/"
-                ),
-            };
-            $crate::cli::test::run::<$machine>(&PLACE, |$random, $state| $command, $check);
+            $crate::cli::test::run::<$machine>(&$crate::place!(), |$random, $state| $command, $check);
+        }
+    };
+}
+
+/// Simulates the upgrade of a service from one [`Machine`] to the next, as a test.
+///
+/// ```ignore
+/// raftkv_sim::upgrade_test!(v1::Counter => v2::Counter, |random| random.range(1..10));
+/// ```
+///
+/// A hundred clusters begin with the old type. Their members restart with the new one while faults happen, and some go back.
+/// The test checks all that [`test!`](crate::test) does, and names these mistakes: an old command has another effect now, the
+/// old snapshot does not load, a field is lost. The arguments are:
+///
+/// 1. The types.
+/// 2. A closure that draws a command of the old type, as for `test!`.
+/// 3. Optionally, a closure that draws a command of the new type.
+/// 4. Optionally, `check = |step| …`, for each `machine::Step` of the new version.
+/// 5. Optionally, `intended = ["cache", "Reset"]`: the fields that the conversion may drop, and the commands that may change.
+#[macro_export]
+macro_rules! upgrade_test {
+    (
+        $old:ty => $new:ty,
+        |$old_random:pat_param $(, $old_state:pat_param)?| $old_command:expr
+        $(, |$new_random:pat_param $(, $new_state:pat_param)?| $new_command:expr)?
+        $(, check = $check:expr)?
+        $(, intended = [$($name:expr),* $(,)?])?
+        $(,)?
+    ) => {
+        #[test]
+        fn simulation() {
+            $crate::cli::test::Upgrade::<$old, $new>::new(|$old_random, _state| {
+                $(let $old_state = _state;)?
+                $old_command
+            })
+            $(.new_commands(|$new_random, _state| {
+                $(let $new_state = _state;)?
+                $new_command
+            }))?
+            $(.check($check))?
+            $(.intended(&[$($name),*]))?
+            .run(&$crate::place!());
+        }
+    };
+}
+
+/// The [`Place`] of the test that contains it.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! place {
+    () => {
+        $crate::cli::test::Place {
+            package: env!("CARGO_MANIFEST_DIR"),
+            target: env!("CARGO_CRATE_NAME"),
+            module: module_path!(),
+            scratch: env!("CARGO_TARGET_TMPDIR", "the tests of raftkv_sim only work in a file below tests/"),
         }
     };
 }

@@ -141,6 +141,12 @@ impl Machine {
         durability::recovered(image, &dir, id, *self.stored.lock()).map(FoundLog::from)
     }
 
+    /// The number of files in a folder of the data directory.
+    pub(crate) fn files_in(&self, folder: &str) -> u64 {
+        let folder = PathBuf::from(format!("/n{}/{folder}", self.node));
+        self.disk.files().iter().filter(|(path, _)| path.starts_with(&folder)).count() as u64
+    }
+
     /// Whether its log or snapshots were damaged at some time.
     pub(crate) fn is_damaged(&self) -> bool {
         !self.before_damage.is_empty()
@@ -471,7 +477,7 @@ impl Boot {
         };
         let view = running.view();
         let applied = view.applied().index;
-        *stored.lock() = applied;
+        *stored.lock() = view.stored_at_start();
         watch.ready(node, view);
         context.record(Source::Node(node), &Event::Ready { applied: applied.0 });
         let by_itself = tokio::select! {

@@ -422,6 +422,11 @@ impl Cluster {
             self.crash(node, false, Unsynced::Lost);
             return self.start_later(node, down_ns);
         }
+        if self.shared.app.needs_current_release(&reason) {
+            self.shared.context.releases.install(node, false);
+            self.crash(node, false, Unsynced::Kept);
+            return self.start(node);
+        }
         let was_removed = match ended {
             Ended::OnRequest(_) => false,
             Ended::ByItself(reason) => {

@@ -35,13 +35,22 @@ pub struct Releases {
 impl Releases {
     /// The releases at the start of a run, for an app that has two.
     pub fn of(plan: &Plan) -> Self {
+        Self::draw(plan, UPGRADED_PER_MILLE)
+    }
+
+    /// The same for an app that is upgraded in every run.
+    pub fn with_upgrade(plan: &Plan) -> Self {
+        Self::draw(plan, 1_000)
+    }
+
+    fn draw(plan: &Plan, upgraded_per_mille: u32) -> Self {
         let mut machines: Vec<u8> = (1..=plan.scenario.machines()).collect();
         let previous = Arc::new(Mutex::new(machines.iter().copied().collect()));
         let mut random = Random::stream(plan.seed, "upgrade");
         if plan.format < FORMAT_WITH_UPGRADES {
             return Self { previous, ..Self::default() };
         }
-        if !random.chance(UPGRADED_PER_MILLE) {
+        if !random.chance(upgraded_per_mille) {
             return Self::default();
         }
         random.shuffle(&mut machines);

@@ -78,7 +78,7 @@ impl Nemesis {
         cluster.machines().for_each(|node| _ = context.releases.install(node, false));
         for node in cluster.nodes() {
             // The release of a process that is still starting is not known.
-            let is_current = kv_view(cluster, node, |view| view.finish.is_some()) == Some(true);
+            let is_current = cluster.view(node).is_some_and(|view| view.runs_current_release());
             if !is_current && !context.releases.steps().is_empty() {
                 cluster.crash(node, false, Unsynced::Kept);
             }
@@ -96,6 +96,9 @@ fn kv_view<T>(cluster: &Cluster, node: u8, read: impl FnOnce(&KvView) -> T) -> O
 
 /// Asks a node to finish the upgrade. Returns whether it has.
 pub async fn finish(cluster: &Cluster, node: u8) -> bool {
+    if cluster.view(node).is_some_and(|view| view.has_upgraded_by_itself()) {
+        return true;
+    }
     let Some(requests) = kv_view(cluster, node, |view| view.finish.clone()).flatten() else { return false };
     let rules = &cluster.context().invariants;
     rules.rules().cluster_versions.attempt_began();

@@ -1,4 +1,4 @@
-//! A user's [`Machine`] as an [`App`].
+//! A user's [`Machine`](raft::machine::Machine) as an [`App`].
 
 use std::any::Any;
 use std::sync::Arc;
@@ -8,100 +8,130 @@ use madsim::task::JoinHandle;
 use parking_lot::Mutex;
 use raft::clock::BoxFuture;
 use raft::core::{Index, LogId};
-use raft::machine::{Machine, Node, Options};
+use raft::machine::raw::RawNode;
 use raft::node::StopReason;
 
-use super::Test;
-use super::encoding::encoded;
+use super::program::{Side, Test, encoded};
 use super::reference::{NodeObserver, Reference};
-use super::server::{Tested, serve};
+use super::server::{Server, serve};
 use super::workload::MachineWorkload;
 use crate::app::admin::Admin;
 use crate::app::{App, DurableStore, NoDurableStore, Process, Start, View, Workload, WorkloadSetup};
+use crate::cluster::releases::Releases;
 use crate::context::RunContext;
 use crate::explain::trace::hash;
+use crate::plan::Plan;
 
 /// Simulated runs of one type.
-pub(crate) struct MachineApp<M: Machine> {
-    test: Arc<Test<M>>,
+pub(crate) struct MachineApp {
+    test: Arc<Test>,
     /// The correct states in the one run of this process.
-    reference: Mutex<Option<Arc<Reference<M>>>>,
+    reference: Mutex<Option<Arc<Reference>>>,
 }
 
-impl<M: Machine> MachineApp<M> {
-    pub(crate) fn new(test: Test<M>) -> Self {
+impl MachineApp {
+    pub(crate) fn new(test: Test) -> Self {
         Self { test: Arc::new(test), reference: Mutex::default() }
     }
 
-    fn reference(&self, context: &RunContext) -> Arc<Reference<M>> {
+    fn reference(&self, context: &RunContext) -> Arc<Reference> {
         let mut reference = self.reference.lock();
         let new = || Arc::new(Reference::new(Arc::clone(&self.test), context));
         Arc::clone(reference.get_or_insert_with(new))
     }
 }
 
-impl<M: Machine> App for MachineApp<M> {
+impl App for MachineApp {
     fn durable_store(&self, _: &RunContext, _: u8) -> Box<dyn DurableStore> {
         Box::new(NoDurableStore)
     }
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<Box<dyn Process>, String>> {
         let Start { context, node, options, environment, .. } = start;
-        let observer = Arc::new(NodeObserver { node, reference: self.reference(&context) });
+        let reference = self.reference(&context);
+        let side = if context.releases.is_previous(node) { Side::Old } else { Side::New };
+        if side == Side::New {
+            reference.upgraded(node);
+        }
+        let versions = Arc::clone(&self.test.program(side).versions);
+        let observer = Arc::new(NodeObserver { node, reference: Arc::clone(&reference) });
         // A client waits longer than that, so that it usually gets an answer.
         let timeout = Duration::from_nanos(context.scenario.workload.timeout_ns) * 3 / 4;
         Box::pin(async move {
             let address = format!("n{node}:client");
             let listener = environment.net.listen(&address).await.map_err(|error| error.to_string())?;
-            let options = Options { raft: options, timeout };
-            let started = Node::start_with(options, environment, Some(observer));
-            let node: Node<Tested<M>> = started.await.map_err(|error| error.to_string())?;
-            let server = madsim::task::spawn(serve(node.clone(), listener));
-            Ok(Box::new(MachineProcess { node, server }) as Box<dyn Process>)
+            let started = RawNode::start(versions, options, timeout, environment, Some(observer)).await;
+            let server = Server { node: started.map_err(|error| error.to_string())?, side, reference };
+            let serving = madsim::task::spawn(serve(server.clone(), listener));
+            Ok(Box::new(MachineProcess { server, serving }) as Box<dyn Process>)
         })
+    }
+
+    fn releases(&self, plan: &Plan) -> Releases {
+        if self.test.old.is_some() { Releases::with_upgrade(plan) } else { Releases::default() }
+    }
+
+    /// The member has gone back too late, or was added after the switch.
+    fn needs_current_release(&self, why_stopped: &str) -> bool {
+        self.test.old.is_some() && why_stopped.contains("start the newer program")
     }
 
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload> {
         let reference = self.reference(&setup.context);
-        Box::new(MachineWorkload::new(Arc::clone(&self.test), reference, setup))
+        Box::new(MachineWorkload::new(reference, setup))
     }
 }
 
-struct MachineProcess<M: Machine> {
-    node: Node<Tested<M>>,
-    server: JoinHandle<()>,
+struct MachineProcess {
+    server: Server,
+    serving: JoinHandle<()>,
 }
 
-impl<M: Machine> Process for MachineProcess<M> {
+impl Process for MachineProcess {
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(MachineView(self.node.clone()))
+        Arc::new(MachineView(self.server.clone()))
     }
 
     fn stopped(&self) -> BoxFuture<'_, Arc<StopReason>> {
-        Box::pin(self.node.stopped())
+        Box::pin(self.server.node.raft().stopped())
     }
 
     fn shut_down(self: Box<Self>) -> BoxFuture<'static, Arc<StopReason>> {
         Box::pin(async move {
-            self.server.abort();
-            self.node.shutdown().await
+            self.serving.abort();
+            self.server.node.raft().shutdown().await
         })
     }
 }
 
-struct MachineView<M: Machine>(Node<Tested<M>>);
+struct MachineView(Server);
 
-impl<M: Machine> View for MachineView<M> {
+impl View for MachineView {
     fn applied(&self) -> LogId {
-        self.0.read_local(|last, _| last)
+        self.0.node.read_unconverted(|last, _| last)
+    }
+
+    fn stored_at_start(&self) -> Index {
+        Index::ZERO
+    }
+
+    fn runs_current_release(&self) -> bool {
+        self.0.side == Side::New
+    }
+
+    fn has_upgraded_by_itself(&self) -> bool {
+        let newest = self.0.reference.test.new.version();
+        self.0.node.read_unconverted(|_, state| state.is_some_and(|state| state.version() == newest))
     }
 
     fn state_hash(&self) -> (Index, u64) {
-        self.0.read_local(|last, state| (last.index, hash(&encoded(state))))
+        self.0
+            .node
+            .read_unconverted(|last, state| (last.index, state.map_or(0, |state| hash(&encoded(state)))))
     }
 
     fn raft(&self) -> &dyn Admin {
-        self.0.raft()
+        self.0.node.raft()
     }
 
     fn as_any(&self) -> &dyn Any {

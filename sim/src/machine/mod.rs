@@ -1,20 +1,33 @@
 //! Simulates clusters that replicate a user's [`Machine`].
 //!
 //! [`test!`](crate::test) turns a type and a function that draws commands into a test. Each run starts complete nodes
-//! ([`raft::machine::Node`]) and clients that call commands and read the state, while faults happen.
+//! and clients that call commands and read the state, while faults happen. [`upgrade_test!`](crate::upgrade_test) does the
+//! same with two programs: the members begin with the old one, and restart with the new one.
 //!
 //! No second model is needed: [`Machine::apply`] is a function of the state, the command and its [`Context`], so the
 //! type is its own specification. Besides the [invariants](crate::check::invariants) of consensus, each run checks that:
-//! - `apply` has the same effect on all nodes, and a snapshot loses nothing (`reference`);
+//! - `apply` has the same effect on all nodes, and a snapshot loses nothing (`reference`, `cause`);
+//! - the new program can take over from the old one after every command (`compatibility`);
+//! - the version rises only when every member has run the new program, and no command loses a field (`reference`);
 //! - every successful command is applied once, and every other one at most once;
 //! - the clients' history is linearizable (`workload`).
+//!
+//! Only `program` knows the user's types. Everything else is compiled once, with this crate.
 
 #[cfg(madsim)]
 pub(crate) mod app;
 #[cfg(madsim)]
+mod cause;
+#[cfg(madsim)]
 mod client;
 #[cfg(madsim)]
-mod encoding;
+mod compatibility;
+#[cfg(madsim)]
+mod leaves;
+#[cfg(madsim)]
+mod log;
+#[cfg(madsim)]
+pub(crate) mod program;
 #[cfg(madsim)]
 mod reference;
 #[cfg(madsim)]
@@ -41,21 +54,6 @@ pub struct Step<'a, M: Machine> {
 }
 
 /// Draws the next command of a client, which has read this state some time ago.
-type Draw<M> = dyn Fn(&mut Random, &M) -> <M as Machine>::Command + Send + Sync;
+pub(crate) type Draw<M> = Box<dyn Fn(&mut Random, &M) -> <M as Machine>::Command + Send + Sync>;
 /// Checks a command. Panics if it had a wrong effect.
-type Check<M> = dyn Fn(&Step<'_, M>) + Send + Sync;
-
-/// The user's functions: one draws commands, the other checks them.
-#[cfg_attr(not(madsim), expect(dead_code, reason = "used only in the simulation"))]
-pub(crate) struct Test<M: Machine> {
-    pub(crate) draw: Box<Draw<M>>,
-    pub(crate) check: Box<Check<M>>,
-}
-
-#[cfg(madsim)]
-impl<M: Machine> Test<M> {
-    /// The command that an operation with this number calls, if its client has last read this state.
-    fn command(&self, seed: u64, number: u32, state: &M) -> M::Command {
-        (self.draw)(&mut Random::stream(seed, &format!("operation {number}")), state)
-    }
-}
+pub(crate) type Check<M> = Box<dyn Fn(&Step<'_, M>) + Send + Sync>;

@@ -1,143 +1,197 @@
 //! The correct states: one copy of the machine that is never restarted and never leaves memory.
 //!
 //! Every command that a node applies is compared with it. If the effect differs, the type breaks one of the rules of
-//! [`Machine`], because all nodes have the same log. Then some experiments with the commands so far find out which rule
-//! it is.
+//! [`Machine`](raft::machine::Machine), because all nodes have the same log.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft::core::Index;
-use raft::machine::{Context, Machine, Observer};
+use raft::core::{Index, NodeId};
+use raft::machine::raw::{AppliedCommand, Instance, RawObserver};
+use raft::state_machine::Applied;
 
-use super::encoding::{decoded, encoded, show};
-use super::server::{Origin, Tested};
-use super::{Step, Test};
+use super::cause::cause;
+use super::compatibility::{OldStep, check_new_command};
+use super::log::{Log, Recorded, converted, state_at};
+use super::program::{Effect, Side, Test, encoded, lines};
 use crate::check::invariants::Invariants;
 use crate::context::RunContext;
 use crate::explain::trace::hash;
 use crate::report::{Failure, Witness};
 
-/// A command in the log, with its correct effect.
-#[derive(Clone)]
-pub(super) struct Recorded {
-    pub(super) origin: Origin,
-    time: Duration,
-    /// Encoded.
+/// What a node was asked to call.
+struct Called {
+    side: Side,
     command: Bytes,
-    /// Encoded.
-    pub(super) response: Bytes,
-    /// The hash of the state after it.
-    pub(super) state: u64,
+    /// The last entry in the state that the client had read before.
+    seen: u64,
 }
 
-/// All commands by their position in the log.
-pub(super) type Log = BTreeMap<u64, Recorded>;
-
-struct Known<M> {
+#[derive(Default)]
+struct Known {
     log: Log,
-    /// The state after the last of them.
-    machine: M,
+    /// The state after the log; `None` while that is empty.
+    machine: Option<Instance>,
+    /// By the number of the operation.
+    called: BTreeMap<u32, Called>,
+    places: BTreeMap<u32, u64>,
+    /// The nodes that have run the new program at some time.
+    upgraded: BTreeSet<NodeId>,
 }
 
-pub(super) struct Reference<M: Machine> {
-    test: Arc<Test<M>>,
+pub(super) struct Reference {
+    pub(super) test: Arc<Test>,
     seed: u64,
+    founders: BTreeSet<NodeId>,
     invariants: Invariants,
-    known: Mutex<Known<M>>,
+    known: Mutex<Known>,
 }
 
-/// Applies a command. Returns the encoded response.
-fn apply<M: Machine>(machine: &mut M, index: u64, step: &Recorded) -> Bytes {
-    encoded(&machine.apply(decoded(&step.command), &Context::new(index, step.time)))
-}
-
-impl<M: Machine> Reference<M> {
-    pub(super) fn new(test: Arc<Test<M>>, context: &RunContext) -> Self {
-        let known = Known { log: Log::new(), machine: M::default() };
-        let (seed, invariants) = (context.seed, context.invariants.clone());
-        Self { test, seed, invariants, known: Mutex::new(known) }
+impl Reference {
+    pub(super) fn new(test: Arc<Test>, context: &RunContext) -> Self {
+        let founders = (1..=context.scenario.nodes).map(|node| NodeId(node.into())).collect();
+        Self {
+            test,
+            seed: context.seed,
+            founders,
+            invariants: context.invariants.clone(),
+            known: Mutex::default(),
+        }
     }
 
-    /// The commands so far.
+    /// The commands and switches so far.
     pub(super) fn log(&self) -> Log {
         self.known.lock().log.clone()
     }
 
-    fn applied(&self, node: u8, context: &Context, command: &[u8], response: &[u8], after: &M) {
-        let index = context.index();
-        let (origin, command) = decoded::<(Origin, Bytes)>(command);
-        let (_, response) = decoded::<(u64, Bytes)>(response);
-        let mut known = self.known.lock();
-        if !known.log.contains_key(&index) {
-            let (time, command) = (context.time(), command.clone());
-            let mut step = Recorded { origin, time, command, response: Bytes::new(), state: 0 };
-            let before = known.machine.clone();
-            step.response = apply(&mut known.machine, index, &step);
-            step.state = hash(&encoded(&known.machine));
-            self.check(&known.log, &before, index, &step, &known.machine);
-            known.log.insert(index, step);
+    /// The position of an operation's command in the log.
+    pub(super) fn place(&self, number: u32) -> Option<u64> {
+        self.known.lock().places.get(&number).copied()
+    }
+
+    /// A node starts with the new program.
+    pub(super) fn upgraded(&self, node: u8) {
+        self.known.lock().upgraded.insert(NodeId(node.into()));
+    }
+
+    /// A node is about to call an operation's command. Returns the command followed by the operation's number, without which
+    /// equal commands could not be distinguished.
+    pub(super) fn calls(&self, number: u32, side: Side, command: Bytes, seen: u64) -> Vec<u8> {
+        if side == Side::New {
+            self.report(check_new_command(&self.test, &command));
         }
-        let step = &known.log[&index];
-        if (step.origin, &step.command, &step.response) != (origin, &command, &response)
-            || step.state != hash(&encoded(after))
-        {
-            let witness = Witness::Applied { node, index };
-            self.invariants.fail(cause::<M>(node, &known.log, index).seen_in([witness]));
+        let numbered = [&command[..], &number.to_le_bytes()].concat();
+        self.known.lock().called.insert(number, Called { side, command, seen });
+        numbered
+    }
+
+    fn report(&self, result: Result<(), Failure>) {
+        self.invariants.check(|_| result);
+    }
+
+    fn record(&self, known: &mut Known, index: u64, call: Option<(u32, AppliedCommand)>, after: Instance) {
+        let state = hash(&encoded(&after));
+        let new_view = match after.version() == self.test.new.version() {
+            true => state,
+            // `compatibility` reports an error.
+            false => self.test.new.view(Some(&after)).map_or(0, |view| hash(&encoded(&view))),
+        };
+        known.log.insert(index, Recorded { call, version: after.version(), state, new_view });
+        known.machine = Some(after);
+    }
+
+    /// The first node has applied a command.
+    fn add_command(&self, known: &mut Known, number: u32, mut applied: AppliedCommand) {
+        let program = self.test.owner(applied.version);
+        let before = known.machine.take().unwrap_or_else(|| program.initial());
+        let effect = Effect::again(before.clone(), &applied);
+        applied.response = effect.response.clone();
+        let seen_in = |failure: Failure| failure.seen_in([Witness::Operation { number }]);
+        if let Some(old) = self.test.old.as_ref().filter(|old| old.version() == applied.version) {
+            let step = OldStep { test: &self.test, old, before: &before, applied: &applied, effect: &effect };
+            self.report(step.check().map_err(seen_in));
         }
+        if let Some(called) = known.called.get(&number) {
+            self.report(self.is_as_called(called, &applied).map_err(seen_in));
+        }
+        // After a failure, the new program may not be able to read the values.
+        if applied.version == self.test.new.version() && self.invariants.broken().is_none() {
+            self.report(self.own_check(known, number, &before, &applied, &effect.after).map_err(seen_in));
+        }
+        known.places.insert(number, applied.index);
+        self.record(known, applied.index, Some((number, applied)), effect.after);
+    }
+
+    /// The command in the log means to its caller's program what the caller said.
+    fn is_as_called(&self, called: &Called, applied: &AppliedCommand) -> Result<(), Failure> {
+        let program = self.test.program(called.side);
+        let read = || program.versions.newest().read_command(&applied.command);
+        if called.command == applied.command || read().is_ok_and(|command| command == called.command) {
+            return Ok(());
+        }
+        let (called, logged) =
+            ((program.show_command)(&called.command), (program.show_command)(&applied.command));
+        let text = format!("a client called {called}, but version {} has applied {logged}", applied.version);
+        Err(Failure::new("no member ignores a field", text))
     }
 
     /// Runs the user's check.
-    fn check(&self, log: &Log, before: &M, index: u64, step: &Recorded, after: &M) {
-        let (command, response) = (decoded::<M::Command>(&step.command), decoded(&step.response));
-        let context = Context::new(index, step.time);
-        let (command, context, response) = (&command, &context, &response);
-        let checked = Step { before, command, context, response, after };
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| (self.test.check)(&checked))) {
-            let text = format!(
-                "{}{}{}",
-                message(&*panic),
-                lines([
-                    ("state before", show(before)),
-                    ("command", show(command)),
-                    ("response", show(response)),
-                    ("state after", show(after))
-                ]),
-                self.outdated(log, before, step)
-            );
-            let operation = Witness::Operation { number: step.origin.number };
-            self.invariants.fail(Failure::new("the test's own check", text).seen_in([operation]));
-        }
+    fn own_check(
+        &self,
+        known: &Known,
+        number: u32,
+        before: &Instance,
+        applied: &AppliedCommand,
+        after: &Instance,
+    ) -> Result<(), Failure> {
+        let program = &self.test.new;
+        let Err(panic) = catch_unwind(AssertUnwindSafe(|| (program.check)(before, applied, after))) else {
+            return Ok(());
+        };
+        let values = lines([
+            ("state before", (program.show_state)(before)),
+            ("command", (program.show_command)(&applied.command)),
+            ("response", (program.show_response)(&applied.response)),
+            ("state after", (program.show_state)(after)),
+        ]);
+        let outdated = self.outdated(known, number, before).unwrap_or_default();
+        Err(Failure::new("the test's own check", format!("{}{values}{outdated}", message(&*panic))))
     }
 
     /// Explains that a command was drawn for an older state than `before`, if that made a difference.
-    fn outdated(&self, log: &Log, before: &M, step: &Recorded) -> String {
-        let now = self.test.command(self.seed, step.origin.number, before);
-        if encoded(&now) == step.command {
-            return String::new();
-        }
-        let mut seen = M::default();
-        for (&index, step) in log.range(..=step.origin.seen) {
-            apply(&mut seen, index, step);
-        }
-        format!(
-            "\n    The client chose this command when it had read {}. Other commands have changed the state since \
-             then: now the client would choose {}. Let the command say what to change, or let `apply` refuse it if the \
-             state is not the one that the client has read.",
-            show(&seen),
-            show(&now)
-        )
+    fn outdated(&self, known: &Known, number: u32, before: &Instance) -> Option<String> {
+        let called = known.called.get(&number).filter(|_| self.test.old.is_none())?;
+        let [_, now] = self.test.commands(self.seed, number, [before; 2]);
+        let program = &self.test.new;
+        let seen = state_at(&self.test, &known.log, called.seen).unwrap_or_else(|| program.initial());
+        (now != called.command).then(|| {
+            format!(
+                "\n    The client chose this command when it had read {}. Other commands have changed the state since \
+                 then: now the client would choose {}. Let the command say what to change, or let `apply` refuse it if the \
+                 state is not the one that the client has read.",
+                (program.show_state)(&seen),
+                (program.show_command)(&now)
+            )
+        })
     }
-}
 
-/// One line for each value, with its name.
-fn lines<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
-    values.into_iter().map(|(name, value)| format!("\n    {:<17}{value}", format!("{name}:"))).collect()
+    /// The first node has applied a switch.
+    fn add_switch(&self, known: &mut Known, applied: &Applied, version: u32) {
+        let members = applied.configuration.as_ref().map_or_else(|| self.founders.clone(), |it| it.members());
+        let index = applied.last.index.0;
+        if let (Some(_), Some(member)) = (&known.machine, members.difference(&known.upgraded).next()) {
+            let text = format!(
+                "entry {index} switches to version {version}, but {member} has never run the new program"
+            );
+            self.invariants.fail(Failure::new("the switch waits for all members", text));
+        }
+        let after = converted(&self.test, known.machine.as_ref(), version);
+        self.record(known, index, None, after);
+    }
 }
 
 fn message(panic: &(dyn Any + Send)) -> &str {
@@ -145,99 +199,59 @@ fn message(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panicked")
 }
 
-/// The effect of a command: its encoded response, and the state after it.
-struct Effect<M> {
-    response: Bytes,
-    after: M,
-}
-
-impl<M: Machine> Effect<M> {
-    /// Applies a command to several copies of a state. Only one attempt would often miss a difference: two hash maps
-    /// with two keys have the same order half of the time.
-    fn of(index: u64, step: &Recorded, copy: impl Fn() -> M) -> [Self; 16] {
-        std::array::from_fn(|_| {
-            let mut after = copy();
-            Self { response: apply(&mut after, index, step), after }
-        })
-    }
-
-    fn is(&self, other: &Self) -> bool {
-        self.response == other.response && encoded(&self.after) == encoded(&other.after)
-    }
-
-    fn show(&self) -> String {
-        format!("response {}, then {}", show(&decoded::<M::Response>(&self.response)), show(&self.after))
-    }
-}
-
-const DETERMINISTIC: &str = "`apply` must always do the same";
-const RANDOM: &str = "applied twice to the same state, a command had two effects. Either `apply` uses random numbers: use \
-                      `context.random()`. Or it uses the order of a HashMap or HashSet: use BTreeMap or BTreeSet. Or it \
-                      changes something outside of the state, such as a static variable.";
-const ORDER: &str = "the state contains a HashMap or HashSet, whose order differs between the nodes. Use BTreeMap or \
-                     BTreeSet.";
-const CLOCK: &str = "`apply` reads a clock, or something else outside of the state, so the same command has different \
-                     effects on different nodes. Use `context.time()`.";
-const COMPLETE: &str = "a snapshot must contain the whole state";
-const FORGOTTEN: &str = "a field is missing in the snapshot: after a restart, the state is not the same as before. Look for a \
-                         field with `#[serde(skip)]`, or one that your own `Serialize` leaves out.";
-
-/// Finds out why a node differs from the reference at or before `index`.
-fn cause<M: Machine>(node: u8, log: &Log, index: u64) -> Failure {
-    let mut machine = M::default();
-    for (&index, step) in log.range(..=index) {
-        let failure = |rule: &str, why: &str, effects: [(&'static str, String); 2]| {
-            let command = show(&decoded::<M::Command>(&step.command));
-            let values = [("state", show(&machine)), ("command", command)];
-            Failure::new(rule, format!("{why}{}", lines(values.into_iter().chain(effects))))
-        };
-        let differs = |effects: &[Effect<M>]| {
-            let other = effects.iter().find(|effect| !effect.is(&effects[0]))?;
-            Some([effects[0].show(), other.show()])
-        };
-        let applied = Effect::of(index, step, || machine.clone());
-        if let Some([one, other]) = differs(&applied) {
-            return failure(DETERMINISTIC, RANDOM, [("first time", one), ("second time", other)]);
-        }
-        let saved = encoded(&machine);
-        let loaded = Effect::of(index, step, || decoded(&saved));
-        if let Some([one, other]) = differs(&loaded) {
-            return failure(DETERMINISTIC, ORDER, [("on one node", one), ("on another", other)]);
-        }
-        let [effect, ..] = applied;
-        if !effect.is(&loaded[0]) {
-            let effects = [("usually", effect.show()), ("after a restart", loaded[0].show())];
-            return failure(COMPLETE, FORGOTTEN, effects).seen_in([Witness::Snapshot { node }]);
-        }
-        if effect.response != step.response || hash(&encoded(&effect.after)) != step.state {
-            let earlier = format!("response {}", show(&decoded::<M::Response>(&step.response)));
-            return failure(DETERMINISTIC, CLOCK, [("earlier", earlier), ("now", effect.show())]);
-        }
-        machine = effect.after;
-    }
-    let text = format!(
-        "the nodes have different states at entry {index}, although `apply` always has the same effect"
-    );
-    Failure::new("state machine safety", text)
-}
-
 /// Compares one node with the reference.
-pub(super) struct NodeObserver<M: Machine> {
+pub(super) struct NodeObserver {
     pub(super) node: u8,
-    pub(super) reference: Arc<Reference<M>>,
+    pub(super) reference: Arc<Reference>,
 }
 
-impl<M: Machine> Observer<Tested<M>> for NodeObserver<M> {
-    fn applied(&self, context: &Context, command: &[u8], response: &[u8], after: &Tested<M>) {
-        self.reference.applied(self.node, context, command, response, &after.0);
+impl NodeObserver {
+    /// Compares the node's state after the entry at `index`, and that entry's command if it was just applied.
+    fn compare(&self, known: &Known, index: u64, command: Option<&AppliedCommand>, after: &Instance) {
+        let Some((_, step)) = known.log.range(..=index).next_back() else { return };
+        let is_same = |applied: &AppliedCommand| {
+            step.call
+                .as_ref()
+                .is_some_and(|(_, it)| (&it.command, &it.response) == (&applied.command, &applied.response))
+        };
+        let Reference { test, invariants, .. } = &*self.reference;
+        let witness = [Witness::Applied { node: self.node, index }];
+        if step.version != after.version() {
+            let text = format!(
+                "n{} has version {} at entry {index}, others {}",
+                self.node,
+                after.version(),
+                step.version
+            );
+            invariants.fail(Failure::new("the version is replicated", text).seen_in(witness));
+        } else if (!command.is_none_or(is_same) || step.state != hash(&encoded(after)))
+            && invariants.broken().is_none()
+        {
+            invariants.fail(cause(test, self.node, &known.log, index).seen_in(witness));
+        }
+    }
+}
+
+impl RawObserver for NodeObserver {
+    fn applied(&self, applied: &AppliedCommand, after: &Instance) {
+        let (mut known, mut applied) = (self.reference.known.lock(), applied.clone());
+        let number = applied.command.split_off(applied.command.len() - size_of::<u32>());
+        if !known.log.contains_key(&applied.index) {
+            let number = bytes::Buf::get_u32_le(&mut &number[..]);
+            self.reference.add_command(&mut known, number, applied.clone());
+        }
+        self.compare(&known, applied.index, Some(&applied), after);
     }
 
-    fn restored(&self, last: Index, after: &Tested<M>) {
-        let known = self.reference.known.lock();
-        let expected = known.log.range(..=last.0).next_back();
-        if expected.is_some_and(|(_, step)| step.state != hash(&encoded(after))) {
-            let witness = Witness::Applied { node: self.node, index: last.0 };
-            self.reference.invariants.fail(cause::<M>(self.node, &known.log, last.0).seen_in([witness]));
+    fn switched(&self, applied: &Applied, after: &Instance) {
+        let (mut known, index) = (self.reference.known.lock(), applied.last.index.0);
+        if !known.log.contains_key(&index) {
+            self.reference.add_switch(&mut known, applied, after.version());
         }
+        self.compare(&known, index, None, after);
+    }
+
+    fn restored(&self, last: Index, after: Option<&Instance>) {
+        after.into_iter().for_each(|after| self.compare(&self.reference.known.lock(), last.0, None, after));
     }
 }

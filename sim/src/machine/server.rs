@@ -1,48 +1,32 @@
 //! The port through which simulated clients reach a node. Each connection handles one request at a time.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use raft::codec::{FrameReader, encode_frame};
-use raft::core::RequestError;
-use raft::machine::{Context, Machine, Node};
+use raft::core::{Reason, RequestError};
+use raft::machine::raw::RawNode;
 use raft::net::{BoxStream, Listener};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 
-use super::encoding::{decoded, encoded};
+use super::program::{Side, encoded};
+use super::reference::Reference;
 
 /// The maximum size of a message.
 pub(super) const FRAME_BYTES_MAX: u32 = 64 << 20;
 
-/// The client's operation that a command belongs to. Without it, equal commands could not be distinguished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Origin {
-    /// The number of the operation.
-    pub(super) number: u32,
-    /// The last entry in the state that the client had read before.
-    pub(super) seen: u64,
-}
-
-/// The user's machine, with the origin of each command.
-#[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(transparent, bound = "")]
-pub(super) struct Tested<M: Machine>(pub(super) M);
-
-/// Commands and responses are encoded, so that the reference can compare them.
-impl<M: Machine> Machine for Tested<M> {
-    type Command = (Origin, Bytes);
-    /// The position in the log, and the user's response.
-    type Response = (u64, Bytes);
-
-    fn apply(&mut self, (_, command): Self::Command, context: &Context) -> Self::Response {
-        (context.index(), encoded(&self.0.apply(decoded(&command), context)))
-    }
-}
-
 /// A client's request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Applies the encoded command of an operation.
-    Call(Origin, Bytes),
+    /// Applies the command of an operation.
+    Call {
+        number: u32,
+        /// The last entry in the state that the client had read before.
+        seen: u64,
+        /// Encoded, for the old and for the new program.
+        commands: [Bytes; 2],
+    },
     /// Reads the whole state.
     Read,
 }
@@ -50,29 +34,39 @@ pub(super) enum Request {
 /// A node's answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
-    /// The encoded response to the command, or the encoded state; and its position in the log.
-    Done(u64, Bytes),
+    /// The encoded response to the command, or the encoded state; its position in the log; and the program that has encoded it.
+    Done(u64, Bytes, Side),
+    /// The command is too new for the cluster, and not done. Other nodes would say the same.
+    Refused(String),
     /// The request was not done and never will be.
     NotDone(String),
     /// The outcome is unknown.
     Unknown(String),
 }
 
+/// A node, and the program that it runs.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) node: RawNode,
+    pub(super) side: Side,
+    pub(super) reference: Arc<Reference>,
+}
+
 /// Serves clients while the process is running.
-pub(super) async fn serve<M: Machine>(node: Node<Tested<M>>, mut listener: Box<dyn Listener>) {
+pub(super) async fn serve(server: Server, mut listener: Box<dyn Listener>) {
     loop {
         if let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(connection(node.clone(), stream));
+            tokio::spawn(connection(server.clone(), stream));
         }
     }
 }
 
-async fn connection<M: Machine>(node: Node<Tested<M>>, stream: BoxStream) {
+async fn connection(server: Server, stream: BoxStream) {
     let (reading, mut writing) = tokio::io::split(stream);
     let mut frames = FrameReader::new(reading, FRAME_BYTES_MAX);
     while let Ok(Some(request)) = frames.read::<Request>().await {
         let mut frame = BytesMut::new();
-        if let Err(error) = encode_frame(&answer(&node, request).await, FRAME_BYTES_MAX, &mut frame) {
+        if let Err(error) = encode_frame(&answer(&server, request).await, FRAME_BYTES_MAX, &mut frame) {
             panic!("an answer that cannot be sent: {error}");
         }
         if writing.write_all(&frame).await.and(writing.flush().await).is_err() {
@@ -81,18 +75,17 @@ async fn connection<M: Machine>(node: Node<Tested<M>>, stream: BoxStream) {
     }
 }
 
-async fn answer<M: Machine>(node: &Node<Tested<M>>, request: Request) -> Answer {
-    let command = match request {
-        Request::Call(origin, command) => (origin, command),
-        Request::Read => {
-            return match node.read(|_| ()).await {
-                Ok(()) => node.read_local(|last, state| Answer::Done(last.index.0, encoded(state))),
-                Err(reason) => Answer::NotDone(reason.to_string()),
-            };
-        }
+async fn answer(Server { node, side, reference }: &Server, request: Request) -> Answer {
+    let Request::Call { number, seen, commands } = request else {
+        return match node.catch_up().await {
+            Ok(()) => node.read(|last, state| Answer::Done(last.index.0, encoded(state), *side)),
+            Err(reason) => Answer::NotDone(reason.to_string()),
+        };
     };
-    match node.call(command).await {
-        Ok((index, response)) => Answer::Done(index, response),
+    match node.call(&reference.calls(number, *side, commands[*side as usize].clone(), seen)).await {
+        // No command is at position 0, so the checks notice one that no node has applied.
+        Ok(response) => Answer::Done(reference.place(number).unwrap_or(0), response.into(), *side),
+        Err(RequestError::NotDone(Reason::Encoding(why))) => Answer::Refused(why),
         Err(RequestError::NotDone(reason)) => Answer::NotDone(reason.to_string()),
         Err(RequestError::Unknown(reason)) => Answer::Unknown(reason.to_string()),
     }

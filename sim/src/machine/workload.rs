@@ -1,4 +1,4 @@
-//! The clients of a user's [`Machine`], and the checks of their results.
+//! The clients of a user's [`Machine`](raft::machine::Machine), and the checks of their results.
 //!
 //! Each client runs its operations of the plan: it reads the whole state, or calls a command that the user's function
 //! draws. The [reference](super::reference) knows the correct response to each command and the correct state after it.
@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use madsim::task::JoinHandle;
 use parking_lot::Mutex;
-use raft::machine::Machine;
+use raft::machine::raw::Instance;
 
-use super::Test;
 use super::client::Client;
-use super::encoding::{decoded, encoded, show};
-use super::reference::{Log, Reference};
-use super::server::{Answer, Origin, Request};
+use super::log::Log;
+use super::program::{Side, Test, encoded};
+use super::reference::Reference;
+use super::server::{Answer, Request};
 use crate::app::{Workload, WorkloadSetup};
 use crate::env::clock::SimClock;
 use crate::explain::trace::{Event, Source, hash};
@@ -49,6 +49,8 @@ enum End {
         /// Its position in the log; for a read, the last entry that it saw.
         index: u64,
         answer: Bytes,
+        /// The program that has answered.
+        side: Side,
     },
 }
 
@@ -66,27 +68,26 @@ impl Record {
     }
 }
 
-pub(super) struct MachineWorkload<M: Machine> {
-    test: Arc<Test<M>>,
-    reference: Arc<Reference<M>>,
+pub(super) struct MachineWorkload {
+    reference: Arc<Reference>,
     setup: WorkloadSetup,
     record: Arc<Mutex<Record>>,
     next_last_number: Arc<AtomicU32>,
 }
 
 /// A running client.
-struct Worker<M: Machine> {
-    test: Arc<Test<M>>,
+struct Worker {
+    test: Arc<Test>,
     setup: WorkloadSetup,
     record: Arc<Mutex<Record>>,
     number: u16,
     client: Client,
-    /// The last state that it read, and the last entry in it.
-    seen: M,
+    /// The last state that it read, for the old and for the new program, and the last entry in it.
+    seen: [Instance; 2],
     seen_at: u64,
 }
 
-impl<M: Machine> Worker<M> {
+impl Worker {
     /// Runs `operations` until all are done or the chaos phase ends.
     async fn run(mut self, operations: Vec<Operation>) {
         let begun_ns = self.setup.context.time.now_ns();
@@ -107,9 +108,11 @@ impl<M: Machine> Worker<M> {
         let (text, request) = if reads {
             ("read".to_owned(), Request::Read)
         } else {
-            let command = self.test.command(self.setup.context.seed, number, &self.seen);
-            let origin = Origin { number, seen: self.seen_at };
-            (show(&command), Request::Call(origin, encoded(&command)))
+            let commands = self.test.commands(self.setup.context.seed, number, self.seen.each_ref());
+            let show = |side| (self.test.program(side).show_command)(&commands[side as usize]);
+            let (old, new) = (show(Side::Old), show(Side::New));
+            let text = if old == new { new } else { format!("{old} on an old member, {new} on a new one") };
+            (text, Request::Call { number, seen: self.seen_at, commands })
         };
         let source = Source::Client(self.number);
         self.setup.context.record(source, &Event::Invoke { number, operation: &text });
@@ -122,16 +125,28 @@ impl<M: Machine> Worker<M> {
         let mut record = self.record.lock();
         let at = record.tick();
         let (end, count, outcome, detail) = match answer {
-            Answer::Done(index, answer) => {
-                let detail = if reads {
-                    (self.seen_at, self.seen) = (index, decoded(&answer));
-                    format!("at {index}: {}", show(&self.seen))
+            Answer::Done(index, answer, side) => {
+                let program = self.test.program(side);
+                let shown = if reads {
+                    let state = program.load(&answer);
+                    self.seen_at = index;
+                    match side {
+                        // `compatibility` reports an error.
+                        Side::Old => {
+                            self.seen[1] =
+                                self.test.new.view(Some(&state)).unwrap_or_else(|_| self.test.new.initial())
+                        }
+                        Side::New if self.test.old.is_none() => self.seen[0] = state.clone(),
+                        Side::New => {}
+                    }
+                    self.seen[side as usize] = state;
+                    (program.show_state)(&self.seen[side as usize])
                 } else {
-                    format!("at {index}: {}", show(&decoded::<M::Response>(&answer)))
+                    (program.show_response)(&answer)
                 };
-                (End::Done { at, index, answer }, 0, "ok", detail)
+                (End::Done { at, index, answer, side }, 0, "ok", format!("at {index}: {shown}"))
             }
-            Answer::NotDone(reason) => (End::NotDone, 1, "fail", reason),
+            Answer::NotDone(reason) | Answer::Refused(reason) => (End::NotDone, 1, "fail", reason),
             // A read has no effect, so it does not matter whether it was done.
             Answer::Unknown(reason) => (End::Unknown, 2, "info", reason),
         };
@@ -145,13 +160,13 @@ impl<M: Machine> Worker<M> {
     }
 }
 
-impl<M: Machine> MachineWorkload<M> {
-    pub(super) fn new(test: Arc<Test<M>>, reference: Arc<Reference<M>>, setup: WorkloadSetup) -> Self {
+impl MachineWorkload {
+    pub(super) fn new(reference: Arc<Reference>, setup: WorkloadSetup) -> Self {
         let next_last_number = Arc::new(AtomicU32::new(LAST_NUMBERS));
-        Self { test, reference, setup, record: Arc::default(), next_last_number }
+        Self { reference, setup, record: Arc::default(), next_last_number }
     }
 
-    fn worker(&self, number: u16, stream: &str, nodes: Vec<u8>) -> Worker<M> {
+    fn worker(&self, number: u16, stream: &str, nodes: Vec<u8>) -> Worker {
         let context = &self.setup.context;
         let host = usize::from(context.scenario.machines()) + usize::from(number) - 1;
         let client = Client {
@@ -163,18 +178,18 @@ impl<M: Machine> MachineWorkload<M> {
             timeout_ns: context.scenario.workload.timeout_ns,
         };
         Worker {
-            test: Arc::clone(&self.test),
+            test: Arc::clone(&self.reference.test),
             setup: self.setup.clone(),
             record: Arc::clone(&self.record),
             number,
             client,
-            seen: M::default(),
+            seen: [Side::Old, Side::New].map(|side| self.reference.test.program(side).initial()),
             seen_at: 0,
         }
     }
 
     /// Repeats an operation with new numbers until it succeeds.
-    fn until_done(&self, mut worker: Worker<M>, reads: bool) -> JoinHandle<()> {
+    fn until_done(&self, mut worker: Worker, reads: bool) -> JoinHandle<()> {
         let numbers = Arc::clone(&self.next_last_number);
         self.setup.clients.spawn(async move {
             while !worker.perform(numbers.fetch_add(1, Ordering::Relaxed), reads).await {}
@@ -182,7 +197,7 @@ impl<M: Machine> MachineWorkload<M> {
     }
 }
 
-impl<M: Machine> Workload for MachineWorkload<M> {
+impl Workload for MachineWorkload {
     fn begin(&self, operations: BTreeMap<u16, Vec<Operation>>) -> Vec<JoinHandle<()>> {
         let nodes: Vec<u8> = (1..=self.setup.context.scenario.machines()).collect();
         let start = |(number, operations)| {
@@ -203,7 +218,7 @@ impl<M: Machine> Workload for MachineWorkload<M> {
     fn check(&self) -> Result<(), Failure> {
         let (record, log) = (self.record.lock(), self.reference.log());
         check_log(&record, &log)?;
-        check_answers::<M>(&record, &log)?;
+        check_answers(&self.reference.test, &record, &log)?;
         check_order(&record, &log)
     }
 
@@ -229,11 +244,15 @@ fn operation(number: u32) -> [Witness; 1] {
     [Witness::Operation { number }]
 }
 
+/// The position of each command, and the number of its operation.
+fn calls(log: &Log) -> impl Iterator<Item = (u64, u32)> {
+    log.iter().filter_map(|(index, step)| Some((*index, step.call.as_ref()?.0)))
+}
+
 /// No command is in the log twice, and none that failed.
 fn check_log(record: &Record, log: &Log) -> Result<(), Failure> {
     let mut places = BTreeMap::new();
-    for (index, step) in log {
-        let number = step.origin.number;
+    for (index, number) in calls(log) {
         let Some(Recorded { text, end, .. }) = record.operations.get(&number) else {
             let text = format!("#{number} is at entry {index}, but no client called it");
             return Err(Failure::new("only requested operations take effect", text));
@@ -251,15 +270,19 @@ fn check_log(record: &Record, log: &Log) -> Result<(), Failure> {
 }
 
 /// Every answer is the one that belongs to its place in the log.
-fn check_answers<M: Machine>(record: &Record, log: &Log) -> Result<(), Failure> {
-    let initial = hash(&encoded(&M::default()));
+fn check_answers(test: &Test, record: &Record, log: &Log) -> Result<(), Failure> {
     for (&number, Recorded { text, reads, end, .. }) in &record.operations {
-        let End::Done { index, answer, .. } = end else { continue };
+        let End::Done { index, answer, side, .. } = end else { continue };
+        let program = test.program(*side);
         let is_right = if *reads {
-            let seen = log.range(..=index).next_back().map_or(initial, |(_, step)| step.state);
-            hash(answer) == seen
+            let step = log.range(..=index).next_back();
+            let seen = step.map(|(_, step)| if *side == Side::New { step.new_view } else { step.state });
+            hash(answer) == seen.unwrap_or_else(|| hash(&encoded(&program.initial())))
         } else {
-            log.get(index).is_some_and(|step| step.origin.number == number && step.response == *answer)
+            log.get(index).and_then(|step| step.call.as_ref()).is_some_and(|(called, applied)| {
+                let response = program.versions.upgrade_response(applied.version, &applied.response);
+                *called == number && response.is_ok_and(|response| response == *answer)
+            })
         };
         if !is_right {
             let text = format!("#{number} {text} succeeded at entry {index}, but the log does not show that");
@@ -277,10 +300,10 @@ fn check_order(record: &Record, log: &Log) -> Result<(), Failure> {
             order.push(((index, operation.reads, operation.began), at, number));
         }
     }
-    for (&index, step) in log {
-        let Some(operation) = record.operations.get(&step.origin.number) else { continue };
+    for (index, number) in calls(log) {
+        let Some(operation) = record.operations.get(&number) else { continue };
         if matches!(operation.end, End::Unknown) {
-            order.push(((index, false, operation.began), u64::MAX, step.origin.number));
+            order.push(((index, false, operation.began), u64::MAX, number));
         }
     }
     order.sort_unstable();

@@ -163,7 +163,12 @@ impl Simulation {
     }
 
     /// Starts writes through these nodes until enough of them are in progress.
-    fn keep_writing(&self, random: &mut Random, nodes: &BTreeSet<u8>, writes: &mut Vec<JoinHandle<()>>) {
+    pub(super) fn keep_writing(
+        &self,
+        random: &mut Random,
+        nodes: &BTreeSet<u8>,
+        writes: &mut Vec<JoinHandle<()>>,
+    ) {
         writes.retain(|write| !write.is_finished());
         let members = self.members_of(nodes);
         if writes.len() < WRITES && !members.is_empty() {

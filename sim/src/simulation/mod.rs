@@ -26,7 +26,6 @@ use crate::check::coverage;
 use crate::check::invariants::Invariants;
 use crate::cli::program;
 use crate::cluster::healed_nodes;
-use crate::cluster::releases::Releases;
 use crate::cluster::{Cluster, host, storage_log};
 use crate::context::RunContext;
 use crate::env::network::Network;
@@ -38,6 +37,7 @@ use crate::random::{Random, derive};
 use crate::report::{Failure, Report};
 use crate::scenario::StoreKind;
 
+mod bounded;
 mod catch_up;
 mod damaged_snapshots;
 mod full_disks;
@@ -128,7 +128,7 @@ impl Simulation {
             network,
             invariants: Invariants::default(),
             scenario,
-            releases: if app.has_previous_release() { Releases::of(plan) } else { Releases::default() },
+            releases: app.releases(plan),
             has_etcd_api: app.has_etcd_api() && plan.format >= FORMAT_WITH_ETCD_API,
             seed: plan.seed,
             scratch,
@@ -216,6 +216,7 @@ impl Simulation {
         let read = self.workload.read_all(&healed);
         self.refuse_requests(&healed).await;
         self.wait("all keys are read", HEAL_NS_MAX, || read.is_finished()).await?;
+        self.stays_bounded(&healed).await?;
         self.phase("check");
         self.check_safety()?;
         self.workload.check()

@@ -33,6 +33,10 @@ impl View for KvView {
         self.reader.applied()
     }
 
+    fn runs_current_release(&self) -> bool {
+        self.finish.is_some()
+    }
+
     fn state_hash(&self) -> (Index, u64) {
         self.reader.state_hash()
     }

@@ -10,6 +10,7 @@ use clap::Args;
 
 use super::Ended;
 use crate::cli::planted::{self, Planted};
+use crate::cli::program;
 use crate::cli::runner::{Processes, Run, RunOptions, SeedOrPlan, child};
 use crate::explain::trace::Print;
 use crate::report::Failure;
@@ -45,6 +46,7 @@ pub fn run(arguments: &Arguments) -> Ended {
     }
     println!("| bug | runs (median) | worst | noticed by |\n|---|---|---|---|");
     bugs.retain(|bug| arguments.only.is_empty() || arguments.only.iter().any(|id| id == bug.id));
+    bugs.retain(|bug| !arguments.only.is_empty() || bug.is_of_machine() == program::is_test());
     let unexpected = bugs.iter().filter(|bug| !measure(bug, arguments)).count();
     Ok((unexpected > 0).into())
 }

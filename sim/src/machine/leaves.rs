@@ -1,0 +1,112 @@
+//! Follows the single values in a state or a response through a conversion, whose code is unknown.
+//!
+//! It changes one value and converts again. Whatever then differs in the result is where that value has gone.
+
+use std::collections::BTreeMap;
+
+use rmpv::Value;
+
+/// The numbers, strings and the like in a value, by their paths with dots. Also the length of each collection, as an array.
+pub(super) type Leaves = BTreeMap<String, Value>;
+
+pub(super) fn parse(mut bytes: &[u8]) -> Value {
+    rmpv::decode::read_value(&mut bytes).unwrap_or(Value::Nil)
+}
+
+pub(super) fn leaves(bytes: &[u8]) -> Leaves {
+    let mut leaves = Leaves::new();
+    visit(&mut parse(bytes), "", &mut |path, value| {
+        let leaf = match value {
+            Value::Array(items) => Value::Array(vec![items.len().into()]),
+            Value::Map(entries) => Value::Array(vec![entries.len().into()]),
+            leaf => leaf.clone(),
+        };
+        leaves.insert(path.to_owned(), leaf);
+    });
+    leaves
+}
+
+fn visit(value: &mut Value, path: &str, each: &mut dyn FnMut(&str, &mut Value)) {
+    each(path, value);
+    let below = |name: &dyn std::fmt::Display| {
+        if path.is_empty() { name.to_string() } else { format!("{path}.{name}") }
+    };
+    match value {
+        Value::Array(items) => {
+            items.iter_mut().enumerate().for_each(|(at, item)| visit(item, &below(&at), each))
+        }
+        Value::Map(entries) => {
+            for (key, item) in entries {
+                visit(item, &key.as_str().map_or_else(|| below(key), |name| below(&name)), each);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Other values of the same type. Several, because a conversion may round or limit them.
+fn variations(leaf: &Value) -> Vec<Value> {
+    let mut others = match leaf {
+        Value::Boolean(value) => vec![(!value).into()],
+        Value::Integer(value) => {
+            let value = value.as_i64().unwrap_or(0);
+            vec![value.wrapping_add(1).into(), 0.into(), value.wrapping_add(1 << 30).into()]
+        }
+        Value::F32(value) => vec![(value + 1000.0).into()],
+        Value::F64(value) => vec![(value + 1000.0).into()],
+        Value::String(value) => vec![format!("{}x", value.as_str().unwrap_or_default()).into(), "".into()],
+        Value::Binary(value) => vec![[value, &[1][..]].concat().into()],
+        _ => Vec::new(),
+    };
+    others.retain(|other| other != leaf);
+    others
+}
+
+/// An old value and its conversion.
+pub(super) struct Converted<'a> {
+    old: Value,
+    pub(super) old_leaves: Leaves,
+    new_leaves: Leaves,
+    /// `None` if the bytes are not valid.
+    convert: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>,
+}
+
+impl<'a> Converted<'a> {
+    pub(super) fn new(old: &[u8], convert: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Self> {
+        Some(Self { old: parse(old), old_leaves: leaves(old), new_leaves: leaves(&convert(old)?), convert })
+    }
+
+    /// The paths in the result that depend on an old leaf; `None` if the leaf cannot be varied.
+    pub(super) fn targets(&self, path: &str) -> Option<Vec<String>> {
+        let mut targets = None;
+        for variation in variations(self.old_leaves.get(path)?) {
+            let (mut varied, mut bytes) = (self.old.clone(), Vec::new());
+            visit(&mut varied, "", &mut |at, value| {
+                if at == path {
+                    *value = variation.clone();
+                }
+            });
+            rmpv::encode::write_value(&mut bytes, &varied).ok()?;
+            let Some(other) = (self.convert)(&bytes).map(|new| leaves(&new)) else { continue };
+            let differing = self
+                .new_leaves
+                .keys()
+                .chain(other.keys())
+                .filter(|at| self.new_leaves.get(*at) != other.get(*at));
+            if !targets.insert(Vec::from_iter(differing.cloned())).is_empty() {
+                break;
+            }
+        }
+        targets
+    }
+
+    /// Whether `actual` contradicts an old leaf. One target that agrees is enough, because a new field may only begin with the
+    /// value of an old one.
+    pub(super) fn contradicts(&self, path: &str, targets: Option<&[String]>, actual: &Leaves) -> bool {
+        let differs = |at: &str| self.new_leaves.get(at) != actual.get(at);
+        match targets {
+            Some(targets) => !targets.is_empty() && targets.iter().all(|at| differs(at)),
+            None => self.old_leaves.get(path) == self.new_leaves.get(path) && differs(path),
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The user's types and functions, behind encoded values.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft::machine::raw::{AppliedCommand, Instance, UnknownFields, Versions};
+use raft::machine::{Context, Machine, decode, encode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Check, Draw, Step};
+use crate::random::Random;
+
+/// Which of the two programs of a test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Side {
+    Old,
+    New,
+}
+
+type DrawEncoded = dyn Fn(&mut Random, &Instance) -> Bytes + Send + Sync;
+type CheckEncoded = dyn Fn(&Instance, &AppliedCommand, &Instance) + Send + Sync;
+
+/// A program that members can run. Its functions take the values of its newest version.
+pub(crate) struct Program {
+    pub(super) versions: Arc<Versions>,
+    draw: Option<Box<DrawEncoded>>,
+    /// Gets the states before and after a command.
+    pub(super) check: Box<CheckEncoded>,
+    pub(super) show_state: fn(&Instance) -> String,
+    pub(super) show_command: fn(&[u8]) -> String,
+    pub(super) show_response: fn(&[u8]) -> String,
+}
+
+impl Program {
+    pub(crate) fn new<M: Machine>(draw: Option<Draw<M>>, check: Check<M>) -> Self {
+        let draw = draw.map(|draw| -> Box<DrawEncoded> {
+            Box::new(move |random, state| or_panic(encode(&draw(random, &typed(state)))).into())
+        });
+        let check = move |before: &Instance, applied: &AppliedCommand, after: &Instance| {
+            check(&Step {
+                before: &*typed(before),
+                command: &or_panic(decode(&applied.command)),
+                context: &Context::new(applied.index, applied.time),
+                response: &or_panic(decode(&applied.response)),
+                after: &*typed(after),
+            });
+        };
+        Self {
+            versions: Arc::new(Versions::of::<M>()),
+            draw,
+            check: Box::new(check),
+            show_state: |state| show(&*typed::<M>(state)),
+            show_command: show_encoded::<M::Command>,
+            show_response: show_encoded::<M::Response>,
+        }
+    }
+
+    pub(super) fn version(&self) -> u32 {
+        self.versions.newest().number()
+    }
+
+    pub(super) fn initial(&self) -> Instance {
+        self.versions.newest().initial()
+    }
+
+    /// Decodes a state that this program has encoded.
+    pub(super) fn load(&self, state: &[u8]) -> Instance {
+        or_panic(self.versions.newest().load(state, UnknownFields::Refuse))
+    }
+
+    /// A state of any version as this program's readers see it. `None` is that of a new cluster.
+    pub(super) fn view(&self, state: Option<&Instance>) -> Result<Instance, String> {
+        let Some(state) = state else { return Ok(self.initial()) };
+        let loaded = self.versions.get(state.version())?.load(&encoded(state), UnknownFields::Refuse);
+        self.versions.upgrade(loaded.map_err(|misfit| misfit.to_string())?, self.version())
+    }
+}
+
+/// What a test simulates.
+pub(crate) struct Test {
+    /// The program that members begin with, in a test of an upgrade.
+    pub(crate) old: Option<Program>,
+    pub(crate) new: Program,
+    /// The names of fields that may be lost, and of commands that may change.
+    pub(crate) intended: &'static [&'static str],
+}
+
+impl Test {
+    pub(super) fn program(&self, side: Side) -> &Program {
+        self.old.as_ref().filter(|_| side == Side::Old).unwrap_or(&self.new)
+    }
+
+    /// The program that defines what this version does.
+    pub(super) fn owner(&self, version: u32) -> &Program {
+        self.old.as_ref().filter(|old| old.version() == version).unwrap_or(&self.new)
+    }
+
+    /// The command that an operation calls on the members with the old and with the new program, if its client has last read these
+    /// states from them.
+    pub(super) fn commands(&self, seed: u64, number: u32, [old, new]: [&Instance; 2]) -> [Bytes; 2] {
+        let draw = |program: &Program, state| {
+            let draw = program.draw.as_ref()?;
+            Some(draw(&mut Random::stream(seed, &format!("operation {number}")), state))
+        };
+        let old = draw(self.program(Side::Old), old).unwrap_or_default();
+        if self.old.is_none() {
+            return [old.clone(), old];
+        }
+        // The new program also gets old commands, or a mixed cluster might refuse all that it calls.
+        let kept = self.new.versions.newest().read_command(&old).ok().map(Bytes::from);
+        let is_kept = Random::stream(seed, &format!("old command {number}")).chance(400);
+        let new = kept.clone().filter(|_| is_kept).or_else(|| draw(&self.new, new)).or(kept);
+        [old.clone(), new.unwrap_or(old)]
+    }
+}
+
+pub(super) fn or_panic<T>(result: Result<T, impl std::fmt::Display>) -> T {
+    result.unwrap_or_else(|error| panic!("{error}"))
+}
+
+pub(super) fn encoded(state: &Instance) -> Bytes {
+    let mut bytes = Vec::new();
+    or_panic(state.write_to(&mut bytes));
+    bytes.into()
+}
+
+/// A state as an `M`. It may be of the other program's type for the same version.
+fn typed<M: Machine>(state: &Instance) -> Cow<'_, M> {
+    state.downcast().map_or_else(|| Cow::Owned(or_panic(decode(&encoded(state)))), Cow::Borrowed)
+}
+
+fn show_encoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> String {
+    decode::<T>(bytes).map_or_else(|error| format!("({error})"), |value| show(&value))
+}
+
+/// Shows a value in the way of `{:?}`, also if its type does not implement `Debug`.
+fn show(value: &impl Serialize) -> String {
+    const LENGTH_MAX: usize = 400;
+    let mut text = format!("{:?}", serde_fmt::to_debug(value));
+    if let Some((end, _)) = text.char_indices().nth(LENGTH_MAX) {
+        text.truncate(end);
+        text.push('…');
+    }
+    text
+}
+
+/// One line for each value, with its name.
+pub(super) fn lines<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    values.into_iter().map(|(name, value)| format!("\n    {:<17}{value}", format!("{name}:"))).collect()
+}
+
+/// The effect of a command.
+pub(super) struct Effect {
+    /// Encoded.
+    pub(super) response: Bytes,
+    pub(super) after: Instance,
+}
+
+impl Effect {
+    /// Applies a command to a state.
+    pub(super) fn of(
+        mut state: Instance,
+        applied: &AppliedCommand,
+    ) -> Result<Self, raft::machine::raw::ApplyError> {
+        let context = Context::new(applied.index, applied.time);
+        let response = state.apply(&applied.command, UnknownFields::Refuse, &context)?.into();
+        Ok(Self { response, after: state })
+    }
+
+    /// Does the same for a command that a node has applied to this state.
+    pub(super) fn again(state: Instance, applied: &AppliedCommand) -> Self {
+        Self::of(state, applied).unwrap_or_else(|error| panic!("the command at {}: {error:?}", applied.index))
+    }
+
+    pub(super) fn is(&self, other: &Self) -> bool {
+        self.response == other.response && encoded(&self.after) == encoded(&other.after)
+    }
+
+    pub(super) fn show(&self, program: &Program) -> String {
+        format!(
+            "response {}, then {}",
+            (program.show_response)(&self.response),
+            (program.show_state)(&self.after)
+        )
+    }
+}

@@ -1,0 +1,77 @@
+//! Checks that log, disk and start-up time stay bounded, however long a cluster runs (§5.1).
+//!
+//! While clients write, every member must forget any given entry: its snapshot, its checkpoint and the start of its log all
+//! pass it. A start then neither reads nor applies that entry again. And the disk must keep few files besides those in use.
+
+use std::collections::BTreeSet;
+
+use madsim::task::JoinHandle;
+use raft::core::Index;
+
+use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
+use crate::random::Random;
+use crate::report::{Failure, Witness};
+
+/// How many of 1,000 runs check this.
+const CHECKED_PER_MILLE: u32 = 300;
+/// Larger segments take too many writes to fill.
+const SEGMENT_BYTES_MAX: u64 = 8 << 10;
+/// This many entries fill every limit of such a run. After them, only slow snapshots are left to wait for.
+const ENTRIES_MAX: u64 = 1_000;
+/// Besides its live segments, a log has two for reuse, one that is being prepared, and a lock.
+const SPARE_LOG_FILES_MAX: u64 = 4;
+/// The newest snapshot, one that is being written, and one that is being received or was in use.
+const SNAPSHOT_FILES_MAX: u64 = 3;
+
+impl Simulation {
+    /// Writes until every healed member has forgotten the entries so far.
+    pub(super) async fn stays_bounded(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
+        let (mut random, scenario) = (Random::stream(self.context.seed, "bounded"), &self.context.scenario);
+        let is_quick = scenario.storage.segment_bytes <= SEGMENT_BYTES_MAX && scenario.leaders_can_last();
+        if !random.chance(CHECKED_PER_MILLE) || !is_quick {
+            return Ok(());
+        }
+        let old = self.context.invariants.rules().committed;
+        self.note(&format!("clients write until entry {old} is forgotten"));
+        let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        let mut writes = Vec::new();
+        for &node in healed {
+            while self.members_of(healed).contains(&node)
+                && let Some(excess) = self.excess(node, old).await
+            {
+                let since = self.context.invariants.rules().committed.0 - old.0;
+                if self.context.time.now_ns() >= end_ns {
+                    let text = format!("{since} entries after {old}, n{node} {excess}; {}", self.describe());
+                    return Err(Failure::new("log, disk and start stay bounded", text)
+                        .seen_in([Witness::Node { node }]));
+                }
+                self.keep_writing(&mut random, healed, &mut writes);
+                self.context.time.sleep(if since < ENTRIES_MAX { WATCH_NS } else { SECOND / 2 }).await;
+                self.check_safety()?;
+            }
+        }
+        writes.iter().for_each(JoinHandle::abort);
+        Ok(())
+    }
+
+    /// What a node still keeps, although it should have forgotten the entry `old`.
+    async fn excess(&self, node: u8, old: Index) -> Option<String> {
+        let status = match self.cluster.view(node) {
+            Some(view) => self.answer(SECOND, view.raft().status()).await.flatten(),
+            None => None,
+        };
+        let Some(status) = status else { return Some("does not answer".to_owned()) };
+        let snapshot = status.snapshot.unwrap_or_default().0;
+        let files = |folder| self.cluster.machine(node).files_in(folder);
+        if snapshot.index.min(status.checkpoint.index) < old {
+            Some(format!("has its snapshot at {snapshot} and its checkpoint at {}", status.checkpoint))
+        } else if status.core.prev.index < old {
+            Some(format!("still has {} bytes of log, from {} on", status.wal_bytes, status.core.prev))
+        } else if files("logs") > status.wal_segments + SPARE_LOG_FILES_MAX {
+            Some(format!("has {} files for {} segments of the log", files("logs"), status.wal_segments))
+        } else {
+            (files("snapshots") > SNAPSHOT_FILES_MAX)
+                .then(|| format!("has {} snapshot files", files("snapshots")))
+        }
+    }
+}
