@@ -1,19 +1,18 @@
 //! Follows `docs/tutorial.md`, word for word: makes a crate outside of this repository, runs three nodes, simulates
-//! them, and repeats and shrinks a failure. Then checks that the simulator explains other mistakes (`planted.rs`).
+//! them, and repeats and shrinks a failure. Then checks that the simulator explains other mistakes (`planted.rs`),
+//! and follows `docs/tutorial-upgrade.md`.
 #![cfg(not(madsim))]
 
+mod outside;
 #[path = "../../../raft/tests/common/ports.rs"]
 mod ports;
 
-use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use outside::{Crate, Process};
 
-const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
+const TUTORIAL: &str =
+    concat!(include_str!("../../../docs/tutorial.md"), include_str!("../../../docs/tutorial-upgrade.md"));
+const FIRST_FAILURE: &str = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages'";
 const PLANTED: &str = include_str!("planted.rs");
-
-/// As in this repository, so that its compiled dependencies can be used.
-const PROFILE: &str = "[profile.dev]\ndebug = 'line-tables-only'\n[profile.dev.package.'*']\ndebug = false\n";
 
 /// The code blocks of the tutorial, each with the file that was last named before it.
 fn blocks() -> Vec<(&'static str, String)> {
@@ -46,133 +45,43 @@ fn command(start: &str) -> &'static str {
         .unwrap_or_else(|| panic!("the tutorial has no command {start}"))
 }
 
-struct Crate {
-    dir: tempfile::TempDir,
-    target: PathBuf,
+/// Makes the crate of the tutorial.
+fn counter() -> Crate {
+    let counter = Crate::new(command("cargo new").trim_start_matches("cargo new "));
+    let manifest = std::fs::read_to_string(counter.path("Cargo.toml")).unwrap();
+    counter.write("Cargo.toml", &manifest.replace("[dependencies]\n", &block("Cargo.toml", "raft")));
+    for file in ["src/lib.rs", "tests/simulation.rs"] {
+        counter.write(file, &block(file, "use "));
+    }
+    counter
 }
 
-impl Crate {
-    /// Makes the crate of the tutorial. It shares this repository's target directory and lock file, so that less needs
-    /// to be compiled and nothing is downloaded.
-    fn new() -> Self {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().to_owned();
-        let this = Self { dir: tempfile::tempdir().unwrap(), target };
-        let made = this.command(command("cargo new")).current_dir(this.dir.path()).status().unwrap();
-        assert!(made.success());
-        std::fs::copy(repository.join("Cargo.lock"), this.path("Cargo.lock")).unwrap();
-        this.write(".cargo/config.toml", PROFILE);
-        let manifest = std::fs::read_to_string(this.path("Cargo.toml")).unwrap();
-        let dependencies =
-            block("Cargo.toml", "raft").replace("../raftkv", &repository.display().to_string());
-        this.write("Cargo.toml", &manifest.replace("[dependencies]\n", &dependencies));
-        for file in ["src/lib.rs", "src/main.rs", "tests/simulation.rs"] {
-            this.write(file, &block(file, "use "));
-        }
-        this
-    }
-
-    fn path(&self, file: &str) -> PathBuf {
-        self.dir.path().join("counter").join(file)
-    }
-
-    fn write(&self, file: &str, text: &str) {
-        std::fs::create_dir_all(self.path(file).parent().unwrap()).unwrap();
-        std::fs::write(self.path(file), text).unwrap();
-    }
-
-    /// Runs a command in the crate's directory, as a user types it.
-    fn command(&self, line: &str) -> Command {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", line]).current_dir(self.path(""));
-        shell.env("CARGO_TARGET_DIR", &self.target).env("CARGO_NET_OFFLINE", "true");
-        // Set by the cargo that runs this test.
-        shell.env_remove("CARGO").env_remove("RUST_BACKTRACE");
-        shell
-    }
-
-    /// Runs a command. Returns whether it succeeded, and its output.
-    fn shell(&self, line: &str) -> (bool, String) {
-        println!("$ {line}");
-        let output = self.command(line).output().unwrap();
-        let text = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-        println!("{}", text.concat());
-        (output.status.success(), text.concat())
-    }
-
-    /// Runs a simulation that must fail. Returns the seed of the failing run, and the command to repeat it.
-    #[track_caller]
-    fn fails(&self, line: &str, causes: &[&str]) -> (String, String) {
-        let (passed, text) = self.shell(line);
-        assert!(!passed, "the simulation missed the mistake");
-        let (_, failure) = text.split_once("FAILED ").expect("a failed run");
-        for cause in causes {
-            assert!(failure.contains(cause), "the message does not say: {cause}");
-        }
-        let (seed, _) = failure.split_once(':').unwrap();
-        let replay =
-            failure.lines().find(|line| line.contains("RAFTKV_SIM=")).expect("a command to repeat the run");
-        (seed.to_owned(), replay.trim().to_owned())
-    }
+/// Writes `src/main.rs` from the block that contains `text`. The ports of the tutorial may be in use.
+fn write_main(tutorial: &Crate, text: &str, ports: [u16; 3]) {
+    let with_port =
+        |main: String, (id, port)| main.replace(&format!("127.0.0.1:700{id}"), &format!("127.0.0.1:{port}"));
+    tutorial.write("src/main.rs", &(1..).zip(ports).fold(block("src/main.rs", text), with_port));
 }
 
-/// A running node of the tutorial.
-struct Node {
-    process: Child,
-    input: ChildStdin,
-    output: BufReader<ChildStdout>,
-}
-
-impl Node {
-    /// Starts node `id`. cargo replaces itself by the program, so killing it kills the node.
-    fn start(tutorial: &Crate, id: usize) -> Self {
-        let mut command = tutorial.command(&format!("exec cargo run --quiet {id}"));
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
-        Self { process, input, output: BufReader::new(output) }
-    }
-
-    fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.output.read_line(&mut line).unwrap();
-        line.trim().to_owned()
-    }
-
-    fn add(&mut self, number: i64) -> String {
-        writeln!(self.input, "{number}").unwrap();
-        self.line()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // Fails only if it has ended.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+fn start(tutorial: &Crate, id: usize) -> Process {
+    tutorial.spawn(&format!("cargo run --quiet {id}"))
 }
 
 /// Three nodes on loopback survive the death of one, which returns later.
-fn run_three_nodes(tutorial: &Crate) {
-    // The ports of the tutorial may be in use.
-    let mut main = block("src/main.rs", "use ");
-    for id in 1..=3 {
-        main = main.replace(&format!("127.0.0.1:700{id}"), &format!("127.0.0.1:{}", ports::free_port()));
-    }
-    tutorial.write("src/main.rs", &main);
-    let (built, _) = tutorial.shell("cargo build");
-    assert!(built);
+fn run_three_nodes(tutorial: &Crate, ports: [u16; 3]) {
+    write_main(tutorial, "use ", ports);
+    assert!(tutorial.shell("cargo build").0);
 
-    let mut nodes = [1, 2, 3].map(|id| Node::start(tutorial, id));
+    let mut nodes = [1, 2, 3].map(|id| start(tutorial, id));
     for node in &mut nodes {
         assert_eq!(node.line(), "the counter is 0");
     }
-    assert_eq!(nodes[0].add(5), "5");
+    assert_eq!(nodes[0].ask("5"), "5");
     let [first, mut second, mut third] = nodes;
     drop(first);
-    assert_eq!(second.add(6), "11");
-    assert_eq!(third.add(7), "18");
-    assert_eq!(Node::start(tutorial, 1).line(), "the counter is 18");
+    assert_eq!(second.ask("6"), "11");
+    assert_eq!(third.ask("7"), "18");
+    assert_eq!(start(tutorial, 1).line(), "the counter is 18");
 }
 
 /// The bug of the tutorial: a field that is not in the snapshot. Uses all commands for a failing run.
@@ -202,10 +111,61 @@ fn find_the_forgotten_field(tutorial: &Crate) {
     assert!(text.contains("\n1 runs: 1 passed"), "the plan from `shrink` was not run");
 }
 
+/// The second page: simulates a change of the type and its mistakes, and then makes it on the nodes of the first page.
+fn change_the_type(tutorial: &Crate, ports: [u16; 3]) {
+    tutorial.write("src/lib.rs", &block("src/lib.rs", "use "));
+    for start in ["cargo build &&", "mv src/lib.rs"] {
+        assert!(tutorial.shell(&command(start).replace("target/", "\"$CARGO_TARGET_DIR\"/")).0);
+    }
+    let right = block("src/lib.rs", "Previous");
+    tutorial.write("src/lib.rs", &right);
+    write_main(tutorial, "Command::Set", ports);
+    tutorial.write("tests/upgrade.rs", &block("tests/upgrade.rs", "upgrade_test!"));
+    let (passed, text) = tutorial.shell(command("cargo test --test upgrade"));
+    assert!(passed && text.contains("100 runs: 100 passed, 0 failed"));
+
+    let declaration = &right[right.find("    const VERSION").unwrap()..right.find("    fn apply").unwrap()];
+    for (part, wrong, causes) in [
+        (
+            "self.value += add",
+            "self.value += add.abs()",
+            ["an old command has another effect now", "`value` differs"],
+        ),
+        (
+            "Self { value: old.value, peak: old.value }",
+            "Self::default()",
+            ["a field is lost", "ignores `value`"],
+        ),
+        (declaration, "", ["the old snapshot does not load", "missing field `peak`"]),
+    ] {
+        assert!(right.contains(part) && causes.iter().chain([&wrong]).all(|text| TUTORIAL.contains(text)));
+        tutorial.write("src/lib.rs", &right.replace(part, wrong));
+        tutorial.fails(&format!("{FIRST_FAILURE} cargo test --test upgrade"), &causes);
+    }
+    tutorial.write("src/lib.rs", &right);
+    assert!(tutorial.shell("cargo build").0);
+
+    let mut nodes = Vec::from([1, 2, 3].map(|id| tutorial.spawn(&format!("./counter-v1 {id}"))));
+    nodes.iter_mut().for_each(|node| assert_eq!(node.line(), "the counter is 18"));
+    for id in 1..=3 {
+        nodes.remove(0);
+        nodes.push(start(tutorial, id));
+        assert_eq!(nodes[2].line(), format!("the counter is {0}, and its peak {0}", 17 + id));
+        if id < 3 {
+            assert_eq!(nodes[2].ask("1"), (18 + id).to_string());
+            let refused = nodes[2].ask("=0");
+            assert!(refused.starts_with("not done") && TUTORIAL.contains(&refused[..50]), "{refused}");
+        }
+    }
+    assert!((0..10_000).any(|_| nodes[2].ask("=0") == "0"), "the cluster does not switch");
+    nodes.remove(0);
+    assert_eq!(start(tutorial, 1).line(), "the counter is 0, and its peak 20");
+}
+
 #[test]
 fn the_tutorial_works_and_mistakes_are_explained() {
-    let tutorial = Crate::new();
-    run_three_nodes(&tutorial);
+    let (tutorial, ports) = (counter(), [(); 3].map(|()| ports::free_port()));
+    run_three_nodes(&tutorial, ports);
 
     let (passed, text) = tutorial.shell(command("cargo test"));
     assert!(passed && text.contains("100 runs: 100 passed, 0 failed"));
@@ -221,8 +181,9 @@ fn the_tutorial_works_and_mistakes_are_explained() {
         ("planted random_number::simulation", ["`apply` uses random numbers", "use `context.random()`"]),
         ("planted panic::simulation", ["`apply` panicked", "the account is overdrawn"]),
     ] {
-        let run = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages'";
-        let (_, replay) = tutorial.fails(&format!("{run} cargo test --test {test}"), &causes);
+        let (_, replay) = tutorial.fails(&format!("{FIRST_FAILURE} cargo test --test {test}"), &causes);
         assert!(replay.ends_with(&format!("cargo test --test {test}")), "{replay}");
     }
+
+    change_the_type(&tutorial, ports);
 }
