@@ -24,6 +24,8 @@ pub struct RunContext {
     pub releases: Releases,
     /// Whether the nodes serve etcd's API. In old plans they do not.
     pub has_etcd_api: bool,
+    /// Whether the plan steps, freezes or speeds up any clock.
+    pub has_clock_faults: bool,
     /// The seed of all random streams.
     pub seed: u64,
     /// A directory in memory for stores that need a real one.

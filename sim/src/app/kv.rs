@@ -29,6 +29,7 @@ use crate::plan::{Operation, OperationKind};
 use crate::report::Failure;
 use crate::scenario;
 use crate::workload::client::{SimClient, connect};
+use crate::workload::etcd_api::{self, EtcdClients};
 use crate::workload::group::ClientGroup;
 use crate::workload::grpc;
 use crate::workload::ledger::Ledger;
@@ -79,6 +80,7 @@ impl App for KvApp {
         server.limits = ServerLimits { proposals_max: 64, watch_bytes_max, ..ServerLimits::default() };
         server.shutdown_timeout = Duration::from_millis(500);
         server.front_end = context.has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
+        server.auto_compaction = etcd_api::auto_compaction(&context);
         let setup = NodeSetup { raft: options, kv, server };
         Box::pin(async move {
             let running = start_release(&context, node, is_store_damaged, setup, environment).await;
@@ -94,8 +96,10 @@ impl App for KvApp {
 
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload> {
         let (recorder, ledger, last_step) = (Recorder::default(), Ledger::default(), Arc::default());
-        let groups = if setup.context.has_etcd_api { groups(&setup, &ledger) } else { Vec::new() };
-        Box::new(KvWorkload { setup, recorder, ledger, groups, last_step })
+        let etcd = EtcdClients::of(&setup, &ledger);
+        let mut groups = if setup.context.has_etcd_api { groups(&setup, &ledger) } else { Vec::new() };
+        groups.extend(etcd.clone().map(|etcd| Arc::new(etcd) as Arc<dyn ClientGroup>));
+        Box::new(KvWorkload { setup, etcd, recorder, ledger, groups, last_step })
     }
 
     fn has_previous_release(&self) -> bool {
@@ -211,6 +215,7 @@ struct KvWorkload {
     setup: WorkloadSetup,
     recorder: Recorder,
     ledger: Ledger,
+    etcd: Option<EtcdClients>,
     groups: Vec<Arc<dyn ClientGroup>>,
     last_step: Arc<Mutex<LastStep>>,
 }
@@ -263,7 +268,7 @@ impl Workload for KvWorkload {
             } else {
                 1..=self.setup.context.scenario.nodes
             };
-            let client = self.client(number, endpoints(known), &self.setup.over);
+            let client = self.client(number, endpoints(known), &self.setup.over).with_etcd(self.etcd.clone());
             self.setup.clients.spawn(client.run(operations))
         };
         operations.into_iter().map(start).chain(self.groups.iter().flat_map(|group| group.begin())).collect()

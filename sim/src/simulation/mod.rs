@@ -6,7 +6,8 @@
 //! 3. *Heal*: faults end, and a random set of nodes is healed ([`healed_nodes`](crate::cluster::healed_nodes)). It includes a
 //!    majority of every active voter set. All other nodes stay broken, and disconnected in one direction or in both.
 //!    Now each healed node must make progress and catch up during writes, all of them must converge to the same state,
-//!    and every key is read once more. Some runs also fill the disks, or add or remove a member.
+//!    and every key is read once more. Some runs also fill the disks, silence or slow the leader, or add or remove a
+//!    member.
 //! 4. *Check*: every acknowledged write is present exactly once, and the history is linearizable. Two checkers decide
 //!    this, one from the store's own order and one without it, and they must agree.
 //!
@@ -32,17 +33,20 @@ use crate::env::network::Network;
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Print, Source, Trace};
 use crate::faults::Nemesis;
-use crate::plan::{FORMAT_WITH_ETCD_API, Lost, Operation, Plan};
+use crate::plan::{FORMAT_WITH_ETCD_API, Fault, Lost, Operation, Plan};
 use crate::random::{Random, derive};
 use crate::report::{Failure, Report};
 use crate::scenario::StoreKind;
+use crate::workload::etcd_api;
 
 mod bounded;
 mod catch_up;
 mod damaged_snapshots;
+mod forwarding;
 mod full_disks;
 mod joining;
 mod lost_tail;
+mod member_api;
 mod removal;
 mod settled;
 mod stuck;
@@ -130,6 +134,12 @@ impl Simulation {
             scenario,
             releases: app.releases(plan),
             has_etcd_api: app.has_etcd_api() && plan.format >= FORMAT_WITH_ETCD_API,
+            has_clock_faults: plan.faults.iter().any(|scheduled| {
+                matches!(
+                    scheduled.fault,
+                    Fault::ClockStep { .. } | Fault::ClockDrift { .. } | Fault::ClockFreeze { .. }
+                )
+            }),
             seed: plan.seed,
             scratch,
         };
@@ -211,6 +221,10 @@ impl Simulation {
         self.all_requests_are_answered(&healed).await?;
         self.damaged_backup(&healed).await?;
         self.lost_tail(&healed).await?;
+        if etcd_api::is_used(&self.context) {
+            Box::pin(self.forwarding(&healed)).await?;
+            Box::pin(self.member_api(&healed)).await?;
+        }
         self.full_disks(&healed).await?;
         self.removal(&healed).await?;
         let read = self.workload.read_all(&healed);

@@ -14,6 +14,7 @@ use kv::command::{
     OperationResult, Permission, Put, Range, RangeResult, Refusal, Relation, Txn, TxnOperation, TxnResult,
 };
 
+use super::etcd_api::{EtcdClients, KvChannel};
 use super::lease;
 use super::ledger::Ledger;
 use super::record::{Ended, Open, Outcome, Recorder, StaleRead};
@@ -53,6 +54,12 @@ pub struct SimClient {
     over: Arc<AtomicBool>,
     /// The last known value of each key.
     known: BTreeMap<u16, Option<String>>,
+    /// Starts the errands of its operations.
+    etcd: Option<EtcdClients>,
+    /// Carries its reads and writes, if it uses etcd's API instead of the library.
+    channel: Option<KvChannel>,
+    /// The number of the current operation.
+    current: u32,
 }
 
 impl SimClient {
@@ -81,7 +88,17 @@ impl SimClient {
             ledger: ledger.clone(),
             over: Arc::clone(over),
             known: BTreeMap::new(),
+            etcd: None,
+            channel: None,
+            current: 0,
         }
+    }
+
+    /// Lets this client use etcd's API too.
+    #[must_use]
+    pub fn with_etcd(self, etcd: Option<EtcdClients>) -> Self {
+        let channel = etcd.as_ref().and_then(|etcd| etcd.channel(self.number));
+        Self { wants_session: self.wants_session && channel.is_none(), etcd, channel, ..self }
     }
 
     /// Changes the timeout of all later operations.
@@ -129,6 +146,8 @@ impl SimClient {
         }
         let source = Source::Client(self.number);
         self.context.record(source, &Event::Invoke { number, operation: &kind.to_string() });
+        self.current = number;
+        self.etcd.iter().for_each(|etcd| etcd.start_errand(number, self.number));
         let (outcome, detail) = match *kind {
             OperationKind::Get { key } => {
                 self.get(number, key..key + 1, KeyRange::Key(key_name(key).into())).await
@@ -167,6 +186,9 @@ impl SimClient {
     }
 
     async fn operate(&mut self, operation: KvOperation) -> Result<Done, ClientError> {
+        if let Some(channel) = self.channel.as_mut().filter(|_| KvChannel::serves(&operation)) {
+            return Box::pin(channel.operate(self.current, operation)).await;
+        }
         let Some(session) = &self.session else { return self.client.operate(operation).await };
         let result = session.operate(operation).await;
         // An expired session cannot be used again.
@@ -184,7 +206,10 @@ impl SimClient {
         }
     }
 
-    async fn read(&self, range: KeyRange) -> Result<RangeResult, ClientError> {
+    async fn read(&mut self, range: KeyRange) -> Result<RangeResult, ClientError> {
+        if let Some(channel) = &mut self.channel {
+            return Box::pin(channel.range(self.current, None, range, Consistency::Linearizable)).await;
+        }
         let range = now(range);
         self.client.range(range, Consistency::Linearizable).await
     }
@@ -264,8 +289,14 @@ impl SimClient {
     async fn get_stale(&mut self, number: u32, key: u16, node: u8) -> Ended {
         let name = key_name(key);
         let client = connect_to(&self.context, self.number, node, false);
-        let range = now(KeyRange::Key(Bytes::from(name.clone())));
-        match client.range(range, Consistency::Serializable).await {
+        let range = KeyRange::Key(Bytes::from(name.clone()));
+        let read = match &mut self.channel {
+            Some(channel) => {
+                Box::pin(channel.range(number, Some(node), range, Consistency::Serializable)).await
+            }
+            None => client.range(now(range), Consistency::Serializable).await,
+        };
+        match read {
             Ok(result) => {
                 let value = result.kvs.first().map(|pair| text(&pair.value));
                 let detail = format!("{} at revision {}", show(value.as_deref()), result.revision);

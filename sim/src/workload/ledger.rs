@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::queries;
 use super::record::Effects;
+use super::versions::Versions;
 use super::view::KvView;
 use super::writer_of;
 use crate::app::Views;
@@ -35,6 +36,7 @@ pub struct Ledger {
 
 struct State {
     effects: Effects,
+    versions: Versions,
     /// All revisions up to this one were read.
     read: Revision,
     /// The keys at that revision.
@@ -74,7 +76,16 @@ impl Default for State {
     fn default() -> Self {
         // The empty store has revision 1.
         let (effects, keys, hashes) = (Effects::default(), BTreeMap::new(), BTreeMap::new());
-        Self { effects, read: 1, keys, hashes, recent: VecDeque::new(), compacted: 0, updates: 0 }
+        Self {
+            effects,
+            versions: Versions::default(),
+            read: 1,
+            keys,
+            hashes,
+            recent: VecDeque::new(),
+            compacted: 0,
+            updates: 0,
+        }
     }
 }
 
@@ -139,6 +150,11 @@ impl Ledger {
             state.add(site, revision, pairs)?;
         }
         Ok(())
+    }
+
+    /// Calls `look` with every version that was read.
+    pub fn with_versions<T>(&self, look: impl FnOnce(&Versions) -> T) -> T {
+        look(&self.shared.lock().versions)
     }
 
     /// Removes and returns the changes found so far.
@@ -214,6 +230,7 @@ impl State {
 
     fn add(&mut self, site: Site, revision: Revision, pairs: Vec<KeyValue>) -> Result<(), Failure> {
         self.hashes.insert(revision, hash(&pairs));
+        self.versions.add(revision, self.recent.back().map_or(&[], |(_, before)| before), &pairs);
         self.recent.push_back((revision, pairs.clone()));
         if self.recent.len() > RECENT {
             self.recent.pop_front();

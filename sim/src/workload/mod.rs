@@ -9,6 +9,8 @@ pub mod changing_leaders;
 #[cfg(madsim)]
 pub mod client;
 #[cfg(madsim)]
+pub mod etcd_api;
+#[cfg(madsim)]
 pub mod group;
 #[cfg(madsim)]
 pub mod grpc;
@@ -20,6 +22,8 @@ pub mod ledger;
 mod queries;
 #[cfg(madsim)]
 mod repeat;
+#[cfg(madsim)]
+pub mod versions;
 #[cfg(madsim)]
 pub mod view;
 #[cfg(madsim)]

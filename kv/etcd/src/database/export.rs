@@ -50,7 +50,11 @@ impl Pass {
                 let buckets = buckets(&self.state, std::mem::take(&mut self.keys), &mut self.pages);
                 return Ok(Some(self.pages.end(buckets)));
             };
-            let (key, value) = pair(version?);
+            let version = version?;
+            if version.kv.version == 0 && raft::mutant!("backup-resurrects") {
+                continue;
+            }
+            let (key, value) = pair(version);
             self.keys.push(&mut self.pages, &key, &value);
         }
         Ok(None)

@@ -38,7 +38,8 @@ impl Election {
         step: TxnOperation,
     ) -> Result<(bool, ResponseHeader), Status> {
         let created = CompareTarget::CreateRevision(leader.rev.cast_unsigned());
-        let compares = vec![Compare::of(leader.key.clone(), Relation::Equal, created)];
+        let leads = Compare::of(leader.key.clone(), Relation::Equal, created);
+        let compares = if raft::mutant!("proclaim-unchecked") { vec![] } else { vec![leads] };
         let done = self.0.txn(Txn { compares, success: vec![step], failure: vec![] }).await;
         let done = done.map_err(|error| status(&error))?;
         let leads = matches!(done.result, OperationResult::Txn { succeeded: true, .. });

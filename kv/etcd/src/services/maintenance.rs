@@ -187,7 +187,10 @@ impl maintenance_server::Maintenance for Maintenance {
             return Err(Error::NOT_LEADER.into());
         }
         let target = self.member(request.into_inner().target_id).await?.ok_or(Error::BAD_TRANSFEREE)?;
-        self.0.transfer_leader(Some(target)).await.map_err(|error| status(&error))?;
+        // Another member may win the election.
+        if self.0.transfer_leader(Some(target)).await.map_err(|error| status(&error))? != target {
+            return Err(Error::LEADER_CHANGED.into());
+        }
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))
     }
 

@@ -162,6 +162,9 @@ impl Waiter {
             let mut found = found.map_err(|error| status(&error))?;
             let Some(next) = found.kvs.pop() else { return Ok(()) };
             next_change(&self.api, KeyRange::Key(next.key), found.revision, true).await?;
+            if raft::mutant!("lock-overtakes") {
+                return Ok(());
+            }
         }
     }
 
@@ -207,7 +210,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if self.is_waiting {
+        if self.is_waiting && !raft::mutant!("lock-abandoned") {
             tokio::spawn(remove(self.api.clone(), self.give_up()));
         }
     }

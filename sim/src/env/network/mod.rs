@@ -218,6 +218,11 @@ impl Network {
     }
 
     async fn open(self, from: HostId, address: String) -> io::Result<BoxStream> {
+        // etcd's API wants a number as the port for peers.
+        let address = match address.split_once(':') {
+            Some((host, port)) if port.parse() == Ok(2380) => format!("{host}:peer"),
+            _ => address,
+        };
         let Some(to) = self.resolve(&address) else {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,

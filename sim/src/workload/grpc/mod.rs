@@ -20,7 +20,7 @@ use tonic::{Code, Response, Status};
 use super::record::Outcome;
 use crate::context::RunContext;
 pub use channel::Channel;
-pub use server::front_end;
+pub use server::{front_end, sizes};
 
 /// The message of a response, unless the client gives up after `timeout_ns` and cancels the call.
 pub async fn within<T>(

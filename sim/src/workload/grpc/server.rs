@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::CertificateName;
-use etcd::services::{Connection, ServiceOptions, Services};
+use etcd::services::{Connection, ServiceOptions, Services, Sizes};
 use futures_util::{StreamExt, stream};
 use http::Request;
 use http_body_util::StreamBody;
@@ -24,15 +24,23 @@ use super::frame;
 use crate::context::RunContext;
 use crate::random::Random;
 
-/// The front end of a process of `node` that starts now. In most runs, even small responses count as large.
+/// When responses count as large on `node`. In most runs, even small ones do.
+pub fn sizes(context: &RunContext, node: u8) -> Sizes {
+    let (mut random, mut sizes) =
+        (Random::stream(context.seed, &format!("sizes of n{node}")), Sizes::default());
+    sizes.fragment_bytes = *random.pick(&[50, 300, 3_000]);
+    sizes.inline_events_max = *random.pick(&[0, 2, 1_024]);
+    sizes.inline_bytes_max = *random.pick(&[1 << 10, 256 << 10]);
+    sizes.backup_part_bytes = *random.pick(&[4 << 10, 16 << 10, 256 << 10]);
+    sizes
+}
+
+/// The front end of a process of `node` that starts now.
 pub fn front_end(context: &RunContext, node: u8, environment: &Environment) -> MakeFrontEnd {
     let mut random = Random::stream(context.seed, &format!("services of n{node}"));
     let mut options = ServiceOptions::default();
     options.options.progress_interval = Duration::from_millis(*random.pick(&[30, 200, 1_000]));
-    options.sizes.fragment_bytes = *random.pick(&[50, 300, 3_000]);
-    options.sizes.inline_events_max = *random.pick(&[0, 2, 1_024]);
-    options.sizes.inline_bytes_max = *random.pick(&[1 << 10, 256 << 10]);
-    options.sizes.backup_part_bytes = *random.pick(&[4 << 10, 16 << 10, 256 << 10]);
+    options.sizes = sizes(context, node);
     options.blocking = Arc::clone(&environment.blocking);
     let entropy = Mutex::new(Random::new(random.next_u64() ^ context.time.now_ns()));
     options.entropy = Arc::new(move |bytes| {

@@ -351,7 +351,8 @@ impl Watches {
 impl Watch {
     /// The position of its watcher, if the client may be told: all events up to there are ready to be sent.
     fn sent(&self, position: Option<Revision>) -> Option<Revision> {
-        position.filter(|through| *through >= self.from && !self.next.is_encoding.load(Ordering::Relaxed))
+        let is_encoding = self.next.is_encoding.load(Ordering::Relaxed) && !raft::mutant!("progress-early");
+        position.filter(|through| *through >= self.from && !is_encoding)
     }
 }
 
@@ -374,7 +375,7 @@ fn fragments(
             }
         }
     }
-    if let Some(last) = parts.last_mut() {
+    if let Some(last) = parts.last_mut().filter(|_| !raft::mutant!("fragment-unended")) {
         last.fragment = false;
     }
     parts.into_iter().map(Outgoing::from).collect()

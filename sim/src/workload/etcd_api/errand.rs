@@ -1,0 +1,304 @@
+//! What all errands have in common: their calls, their claims, and what they know about the member that they ask.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use etcd::proto::etcdserverpb::ResponseHeader;
+use etcd::proto::mvccpb;
+use kv::command::{KeyValue, LeaseId, Revision};
+use parking_lot::Mutex;
+use raft::node::Leadership;
+use tokio::sync::watch;
+use tonic::{Code, Response, Status};
+
+use crate::app::{View, WorkloadSetup};
+use crate::context::RunContext;
+use crate::explain::Site;
+use crate::explain::trace::{Event, Source};
+use crate::random::Random;
+use crate::report::{Failure, Witness};
+use crate::workload::grpc::{self, Channel};
+use crate::workload::ledger::Ledger;
+use crate::workload::versions::Versions;
+use crate::workload::view::KvView;
+
+pub(super) const MILLISECOND: u64 = 1_000_000;
+pub(super) const SECOND: u64 = 1_000 * MILLISECOND;
+
+/// What the errands of a run share.
+pub(super) struct Shared {
+    pub(super) setup: WorkloadSetup,
+    pub(super) ledger: Ledger,
+    errands: AtomicUsize,
+    claims: Mutex<Vec<Claim>>,
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// At the end: the healed members, the current step, and the revision that all watch streams must reach.
+    pub(super) members: Vec<u8>,
+    pub(super) step: &'static str,
+    pub(super) last_revision: Option<Revision>,
+    /// What each watch stream still waits for then, by the number of its errand.
+    pub(super) waiting: BTreeMap<u32, String>,
+    pub(super) lasting_streams: u32,
+    pub(super) backups: u32,
+    /// Whether a lease may have been granted that would not expire soon.
+    pub(super) has_long_leases: bool,
+    /// The answers to HashKV and their nodes, by the compacted and the hashed revision.
+    pub(super) hashes: BTreeMap<(i64, i64), (u32, u8)>,
+}
+
+type Verify = Box<dyn FnOnce(&Versions) -> Result<(), String> + Send>;
+
+/// What an answer says about the history up to a revision.
+struct Claim {
+    revision: Revision,
+    verify: Verify,
+    answer: Answer,
+}
+
+/// Who got an answer from which node, and the rule that it must follow.
+struct Answer {
+    rule: &'static str,
+    number: u32,
+    node: u8,
+    at_ns: u64,
+}
+
+impl Answer {
+    fn failure(&self, text: &str, revision: Option<Revision>) -> Failure {
+        let Self { rule, number, node, at_ns } = *self;
+        let site = Site::on(node).time(at_ns);
+        let site = if let Some(revision) = revision { site.revision(revision) } else { site };
+        Failure::new(rule, format!("#{number}: {text}")).at(site).seen_in([Witness::Operation { number }])
+    }
+}
+
+impl Shared {
+    pub(super) fn new(setup: &WorkloadSetup, ledger: &Ledger) -> Self {
+        let (errands, claims, state) = Default::default();
+        Self { setup: setup.clone(), ledger: ledger.clone(), errands, claims, state }
+    }
+
+    /// How many errands exist.
+    pub(super) fn errands(&self) -> usize {
+        self.errands.load(Ordering::Relaxed)
+    }
+
+    /// Checks the claims about revisions that the ledger has read. At the end, no other may be left.
+    pub(super) fn check_claims(&self, is_last: bool) -> Result<(), Failure> {
+        let newest = self.ledger.read();
+        let due: Vec<Claim> =
+            self.claims.lock().extract_if(.., |claim| is_last || claim.revision <= newest).collect();
+        due.into_iter().try_for_each(|Claim { revision, verify, answer }| {
+            let verified = match revision <= newest {
+                true => self.ledger.with_versions(verify),
+                false => {
+                    Err(format!("the answer names a revision that never existed; the last one is {newest}"))
+                }
+            };
+            verified.map_err(|text| answer.failure(&text, Some(revision)))
+        })
+    }
+}
+
+/// A few related calls of one client.
+pub(super) struct Errand {
+    pub(super) shared: Arc<Shared>,
+    /// The number of the planned operation that started it.
+    pub(super) number: u32,
+    pub(super) client: u16,
+    /// The node that it asks now.
+    pub(super) node: u8,
+    pub(super) random: Random,
+    /// When it gives up a call.
+    pub(super) timeout_ns: u64,
+}
+
+impl Drop for Errand {
+    fn drop(&mut self) {
+        self.shared.errands.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Errand {
+    pub(super) fn new(shared: &Arc<Shared>, number: u32, client: u16) -> Self {
+        shared.errands.fetch_add(1, Ordering::Relaxed);
+        let context = &shared.setup.context;
+        let random = Random::stream(context.seed, &format!("errand {number}"));
+        let timeout_ns = context.scenario.workload.timeout_ns.max(SECOND);
+        let mut errand = Self { shared: Arc::clone(shared), number, client, node: 1, random, timeout_ns };
+        errand.choose_node();
+        errand
+    }
+
+    pub(super) fn context(&self) -> &RunContext {
+        &self.shared.setup.context
+    }
+
+    pub(super) fn now_ns(&self) -> u64 {
+        self.context().time.now_ns()
+    }
+
+    pub(super) async fn sleep(&self, ns: u64) {
+        self.context().time.sleep(ns).await;
+    }
+
+    /// Waits for a random time with this mean.
+    pub(super) async fn pause(&mut self, mean_ns: u64) {
+        let ns = self.random.exponential(mean_ns).min(4 * mean_ns);
+        self.sleep(ns).await;
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.shared.setup.over.load(Ordering::Relaxed)
+    }
+
+    /// Chooses any machine, but mostly one that runs. At the end, chooses a healed member.
+    pub(super) fn choose_node(&mut self) {
+        let members = self.shared.state.lock().members.clone();
+        if !members.is_empty() {
+            self.node = *self.random.pick(&members);
+            return;
+        }
+        let machines = u64::from(self.context().scenario.machines());
+        let drawn = [(); 4].map(|()| self.random.between(1, machines) as u8);
+        self.node =
+            drawn.into_iter().find(|node| (self.shared.setup.views)(*node).is_some()).unwrap_or(drawn[0]);
+    }
+
+    /// Turns to another node after a failure.
+    pub(super) async fn move_on(&mut self) {
+        self.sleep(50 * MILLISECOND).await;
+        self.choose_node();
+    }
+
+    pub(super) fn channel(&self) -> Channel {
+        Channel::new(self.context(), self.client, self.node)
+    }
+
+    pub(super) fn note(&self, text: &str) {
+        let text = format!("#{} on n{}: {text}", self.number, self.node);
+        self.context().record(Source::Client(self.client), &Event::Note { text: &text });
+    }
+
+    /// Makes a valid request. It may fail because of faults, or with an error whose text ends with one of `allowed`.
+    pub(super) async fn try_call<T>(
+        &self,
+        method: &str,
+        allowed: &[&str],
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        let answer = grpc::within(self.context(), self.timeout_ns, call).await;
+        match &answer {
+            Ok(_) => self.note(&format!("{method} is answered")),
+            Err(status) => self.failed(method, allowed, status),
+        }
+        answer
+    }
+
+    /// The same for a request that only faults can stop.
+    pub(super) async fn call<T>(
+        &self,
+        method: &str,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Option<T> {
+        self.try_call(method, &[], call).await.ok()
+    }
+
+    /// Checks the error of a valid request or stream.
+    pub(super) fn failed(&self, method: &str, allowed: &[&str], status: &Status) {
+        let text = format!("{method} fails with {:?}: {}", status.code(), status.message());
+        self.note(&text);
+        if !is_transient(status) && !allowed.iter().any(|allowed| status.message().ends_with(allowed)) {
+            self.fail("valid requests are not refused", &text);
+        }
+    }
+
+    fn answer(&self, rule: &'static str) -> Answer {
+        Answer { rule, number: self.number, node: self.node, at_ns: self.now_ns() }
+    }
+
+    pub(super) fn fail(&self, rule: &'static str, text: &str) {
+        self.context().invariants.fail(self.answer(rule).failure(text, None));
+    }
+
+    /// Fails the run unless `holds`.
+    pub(super) fn require(&self, rule: &'static str, holds: bool, text: impl FnOnce() -> String) {
+        if !holds {
+            self.fail(rule, &text());
+        }
+    }
+
+    /// Calls `verify` when the history up to `revision` is known.
+    pub(super) fn claim(
+        &self,
+        rule: &'static str,
+        revision: Revision,
+        verify: impl FnOnce(&Versions) -> Result<(), String> + Send + 'static,
+    ) {
+        self.shared.claims.lock().push(Claim {
+            revision,
+            verify: Box::new(verify),
+            answer: self.answer(rule),
+        });
+    }
+
+    /// The process that runs on the node now.
+    pub(super) fn process(&self) -> Process {
+        let view = (self.shared.setup.views)(self.node);
+        let mut leadership = view.as_deref().map(|view| kv_view(view).raft.leadership());
+        leadership.iter_mut().for_each(watch::Receiver::mark_unchanged);
+        Process { view: view.as_ref().map(Arc::downgrade), leadership }
+    }
+
+    /// Looks into a process, if it still runs on the node. Then all answers since it was found came from it.
+    pub(super) fn inspect<T>(&self, process: &Process, look: impl FnOnce(&KvView) -> T) -> Option<T> {
+        let view = (self.shared.setup.views)(self.node)?;
+        process.view.as_ref()?.ptr_eq(&Arc::downgrade(&view)).then(|| look(kv_view(&*view)))
+    }
+
+    /// The leadership that a process has known without a change since it was found, if it has a leader.
+    pub(super) fn steady(&self, process: &Process) -> Option<Leadership> {
+        let leadership =
+            process.leadership.as_ref().filter(|it| it.has_changed().is_ok_and(|changed| !changed))?;
+        self.inspect(process, |_| *leadership.borrow()).filter(|leadership| leadership.leader.is_some())
+    }
+}
+
+/// One process of a node, which may have ended.
+pub(super) struct Process {
+    view: Option<Weak<dyn View>>,
+    leadership: Option<watch::Receiver<Leadership>>,
+}
+
+fn kv_view(view: &dyn View) -> &KvView {
+    let Some(view) = view.as_any().downcast_ref() else { panic!("a node of another app") };
+    view
+}
+
+/// Whether faults, limits or a change of the users explain an error.
+pub(super) fn is_transient(status: &Status) -> bool {
+    use Code::{Cancelled, DeadlineExceeded, ResourceExhausted, Unauthenticated, Unavailable};
+    matches!(status.code(), Cancelled | DeadlineExceeded | ResourceExhausted | Unauthenticated | Unavailable)
+        || status.message().ends_with("user name is empty")
+}
+
+/// The revision in a header; 0 without one.
+pub(super) fn revision(header: Option<ResponseHeader>) -> Revision {
+    header.map_or(0, |header| header.revision.cast_unsigned())
+}
+
+pub(super) fn pair(pair: mvccpb::KeyValue) -> KeyValue {
+    KeyValue {
+        key: pair.key,
+        value: pair.value,
+        create_revision: pair.create_revision.cast_unsigned(),
+        mod_revision: pair.mod_revision.cast_unsigned(),
+        version: pair.version.cast_unsigned(),
+        lease: LeaseId::new(pair.lease.cast_unsigned()),
+    }
+}
