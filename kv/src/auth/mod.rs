@@ -255,6 +255,7 @@ impl Auth {
         }
         let permissions = &mut self.role(role)?.permissions;
         match permissions.iter_mut().find(|permission| permission.range == new.range) {
+            Some(_) if raft::mutant!("regrant-ignored") => {}
             Some(permission) => permission.access = new.access,
             None => {
                 let at =

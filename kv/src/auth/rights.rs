@@ -28,7 +28,10 @@ impl Auth {
             Caller::Anonymous => Err(AuthError::UserEmpty),
             Caller::Unknown => Err(AuthError::InvalidToken),
             Caller::User { name, since } => {
-                let user = self.users.get(&**name).filter(|user| user.since == *since);
+                let user = self
+                    .users
+                    .get(&**name)
+                    .filter(|user| user.since == *since || raft::mutant!("old-password"));
                 let user = user.ok_or(AuthError::InvalidToken)?;
                 Ok(if user.roles.contains(ROOT) { Rights::All } else { Rights::Of(self, user) })
             }
@@ -93,6 +96,7 @@ impl Rights<'_> {
         } else {
             // Several permissions together may cover the range.
             let mut intervals = Intervals::default();
+            let granted = granted.take(if raft::mutant!("first-permission") { 1 } else { usize::MAX });
             granted.for_each(|permission| intervals.add(Bounds::from(&permission.range)));
             intervals.cover(&Bounds::from(range))
         };

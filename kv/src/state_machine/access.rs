@@ -42,12 +42,12 @@ impl Check<'_> {
         if put.prev_kv {
             self.rights.read(&key)?;
         }
-        put.lease.map_or(Ok(()), |lease| self.lease(lease))
+        put.lease.filter(|_| !raft::mutant!("attach-unchecked")).map_or(Ok(()), |lease| self.lease(lease))
     }
 
     fn delete(&self, range: &KeyRange, prev_kv: bool) -> Result<(), AuthError> {
         self.rights.write(range)?;
-        if prev_kv { self.rights.read(range) } else { Ok(()) }
+        if prev_kv && !raft::mutant!("prev-kv-unchecked") { self.rights.read(range) } else { Ok(()) }
     }
 
     /// Whoever ends a lease removes its keys, so the caller must be allowed to write them all. This also holds for
@@ -61,7 +61,8 @@ impl Check<'_> {
 
     fn txn(&self, txn: &Txn) -> Result<(), AuthError> {
         txn.compares.iter().try_for_each(|compare| self.rights.read(&compare.range))?;
-        txn.success.iter().chain(&txn.failure).try_for_each(|step| match step {
+        let failure = txn.failure.iter().filter(|_| !raft::mutant!("else-unchecked"));
+        txn.success.iter().chain(failure).try_for_each(|step| match step {
             TxnOperation::Put(put) => self.put(put),
             TxnOperation::Update(update) => self.put(&update.put),
             TxnOperation::DeleteRange(delete) => self.delete(&delete.range, delete.prev_kv),

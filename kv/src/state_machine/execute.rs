@@ -259,7 +259,7 @@ impl<'a> Run<'a> {
         if update.keep_value {
             put.value = self.state().value(&before)?;
         }
-        if update.keep_lease {
+        if update.keep_lease && !raft::mutant!("update-drops-lease") {
             put.lease = before.lease;
         }
         self.put(&put)
@@ -373,7 +373,7 @@ impl<'a> Run<'a> {
         if keys.peek().is_none() {
             return self.holds_for(None, compare);
         }
-        for (_, stamp) in keys {
+        for (_, stamp) in keys.take(if raft::mutant!("compare-first-key") { 1 } else { usize::MAX }) {
             if !self.holds_for(Some(&stamp), compare)? {
                 return Ok(false);
             }

@@ -40,7 +40,8 @@ impl Changes {
                 let (mut one, other) = (Self::of(&txn.success)?, Self::of(&txn.failure)?);
                 one.puts.extend(other.puts);
                 one.puts.into_iter().try_for_each(|key| changes.put(key))?;
-                one.deletes.into_iter().chain(other.deletes).for_each(|keys| changes.deletes.add(keys));
+                let other_deletes = other.deletes.into_iter().filter(|_| !raft::mutant!("overlap-else"));
+                one.deletes.into_iter().chain(other_deletes).for_each(|keys| changes.deletes.add(keys));
             }
         }
         for step in steps {

@@ -89,7 +89,9 @@ impl State<'_> {
     /// The current version of a key, if the key exists.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Stamp> {
         let stored = || self.versions.index.get(key, self.revision);
-        self.staged.get(key).copied().or_else(stored).filter(|stamp| !stamp.is_deletion())
+        let staged =
+            self.staged.get(key).filter(|stamp| !(stamp.is_deletion() && raft::mutant!("txn-undeleted")));
+        staged.copied().or_else(stored).filter(|stamp| !stamp.is_deletion())
     }
 
     /// All keys of a range that exist, in order, or only those after one key.

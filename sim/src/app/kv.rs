@@ -33,6 +33,7 @@ use crate::workload::etcd_api::{self, EtcdClients};
 use crate::workload::group::ClientGroup;
 use crate::workload::grpc;
 use crate::workload::ledger::Ledger;
+use crate::workload::model::Model;
 use crate::workload::record::{Outcome, Recorder};
 use crate::workload::view::{FinishRequest, KvView};
 use crate::workload::watcher::{self, SimWatch};
@@ -112,8 +113,8 @@ impl App for KvApp {
 }
 
 /// The further clients of a run.
-fn groups(_setup: &WorkloadSetup, _ledger: &Ledger) -> Vec<Arc<dyn ClientGroup>> {
-    Vec::new()
+fn groups(setup: &WorkloadSetup, ledger: &Ledger) -> Vec<Arc<dyn ClientGroup>> {
+    vec![Arc::new(Model::new(setup, ledger))]
 }
 
 /// Starts the release that the machine has, and returns the newest cluster version that it supports. If the previous release
@@ -271,7 +272,9 @@ impl Workload for KvWorkload {
             let client = self.client(number, endpoints(known), &self.setup.over).with_etcd(self.etcd.clone());
             self.setup.clients.spawn(client.run(operations))
         };
-        operations.into_iter().map(start).chain(self.groups.iter().flat_map(|group| group.begin())).collect()
+        let groups = self.groups.iter().flat_map(|group| [group.begin(), group.accompany(&operations)]);
+        let groups: Vec<_> = groups.flatten().collect();
+        operations.into_iter().map(start).chain(groups).collect()
     }
 
     fn collect(&self) -> Result<(), Failure> {

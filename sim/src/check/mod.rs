@@ -2,6 +2,7 @@
 //! a linearization of the clients' [`history`]. [`coverage`] counts the rare situations that runs reach.
 
 pub mod checker;
+pub mod committed_log;
 pub mod coverage;
 pub mod history;
 pub mod invariants;

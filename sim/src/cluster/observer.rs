@@ -281,6 +281,7 @@ impl Observer for NodeObserver {
         if self.is_current() {
             let node = NodeId(u64::from(self.node));
             let mut rules = self.watch.context.invariants.rules();
+            rules.committed_log.writes(node, entries);
             rules.stable_storage.writes(node, number, hard_state, entries);
             rules.match_index.writes(node, number, hard_state, entries);
         }

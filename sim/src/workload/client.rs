@@ -17,6 +17,7 @@ use kv::command::{
 use super::etcd_api::{EtcdClients, KvChannel};
 use super::lease;
 use super::ledger::Ledger;
+use super::profile::Profile;
 use super::record::{Ended, Open, Outcome, Recorder, StaleRead};
 use super::repeat;
 use super::view::KvView;
@@ -499,6 +500,24 @@ fn connect_as(
     spread_reads: bool,
     timeout_ns: u64,
 ) -> Client {
+    let options = ClientOptions { spread_reads, ..ClientOptions::default() };
+    connect_with(context, number, endpoints, timeout_ns, (options, Profile::of(context).certificate()))
+}
+
+/// Creates a client without a certificate that begins at one node. The token may be empty.
+pub fn connect_with_token(context: &RunContext, number: u16, node: u8, token: Bytes) -> Client {
+    let options = ClientOptions { token, ..ClientOptions::default() };
+    let (endpoints, timeout_ns) = (vec![format!("n{node}:client")], context.scenario.workload.timeout_ns);
+    connect_with(context, number, endpoints, timeout_ns, (options, None))
+}
+
+fn connect_with(
+    context: &RunContext,
+    number: u16,
+    endpoints: Vec<String>,
+    timeout_ns: u64,
+    (options, certificate): (ClientOptions, Option<&'static str>),
+) -> Client {
     let host = usize::from(context.scenario.machines()) + usize::from(number) - 1;
     let clock = SimClock::new(context.time.clone(), 0, 0);
     let timeout = Duration::from_nanos(timeout_ns);
@@ -508,11 +527,11 @@ fn connect_as(
         connect_timeout: timeout / (context.scenario.workload.attempts + 1),
         backoff_min: Duration::from_millis(5),
         backoff_max: Duration::from_millis(100),
-        spread_reads,
         seed: derive(derive(context.seed, "client"), &number.to_string()),
-        ..ClientOptions::default()
+        ..options
     };
-    match Client::new(Arc::new(clock), Arc::new(context.network.of_host(host)), endpoints, options) {
+    let net = context.network.of_host(host).with_certificate(certificate);
+    match Client::new(Arc::new(clock), Arc::new(net), endpoints, options) {
         Ok(client) => client,
         Err(error) => panic!("no client: {error}"),
     }

@@ -1,9 +1,12 @@
 //! Further clients of the key-value store, beside those that run the operations of the plan.
 
+use std::collections::BTreeMap;
+
 use madsim::task::JoinHandle;
 use raft::clock::BoxFuture;
 
 use super::record::Effects;
+use crate::plan::Operation;
 use crate::report::Failure;
 
 /// Clients with their own requests and rules. They report a violation during the run with
@@ -12,6 +15,11 @@ pub trait ClientGroup: Send + Sync {
     /// Starts the clients when the faults begin. The returned tasks must end soon after
     /// [`over`](crate::app::WorkloadSetup::over) is set.
     fn begin(&self) -> Vec<JoinHandle<()>>;
+
+    /// Starts clients that send requests at the times of the plan's operations, which each client has in `operations`.
+    fn accompany(&self, _operations: &BTreeMap<u16, Vec<Operation>>) -> Vec<JoinHandle<()>> {
+        Vec::new()
+    }
 
     /// Checks what is known so far. Called every few milliseconds of virtual time, after the ledger was updated.
     fn collect(&self) -> Result<(), Failure> {

@@ -157,6 +157,16 @@ impl Ledger {
         look(&self.shared.lock().versions)
     }
 
+    /// Passes all pairs at each of the last revisions after `after` to `visit`, until it fails.
+    pub fn visit_after<E>(
+        &self,
+        after: Revision,
+        visit: impl Fn(Revision, &[KeyValue]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let state = self.shared.lock();
+        state.recent.iter().filter(|(at, _)| *at > after).try_for_each(|(at, pairs)| visit(*at, pairs))
+    }
+
     /// Removes and returns the changes found so far.
     pub fn take(&self) -> Effects {
         std::mem::take(&mut self.shared.lock().effects)
@@ -165,7 +175,9 @@ impl Ledger {
 
 /// A hash of these keys with their states and values.
 fn hash(pairs: &[KeyValue]) -> u64 {
-    pairs.iter().fold(0, |before, pair| trace::hash(&(before, &pair.key, &pair.value, KeyState::of(pair))))
+    pairs.iter().fold(0, |before, pair| {
+        trace::hash(&(before, &pair.key, &pair.value, pair.lease, KeyState::of(pair)))
+    })
 }
 
 /// Names the first pair that only one side has, and the revision that wrote it.

@@ -19,6 +19,10 @@ mod lease;
 #[cfg(madsim)]
 pub mod ledger;
 #[cfg(madsim)]
+pub mod model;
+#[cfg(madsim)]
+pub mod profile;
+#[cfg(madsim)]
 mod queries;
 #[cfg(madsim)]
 mod repeat;

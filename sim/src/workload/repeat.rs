@@ -45,7 +45,7 @@ pub(super) async fn perform(
     let request = |request, acked_below, on| {
         let stamp = SessionStamp { session: session.id(), request, acked_below };
         let operation = Operation::Txn(switch(key, on));
-        CommandBody::Operate { stamp: Some(stamp), caller: Caller::Anonymous, operation }
+        CommandBody::Operate { stamp: Some(stamp), caller: Caller::Cluster, operation }
     };
     let send = async |body: CommandBody| {
         let growth = body.growth();

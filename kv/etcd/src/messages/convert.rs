@@ -128,7 +128,9 @@ pub(crate) fn txn(request: pb::TxnRequest) -> Result<Txn, Status> {
 pub(crate) fn txn_consistency(request: &pb::TxnRequest) -> Consistency {
     let mut steps = request.success.iter().chain(&request.failure).peekable();
     let may = |step: &pb::RequestOp| matches!(&step.request, Some(request_op::Request::RequestRange(range)) if range.serializable);
-    consistency(steps.peek().is_some() && steps.all(may))
+    let may =
+        if raft::mutant!("txn-stale") { steps.any(may) } else { steps.peek().is_some() && steps.all(may) };
+    consistency(may)
 }
 
 fn step(step: pb::RequestOp) -> Result<TxnOperation, Status> {
@@ -240,7 +242,7 @@ pub(crate) fn range_response(result: RangeResult) -> pb::RangeResponse {
 
 /// The responses to the steps of a transaction. The header of each has the store's revision after that step.
 pub(crate) fn txn_responses(revision: Revision, results: Vec<TxnResult>) -> Vec<pb::ResponseOp> {
-    let before = revision - u64::from(changes(&results));
+    let before = revision - u64::from(changes(&results) && !raft::mutant!("step-revision"));
     Steps { now: before, after: revision }.responses(results)
 }
 

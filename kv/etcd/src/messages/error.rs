@@ -159,6 +159,7 @@ impl From<Error> for Status {
 pub(crate) fn status(error: &ClientError) -> Status {
     match (error, Error::of(error.reason())) {
         (ClientError::NotDone(_), error) => error,
+        _ if raft::mutant!("unknown-as-refused") => Error::NO_LEADER,
         (_, error @ (Error::STOPPED | Error::ANSWER_TOO_LARGE | Error::LEADER_FAILED)) => error,
         (_, Error::LEADER_CHANGED | Error::NO_LEADER) => Error::LEADER_FAILED,
         _ => Error::TIMED_OUT,

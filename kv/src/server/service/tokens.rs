@@ -43,7 +43,9 @@ impl State {
         let is_alive =
             |since_ms: u64| now_ms.saturating_sub(since_ms) <= ttl.ms().saturating_add(precision_ms(ttl));
         // Clients that log in for each request need no memory.
-        if matches!(ttl, TokenTtl::Fixed(_)) || now_ms.saturating_sub(signed_ms) < precision_ms(ttl) / 2 {
+        if (matches!(ttl, TokenTtl::Fixed(_)) && !raft::mutant!("token-renewed"))
+            || now_ms.saturating_sub(signed_ms) < precision_ms(ttl) / 2
+        {
             return is_alive(signed_ms);
         }
         if now_ms.saturating_sub(self.swept_ms) > ttl.ms() / 2 {

@@ -27,6 +27,7 @@ use raft::core::{Configuration, Event, Index, LogId, NodeId, RoleName};
 pub use exactly_once::ExactlyOnce;
 pub use stable_storage::FoundLog;
 
+use super::committed_log::CommittedLog;
 use crate::report::Failure;
 
 /// All invariants of one cluster. Clones share their state.
@@ -39,6 +40,8 @@ pub struct Invariants {
 #[derive(Default)]
 pub struct Rules {
     pub cluster_versions: cluster_version::ClusterVersions,
+    /// No rule, but what the model of the key-value store replays.
+    pub committed_log: CommittedLog,
     pub election_safety: election_safety::ElectionSafety,
     pub monotonic_indexes: monotonic_indexes::MonotonicIndexes,
     pub stable_storage: stable_storage::StableStorage,
@@ -91,6 +94,7 @@ impl Invariants {
     /// Records the log that the next process of `node` will find, and whether a part of it was damaged on purpose.
     pub fn restarted(&self, node: NodeId, found: &FoundLog, is_damaged: bool) {
         self.rules().match_index.restarted(node, found);
+        self.rules().committed_log.restarted(node, &found.entries);
         self.check(|rules| rules.stable_storage.restarted(node, found, is_damaged));
     }
 
@@ -150,6 +154,7 @@ impl Invariants {
             }
             Event::Committed { last } => {
                 rules.committed = rules.committed.max(last.index);
+                rules.committed_log.committed(node, last.index);
                 note(rules.monotonic_indexes.committed(node, *last));
                 // Checked before log agreement, which fails too in this case, because this rule explains the cause.
                 note(rules.leader_completeness.committed(node, *last));

@@ -18,7 +18,7 @@ const BACKLOG_MAX: usize = 64;
 pub(super) struct Backlog {
     /// Distinguishes a listener from an earlier one at the same address.
     number: u64,
-    waiting: VecDeque<(SimStream, String)>,
+    waiting: VecDeque<(SimStream, Remote)>,
     acceptor: Option<Waker>,
 }
 
@@ -27,7 +27,7 @@ impl Backlog {
         self.waiting.len() >= BACKLOG_MAX
     }
 
-    pub(super) fn push(&mut self, stream: SimStream, from: String) {
+    pub(super) fn push(&mut self, stream: SimStream, from: Remote) {
         self.waiting.push_back((stream, from));
         if let Some(acceptor) = self.acceptor.take() {
             acceptor.wake();
@@ -73,7 +73,7 @@ impl Listener for SimListener {
                 return Poll::Pending;
             };
             match backlog.waiting.pop_front() {
-                Some((stream, from)) => Poll::Ready(Ok((Box::new(stream) as BoxStream, Remote::at(from)))),
+                Some((stream, from)) => Poll::Ready(Ok((Box::new(stream) as BoxStream, from))),
                 None => {
                     backlog.acceptor = Some(cx.waker().clone());
                     Poll::Pending

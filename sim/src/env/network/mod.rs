@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use raft::clock::BoxFuture;
-use raft::net::{BoxStream, Listener, Net};
+use raft::net::{BoxStream, Listener, Net, Remote};
 use tokio::sync::Notify;
 
 use self::connection::Connection;
@@ -110,7 +110,7 @@ impl Network {
 
     /// The network as `host` sees it.
     pub fn of_host(&self, host: HostId) -> SimNet {
-        SimNet { network: self.clone(), host }
+        SimNet { network: self.clone(), host, certificate: None }
     }
 
     /// Cuts the link from one host to another. Cuts are counted: each one needs its own [`heal`](Self::heal).
@@ -217,7 +217,7 @@ impl Network {
         self.lock().connections.len()
     }
 
-    async fn open(self, from: HostId, address: String) -> io::Result<BoxStream> {
+    async fn open(self, from: HostId, address: String, certificate: Option<&str>) -> io::Result<BoxStream> {
         // etcd's API wants a number as the port for peers.
         let address = match address.split_once(':') {
             Some((host, port)) if port.parse() == Ok(2380) => format!("{host}:peer"),
@@ -243,7 +243,7 @@ impl Network {
                 continue;
             };
             self.shared.time.sleep(there).await;
-            let arrived = self.arrive(from, to, &address);
+            let arrived = self.arrive(from, to, &address, certificate);
             let back = match arrived {
                 Arrival::Lost => continue,
                 Arrival::Dropped => {
@@ -274,7 +274,7 @@ impl Network {
     }
 
     /// Handles a connection request that arrives at `to`.
-    fn arrive(&self, from: HostId, to: HostId, address: &str) -> Arrival {
+    fn arrive(&self, from: HostId, to: HostId, address: &str, certificate: Option<&str>) -> Arrival {
         let mut state = self.lock();
         if !state.reaches(from, to) {
             return Arrival::Lost;
@@ -291,7 +291,9 @@ impl Network {
         let name = state.names[from].clone();
         let accepted = SimStream::new(self.clone(), number, 1);
         if let Some(backlog) = state.listeners.get_mut(address) {
-            backlog.push(accepted, name.clone());
+            let remote = Remote::at(&name);
+            certificate.into_iter().for_each(|name| remote.prove(name.to_owned()));
+            backlog.push(accepted, remote);
         }
         drop(state);
         self.record(&Event::Connected { connection: number, from: &name, to: address });
@@ -350,11 +352,20 @@ impl State {
 pub struct SimNet {
     network: Network,
     host: HostId,
+    certificate: Option<&'static str>,
+}
+
+impl SimNet {
+    /// Its connections prove this name to their listeners, as a client's certificate does.
+    #[must_use]
+    pub fn with_certificate(self, certificate: Option<&'static str>) -> Self {
+        Self { certificate, ..self }
+    }
 }
 
 impl Net for SimNet {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
-        Box::pin(self.network.clone().open(self.host, address.to_owned()))
+        Box::pin(self.network.clone().open(self.host, address.to_owned(), self.certificate))
     }
 
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {

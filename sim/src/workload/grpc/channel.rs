@@ -17,6 +17,7 @@ use tonic::codegen::Service;
 use super::frame;
 use crate::context::RunContext;
 use crate::env::network::SimNet;
+use crate::workload::profile::Profile;
 
 /// The error of a call that never left its client.
 pub(super) const NOT_CONNECTED: &str = "the connection was refused";
@@ -45,6 +46,12 @@ fn broken(error: io::Error) -> Status {
 impl Channel {
     /// From the machine of client `client`, from 1, to `node`.
     pub fn new(context: &RunContext, client: u16, node: u8) -> Self {
+        let channel = Self::anonymous(context, client, node);
+        Profile::of(context).certificate().into_iter().fold(channel, Self::with_certificate)
+    }
+
+    /// Like [`new`](Self::new), without the certificate that clients have in runs with users.
+    pub fn anonymous(context: &RunContext, client: u16, node: u8) -> Self {
         let host = usize::from(context.scenario.machines()) + usize::from(client) - 1;
         Self { net: context.network.of_host(host), node, metadata: HeaderMap::new() }
     }

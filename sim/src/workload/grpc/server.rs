@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use super::frame;
 use crate::context::RunContext;
 use crate::random::Random;
+use crate::workload::profile::Profile;
 
 /// When responses count as large on `node`. In most runs, even small ones do.
 pub fn sizes(context: &RunContext, node: u8) -> Sizes {
@@ -47,9 +48,10 @@ pub fn front_end(context: &RunContext, node: u8, environment: &Environment) -> M
         bytes.fill_with(|| entropy.lock().next_u64() as u8);
         Ok(())
     });
+    let token_ttl = Profile::of(context).token_ttl;
     Arc::new(move |api| {
         let cheapest = api.auth_settings().with_bcrypt_cost(*AuthSettings::BCRYPT_COSTS.start());
-        api.set_auth_settings(cheapest.unwrap_or_default());
+        api.set_auth_settings(cheapest.unwrap_or_default().with_token_ttl(token_ttl));
         Arc::new(Server { services: Services::new(&api, options.clone()), connections: Mutex::default() })
     })
 }

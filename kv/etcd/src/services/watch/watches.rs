@@ -185,7 +185,8 @@ impl Watches {
     /// so that the client opens another one with new credentials.
     fn check_rights(&mut self) {
         let revision = self.api.users_revision();
-        if std::mem::replace(&mut self.users_revision, revision) == revision {
+        if std::mem::replace(&mut self.users_revision, revision) == revision || raft::mutant!("watch-revoked")
+        {
             return;
         }
         let refusal = |watch: &Watch| self.api.check_here(|rights| rights.read(&watch.range)).err();

@@ -1,0 +1,187 @@
+//! Translates the commands of the log, and the store's pairs, into the model's terms.
+//!
+//! This is the reverse of `kv/etcd`'s conversion, and shares no code with it.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use etcd::proto::authpb::{self, permission::Type};
+use etcd::proto::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
+use etcd::proto::etcdserverpb::request_op::Request as Step;
+use etcd::proto::etcdserverpb::{self as pb};
+use etcd::proto::mvccpb;
+use kv::command::{
+    self, Access, AuthChange, Compare, CompareTarget, DeleteRange, KeyRange, KeyValue, LeaseId, Operation,
+    Permission, Put, Relation, Txn, TxnOperation, Update,
+};
+
+use super::message::{Password, Request, UsersChange};
+use super::users::Caller;
+
+pub(super) const PASSWORDS: [&str; 2] = ["old", "new"];
+/// The lowest that bcrypt allows.
+pub(super) const BCRYPT_COST: u32 = 4;
+
+/// The hash that clients send in place of a password.
+pub(super) fn hash_of(password: &str) -> &'static str {
+    static HASHES: LazyLock<[String; 2]> = LazyLock::new(|| {
+        let hash = |password| bcrypt::hash_with_salt(password, BCRYPT_COST, [7; 16]);
+        PASSWORDS.map(|password| hash(password).map(|hash| hash.to_string()).unwrap_or_default())
+    });
+    PASSWORDS.iter().position(|known| *known == password).map_or("", |at| &HASHES[at])
+}
+
+fn password(hash: &str) -> Password {
+    let sent = PASSWORDS.into_iter().find(|text| hash_of(text) == hash);
+    let text =
+        sent.or_else(|| PASSWORDS.into_iter().find(|text| bcrypt::verify(text, hash).unwrap_or(false)));
+    Password { text: text.unwrap_or_default(), is_hashed: true }
+}
+
+pub(super) fn caller(caller: command::Caller) -> Caller {
+    match caller {
+        command::Caller::Anonymous => Caller::Anonymous,
+        command::Caller::Unknown => Caller::InvalidToken,
+        command::Caller::User { name, since } => Caller::User { name: name.to_string(), since },
+        command::Caller::Cluster => Caller::Cluster,
+    }
+}
+
+fn lease(lease: Option<LeaseId>) -> i64 {
+    lease.map_or(0, |lease| lease.get() as i64)
+}
+
+pub(super) fn pair(pair: &KeyValue) -> mvccpb::KeyValue {
+    mvccpb::KeyValue {
+        key: pair.key.clone(),
+        create_revision: pair.create_revision as i64,
+        mod_revision: pair.mod_revision as i64,
+        version: pair.version as i64,
+        value: pair.value.clone(),
+        lease: lease(pair.lease),
+    }
+}
+
+/// A grant in which the store chooses the id has the lease 0.
+pub(super) fn request(operation: Operation) -> Request {
+    match operation {
+        Operation::Put(request) => Request::Put(put(request)),
+        Operation::Update(request) => Request::Put(update(request)),
+        Operation::DeleteRange(request) => Request::Delete(delete(request)),
+        Operation::Txn(request) => Request::Txn(txn(request)),
+        Operation::Compact { revision } => Request::Compact { revision: revision as i64 },
+        Operation::GrantLease { lease: id, ttl_ms } => {
+            Request::Grant { lease: lease(id), ttl: (ttl_ms / 1_000) as i64 }
+        }
+        Operation::RevokeLease { lease: id } => Request::Revoke { lease: lease(Some(id)) },
+        Operation::Auth(request) => Request::Change(change(request)),
+        Operation::SetAlarm { member, is_on } => Request::Alarm { member, is_on },
+    }
+}
+
+/// The fields `key` and `range_end`.
+fn bounds(range: KeyRange) -> (Bytes, Bytes) {
+    let open = Bytes::from_static(b"\0");
+    match range {
+        KeyRange::Key(key) => (key, Bytes::new()),
+        KeyRange::From(key) => (key, open),
+        KeyRange::HalfOpen { start, end } => (start, end),
+        KeyRange::Prefix(prefix) => match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+            Some(at) => (prefix.clone(), [&prefix[..at], &[prefix[at] + 1]].concat().into()),
+            None => (prefix, open),
+        },
+    }
+}
+
+fn put(Put { key, value, prev_kv, lease: id }: Put) -> pb::PutRequest {
+    pb::PutRequest { key, value, prev_kv, lease: lease(id), ..Default::default() }
+}
+
+fn update(update: Update) -> pb::PutRequest {
+    pb::PutRequest { ignore_value: update.keep_value, ignore_lease: update.keep_lease, ..put(update.put) }
+}
+
+fn delete(delete: DeleteRange) -> pb::DeleteRangeRequest {
+    let (key, range_end) = bounds(delete.range);
+    pb::DeleteRangeRequest { key, range_end, prev_kv: delete.prev_kv }
+}
+
+fn txn(request: Txn) -> pb::TxnRequest {
+    let step = |step| match step {
+        TxnOperation::Put(request) => Step::RequestPut(put(request)),
+        TxnOperation::Update(request) => Step::RequestPut(update(request)),
+        TxnOperation::DeleteRange(request) => Step::RequestDeleteRange(delete(request)),
+        TxnOperation::Txn(request) => Step::RequestTxn(txn(*request)),
+        // Only its keys and its revision can decide what the transaction does.
+        TxnOperation::Range(range) => {
+            let ((key, range_end), revision) = (bounds(range.range), range.revision.unwrap_or(0) as i64);
+            Step::RequestRange(pb::RangeRequest {
+                key,
+                range_end,
+                revision,
+                count_only: true,
+                ..Default::default()
+            })
+        }
+    };
+    let branch =
+        |steps: Vec<_>| steps.into_iter().map(|it| pb::RequestOp { request: Some(step(it)) }).collect();
+    let compare = request.compares.into_iter().map(compare).collect();
+    pb::TxnRequest { compare, success: branch(request.success), failure: branch(request.failure) }
+}
+
+fn compare(compare: Compare) -> pb::Compare {
+    let (key, range_end) = bounds(compare.range);
+    let result = match compare.relation {
+        Relation::Equal => CompareResult::Equal,
+        Relation::NotEqual => CompareResult::NotEqual,
+        Relation::Greater => CompareResult::Greater,
+        Relation::Less => CompareResult::Less,
+    };
+    let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+    let (target, operand) = match compare.target {
+        CompareTarget::Value(value) => (Target::Value, TargetUnion::Value(value)),
+        CompareTarget::Version(number) => (Target::Version, TargetUnion::Version(signed(number))),
+        CompareTarget::CreateRevision(number) => {
+            (Target::Create, TargetUnion::CreateRevision(signed(number)))
+        }
+        CompareTarget::ModRevision(number) => (Target::Mod, TargetUnion::ModRevision(signed(number))),
+        CompareTarget::Lease(id) => (Target::Lease, TargetUnion::Lease(lease(id))),
+    };
+    pb::Compare { result: result.into(), target: target.into(), key, range_end, target_union: Some(operand) }
+}
+
+pub(super) fn permission(permission: Permission) -> authpb::Permission {
+    let (key, range_end) = bounds(permission.range);
+    let access = match permission.access {
+        Access::Read => Type::Read,
+        Access::Write => Type::Write,
+        Access::ReadWrite => Type::Readwrite,
+    };
+    authpb::Permission { perm_type: access.into(), key, range_end }
+}
+
+fn change(change: AuthChange) -> UsersChange {
+    match change {
+        AuthChange::Enable { .. } => UsersChange::Enable,
+        AuthChange::Disable => UsersChange::Disable,
+        AuthChange::AddUser { name, password: hash } => {
+            UsersChange::AddUser { name, password: hash.as_deref().map(password) }
+        }
+        AuthChange::DeleteUser { name } => UsersChange::DeleteUser { name },
+        AuthChange::ChangePassword { name, password: hash } => {
+            UsersChange::ChangePassword { name, password: password(&hash) }
+        }
+        AuthChange::GrantRole { user, role } => UsersChange::GrantRole { user, role },
+        AuthChange::RevokeRole { user, role } => UsersChange::RevokeRole { user, role },
+        AuthChange::AddRole { name } => UsersChange::AddRole { name },
+        AuthChange::DeleteRole { name } => UsersChange::DeleteRole { name },
+        AuthChange::GrantPermission { role, permission: granted } => {
+            UsersChange::GrantPermission { role, permission: permission(granted) }
+        }
+        AuthChange::RevokePermission { role, range } => {
+            let (key, range_end) = bounds(range);
+            UsersChange::RevokePermission { role, key, range_end }
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Replays the committed log on the model. The result is the state after each entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use etcd::proto::etcdserverpb::request_op::Request as Step;
+use etcd::proto::etcdserverpb::{self as pb};
+use kv::command::{Command, CommandBody, SessionStamp};
+use raft::core::{Entry, Payload};
+
+use super::commands;
+use super::keys::Keys;
+use super::message::{Error, Request, steps};
+use super::state::State;
+use super::users::Caller;
+use crate::scenario::WorkloadScenario;
+
+/// The model cannot compute the ids that the store chooses for leases. It takes an id from this one on for such a lease when
+/// it first sees it. Clients choose smaller ones.
+const CHOSEN_LEASE_MIN: i64 = 1 << 32;
+
+/// The first bytes of the entries that are no commands.
+const RAISE: u8 = 2;
+const LEASE_CHECKPOINTS: u8 = 3;
+
+/// The model after one entry.
+#[derive(Clone, Default)]
+pub(super) struct Point {
+    pub(super) state: State,
+    pub(super) cluster_time_ms: u64,
+    /// The cluster version, or 0 until it is first raised.
+    pub(super) version: u32,
+    /// The operation in the entry and its outcome, unless a session has answered it.
+    pub(super) executed: Option<Arc<(Caller, Request, Result<(), Error>)>>,
+}
+
+pub(super) struct Replay {
+    /// By log index.
+    pub(super) points: Vec<Point>,
+    /// The keys at each revision.
+    pub(super) past: Vec<Arc<Keys>>,
+    /// The log index of each revision.
+    pub(super) indexes: Vec<usize>,
+    sessions: Sessions,
+    seen_leases: BTreeSet<i64>,
+}
+
+impl Replay {
+    pub(super) fn new(workload: &WorkloadScenario) -> Self {
+        let sessions = Sessions {
+            open: BTreeMap::new(),
+            sessions_max: workload.sessions_max as usize,
+            responses_max: workload.responses_max as usize,
+        };
+        Self {
+            points: vec![Point::default()],
+            past: vec![Arc::default(); 2],
+            indexes: vec![0; 2],
+            sessions,
+            seen_leases: BTreeSet::new(),
+        }
+    }
+
+    /// The index of the last entry.
+    pub(super) const fn end(&self) -> usize {
+        self.points.len() - 1
+    }
+
+    pub(super) fn newest(&self) -> &State {
+        &self.points[self.end()].state
+    }
+
+    pub(super) fn apply(&mut self, entry: &Entry) {
+        let mut point = Point { executed: None, ..self.points[self.end()].clone() };
+        let payload = if let Payload::Command(payload) = &entry.payload { &payload[..] } else { &[] };
+        if let [RAISE, version, ..] = payload {
+            point.version = point.version.max((*version).into());
+        } else if let [LEASE_CHECKPOINTS, rest @ ..] = payload
+            && let Ok(((term, cluster_time_ms), _)) = postcard::take_from_bytes::<(u64, u64)>(rest)
+            && term == entry.term.0
+        {
+            point.cluster_time_ms = point.cluster_time_ms.max(cluster_time_ms);
+        } else if let Ok(Command { cluster_time_ms, body }) = Command::decode(payload) {
+            point.cluster_time_ms = point.cluster_time_ms.max(cluster_time_ms);
+            if self.sessions.admit(&body, entry.index.0, point.cluster_time_ms)
+                && let CommandBody::Operate { caller, operation, .. } = body
+            {
+                let (caller, request) = (commands::caller(caller), commands::request(operation));
+                let outcome = self.execute(&mut point.state, &caller, &request);
+                point.executed = Some(Arc::new((caller, request, outcome)));
+            }
+        }
+        if point.state.revision as usize == self.past.len() {
+            self.past.push(Arc::clone(&point.state.keys));
+            self.indexes.push(self.points.len());
+        }
+        self.points.push(point);
+    }
+
+    fn execute(&mut self, state: &mut State, caller: &Caller, request: &Request) -> Result<(), Error> {
+        let named = match request {
+            Request::Grant { lease: 0, .. } => return Ok(()),
+            Request::Grant { lease, .. } => {
+                self.seen_leases.insert(*lease);
+                Vec::new()
+            }
+            Request::Put(put) => vec![put.lease],
+            Request::Revoke { lease } => vec![*lease],
+            Request::Txn(txn) => leases_of(txn),
+            _ => Vec::new(),
+        };
+        for lease in named.into_iter().filter(|id| *id >= CHOSEN_LEASE_MIN && self.seen_leases.insert(*id)) {
+            Arc::make_mut(&mut state.leases).insert(lease, 0);
+        }
+        state.users.authorize(caller, request, &state.keys)?;
+        *state = state.execute(request, &self.past)?.1;
+        Ok(())
+    }
+}
+
+fn leases_of(txn: &pb::TxnRequest) -> Vec<i64> {
+    let leases = steps(txn).flat_map(|step| match step {
+        Step::RequestPut(put) => vec![put.lease],
+        Step::RequestTxn(txn) => leases_of(txn),
+        _ => Vec::new(),
+    });
+    leases.collect()
+}
+
+/// The model of sessions (§6.3). It decides which commands are executed, and keeps no responses.
+struct Sessions {
+    open: BTreeMap<u64, Session>,
+    sessions_max: usize,
+    responses_max: usize,
+}
+
+#[derive(Default)]
+struct Session {
+    ttl_ms: u64,
+    /// The log index and the cluster time of its last command.
+    active: (u64, u64),
+    acked_below: u64,
+    done: BTreeSet<u64>,
+}
+
+impl Sessions {
+    /// Whether the command is an operation that is executed.
+    fn admit(&mut self, body: &CommandBody, index: u64, now_ms: u64) -> bool {
+        self.open.retain(|_, session| now_ms - session.active.1 <= session.ttl_ms);
+        let active = (index, now_ms);
+        match *body {
+            CommandBody::OpenSession { ttl_ms } => {
+                let idle_longest = self.open.iter().min_by_key(|(_, it)| it.active).map(|(id, _)| *id);
+                if let Some(id) = idle_longest.filter(|_| self.open.len() >= self.sessions_max) {
+                    self.open.remove(&id);
+                }
+                self.open.insert(index, Session { ttl_ms, active, ..Session::default() });
+            }
+            CommandBody::KeepAlive { session } => {
+                self.open.entry(session.0).and_modify(|session| session.active = active);
+            }
+            CommandBody::CloseSession { session } => _ = self.open.remove(&session.0),
+            CommandBody::Operate { stamp: None, .. } => return true,
+            CommandBody::Operate { stamp: Some(SessionStamp { session, request, acked_below }), .. } => {
+                let Some(session) = self.open.get_mut(&session.0) else { return false };
+                (session.active, session.acked_below) = (active, session.acked_below.max(acked_below));
+                session.done = session.done.split_off(&session.acked_below);
+                let is_full = session.done.len() >= self.responses_max && request > session.acked_below;
+                return request >= session.acked_below && !is_full && session.done.insert(request);
+            }
+        }
+        false
+    }
+}
