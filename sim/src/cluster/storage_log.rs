@@ -59,6 +59,8 @@ impl<S: tracing::Subscriber> Layer<S> for StorageLog {
             event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
                 let _ = match field.name() {
                     "message" => write!(text, "{value:?}"),
+                    // In hexadecimal, as everywhere else.
+                    "lease" => write!(text, " lease={value:x?}"),
                     name => write!(text, " {name}={value:?}"),
                 };
             });

@@ -63,8 +63,10 @@ impl Site {
         let (node, time) = place.split_once(" at ").map_or((place, None), |(node, time)| (node, Some(time)));
         let node = if node == EVERYWHERE { None } else { Some(node.strip_prefix('n')?.parse().ok()?) };
         let at_ns = time.and_then(|time| time.strip_suffix(" s")?.replace('.', "").parse().ok());
-        let number = |name: &str| parts.clone().find_map(|part| part.strip_prefix(name)?.parse().ok());
-        Some(Self { node, at_ns, revision: number("revision "), lease: number("lease "), key })
+        let number = |name: &str, radix| {
+            parts.clone().find_map(|part| u64::from_str_radix(part.strip_prefix(name)?, radix).ok())
+        };
+        Some(Self { node, at_ns, revision: number("revision ", 10), lease: number("lease ", 16), key })
     }
 }
 
@@ -81,7 +83,7 @@ impl fmt::Display for Site {
             write!(f, ", revision {revision}")?;
         }
         if let Some(lease) = self.lease {
-            write!(f, ", lease {lease}")?;
+            write!(f, ", lease {lease:x}")?;
         }
         self.key.as_ref().map_or(Ok(()), |key| write!(f, ", key \"{key}\""))
     }

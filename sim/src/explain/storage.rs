@@ -54,7 +54,8 @@ impl<'a> Before<'a> {
     /// A number in the storage event `at`.
     fn field(self, at: usize, name: &str) -> Option<u64> {
         let mut words = self.timeline.records[at].text.split(' ');
-        words.find_map(|word| word.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
+        let digits = words.find_map(|word| word.strip_prefix(name)?.strip_prefix('='))?;
+        u64::from_str_radix(digits, if name == "lease" { 16 } else { 10 }).ok()
     }
 
     /// Where the node's state comes from: its last restart and its last snapshot.

@@ -62,6 +62,10 @@ pub fn faults(seed: u64, scenario: &Scenario) -> Vec<ScheduledFault> {
         let before_ns = draw.random.between(100, 1_500) * MILLISECOND;
         draw.lost_state(scenario.chaos_ns.saturating_sub(before_ns));
     }
+    draw.random = Random::stream(seed, "tight disk");
+    if kinds.contains(&FaultKind::DiskFull) && scenario.workload.mix.compact > 0 && draw.random.chance(500) {
+        draw.tight_disk();
+    }
     draw.random = Random::stream(seed, "held acknowledgement");
     if scenario.nodes >= 5 && !scenario.chaos_from_birth && draw.random.chance(600) {
         draw.held_acknowledgement();

@@ -15,7 +15,7 @@ use raft::core::{Change, Index, Lease, NodeId};
 
 use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
 use crate::cluster::healed_nodes::is_enough;
-use crate::cluster::host;
+use crate::cluster::{Unsynced, host};
 use crate::random::Random;
 use crate::report::Failure;
 
@@ -102,8 +102,9 @@ impl Simulation {
         let others = without(late);
         let network = &self.context.network;
         // A follower whose acknowledgements are lost has more entries than the leader believes.
-        let still_hears =
-            !is_leader && Random::stream(self.context.seed, "lost acknowledgements").chance(300);
+        let mut choices = Random::stream(self.context.seed, "lost acknowledgements");
+        let has_wide_window = self.context.scenario.raft.inflight_messages_max > 8;
+        let still_hears = !is_leader && choices.chance(if has_wide_window { 900 } else { 200 });
         let links = || {
             let both =
                 others.iter().flat_map(|other| [(host(late), host(*other)), (host(*other), host(late))]);
@@ -122,6 +123,11 @@ impl Simulation {
             self.check_safety()?;
         }
         writes.iter().for_each(JoinHandle::abort);
+        if still_hears && choices.chance(700) {
+            // It forgets what is committed, so a snapshot can tell it more although its log has those entries.
+            self.cluster.crash(late, false, Unsynced::Lost);
+            self.cluster.start(late);
+        }
         let is_damaged = self.damage_snapshots(&others);
         self.note(&format!("n{late} returns"));
         if random.chance(700) {

@@ -141,6 +141,18 @@ impl Draw<'_> {
         self.add(at_ns + away_ns + 50 * MILLISECOND, Fault::Transfer { to: Some(leader) });
     }
 
+    /// A disk is nearly full again and again, so that a copy of the store begins and then has no space.
+    pub(super) fn tight_disk(&mut self) {
+        let node = Target::Node(self.shuffled_members()[0]);
+        // Long enough for the node to measure its free space twice.
+        let for_ns = 10 * self.scenario.raft.tick_ns;
+        let mut at_ns = self.scenario.chaos_ns / 3;
+        for _ in 0..12 {
+            self.add(at_ns, Fault::DiskFull { node, free_bytes: 30_000, for_ns });
+            at_ns += 2 * for_ns + self.random.below(for_ns);
+        }
+    }
+
     /// Holds a follower's acknowledgements until the leader has lost these entries and leads again (rule 6). That takes five
     /// nodes: the other three must elect a leader that lacks the entries. Any other fault would spoil this, so it comes first.
     pub(super) fn held_acknowledgement(&mut self) {
