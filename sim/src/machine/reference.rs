@@ -89,7 +89,7 @@ impl Reference {
         numbered
     }
 
-    fn report(&self, result: Result<(), Failure>) {
+    pub(super) fn report(&self, result: Result<(), Failure>) {
         self.invariants.check(|_| result);
     }
 

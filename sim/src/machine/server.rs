@@ -12,6 +12,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::program::{Side, encoded};
 use super::reference::Reference;
+use crate::report::Failure;
 
 /// The maximum size of a message.
 pub(super) const FRAME_BYTES_MAX: u32 = 64 << 20;
@@ -87,6 +88,11 @@ async fn answer(Server { node, side, reference }: &Server, request: Request) -> 
         Ok(response) => Answer::Done(reference.place(number).unwrap_or(0), response.into(), *side),
         Err(RequestError::NotDone(Reason::Encoding(why))) => Answer::Refused(why),
         Err(RequestError::NotDone(reason)) => Answer::NotDone(reason.to_string()),
+        Err(RequestError::Unknown(Reason::Encoding(why))) if !why.contains("was skipped") => {
+            reference
+                .report(Err(Failure::new("a caller can read its response", format!("#{number}: {why}"))));
+            Answer::Unknown(why)
+        }
         Err(RequestError::Unknown(reason)) => Answer::Unknown(reason.to_string()),
     }
 }
