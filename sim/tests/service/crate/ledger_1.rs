@@ -7,5 +7,6 @@ mod v1;
 #[tokio::main]
 async fn main() {
     let deposit = |note| v1::Command::Deposit { account: 1, amount: 1, note };
-    serve::serve(tls::start::<v1::Ledger>().await, deposit, None, |ledger| ledger.balances.values().sum()).await;
+    serve::serve(tls::start::<v1::Ledger>().await, deposit, None, |ledger| ledger.balances.values().sum())
+        .await;
 }

@@ -27,7 +27,7 @@ pub(crate) async fn serve<M: Machine>(
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["load", calls, tasks] => {
                 left.store(calls.parse().unwrap(), Ordering::Relaxed);
-                for _ in 0..tasks.parse().unwrap() {
+                for _ in 0..tasks.parse::<u32>().unwrap() {
                     callers.spawn(call(node.clone(), deposit, Arc::clone(&left)));
                 }
                 println!("started");
@@ -53,7 +53,6 @@ pub(crate) async fn serve<M: Machine>(
 async fn call<M: Machine>(node: Node<M>, deposit: fn(String) -> M::Command, left: Arc<AtomicI64>) -> u64 {
     let mut done = 0;
     while left.fetch_sub(1, Ordering::Relaxed) > 0 {
-        
         match node.call(deposit("n".repeat(300))).await {
             Ok(_) => done += 1,
             Err(error) => {
