@@ -29,6 +29,8 @@ const BEHIND_NS_MAX: u64 = SECOND;
 const WRITES: usize = 4;
 /// How long a member is cut off. Meanwhile, some snapshots are written.
 const AWAY_NS_MAX: u64 = SECOND;
+/// About so many entries are written while a follower is not heard. They fit into a wide window, and fill a small segment.
+const HEARD_ENTRIES_MAX: u64 = 30;
 /// In how many of 1,000 cases the leader is the member that is cut off.
 const LEADER_PER_MILLE: u32 = 500;
 /// How many writes a leader gets when it is cut off.
@@ -115,18 +117,11 @@ impl Simulation {
         if is_leader {
             self.lose_writes(late).await?;
         }
-        let end_ns = self.context.time.now_ns() + random.below(AWAY_NS_MAX);
-        let mut writes = Vec::new();
-        while self.context.time.now_ns() < end_ns {
-            self.keep_writing(random, &others, &mut writes);
-            self.context.time.sleep(WATCH_NS).await;
-            self.check_safety()?;
-        }
-        writes.iter().for_each(JoinHandle::abort);
+        let away_ns = random.below(AWAY_NS_MAX);
+        self.write_for(random, &others, away_ns, if still_hears { HEARD_ENTRIES_MAX } else { u64::MAX })
+            .await?;
         if still_hears && choices.chance(700) {
-            // It forgets what is committed, so a snapshot can tell it more although its log has those entries.
-            self.cluster.crash(late, false, Unsynced::Lost);
-            self.cluster.start(late);
+            self.forget_commit(late).await;
         }
         let is_damaged = self.damage_snapshots(&others);
         self.note(&format!("n{late} returns"));
@@ -145,6 +140,38 @@ impl Simulation {
             self.hand_over(*random.pick(&nodes)).await;
         }
         Ok(Some(late))
+    }
+
+    /// Writes through these nodes for a while, but only until so many entries are committed.
+    async fn write_for(
+        &self,
+        random: &mut Random,
+        nodes: &BTreeSet<u8>,
+        for_ns: u64,
+        entries_max: u64,
+    ) -> Result<(), Failure> {
+        let committed = || self.context.invariants.rules().committed.0;
+        let (end_ns, before) = (self.context.time.now_ns() + for_ns, committed());
+        let mut writes = Vec::new();
+        while self.context.time.now_ns() < end_ns {
+            if committed() - before < entries_max {
+                self.keep_writing(random, nodes, &mut writes);
+            }
+            self.context.time.sleep(WATCH_NS).await;
+            self.check_safety()?;
+        }
+        writes.iter().for_each(JoinHandle::abort);
+        Ok(())
+    }
+
+    /// The leader writes a snapshot, and a follower restarts. So the follower may get a snapshot of entries that it has, but
+    /// does not know to be committed.
+    async fn forget_commit(&self, follower: u8) {
+        if let Some(view) = self.cluster.leader().and_then(|leader| self.cluster.view(leader)) {
+            self.answer(SECOND, view.raft().read_snapshot(view.applied().index)).await;
+        }
+        self.cluster.crash(follower, false, Unsynced::Lost);
+        self.cluster.start(follower);
     }
 
     /// Sends many writes to a leader that is cut off, and gives the others time to elect another one.
