@@ -31,7 +31,9 @@ const MILLISECOND: u64 = 1_000_000;
 /// The number of the first call. It is higher than those of the plan's operations.
 const FIRST_NUMBER: u32 = 2_000_000;
 /// How many calls of one client may be under way.
-const CALLS_MAX: usize = 3;
+const CALLS_MAX: usize = 4;
+/// A node keeps up if it lacks no more entries than this.
+const BEHIND_ENTRIES_MAX: u64 = 10;
 /// The longest time that a watch runs.
 const WATCH_NS_MAX: u64 = 1_000 * MILLISECOND;
 /// How often the operator looks for something to repair.
@@ -208,13 +210,24 @@ impl Task {
         }
     }
 
+    /// A random node that runs. Mostly it is one that keeps up, because the others seldom answer.
+    fn node(&mut self) -> u8 {
+        let setup = &self.clients.setup;
+        let applied = |node: u8| Some((node, (setup.views)(node)?.applied().index.0));
+        let mut running: Vec<(u8, u64)> =
+            (1..=setup.context.scenario.machines()).filter_map(applied).collect();
+        if self.random.chance(600) {
+            let newest = running.iter().map(|(_, index)| *index).max().unwrap_or(0);
+            running.retain(|(_, index)| index + BEHIND_ENTRIES_MAX >= newest);
+        }
+        if running.is_empty() { 1 } else { self.random.pick(&running).0 }
+    }
+
     /// Sends a request to a random member, and checks its answer.
     async fn call(&mut self, credentials: Credentials, request: Request, is_native: bool) -> Answer {
         let clients = Arc::clone(&self.clients);
         let (context, source) = (&clients.setup.context, Source::Client(self.client));
-        let running = (1..=context.scenario.machines()).filter(|node| (clients.setup.views)(*node).is_some());
-        let running: Vec<u8> = running.collect();
-        let node = if running.is_empty() { 1 } else { *self.random.pick(&running) };
+        let node = self.node();
         let (mut begun, before) = {
             let mut shared = clients.now();
             shared.calls += 1;
@@ -252,7 +265,7 @@ impl Task {
         answer
     }
 
-    /// Some calls are given up after a few milliseconds.
+    /// Some calls are given up after a few milliseconds. Others wait for the member's own timeout, or the end of the faults.
     async fn send(&mut self, call: &Call) -> Answer {
         let context = &self.clients.setup.context;
         let token = match call.credentials {
@@ -271,6 +284,14 @@ impl Task {
         let timeout_ns = match self.random.chance(100) {
             true => self.random.exponential(10 * context.scenario.network.latency.typical_ns()),
             false => context.scenario.workload.timeout_ns + watch_ns,
+        };
+        let is_patient = self.random.chance(150) && matches!(call.request, Request::Put(_) | Request::Txn(_));
+        let clients = &self.clients;
+        let given_up = async {
+            context.time.sleep(timeout_ns).await;
+            while is_patient && !clients.is_over() {
+                context.time.sleep(context.scenario.workload.timeout_ns).await;
+            }
         };
         let request = call.request.clone();
         let answer = async {
@@ -291,7 +312,7 @@ impl Task {
         tokio::select! {
             biased;
             answer = Box::pin(answer) => answer,
-            () = context.time.sleep(timeout_ns) => Err(Error::UNKNOWN),
+            () = given_up => Err(Error::UNKNOWN),
         }
     }
 }

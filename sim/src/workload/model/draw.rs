@@ -142,7 +142,7 @@ impl Draw<'_> {
         pb::PutRequest { prev_kv: self.random.chance(400), ..request }
     }
 
-    fn delete(&mut self) -> pb::DeleteRangeRequest {
+    pub(super) fn delete(&mut self) -> pb::DeleteRangeRequest {
         let (key, range_end) = match self.random.below(20) {
             // No client has keys there.
             0 => ("~".into(), "\0".into()),
@@ -379,7 +379,8 @@ impl Draw<'_> {
 
     pub(super) fn about_leases(&mut self) -> Request {
         let lease = if self.random.chance(800) { self.lease() } else { self.random.range(-1..4) };
-        match self.random.below(12) {
+        match self.random.below(17) {
+            12..17 => Request::Put(pb::PutRequest { lease, ..put(self.key(), self.value()) }),
             0..4 => Request::Grant {
                 lease: *self.random.pick(&LEASES),
                 ttl: *self.random.pick(&[-1, 1, 2, 2, 2, 3, TTL_MAX + 1]),

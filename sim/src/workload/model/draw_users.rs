@@ -59,7 +59,7 @@ impl Draw<'_> {
 
     /// A request whose answer depends on little but the caller's rights.
     pub(super) fn about_users(&mut self) -> Request {
-        match self.random.below(20) {
+        match self.random.below(26) {
             0 => Request::Query(
                 self.random.pick(&[UsersQuery::Status, UsersQuery::Users, UsersQuery::Roles]).clone(),
             ),
@@ -76,7 +76,8 @@ impl Draw<'_> {
                 let name = self.user();
                 self.login(&name)
             }
-            13..16 => self.about_leases(),
+            13..20 => self.about_leases(),
+            20..22 => Request::Delete(self.delete()),
             _ => Request::Watch(self.watch()),
         }
     }
