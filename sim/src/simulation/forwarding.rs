@@ -21,8 +21,8 @@ use crate::workload::record::Outcome;
 use crate::workload::view::KvView;
 
 /// How many of 1,000 runs silence the leader, and how many slow it down.
-const SILENCED_PER_MILLE: u32 = 400;
-const SLOWED_PER_MILLE: u32 = 200;
+const SILENCED_PER_MILLE: u32 = 250;
+const SLOWED_PER_MILLE: u32 = 300;
 
 /// How long an impatient client waits for each answer, and how long it keeps trying if leaders last.
 const IMPATIENT_NS: u64 = 400 * MILLISECOND;

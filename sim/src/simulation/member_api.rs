@@ -20,7 +20,7 @@ use crate::workload::grpc::{self, Channel};
 
 /// How many of 1,000 runs ask for a harmful removal, and how many take a new member through its life.
 const HARMFUL_PER_MILLE: u32 = 400;
-const ADDED_PER_MILLE: u32 = 250;
+const ADDED_PER_MILLE: u32 = 200;
 
 const TIMEOUT_NS: u64 = 10 * SECOND;
 const PAUSE_NS: u64 = 100 * MILLISECOND;

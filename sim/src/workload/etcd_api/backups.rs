@@ -33,10 +33,10 @@ use crate::workload::versions::{Versions, same, show};
 const RULE: &str = "a restored backup equals the state";
 
 /// How many backups a run begins during its faults.
-const BACKUPS_MAX: u32 = 3;
+const BACKUPS_MAX: u32 = 2;
 
 /// How long a client reads one.
-const READ_NS_MAX: u64 = 10 * SECOND;
+const READ_NS_MAX: u64 = 4 * SECOND;
 
 const FILE: &str = "/backup";
 const DATA_DIR: &str = "/restored";

@@ -46,6 +46,9 @@ fn claim_oldest(
     errand.note(&format!("{key:?} holds at revision {revision}"));
     errand.claim(rule, revision, move |versions| match oldest(versions, &name, revision) {
         Some(holder) if holder.key == key && is_as_described(&holder) => Ok(()),
+        Some(holder) if holder.key == key => {
+            Err(format!("{name:?} belongs to {}, which is not what its client knows", show(Some(&holder))))
+        }
         holder => {
             Err(format!("{name:?} is said to belong to {key:?}, but its holder is {}", show(holder.as_ref())))
         }

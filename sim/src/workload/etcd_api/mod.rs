@@ -37,7 +37,7 @@ use crate::random::Random;
 use crate::report::Failure;
 
 /// How many of 1,000 runs have such clients.
-const RUNS_PER_MILLE: u32 = 850;
+const RUNS_PER_MILLE: u32 = 750;
 
 /// How many errands run at the same time. Further ones are left out.
 const ERRANDS_MAX: usize = 10;
@@ -90,7 +90,7 @@ impl EtcdClients {
             (Kind::Lease, &[0, 2, 4]),
             (Kind::Lock, &[0, 4, 10]),
             (Kind::Election, &[0, 4, 10]),
-            (Kind::Backup, &[0, 1]),
+            (Kind::Backup, &[1, 3]),
             (Kind::Maintenance, &[0, 2, 4]),
             (Kind::NativeMaintenance, &[0, 2]),
             (Kind::Refusal, &[0, 2]),

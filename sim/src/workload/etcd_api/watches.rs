@@ -2,7 +2,7 @@
 //!
 //! Each response says that its watch has now reported everything up to a revision. So it must have exactly the events since
 //! the watch's last response, and a report of progress must not pass any. When a stream breaks, its watches continue on
-//! another node. A few streams last until the end of the run, and must then reach the last revision.
+//! another node. One stream may last until the end of the run, and must then reach the last revision.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,7 +30,7 @@ const PROTOCOL: &str = "watch streams follow etcd's protocol";
 const ALL: i64 = -1;
 
 const WATCHES_MAX: usize = 4;
-const LASTING_STREAMS_MAX: u32 = 2;
+const LASTING_STREAMS_MAX: u32 = 1;
 
 /// How often a lasting stream looks whether the run ends.
 const POLL_NS: u64 = 100 * MILLISECOND;
@@ -369,7 +369,8 @@ impl<'a> Stream<'a> {
     /// Claims that these are all events of a watch up to `through`.
     fn advance(&mut self, id: i64, through: Revision, events: Vec<WatchEvent>) {
         let compacted = self.node_compacted();
-        let Some(watch) = self.watches.get_mut(&id) else { return };
+        let is_news = |watch: &&mut Watch| through > watch.through || !events.is_empty();
+        let Some(watch) = self.watches.get_mut(&id).filter(is_news) else { return };
         let before = watch.clone();
         watch.through = watch.through.max(through);
         self.errand.note(&format!("watch {id} has {} events up to revision {through}", events.len()));

@@ -40,7 +40,7 @@ pub fn sizes(context: &RunContext, node: u8) -> Sizes {
 pub fn front_end(context: &RunContext, node: u8, environment: &Environment) -> MakeFrontEnd {
     let mut random = Random::stream(context.seed, &format!("services of n{node}"));
     let mut options = ServiceOptions::default();
-    options.options.progress_interval = Duration::from_millis(*random.pick(&[30, 200, 1_000]));
+    options.options.progress_interval = Duration::from_millis(*random.pick(&[60, 300, 1_000]));
     options.sizes = sizes(context, node);
     options.blocking = Arc::clone(&environment.blocking);
     let entropy = Mutex::new(Random::new(random.next_u64() ^ context.time.now_ns()));
