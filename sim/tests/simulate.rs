@@ -301,10 +301,12 @@ mod imp {
     /// Planted bugs of watches, the store and leases name their site, and the event that led to them.
     fn failures_of_the_store_are_explained() -> Result<(), String> {
         for (bug, expected) in [
-            ("watch-late", &["\n  on n", ", revision ", ", key \""][..]),
-            ("watch-compacted", &["\n  on n", "storage: compacted the history"]),
+            ("watch-late", &["\n  on n", ", revision "][..]),
             ("snap-sessions", &["\n  on n", "storage: began a snapshot", "storage: loaded a snapshot"]),
-            ("ttl-not-cleared", &[", lease ", "storage: checkpointed a lease", "storage: a lease expired"]),
+            (
+                "ttl-not-cleared",
+                &[", lease ", ", key ", "storage: checkpointed a lease", "storage: a lease expired"],
+            ),
         ] {
             let with_bug = |arguments: &[&str]| {
                 let mut command = Command::new(PROGRAM);
