@@ -82,6 +82,8 @@ pub mod net;
 #[cfg(feature = "node")]
 pub mod node;
 #[cfg(feature = "node")]
+mod preemption;
+#[cfg(feature = "node")]
 mod release;
 #[cfg(feature = "node")]
 pub mod snapshot;

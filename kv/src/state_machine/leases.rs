@@ -16,11 +16,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::core::{Reason, RequestError, Term};
 
-pub(crate) use checkpoints::{CheckpointEntry, PendingRenewal, Proposal};
+pub(crate) use checkpoints::{CheckpointEntry, Proposal};
 
 use super::STORAGE;
 use super::meta::Chain;
 use crate::command::{LeaseId, Revision};
+use crate::renewal::PendingRenewal;
 use crate::store::index::Index;
 use crate::store::rows::StoredLease;
 use checkpoints::Schedule;

@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft::core::{Reason, Term};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 
 use crate::command::LeaseId;
+use crate::renewal::{PendingRenewal, Renewals};
 
 /// The first byte of the entry. That of a command is 1, and that of the entry that raises the cluster version 2.
 const FORMAT: u8 = 3;
@@ -77,30 +77,15 @@ pub(super) fn resumed(checkpoint_ms: u64, ttl_ms: u64, now_ms: u64) -> u64 {
     now_ms.saturating_add(grace_ms).clamp(checkpoint_ms, checkpoint_ms.saturating_add(grace_ms))
 }
 
-/// Tells renewals whether their checkpoint was cleared.
-type Cleared = watch::Sender<Option<Result<(), Reason>>>;
-
-/// A renewal that must not be acknowledged yet.
-#[derive(Debug)]
-pub(crate) struct PendingRenewal(watch::Receiver<Option<Result<(), Reason>>>);
-
-impl PendingRenewal {
-    /// Waits until the renewal holds under every later leader.
-    pub(crate) async fn replicated(mut self) -> Result<(), Reason> {
-        let outcome = self.0.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
-        outcome.unwrap_or(Err(Reason::LeadershipLost))
-    }
-}
-
 /// An entry to propose, and the renewals that wait for it.
 pub(crate) struct Proposal {
     pub(crate) entry: CheckpointEntry,
-    waiters: Vec<Cleared>,
+    waiters: Vec<Renewals>,
 }
 
 impl Proposal {
     pub(super) fn answer(self, outcome: &Result<(), Reason>) {
-        self.waiters.iter().for_each(|waiter| _ = waiter.send_replace(Some(outcome.clone())));
+        self.waiters.iter().for_each(|waiter| waiter.answer(outcome.clone()));
     }
 }
 
@@ -111,7 +96,7 @@ pub(super) struct Schedule {
     due: BTreeMap<LeaseId, u64>,
     by_time: BTreeSet<(u64, LeaseId)>,
     /// The leases whose renewals wait.
-    renewed: BTreeMap<LeaseId, Cleared>,
+    renewed: BTreeMap<LeaseId, Renewals>,
     /// The ids that the entry under way may give a checkpoint, even if they belong to new leases by then.
     proposed: BTreeSet<LeaseId>,
     /// When the term began, and when the next entry may be proposed.
@@ -148,7 +133,7 @@ impl Schedule {
 
     /// Clears the checkpoint of a lease with the next entry.
     pub(super) fn clear(&mut self, id: LeaseId) -> PendingRenewal {
-        PendingRenewal(self.renewed.entry(id).or_default().subscribe())
+        self.renewed.entry(id).or_default().join()
     }
 
     /// When the next entry is due. `applied_ms` is the time of the last one of any kind, and `earliest_ms` the earliest

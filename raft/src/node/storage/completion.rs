@@ -1,11 +1,15 @@
 //! The results that storage workers report to the event loop.
 
-use crate::core::{Entry, Index, LogId, LogRead, ReadyNumber};
+use tokio::sync::oneshot;
+
+use crate::core::{Entry, Index, LogId, LogRead, ReadyNumber, Reason};
 use crate::snapshot::SnapshotFile;
 use crate::wal::WalStats;
 
 use super::loading::AbortFlag;
-use super::snapshots::SnapshotWaiter;
+
+/// A client that waits for a snapshot file.
+pub(crate) type SnapshotWaiter = oneshot::Sender<Result<SnapshotFile, Reason>>;
 
 /// A finished piece of work.
 pub(crate) enum Completion {

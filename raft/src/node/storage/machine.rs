@@ -21,9 +21,8 @@ use crate::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateMachine, StateMachineError,
 };
 
-use super::completion::{Completion, LoadFault, StateSizes};
+use super::completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
 use super::loading::AbortFlag;
-use super::snapshots::SnapshotWaiter;
 use crate::node::handle::ProposalWaiter;
 
 /// The client that waits for a committed entry, if the entry was proposed here.

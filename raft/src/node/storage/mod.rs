@@ -31,11 +31,11 @@ use crate::snapshot::SnapshotFile;
 use crate::state_machine::StateMachine;
 use crate::wal::WalStats;
 
-pub(crate) use completion::{Completion, LoadFault, StateSizes};
+pub(crate) use completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
 pub(crate) use loading::AbortFlag;
 pub(crate) use log::{LogReads, LogWriter, Write};
 pub(crate) use machine::{MachineWorker, Waiter};
-pub(crate) use snapshots::{LogExtent, SnapshotWaiter, Snapshots};
+pub(crate) use snapshots::{LogExtent, Snapshots};
 pub(crate) use space::SpaceWatch;
 
 use super::options::NodeOptions;

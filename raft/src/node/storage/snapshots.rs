@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-
 use crate::core::{Entry, Index, NodeId, PeerStatus, ProgressState, Reason, RoleName, Status};
 use crate::snapshot::{SnapshotDir, SnapshotFile};
 
+use super::completion::SnapshotWaiter;
 use super::space::SpaceWatch;
 
 /// The number of positions in [`RecentLog`].
@@ -18,9 +17,6 @@ const GROWTH_MAX: u64 = 4;
 /// If the last snapshot is small, the log may grow to this many times `log_bytes_min`. A busy node writes several times as
 /// much between two compactions. A snapshot with all that history would raise its use of the disk by half.
 const SMALL_GROWTH_MAX: u64 = 8;
-
-/// A client that waits for a snapshot file.
-pub(crate) type SnapshotWaiter = oneshot::Sender<Result<SnapshotFile, Reason>>;
 
 /// The log when this node started.
 #[derive(Clone, Copy, Default)]

@@ -387,7 +387,7 @@ impl Draw<'_> {
             },
             4..6 => Request::Revoke { lease },
             6..8 => Request::KeepAlive { lease },
-            8..11 => Request::TimeToLive { lease, keys: self.random.chance(800) },
+            8..=10 => Request::TimeToLive { lease, keys: self.random.chance(800) },
             _ => Request::Leases,
         }
     }

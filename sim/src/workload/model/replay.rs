@@ -23,6 +23,9 @@ const CHOSEN_LEASE_MIN: i64 = 1 << 32;
 const RAISE: u8 = 2;
 const LEASE_CHECKPOINTS: u8 = 3;
 
+/// An operation, its caller and its outcome.
+type Executed = (Caller, Request, Result<(), Error>);
+
 /// The model after one entry.
 #[derive(Clone, Default)]
 pub(super) struct Point {
@@ -31,7 +34,7 @@ pub(super) struct Point {
     /// The cluster version, or 0 until it is first raised.
     pub(super) version: u32,
     /// The operation in the entry and its outcome, unless a session has answered it.
-    pub(super) executed: Option<Arc<(Caller, Request, Result<(), Error>)>>,
+    pub(super) executed: Option<Arc<Executed>>,
 }
 
 pub(super) struct Replay {

@@ -1,5 +1,7 @@
 use std::io::Write;
 
+use tokio::sync::oneshot;
+
 use super::*;
 use crate::core::{Boot, Config, Configuration, LogId, Payload, Raft, SnapshotMeta, Space, Term};
 use crate::disk::RealDisk;
