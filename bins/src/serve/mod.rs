@@ -1,7 +1,7 @@
 //! `raftkv serve`: runs one node.
 
 pub(crate) mod allocator;
-mod member_id;
+pub(crate) mod member_id;
 mod observer;
 
 use std::collections::BTreeSet;
