@@ -146,6 +146,11 @@ def facts(directory):
     for alias, source in reexports.items():
         below = [(path, aspect) for path, aspect in found if f"{path}::".startswith(f"{source}::")]
         found.update({(alias + path.removeprefix(source), aspect): found[path, aspect] for path, aspect in below})
+    # `impl From<A> for B` is a fact of both types, but only the crate of B knows it.
+    conversions = [(aspect, value) for (_, aspect), value in found.items() if aspect.startswith('impl [["core::From"')]
+    for path in {path for path, aspect in found if aspect in ("struct", "enum") and path.startswith(tuple(reexports))}:
+        name = json.dumps(f"{path.split('::')[0]}::{path.split('::')[-1]}")
+        found.update({(path, aspect): value for aspect, value in conversions if name in aspect})
     for package in json.loads((directory / "packages.metadata").read_text())["packages"]:
         found.update({(package["name"], f"feature {name}"): None for name in package["features"]})
         found.update({(package["name"], f"default feature {name}"): None for name in package["features"].get("default", [])})

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-pub use kv_client::watch::{WatchEvent, WatchRequest};
+use kv_client::watch::WatchEvent;
 
 use crate::command::Revision;
 

@@ -13,7 +13,8 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
-use super::event::{SharedEvents, WatchBatch, WatchEvent};
+use super::WatchEvent;
+use super::event::{SharedEvents, WatchBatch};
 use super::interests::{GroupId, Interest, Interests};
 use crate::command::{KeyValue, Revision};
 

@@ -10,7 +10,8 @@ use raft::blocking::{self, Worker};
 use raft::clock::{self, SharedClock};
 use tokio::sync::{Notify, oneshot};
 
-use super::event::{WatchBatch, WatchError, WatchRequest};
+use super::WatchRequest;
+use super::event::{WatchBatch, WatchError};
 use super::groups::{Found, Groups, Previous, Taken, WatcherId, shared};
 use super::interests::Interest;
 use super::past::{Loan, Pages, PastReads};

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::event::WatchRequest;
+use super::WatchRequest;
 use crate::store::versions::Bounds;
 
 /// The changes that a watcher wants to see. Watchers with equal interests are served together.

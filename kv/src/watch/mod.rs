@@ -39,6 +39,7 @@ mod past;
 mod tests;
 mod turns;
 
-pub use event::{SharedEvents, WatchBatch, WatchError, WatchEvent, WatchRequest};
+pub use event::{SharedEvents, WatchBatch, WatchError};
 pub use hub::{WatchHub, WatchProgress, Watcher};
+pub use kv_client::watch::{WatchEvent, WatchRequest};
 pub use past::PastReads;

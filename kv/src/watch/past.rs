@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use super::event::{SharedEvents, WatchBatch, WatchEvent};
+use super::WatchEvent;
+use super::event::{SharedEvents, WatchBatch};
 use super::groups::BATCH_BYTES_MAX;
 use super::interests::Interest;
 use crate::command::{KeyValue, Revision};

@@ -4,7 +4,7 @@ use kv::backup::{State, StoreError, Version, Versions};
 use kv::server::SavedState;
 use prost::Message;
 use raft::snapshot::SnapshotReader;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use sha2::{Digest, Sha256};
 
 use super::writer::{Bucket, Layout, Pages, Tree};
 use super::{
@@ -26,7 +26,7 @@ pub(crate) struct Export {
     layout: Layout,
     pass: Pass,
     /// Of the parts so far. `None` after the last one.
-    sum: Option<Context>,
+    sum: Option<Sha256>,
 }
 
 /// Turns a state into pages, a few at a time.
@@ -73,12 +73,12 @@ impl Export {
         };
         let mut pass = Pass::new(&saved)?;
         pass.pages.written.splice(..0, layout.headers());
-        Ok(Self { _saved: saved, layout, pass, sum: Some(Context::new(&SHA256)) })
+        Ok(Self { _saved: saved, layout, pass, sum: Some(Sha256::new()) })
     }
 
     /// The length of the file.
     pub(crate) const fn bytes(&self) -> u64 {
-        self.layout.bytes() + SHA256_OUTPUT_LEN as u64
+        self.layout.bytes() + super::CHECKSUM_BYTES as u64
     }
 
     /// The next part of the file, of about `bytes`, or `None` at its end.
@@ -90,7 +90,7 @@ impl Export {
         match ended {
             Some(layout) => {
                 assert_eq!(layout, self.layout, "a database changed while it was written");
-                part.extend(sum.finish().as_ref());
+                part.extend(sum.finalize());
             }
             None => self.sum = Some(sum),
         }

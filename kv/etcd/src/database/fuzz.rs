@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use raft::disk::{RealDisk, SharedDisk};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use sha2::{Digest, Sha256};
 
 use super::pages::{HEADER_BYTES, PAGE_HEAD_BYTES, fnv1a};
 
@@ -16,9 +16,9 @@ pub fn etcd_backups(changes: &[u8]) -> bool {
     /// Most of the file is empty. These positions are near content.
     static POSITIONS: LazyLock<Vec<usize>> = LazyLock::new(|| {
         let is_near_content = |at: &usize| BACKUP[at.saturating_sub(16)..=*at].iter().any(|byte| *byte != 0);
-        (0..BACKUP.len() - SHA256_OUTPUT_LEN).filter(is_near_content).collect()
+        (0..BACKUP.len() - super::CHECKSUM_BYTES).filter(is_near_content).collect()
     });
-    let mut database = BACKUP[..BACKUP.len() - SHA256_OUTPUT_LEN].to_vec();
+    let mut database = BACKUP[..BACKUP.len() - super::CHECKSUM_BYTES].to_vec();
     for &[high, low, value] in changes.as_chunks().0 {
         database[POSITIONS[usize::from(u16::from_be_bytes([high, low])) % POSITIONS.len()]] = value;
     }
@@ -31,8 +31,8 @@ fn inspect_sealed(mut database: Vec<u8>) -> Result<kv::backup::Backup, kv::backu
         let (header, rest) = page[PAGE_HEAD_BYTES..].split_at_mut(HEADER_BYTES);
         rest[..8].copy_from_slice(&fnv1a(header).to_le_bytes());
     }
-    let sum = digest(&SHA256, &database);
-    database.extend_from_slice(sum.as_ref());
+    let sum = Sha256::digest(&database);
+    database.extend_from_slice(&sum[..]);
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&file, database).expect("space for a small file");
     super::inspect(&(Arc::new(RealDisk) as SharedDisk), file.path())

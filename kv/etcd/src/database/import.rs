@@ -13,7 +13,7 @@ use prost::Message;
 use raft::core::{Index, LogId, Term};
 use raft::disk::{OpenMode, SharedDisk};
 use raft::snapshot::Origin;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use sha2::{Digest, Sha256};
 
 use super::reader::{self, Database, Pair, damaged};
 use super::{
@@ -28,7 +28,7 @@ mod tests;
 
 /// A database consists of whole sectors. So a file that ends elsewhere has a checksum.
 const SECTOR_BYTES: u64 = 512;
-const SUM_BYTES: u64 = SHA256_OUTPUT_LEN as u64;
+const SUM_BYTES: u64 = super::CHECKSUM_BYTES as u64;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Whether a file is a backup in etcd's format. The answer is no if it cannot be read.
@@ -95,7 +95,7 @@ impl Import {
             let reason = "it has no checksum; save it with `etcdctl snapshot save`, not by copying a file";
             return Err(unusable(path, reason));
         }
-        let (mut sum, mut secret) = (Context::new(&SHA256), Context::new(&SHA256));
+        let (mut sum, mut secret) = (Sha256::new(), Sha256::new());
         secret.update(b"raftkv signs tokens with this");
         let (end, mut at, mut chunk) = (bytes - SUM_BYTES, 0, vec![0; CHUNK_BYTES]);
         while at < end {
@@ -109,12 +109,12 @@ impl Import {
             secret.update(content);
             at += content.len() as u64;
         }
-        let mut expected = [0; SHA256_OUTPUT_LEN];
+        let mut expected = [0; super::CHECKSUM_BYTES];
         database.file().read_at(&mut expected, end).map_err(io)?;
-        if sum.finish().as_ref() != expected {
+        if sum.finalize()[..] != expected {
             return Err(damaged(path, end, "its checksum is another one"));
         }
-        Ok(Self { database, bytes, secret: Bytes::copy_from_slice(secret.finish().as_ref()) })
+        Ok(Self { database, bytes, secret: Bytes::copy_from_slice(&secret.finalize()[..]) })
     }
 
     fn inspect(&self) -> Result<Backup, BackupError> {

@@ -29,6 +29,9 @@ mod writer;
 pub(crate) use export::Export;
 pub use import::{inspect, is_database, restore};
 
+/// The size of the SHA-256 checksum at the end of a backup.
+const CHECKSUM_BYTES: usize = 32;
+
 const KEY: &str = "key";
 const LEASE: &str = "lease";
 const META: &str = "meta";

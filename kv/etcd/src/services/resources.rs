@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 
 use raft::blocking::{RealBlocking, SharedBlocking};
-use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -37,7 +36,7 @@ pub struct ServiceOptions {
 impl Default for ServiceOptions {
     fn default() -> Self {
         let entropy = |bytes: &mut [u8]| {
-            let filled = SystemRandom::new().fill(bytes);
+            let filled = getrandom::fill(bytes);
             filled.map_err(|_| io::Error::other("the operating system has no random numbers"))
         };
         Self {

@@ -12,7 +12,7 @@ use etcd::proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use kv::backup::BackupError;
 use raft::clock::{Clock, RealClock};
 use raft::disk::{RealDisk, SharedDisk};
-use ring::digest;
+use sha2::{Digest, Sha256};
 use tonic::Code;
 
 use super::auth::{authenticate, by};
@@ -43,7 +43,7 @@ async fn save(cluster: &Cluster, file: &Path) {
     // etcd's tools check the sum, and look for one if the length is that of whole sectors and a sum.
     let (content, sum) = bytes.split_last_chunk::<32>().unwrap();
     assert_eq!(content.len() % 4096, 0);
-    assert_eq!(digest::digest(&digest::SHA256, content).as_ref(), sum);
+    assert_eq!(&Sha256::digest(content)[..], sum);
     std::fs::write(file, bytes).unwrap();
 }
 

@@ -2,7 +2,6 @@
 
 use kv::command::KeyRange;
 use raft::disk::RealDisk;
-use ring::digest::digest;
 
 use super::*;
 use crate::database::position;
@@ -20,7 +19,7 @@ fn open(buckets: &[(&'static str, Pairs)]) -> Import {
         written.push((*name, tree.end(&mut pages)));
     }
     let mut bytes = [pages.end(written).headers(), pages.written].concat();
-    bytes.extend_from_slice(digest(&SHA256, &bytes.clone()).as_ref());
+    bytes.extend(Sha256::digest(bytes.clone()));
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, bytes).unwrap();
     Import::open(&(Arc::new(RealDisk) as SharedDisk), file.path()).unwrap()
