@@ -17,7 +17,7 @@ use crate::store::StoreError;
 use crate::watch::WatchHub;
 use crate::wire::ServerReason;
 
-use super::options::ServerOptions;
+use super::ServerOptions;
 
 /// How long a request of a front end may take, including retries after a change of leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);

@@ -23,20 +23,22 @@ mod options;
 mod service;
 mod tasks;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft::clock;
-use raft::net::{Listener, Remote};
+use raft::core::NodeId;
+use raft::net::{Listener, Remote, SharedNet};
 use raft::node::{Environment, RaftHandle};
 use raft::transport::PeerStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::command::Response;
+use crate::limits::Limits;
 use crate::state_machine::KvReader;
 use crate::watch::WatchHub;
 use crate::wire::{Contact, WireError};
@@ -50,7 +52,7 @@ pub use front_end::{FrontEnd, MakeFrontEnd, Port};
 pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;
-pub use options::{AutoCompaction, ProcessMetrics, ServerLimits, ServerOptions};
+pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
     Api, ConnectionQuota, Counts, MemberChangeError, MemberState, RequestPermit, SavedState, Unread,
     UnreadAnswer, UpgradeError, WatchPermit,
@@ -69,6 +71,67 @@ const PAGES_CONNECTIONS_MAX: usize = 64;
 
 /// The election timeout that is assumed for a node whose options are not known.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Options of a [`Server`].
+#[derive(Clone)]
+pub struct ServerOptions {
+    /// The id of the server's node.
+    pub id: NodeId,
+    /// The address to listen on for clients.
+    pub listen: String,
+    /// Another address, where the front end serves only its pages for operators.
+    pub pages_listen: Option<String>,
+    /// The network for clients, if it is not the one for peers.
+    pub net: Option<SharedNet>,
+    /// The members' client addresses, as listed by the operator. When clients are redirected, these addresses override
+    /// those in the cluster's configuration.
+    pub clients: BTreeMap<NodeId, String>,
+    /// The members' peer addresses, which override the cluster's configuration likewise. Set by [`Node::start`].
+    pub peers: BTreeMap<NodeId, String>,
+    /// A member that has not answered the leader for this many ticks is reported as silent. [`Node::start`] sets this
+    /// to the election timeout.
+    pub silent_ticks_max: u32,
+    /// Limits on the size of requests.
+    pub requests: Limits,
+    /// Limits on concurrent requests.
+    pub limits: ServerLimits,
+    /// Timeout of the handshake of a new connection.
+    pub handshake_timeout: Duration,
+    /// Connections without traffic are closed after this time. Clients stop reusing a connection shortly before.
+    pub idle_max: Duration,
+    /// How long the server waits for running requests when it shuts down.
+    pub shutdown_timeout: Duration,
+    /// Measurements of the process, for status reports.
+    pub process: ProcessMetrics,
+    /// Serves other protocols on the same port.
+    pub front_end: Option<MakeFrontEnd>,
+    /// Automatic compaction of the history.
+    pub auto_compaction: Option<AutoCompaction>,
+}
+
+impl ServerOptions {
+    /// Defaults for a real node.
+    #[must_use]
+    pub fn new(id: NodeId, listen: String, clients: BTreeMap<NodeId, String>) -> Self {
+        Self {
+            id,
+            listen,
+            pages_listen: None,
+            net: None,
+            clients,
+            peers: BTreeMap::new(),
+            silent_ticks_max: u32::MAX,
+            requests: Limits::default(),
+            limits: ServerLimits::default(),
+            handshake_timeout: Duration::from_secs(5),
+            idle_max: Duration::from_secs(300),
+            shutdown_timeout: Duration::from_secs(5),
+            process: ProcessMetrics::default(),
+            front_end: None,
+            auto_compaction: None,
+        }
+    }
+}
 
 /// The phases of a server, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

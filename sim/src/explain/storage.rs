@@ -114,7 +114,9 @@ impl<'a> Before<'a> {
         let leader = expired.map_or(self, |at| self.at(at));
         let mut causes: Vec<usize> = ended.into_iter().chain(expired).collect();
         causes.extend(self.logged("granted a lease").find(is_about));
-        causes.extend(leader.logged("checkpointed a lease").rfind(is_about));
+        // The leader may have got the checkpoint in a snapshot.
+        let checkpoint = |nodes: Self| nodes.logged("checkpointed a lease").rfind(is_about);
+        causes.extend(checkpoint(leader).or_else(|| checkpoint(Self { node: None, ..leader })));
         if let Some(began) = leader.logged("began to time leases").next_back() {
             let leader = self.at(began);
             causes.extend(leader.last(|fact| fact.role() == Some(RoleName::Leader)));
