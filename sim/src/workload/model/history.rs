@@ -161,10 +161,14 @@ impl<'a> Check<'a> {
             if let Credentials::Token(token) = call.credentials { history.tokens.get(token) } else { None };
         let life_ms = token.map(|token| {
             let is_there = |node: u8| node == 0 || call.is_native || node == call.node;
-            let mut open = history.open.values();
-            let is_in_use =
-                open.any(|other| other.call.credentials == call.credentials && is_there(other.node()));
-            let uses = token.used_ms.iter().filter(|(node, _)| is_there(**node)).map(|(_, used_ms)| *used_ms);
+            // Logins at one cluster time get the same text, so the use of one renews the others.
+            let is_same = |other: &Token| other.text == token.text;
+            let is_in_use = history.open.values().any(|other| {
+                matches!(other.call.credentials, Credentials::Token(n) if is_same(&history.tokens[n]))
+                    && is_there(other.node())
+            });
+            let uses = history.tokens.iter().filter(|other| is_same(other)).flat_map(|other| &other.used_ms);
+            let uses = uses.filter(|(node, _)| is_there(**node)).map(|(_, used_ms)| *used_ms);
             let used_ms =
                 if is_in_use { history.replay.points[end].cluster_time_ms } else { uses.max().unwrap_or(0) };
             token.life_ms(history.token_ttl, begun.renewed_ms, used_ms)
