@@ -5,7 +5,7 @@
 
 use super::view::Shared;
 use crate::auth::{Auth, Rights};
-use crate::command::{AuthError, Caller, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation};
+use crate::command::{Access, AuthError, Caller, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation};
 
 /// Refuses an operation that `caller` may not carry out.
 pub(super) fn check(
@@ -54,7 +54,7 @@ impl Check<'_> {
     /// attaching a key, because the caller could then renew the lease, and later let it expire.
     fn lease(&self, lease: LeaseId) -> Result<(), AuthError> {
         match self.shared.leases().get(lease) {
-            Some((_, mut keys)) => keys.try_for_each(|key| self.rights.write(&KeyRange::Key(key.clone()))),
+            Some((_, keys)) => self.rights.check_each(keys, Access::Write),
             None => Ok(()),
         }
     }
