@@ -48,6 +48,8 @@ pub(crate) struct Found {
     more: bool,
     /// The last key, if there may be others after it.
     last: Option<Bytes>,
+    /// The keys that are left to count, once no further pair is needed.
+    uncounted: Option<Bounds>,
 }
 
 /// The key-value pair of a version.
@@ -150,9 +152,14 @@ impl State<'_> {
             if let Some(stamp) = self.get(key).filter(|_| page.after.is_none()) {
                 let _ = found.add(range, page, (key.clone(), stamp));
             }
-        } else {
+        } else if found.uncounted.is_none() {
             let after = found.last.take().or_else(|| page.after.clone());
+            let may_count = page.after.is_none() && self.staged.rows.is_empty();
             for (number, pair) in (1..).zip(self.keys(&range.range, after.as_ref())) {
+                if may_count && (found.is_full || range.count_only) {
+                    found.uncounted = Some(Bounds { start: pair.0, ..Bounds::from(&range.range) });
+                    break;
+                }
                 found.last = (number == keys_max).then(|| pair.0.clone());
                 if found.add(range, page, pair).is_break() {
                     break;
@@ -160,6 +167,14 @@ impl State<'_> {
                 if number == keys_max {
                     return false;
                 }
+            }
+        }
+        while let Some(Bounds { start, end }) = found.uncounted.take() {
+            let (count, next) = self.versions.index.count(&start, end.as_deref(), self.revision);
+            found.count += count;
+            found.uncounted = next.map(|start| Bounds { start, end });
+            if found.uncounted.is_some() && keys_max < usize::MAX {
+                return false;
             }
         }
         found.sort(range);

@@ -38,6 +38,8 @@ pub(crate) use builder::IndexBuilder;
 
 /// The maximum number of versions of a key on its page.
 const ON_PAGE_MAX: usize = 8;
+/// A step of [`Index::count`] ends after this many pages.
+const COUNT_PAGES: usize = if cfg!(test) { 3 } else { 1024 };
 /// A step of [`Index::trim`] ends after this many pages.
 const TRIM_PAGES: usize = 32;
 /// A step of [`Index::trim`] also ends after this many dropped versions.
@@ -273,6 +275,32 @@ impl Index {
         None
     }
 
+    /// Runs one bounded step of counting the keys that exist at `ceiling`, from `start` up to but not including `end`. Returns
+    /// their number, and the start of the next step. It reads only the pages at both ends, and those that have changed.
+    pub(crate) fn count(&self, start: &[u8], end: Option<&[u8]>, ceiling: Revision) -> (u64, Option<Bytes>) {
+        let pages = self.read();
+        let (first, _) = pages.page(start);
+        let mut rest = pages.pages.range::<[u8], _>((Bound::Included(first), Bound::Unbounded)).peekable();
+        let is_in_range = |key: &[u8]| key >= start && end.is_none_or(|end| key < end);
+        let mut count = 0;
+        for number in 0..COUNT_PAGES {
+            let Some((low, page)) = rest.next() else { break };
+            let is_last = rest.peek().is_none_or(|(next, _)| end.is_some_and(|end| end <= &next[..]));
+            count += (number > 0 && !is_last).then(|| page.live(ceiling)).flatten().unwrap_or_else(|| {
+                let (mut keys, mut live) = (page.keys(low), 0);
+                while let Some(entry) = keys.step() {
+                    let stamp = pages.newest(&keys.key, entry, ceiling).filter(|stamp| !stamp.is_deletion());
+                    live += u64::from(stamp.is_some() && is_in_range(&keys.key));
+                }
+                live
+            });
+            if is_last {
+                return (count, None);
+            }
+        }
+        (count, rest.peek().map(|(low, _)| Bytes::copy_from_slice(low)))
+    }
+
     /// Whether the index has exactly this version.
     pub(crate) fn contains(&self, key: &[u8], position: Position) -> bool {
         self.get(key, position.revision).is_some_and(|stamp| stamp.position() == position)
@@ -305,9 +333,11 @@ impl Index {
 
     /// The number of keys that exist at a revision.
     pub(crate) fn keys(&self, revision: Revision) -> u64 {
-        let mut keys = 0;
-        let count = |_: &[u8], stamp: Stamp| keys += u64::from(!stamp.is_deletion());
-        self.scan(Bound::Included(&[]), None, revision, usize::MAX, count);
+        let (mut keys, mut from) = (0, Some(Bytes::new()));
+        while let Some(start) = from {
+            let (counted, next) = self.count(&start, None, revision);
+            (keys, from) = (keys + counted, next);
+        }
         keys
     }
 

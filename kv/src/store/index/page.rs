@@ -10,6 +10,7 @@
 //! a key with one version, where a `BTreeMap` takes 100.
 
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use super::super::row::Stamp;
 use super::super::varint;
@@ -91,6 +92,17 @@ fn split(entry: &[u8]) -> (bool, &[u8]) {
 pub(super) struct Page {
     pub(super) bytes: Vec<u8>,
     pub(super) keys: usize,
+    /// Computed by the first count after a change, so writes do not pay for it.
+    summary: OnceLock<Summary>,
+}
+
+/// What a count needs of a page.
+#[derive(Clone, Copy, Debug, Default)]
+struct Summary {
+    /// The revision of the newest version.
+    newest: Revision,
+    /// The number of keys that exist from then on.
+    live: u64,
 }
 
 /// Steps through the encoded keys of a page.
@@ -152,6 +164,24 @@ pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 }
 
 impl Page {
+    pub(super) const fn new(bytes: Vec<u8>, keys: usize) -> Self {
+        Self { bytes, keys, summary: OnceLock::new() }
+    }
+
+    /// The number of keys that exist at a revision, unless one has changed since.
+    pub(super) fn live(&self, ceiling: Revision) -> Option<u64> {
+        let summary = self.summary.get_or_init(|| {
+            let keys = Encoded { bytes: &self.bytes, at: 0 };
+            keys.filter_map(|key| Entry::stamps(key.entry).next()).fold(Summary::default(), |sum, stamp| {
+                Summary {
+                    newest: sum.newest.max(stamp.revision),
+                    live: sum.live + u64::from(!stamp.is_deletion()),
+                }
+            })
+        });
+        (summary.newest <= ceiling).then_some(summary.live)
+    }
+
     pub(super) const fn is_empty(&self) -> bool {
         self.keys == 0
     }
@@ -194,6 +224,7 @@ impl Page {
 
     /// Replaces the bytes at `place` with `new`. `Vec::splice` would be slower, because it copies byte by byte.
     fn splice(&mut self, place: Range<usize>, new: &[u8]) {
+        self.summary.take();
         let (length, more) = (self.bytes.len(), new.len().saturating_sub(place.len()));
         if self.bytes.capacity() - length < more {
             // Doubling, as `Vec` does by itself, would waste a quarter of the index.

@@ -57,7 +57,7 @@ impl Index {
         for _ in 0..varint::take(bytes)? {
             let low = varint::take_bytes(bytes)?.into();
             let keys = usize::try_from(varint::take(bytes)?).ok()?;
-            pages.push((low, Page { bytes: varint::take_bytes(bytes)?.to_vec(), keys }));
+            pages.push((low, Page::new(varint::take_bytes(bytes)?.to_vec(), keys)));
             for _ in 0..varint::take(bytes)? {
                 let key = varint::take_bytes(bytes)?.into();
                 let stamps = (0..varint::take(bytes)?).map(|_| Stamp::decode(0, bytes));

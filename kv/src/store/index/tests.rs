@@ -242,3 +242,28 @@ fn one_key_with_many_versions() {
     run.trim();
     assert_eq!(run.dropped, 19_999);
 }
+
+#[test]
+fn counts_agree_with_the_keys_while_pages_change() {
+    let key = |number: u32| (number % 400).to_be_bytes();
+    let mut run = Run::default();
+    (0..400).for_each(|number| run.change(&key(number * 7), false));
+    for round in 0..40 {
+        (0..5).for_each(|number| run.change(&key(round * 37 + number * 3), round % 3 > 0));
+        if round % 10 == 0 {
+            run.floor = run.newest - 3;
+            run.trim();
+        }
+        let (start, end) = (key(round * 11), (round % 4 > 0).then(|| key(400 - round * 3)));
+        for revision in [run.floor, run.newest - 1, run.newest] {
+            let (mut count, mut from) = (0, Some(Bytes::copy_from_slice(&start)));
+            while let Some(start) = from {
+                let (counted, next) = run.index.count(&start, end.as_ref().map(|end| &end[..]), revision);
+                (count, from) = (count + counted, next);
+            }
+            let is_in_range = |key: &[u8]| key >= &start[..] && end.is_none_or(|end| key < &end[..]);
+            let expected = run.model.live(revision).iter().filter(|(key, _)| is_in_range(key)).count();
+            assert_eq!(count, expected as u64, "round {round}, revision {revision}");
+        }
+    }
+}
