@@ -16,6 +16,9 @@ pub(crate) enum Failure {
     /// Nothing was done.
     #[error("{0}")]
     NotDone(String),
+    /// A part was done.
+    #[error("{0}")]
+    PartlyDone(String),
     /// The answer is no.
     #[error("{0}")]
     Negative(String),
@@ -52,6 +55,7 @@ impl Failure {
                 ClientError::Unknown(_) => UNKNOWN,
                 ClientError::NotDone(_) => NOT_DONE,
             },
+            Self::PartlyDone(_) => UNKNOWN,
             Self::Negative(_) => NEGATIVE,
             Self::Config(_) | Self::NotDone(_) | Self::Input(_) | Self::Output(_) => NOT_DONE,
         }

@@ -21,7 +21,9 @@ use clap::{CommandFactory, Parser};
 use tracing_subscriber::EnvFilter;
 
 use cli::{Cli, Command, GlobalArgs};
-use commands::{diagnosis, keys, lease, local, login, manual, member, snapshot, status, upgrade, wal, watch};
+use commands::{
+    diagnosis, keys, lease, local, login, manual, member, snapshot, status, undo, upgrade, wal, watch,
+};
 use config::LogFormat;
 use failure::{Failure, NEGATIVE, NOT_DONE, UNKNOWN};
 use output::terminal;
@@ -71,6 +73,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Txn(args) => keys::txn(args, global).await,
         Command::Watch(args) => watch::watch(args, global).await,
         Command::Compact(args) => keys::compact(args, global).await,
+        Command::Undo(args) => undo::undo(args, global).await,
         Command::Status => status::status(global).await,
         Command::Member(args) => member::member(args, global).await,
         Command::Leader(args) => member::leader(args, global).await,

@@ -188,6 +188,28 @@ fn a_cluster_starts_with_etcds_options_and_takes_a_new_member() {
 }
 
 #[test]
+fn a_learner_is_ready_only_after_its_promotion() {
+    let mut servers = Servers::new(2, "http");
+    servers.start(0, 1, &[]);
+    servers.wait(0);
+    servers.notices.recv(&mut [0; 100]).unwrap();
+    let learner = json!({ "peerURLs": [servers.peer_url(1)], "isLearner": true });
+    let id = servers.call(0, "cluster/member/add", &learner).unwrap()["member"]["ID"].clone();
+    servers.start(1, 2, &["--initial-cluster-state=existing"]);
+    let passes = |page: &str| std::future::ready(servers.ask(1, &format!("GET {page}"), "").is_some());
+    run(eventually("the learner has caught up", || passes("/readyz?exclude=non_learner")));
+    assert!(!run(passes("/readyz")));
+    servers.notices.set_read_timeout(Some(std::time::Duration::from_millis(300))).unwrap();
+    assert!(servers.notices.recv(&mut [0; 100]).is_err(), "systemd is told that a learner is ready");
+
+    let promoted = || servers.call(0, "cluster/member/promote", &json!({ "ID": id })).is_some();
+    run(eventually("the learner is promoted", || std::future::ready(promoted())));
+    run(eventually("the voter is ready", || passes("/readyz")));
+    servers.notices.set_read_timeout(Some(PATIENCE)).unwrap();
+    servers.notices.recv(&mut [0; 100]).unwrap();
+}
+
+#[test]
 fn the_data_directory_of_etcd_is_refused_and_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(dir.path().join("member/snap")).unwrap();

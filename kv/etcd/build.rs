@@ -10,14 +10,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "lock.proto",
         "election.proto",
         "health.proto",
+        "history.proto",
         "upgrade.proto",
     ])?;
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    // A further method in the generated trait `Kv` would break the programs that implement it.
+    let mut files = compiler.file_descriptor_set();
+    let services = files.file.iter_mut().flat_map(|file| &mut file.service);
+    services.for_each(|service| service.method.retain(|method| method.name() != "RangeStream"));
     tonic_prost_build::configure()
         .bytes(".")
         .build_transport(false)
         .codec_path("crate::codec::MessageCodec")
-        .compile_fds(compiler.file_descriptor_set())?;
+        .compile_fds(files)?;
     Ok(())
 }

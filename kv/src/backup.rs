@@ -43,6 +43,7 @@ use crate::store::block::Block;
 use crate::store::index::IndexBuilder;
 use crate::store::row::{Position, RowRef, Stamp};
 use crate::store::rows::StoredLease;
+use crate::timeline::Timeline;
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
@@ -401,6 +402,39 @@ fn open_format_1(
 
 fn in_format_1(path: &Path) -> impl Fn(std::io::Error) -> BackupError {
     move |error| in_state(path)(StoreError::io("read a snapshot", error))
+}
+
+/// What [`visit`] finds in a backup.
+#[non_exhaustive]
+pub struct Contents<'a> {
+    /// Everything but the keys.
+    pub state: State,
+    /// The times of its revisions, if its format has them.
+    pub timeline: Timeline,
+    /// All versions, in the order in which they were written. The last checksum is verified at their end.
+    pub versions: &'a mut dyn Iterator<Item = Result<Version, BackupError>>,
+}
+
+impl<'a> Contents<'a> {
+    /// The contents of a backup without times.
+    pub fn new(state: State, versions: &'a mut dyn Iterator<Item = Result<Version, BackupError>>) -> Self {
+        Self { state, timeline: Timeline::default(), versions }
+    }
+}
+
+/// Passes the contents of a backup to `visitor`. Backups of fc3e643 can only be restored.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn visit<T>(
+    disk: &SharedDisk,
+    path: &Path,
+    visitor: impl FnOnce(Contents<'_>) -> T,
+) -> Result<T, BackupError> {
+    let at = in_state(path);
+    let (head, versions) = Versions::open(open_backup(disk, path)?.1).map_err(&at)?;
+    let versions = &mut versions.map(|version| version.map_err(&at));
+    Ok(visitor(Contents { timeline: head.meta.timeline.clone(), state: head.into(), versions }))
 }
 
 /// Reads and verifies a whole backup, and summarises its content.

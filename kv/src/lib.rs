@@ -33,8 +33,9 @@ pub mod store;
 #[path = "../client/src/testing.rs"]
 mod testing;
 pub use raft::text;
+pub mod timeline;
 pub mod version;
 pub mod watch;
 
 #[doc(inline)]
-pub use kv_client::{client, command, dry_run, limits, wire};
+pub use kv_client::{client, command, dry_run, limits, undo, wire};

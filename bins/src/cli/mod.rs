@@ -6,6 +6,7 @@ mod member;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod watch;
 
 use std::fmt;
@@ -34,6 +35,7 @@ pub(crate) use member::{
 };
 
 pub(crate) use snapshot::{RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs};
+pub(crate) use undo::{Moment, UndoArgs};
 pub(crate) use watch::WatchArgs;
 
 const TXN_HELP: &str = r#"Example, which creates the key "lock" unless it exists:
@@ -216,6 +218,8 @@ pub(crate) enum Command {
     Watch(WatchArgs),
     /// Delete history before a revision
     Compact(CompactArgs),
+    /// Put the keys of a prefix back to an earlier state, from the history or a backup
+    Undo(UndoArgs),
     /// Show node status
     Status,
     /// List, add, remove and replace nodes

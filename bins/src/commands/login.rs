@@ -4,6 +4,8 @@ use std::io;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use etcd::proto::etcdserverpb::AuthenticateRequest;
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
@@ -14,9 +16,9 @@ use kv::command::AuthError;
 use kv::wire::ServerReason;
 use raft::clock::{BoxFuture, Clock, RealClock, sleep};
 use raft::net::{BoxStream, Net};
-use tonic::Code;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request};
 
 use crate::cli::{Command, GlobalArgs, User};
 use crate::commands::{client, is_outage, net, process_seed};
@@ -52,6 +54,17 @@ pub(crate) fn channel(global: &GlobalArgs, endpoint: &str, timeout: Duration) ->
     let server = Endpoint::from_shared(format!("http://{endpoint}"));
     let server = server.map_err(|error| Failure::NotDone(format!("{endpoint}: {error}")))?;
     Ok(server.timeout(timeout).connect_with_connector_lazy(Connector(net(global)?)))
+}
+
+/// A gRPC request of the command's user.
+pub(crate) fn with_token<T>(global: &GlobalArgs, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    if !global.token.is_empty()
+        && let Ok(token) = URL_SAFE_NO_PAD.encode(&global.token).parse()
+    {
+        request.metadata_mut().insert("token", token);
+    }
+    request
 }
 
 /// Whether a request was refused because the user's token has ended. A command that runs for long then needs

@@ -10,6 +10,7 @@ pub(crate) mod manual;
 pub(crate) mod member;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod undo;
 pub(crate) mod upgrade;
 pub(crate) mod wal;
 pub(crate) mod watch;

@@ -5,20 +5,18 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
 use etcd::proto::raftkvpb::upgrade_client::UpgradeClient;
 use etcd::proto::raftkvpb::{FinishRequest, ReleaseRequest, ReleaseResponse};
 use kv::client::{ClientError, ClientReason};
 use kv::version::{ClusterVersion, RELEASE};
 use serde_json::json;
-use tonic::{Code, Request};
+use tonic::Code;
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all};
 use crate::commands::diagnosis::nobody_answers;
-use crate::commands::login::channel;
+use crate::commands::login::{channel, with_token};
 use crate::commands::{client, process_seed};
 use crate::failure::Failure;
 use crate::output::{print, print_json};
@@ -116,12 +114,7 @@ pub(crate) async fn upgrade(args: UpgradeArgs, global: &GlobalArgs) -> Result<Ex
 }
 
 async fn finish(endpoint: &str, global: &GlobalArgs) -> Result<u32, Failure> {
-    let mut request = Request::new(FinishRequest {});
-    if !global.token.is_empty()
-        && let Ok(token) = URL_SAFE_NO_PAD.encode(&global.token).parse()
-    {
-        request.metadata_mut().insert("token", token);
-    }
+    let request = with_token(global, FinishRequest {});
     let channel = channel(global, endpoint, global.timeout.saturating_add(SURVEY_TIME))?;
     let status = match UpgradeClient::new(channel).finish(request).await {
         Ok(answer) => return Ok(answer.into_inner().cluster_version),

@@ -24,3 +24,10 @@ pub(crate) fn print(line: &[u8]) -> Result<(), Failure> {
 pub(crate) fn print_json(value: &Value) -> Result<(), Failure> {
     print(value.to_string().as_bytes())
 }
+
+/// A time in the local zone, with its offset.
+pub(crate) fn time(unix_ms: u64) -> String {
+    let time = i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let local = time.unwrap_or(jiff::Timestamp::MAX).to_zoned_datetime(jiff::tz::TimeZone::system());
+    local.strftime("%F %T%.3f%:z").to_string()
+}

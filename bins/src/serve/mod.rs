@@ -3,10 +3,10 @@
 pub(crate) mod allocator;
 pub(crate) mod member_id;
 mod observer;
+mod systemd;
 
 use std::collections::BTreeSet;
 use std::io::Read;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -237,17 +237,6 @@ async fn stdin_ends() {
     while stdin.read(&mut ignored).await.is_ok_and(|n| n > 0) {}
 }
 
-/// Tells systemd that the node runs, if systemd has started this process. A service of the type `notify` needs it.
-fn notify_ready() -> std::io::Result<()> {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
-    let address = match socket.as_encoded_bytes() {
-        #[cfg(target_os = "linux")]
-        [b'@', name @ ..] => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(&socket)?,
-    };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
-}
-
 pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     if args.version {
         // Scripts look for etcd's first line.
@@ -294,12 +283,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         node = Node::start(setup, environment) => node.map_err(|e| Failure::NotDone(e.to_string()))?,
     };
     tracing::info!(id = config.id.0, "running");
-    if let Err(error) = notify_ready() {
-        tracing::warn!(%error, "cannot tell systemd that this node is running");
-    }
+    node.set_wall_clock(|| jiff::Timestamp::now().as_millisecond().max(0).cast_unsigned());
     let reason = tokio::select! {
         biased;
         reason = node.stopped() => reason,
+        never = systemd::notify_when_ready(&node) => match never {},
         () = stop.wait() => {
             tracing::info!("shutting down");
             node.shutdown().await

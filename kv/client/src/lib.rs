@@ -23,6 +23,7 @@ pub mod limits;
 mod renamed;
 #[cfg(test)]
 mod testing;
+pub mod undo;
 pub mod watch;
 pub mod wire;
 

@@ -27,7 +27,7 @@ pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
 }
 
-/// raftkv's own service for upgrades.
+/// raftkv's own services.
 pub mod raftkvpb {
     include!(concat!(env!("OUT_DIR"), "/raftkvpb.rs"));
 }
@@ -43,3 +43,21 @@ pub mod grpc {
 
 /// The definitions themselves, for translating messages to JSON.
 pub(crate) const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// Calls `KV.RangeStream` of etcd 3.7, which the generated client lacks.
+///
+/// # Errors
+/// As for the client's methods.
+pub async fn range_stream<T>(
+    channel: T,
+    request: impl tonic::IntoRequest<etcdserverpb::RangeRequest>,
+) -> Result<tonic::Response<tonic::Streaming<etcdserverpb::RangeStreamResponse>>, tonic::Status>
+where
+    T: tonic::client::GrpcService<tonic::body::Body>,
+    T::ResponseBody: http_body::Body<Error: Into<tonic::codegen::StdError>> + Send + 'static,
+{
+    let mut client = tonic::client::Grpc::new(channel);
+    client.ready().await.map_err(|error| tonic::Status::from_error(error.into()))?;
+    let path = http::uri::PathAndQuery::from_static("/etcdserverpb.KV/RangeStream");
+    client.server_streaming(request.into_request(), path, crate::codec::MessageCodec::default()).await
+}

@@ -31,7 +31,7 @@ impl Rule {
     #[must_use]
     pub fn of(method: &str) -> Option<Self> {
         Some(match method.split_once('/')? {
-            ("etcdserverpb.KV", "Range" | "Put" | "DeleteRange" | "Txn") => Self::Keys,
+            ("etcdserverpb.KV", "Range" | "RangeStream" | "Put" | "DeleteRange" | "Txn") => Self::Keys,
             ("etcdserverpb.KV", "Compact") => Self::Root,
 
             ("etcdserverpb.Watch", "Watch") => Self::Watches,
@@ -63,6 +63,7 @@ impl Rule {
 
             ("grpc.health.v1.Health", "Check" | "Watch" | "List") => Self::Anyone,
 
+            ("raftkvpb.History", "RevisionAt") => Self::Root,
             ("raftkvpb.Upgrade", "Release") => Self::Anyone,
             ("raftkvpb.Upgrade", "Finish") => Self::RootOfMember,
 

@@ -32,6 +32,8 @@ pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
 pub(crate) struct Local {
     pub(crate) options: ServerOptions,
     pub(crate) clock: SharedClock,
+    /// Reads the milliseconds since 1970. Only for what operators are told.
+    pub(crate) wall_clock: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// Empty until the node has formed or joined its cluster and read its log.
     node: OnceLock<Attached>,
     pub(crate) time: ClusterTime,
@@ -65,6 +67,7 @@ impl Local {
         Arc::new(Self {
             options,
             clock: Arc::clone(&environment.clock),
+            wall_clock: OnceLock::new(),
             node: OnceLock::new(),
             time: ClusterTime::new(Arc::clone(&environment.clock)),
             stopping: watch::Sender::new(false),

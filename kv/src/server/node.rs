@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
@@ -9,6 +10,7 @@ use raft::snapshot::restore_dir;
 
 use tokio::sync::mpsc;
 
+use crate::client::Consistency;
 use crate::command::Response;
 use crate::migration;
 use crate::state_machine::mark::check_formats;
@@ -18,12 +20,15 @@ use crate::watch::WatchHub;
 use crate::wire::Contact;
 
 use super::service::upgrade;
-use super::{ENCODING_BYTES, Server, ServerOptions, UpgradeError};
+use super::tasks::time_marks;
+use super::{Api, ENCODING_BYTES, Server, ServerOptions, UpgradeError};
 
 /// How many streams of other members may wait to be served.
 const STREAMS_WAITING_MAX: usize = 16;
 /// The same for their calls.
 const CALLS_WAITING_MAX: usize = 16;
+/// The pause before [`Node::ready`] looks again.
+const READY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The options of a [`Node`].
 #[derive(Clone)]
@@ -137,6 +142,23 @@ impl Node {
     pub fn finish_upgrade(&self) -> impl Future<Output = Result<ClusterVersion, UpgradeError>> + use<> {
         let service = Arc::clone(&self.server.service);
         async move { service.finish_upgrade().await }
+    }
+
+    /// Gives the node a wall clock, in milliseconds since 1970. With it, revisions get an [approximate time](crate::timeline)
+    /// while this node leads. Only the first call counts.
+    pub fn set_wall_clock(&self, unix_ms: impl Fn() -> u64 + Send + Sync + 'static) {
+        let local = &self.server.service.local;
+        if local.wall_clock.set(Box::new(unix_ms)).is_ok() {
+            tokio::spawn(time_marks::run(Arc::downgrade(local)));
+        }
+    }
+
+    /// Completes when this member votes, and has applied all that its cluster had committed a moment ago.
+    pub async fn ready(&self) {
+        let (service, api) = (&self.server.service, Api::new(&self.server.service));
+        while !api.is_voter() || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err() {
+            api.sleep(READY_PAUSE).await;
+        }
     }
 
     /// Why the store could not be used at the start, if it was lost. The node rebuilds it, but somebody should check the disk.

@@ -8,12 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::command::{LeaseId, Revision};
 use crate::store::StoreError;
 use crate::store::row::RowRef;
+use crate::timeline::Timeline;
 use crate::version::{ClusterVersion, WrittenEarlier, written_later};
 
 /// The format at cluster version 2.
 const FORMAT: u8 = 3;
 /// The format from cluster version 3 on: the version, then the same fields.
 const FORMAT_WITH_VERSION: u8 = 4;
+/// The same once a revision has a time. The timeline comes last.
+const FORMAT_WITH_TIMELINE: u8 = 5;
 
 /// The replicated state that is neither a key nor a session. Stored as one row, and at the start of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +38,9 @@ pub(crate) struct Meta {
     /// The cluster version. It is encoded before the other fields, if at all.
     #[serde(skip)]
     pub(crate) version: ClusterVersion,
+    /// The times of revisions. They are encoded after the other fields, if at all.
+    #[serde(skip)]
+    pub(crate) timeline: Timeline,
 }
 
 impl Default for Meta {
@@ -50,6 +56,7 @@ impl Default for Meta {
             alarms: BTreeSet::new(),
             chain: Chain::default(),
             version: ClusterVersion::OLDEST,
+            timeline: Timeline::default(),
         }
     }
 }
@@ -66,7 +73,10 @@ impl Meta {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = match self.version {
             ClusterVersion::V2 => postcard::to_extend(self, vec![FORMAT]),
-            version => postcard::to_extend(&(version, self), vec![FORMAT_WITH_VERSION]),
+            version if self.timeline.len() == 0 || raft::mutant!("times-lost") => {
+                postcard::to_extend(&(version, self), vec![FORMAT_WITH_VERSION])
+            }
+            version => postcard::to_extend(&(version, self, &self.timeline), vec![FORMAT_WITH_TIMELINE]),
         };
         match encoded {
             Ok(bytes) => bytes,
@@ -81,7 +91,7 @@ impl Meta {
         let has_format = |format| format!("the state's metadata has format {format}");
         let (version, body) = match bytes.split_first() {
             Some((&FORMAT, body)) => (ClusterVersion::V2, body),
-            Some((&FORMAT_WITH_VERSION, body)) => {
+            Some((&(FORMAT_WITH_VERSION | FORMAT_WITH_TIMELINE), body)) => {
                 postcard::take_from_bytes(body).map_err(|_| damaged("malformed"))?
             }
             Some((&format, _)) if format < FORMAT => {
@@ -93,8 +103,14 @@ impl Meta {
         if version > supported {
             return Err(unknown(written_later(format!("the state has cluster version {version}"))));
         }
-        let meta = match postcard::take_from_bytes(body) {
-            Ok((meta, [])) if version >= ClusterVersion::OLDEST => Self { version, ..meta },
+        let decoded = match bytes.first() {
+            Some(&FORMAT_WITH_TIMELINE) => postcard::take_from_bytes(body),
+            _ => postcard::take_from_bytes(body).map(|(meta, rest)| ((meta, Timeline::default()), rest)),
+        };
+        let meta = match decoded {
+            Ok(((meta, timeline), [])) if version >= ClusterVersion::OLDEST => {
+                Self { version, timeline, ..meta }
+            }
             _ => return Err(damaged("malformed")),
         };
         if meta.compacted > meta.revision {
@@ -154,5 +170,20 @@ impl Chain {
         self.word(row.stamp.version);
         self.word(row.stamp.lease.map_or(0, LeaseId::get));
         self.bytes(row.value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::timeline::Mark;
+
+    #[test]
+    fn the_format_with_a_timeline_does_not_change() {
+        let mut meta = Meta { version: ClusterVersion::V3, revision: 9, ..Meta::default() };
+        meta.timeline.add(Mark { revision: 8, unix_ms: 300 }, 0);
+        let bytes = [5, 3, 0, 0, 0, 0, 9, 0, 0, 0, 1, 8, 0xAC, 2];
+        assert_eq!(meta.encode(), bytes);
+        assert_eq!(Meta::decode(&bytes, ClusterVersion::V3, "test").unwrap(), meta);
     }
 }

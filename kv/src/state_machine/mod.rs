@@ -70,6 +70,7 @@ use crate::store::directory::StoreDir;
 use crate::store::row::Position;
 use crate::store::versions::Versions;
 use crate::store::{StoreError, StoreKind};
+use crate::timeline::Mark;
 use crate::version::{ClusterVersion, decode_raise, written_later};
 use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
@@ -140,6 +141,7 @@ enum Action<'a> {
     /// Raises the cluster version.
     Raise(ClusterVersion),
     LeaseCheckpoints(CheckpointEntry),
+    TimeMark(Mark),
 }
 
 /// The replicated key-value state.
@@ -281,6 +283,11 @@ impl KvStateMachine {
             }
             // Another leader came between the proposal and its entry, and may have renewed the leases.
             Action::LeaseCheckpoints(_) => {}
+            Action::TimeMark(mark) => {
+                self.meta.timeline.add(mark, self.meta.compacted);
+                self.meta.chain.word(mark.unix_ms);
+                self.meta.chain.word(self.meta.timeline.len() as u64);
+            }
         }
         self.meta.chain.word(outcome_code(&response));
         self.meta.chain.word(self.sessions.len() as u64);
@@ -304,6 +311,9 @@ impl KvStateMachine {
             CheckpointEntry::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V3)
         {
             return Ok(Action::LeaseCheckpoints(entry));
+        }
+        if let Some(mark) = Mark::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V3) {
+            return Ok(Action::TimeMark(mark));
         }
         let what = match (Command::decode(payload), decode_raise(payload)) {
             (Ok(command), _) => return Ok(Action::Command(command)),

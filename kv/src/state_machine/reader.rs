@@ -17,6 +17,7 @@ use crate::command::{Caller, Operation, OperationResult, Range, RangeResult, Ref
 use crate::limits::PAGE_BYTES_MAX;
 use crate::store::versions::Staged;
 use crate::store::{Store, StoreError};
+use crate::timeline::Timeline;
 use crate::version::ClusterVersion;
 
 /// Reads the latest published state. Cheap to clone. Stays valid when a snapshot is installed.
@@ -145,6 +146,12 @@ impl KvReader {
     #[must_use]
     pub fn alarms(&self) -> BTreeSet<u64> {
         self.shared.lock().published.alarms.clone()
+    }
+
+    /// The approximate times of revisions.
+    #[must_use]
+    pub fn timeline(&self) -> Timeline {
+        self.shared.lock().published.timeline.clone()
     }
 
     /// The newest revision.

@@ -17,6 +17,7 @@ use super::meta::Meta;
 use crate::auth::Auth;
 use crate::command::Revision;
 use crate::store::versions::Versions;
+use crate::timeline::Timeline;
 use crate::version::ClusterVersion;
 
 /// The published part of the state's metadata.
@@ -34,6 +35,7 @@ pub(crate) struct Published {
     pub(crate) auth: Arc<Auth>,
     pub(crate) alarms: BTreeSet<u64>,
     pub(crate) version: ClusterVersion,
+    pub(crate) timeline: Timeline,
 }
 
 impl Published {
@@ -49,6 +51,7 @@ impl Published {
             auth,
             alarms: meta.alarms.clone(),
             version: meta.version,
+            timeline: meta.timeline.clone(),
         }
     }
 }

@@ -89,6 +89,10 @@ impl App for KvApp {
             if let Some(why) = running.lost_store().filter(|_| !is_store_damaged) {
                 context.invariants.fail(stable_storage::store_lost(id, why));
             }
+            if etcd_api::undo::is_used(&context) {
+                let time = context.time.clone();
+                running.set_wall_clock(move || time.now_ns() / 1_000_000);
+            }
             let finish = (supported == ClusterVersion::NEWEST).then(mpsc::unbounded_channel).unzip();
             Ok(Box::new(KvProcess { node: running, finish: finish.0, requests: finish.1.into() })
                 as Box<dyn Process>)

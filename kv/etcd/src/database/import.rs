@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv::auth::Auth;
 use kv::backup::StoreError;
-use kv::backup::{self, Backup, BackupError, State, Version};
+use kv::backup::{self, Backup, BackupError, Contents, State, Version};
 use kv::command::{Access, AuthChange, KeyRange, KeyValue, Permission};
 use prost::Message;
 use raft::core::{Index, LogId, Term};
@@ -44,6 +44,20 @@ pub fn is_database(disk: &SharedDisk, path: &Path) -> bool {
 /// See [`BackupError`].
 pub fn inspect(disk: &SharedDisk, path: &Path) -> Result<Backup, BackupError> {
     Import::open(disk, path)?.inspect()
+}
+
+/// Does for such a file what [`kv::backup::visit`] does for others.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn visit<T>(
+    disk: &SharedDisk,
+    path: &Path,
+    visitor: impl FnOnce(Contents<'_>) -> T,
+) -> Result<T, BackupError> {
+    let import = Import::open(disk, path)?;
+    let mut versions = import.versions()?;
+    Ok(visitor(Contents::new(import.state()?, &mut versions)))
 }
 
 /// Does for such a file what [`kv::backup::restore`] does for others.

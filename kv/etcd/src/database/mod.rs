@@ -27,7 +27,7 @@ mod reader;
 mod writer;
 
 pub(crate) use export::Export;
-pub use import::{inspect, is_database, restore};
+pub use import::{inspect, is_database, restore, visit};
 
 /// The size of the SHA-256 checksum at the end of a backup.
 const CHECKSUM_BYTES: usize = 32;

@@ -14,7 +14,7 @@ use crate::services::maintenance;
 
 /// What `/livez` and `/readyz` check. Each check also has a page of its own, such as `/readyz/linearizable_read`.
 const LIVE: &[&str] = &["serializable_read"];
-const READY: &[&str] = &["data_corruption", "serializable_read", "linearizable_read"];
+const READY: &[&str] = &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
 /// Health, version and metrics endpoints.
 pub(crate) struct Probes {
@@ -103,6 +103,7 @@ impl Probes {
             let checked = match *check {
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
+                "non_learner" if !self.api.is_voter() => Err("this member does not vote".to_owned()),
                 // A member with damaged data stops.
                 _ => Ok(()),
             };

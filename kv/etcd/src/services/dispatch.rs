@@ -22,10 +22,12 @@ use super::grpc::request_budget::message_bytes_max;
 use super::grpc::txn_size;
 use super::grpc::unary;
 use super::health::Health;
+use super::history::History;
 use super::kv::Kv;
 use super::lease::Lease;
 use super::lock::Lock;
 use super::maintenance::Maintenance;
+use super::range_stream;
 use super::resources::Resources;
 use super::upgrade::Upgrade;
 use super::watch;
@@ -35,6 +37,7 @@ use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
+use crate::proto::raftkvpb::history_server::HistoryServer;
 use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
@@ -102,6 +105,10 @@ where
     let bytes_max = message_bytes_max(&api);
     match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
         Some("Range") => unary::call(request, resources, bytes_max, |range| Kv(api).range(range)),
+        Some("RangeStream") => Box::pin(async move {
+            let range = unary::message(request, bytes_max).await?;
+            range_stream::answer(api, range, resources.sizes.range_page_bytes).await
+        }),
         Some("Put") => unary::call(request, resources, bytes_max, |put| Kv(api).put(put)),
         Some("DeleteRange") => {
             unary::call(request, resources, bytes_max, |delete| Kv(api).delete_range(delete))
@@ -145,6 +152,7 @@ where
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api, resources))),
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("etcdserverpb.Watch") => watch::call(&api, resources, request).unwrap_or_else(Status::into_http),
+        Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
         Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),

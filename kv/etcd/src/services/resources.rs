@@ -60,6 +60,8 @@ pub struct Sizes {
     pub inline_bytes_max: usize,
     /// A backup is sent in messages of about this size.
     pub backup_part_bytes: usize,
+    /// The same for a range stream.
+    pub range_page_bytes: usize,
 }
 
 impl Default for Sizes {
@@ -69,6 +71,7 @@ impl Default for Sizes {
             inline_events_max: 1024,
             inline_bytes_max: 256 << 10,
             backup_part_bytes: 256 << 10,
+            range_page_bytes: 1 << 20,
         }
     }
 }

@@ -118,7 +118,7 @@ fn operators_can_ask_for_version_and_health() {
         for page in ["/livez", "/readyz"] {
             assert_eq!(send(&address, "GET", page, "").await, (200, "ok\n".to_owned()));
         }
-        let verbose = "[+]serializable_read ok\n[+]linearizable_read ok\nok\n".to_owned();
+        let verbose = "[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n".to_owned();
         let page = "/readyz?verbose&exclude=data_corruption";
         assert_eq!(send(&address, "GET", page, "").await, (200, verbose));
         let verbose = "[+]data_corruption ok\nok\n".to_owned();

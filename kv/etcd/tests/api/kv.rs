@@ -349,3 +349,53 @@ fn writes_fail_in_time_when_the_majority_is_lost() {
         assert!(took < Duration::from_secs(12), "they wait for one another: {took:?}");
     });
 }
+
+#[test]
+fn the_messages_of_a_range_stream_add_up_to_the_range() {
+    run(async {
+        let (cluster, mut client) = one().await;
+        for key in ["a", "b", "c", "d", "e"] {
+            client.put(pb::PutRequest { value: vec![7; 400_000].into(), ..put(key, "") }).await.unwrap();
+        }
+        for (request, messages) in [
+            (all(), 3),
+            (pb::RangeRequest { limit: 3, ..all() }, 2),
+            (pb::RangeRequest { limit: 4, revision: 5, ..all() }, 2),
+            (pb::RangeRequest { limit: 2, ..all() }, 1),
+            (pb::RangeRequest { keys_only: true, ..all() }, 1),
+            (pb::RangeRequest { count_only: true, ..all() }, 1),
+            (get("absent"), 1),
+        ] {
+            let stream = etcd::proto::range_stream(cluster.channel(1), request.clone()).await.unwrap();
+            let parts = stream.into_inner().map(|part| part.unwrap().range_response.unwrap());
+            let parts: Vec<_> = parts.collect().await;
+            assert_eq!(parts.len(), messages, "{request:?}");
+            assert!(parts[..messages - 1].iter().all(|it| it.header.is_none() && it.count == 0 && !it.more));
+            let kvs = parts.iter().flat_map(|part| part.kvs.clone()).collect();
+            let merged = pb::RangeResponse { kvs, ..parts[messages - 1].clone() };
+            assert!(merged == client.range(request.clone()).await.unwrap().into_inner(), "{request:?}");
+        }
+        let sorted = pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..all() };
+        let refused = etcd::proto::range_stream(cluster.channel(1), sorted).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unimplemented);
+    });
+}
+
+#[test]
+fn a_range_stream_waits_for_its_client_and_ends_at_a_compaction() {
+    run(async {
+        let (cluster, mut client) = one().await;
+        for key in 0..20 {
+            let (key, value) = (format!("k{key}").into(), vec![7; 1 << 20].into());
+            client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+        }
+        let other = Channel::from_shared(format!("http://{}", cluster.address(1))).unwrap().connect_lazy();
+        let stream = etcd::proto::range_stream(other, all()).await.unwrap().into_inner();
+        let revision = client.put(put("z", "")).await.unwrap().into_inner().header.unwrap().revision;
+        client.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+        let mut parts: Vec<_> = stream.collect().await;
+        fails(async { parts.pop().unwrap() }, Code::OutOfRange, "mvcc: required revision has been compacted")
+            .await;
+        assert!((1..20).contains(&parts.len()), "{} messages", parts.len());
+    });
+}

@@ -49,6 +49,7 @@ const ABSENT: &str =
 /// For each method: its path for JSON, a request that harms nothing, and the first caller who may send it.
 const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("KV.Range", Some("kv/range"), KEY, Alice),
+    ("KV.RangeStream", None, KEY, Alice),
     ("KV.Put", Some("kv/put"), KEY, Alice),
     ("KV.DeleteRange", Some("kv/deleterange"), KEY, Alice),
     ("KV.Txn", Some("kv/txn"), r#"{"compare":[{"key":"YQ=="}]}"#, Alice),
@@ -97,6 +98,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Election.Leader", Some("election/leader"), ELECTION, Alice),
     ("Election.Observe", Some("election/observe"), ELECTION, Alice),
     ("Election.Resign", Some("election/resign"), LEADER, Alice),
+    ("History.RevisionAt", None, "{}", Root),
     ("Upgrade.Release", None, "{}", Nobody),
     ("Upgrade.Finish", None, "{}", Root),
     ("Health.Check", None, "{}", Nobody),

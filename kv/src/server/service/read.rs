@@ -250,7 +250,7 @@ impl Api {
         self.read_error(self.service.read_failure(error))
     }
 
-    fn read_error(&self, failure: ReadFailure) -> ClientError {
+    pub(super) fn read_error(&self, failure: ReadFailure) -> ClientError {
         match failure {
             ReadFailure::Refused(refusal) => ClientReason::Refused(refusal).into(),
             ReadFailure::Server(reason) => self.local_error(reason),

@@ -13,6 +13,7 @@ use crate::client::{ClientError, Consistency};
 use crate::command::Revision;
 use crate::server::forward::wrong_answer;
 use crate::server::local::run_on;
+use crate::timeline::Timeline;
 use crate::wire::{NodeReport, PeerReport, Reply, RequestBody};
 
 /// A member that has known no leader for this long is probably cut off.
@@ -57,6 +58,29 @@ impl Api {
     /// See [`ClientError`].
     pub async fn alarms(&self) -> Result<BTreeSet<u64>, ClientError> {
         Ok(self.up_to_date(Consistency::Linearizable).await?.reader.alarms())
+    }
+
+    /// The approximate times of revisions.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn timeline(&self) -> Result<Timeline, ClientError> {
+        Ok(self.up_to_date(Consistency::Linearizable).await?.reader.timeline())
+    }
+
+    /// The milliseconds since 1970, if the node [has a wall clock](crate::server::Node::set_wall_clock).
+    #[must_use]
+    pub fn unix_ms(&self) -> Option<u64> {
+        self.service.local.wall_clock.get().map(|unix_ms| unix_ms())
+    }
+
+    /// Whether this member votes, by the newest configuration in its log. A learner does not.
+    #[must_use]
+    pub fn is_voter(&self) -> bool {
+        let local = &self.service.local;
+        local
+            .node()
+            .is_some_and(|node| node.membership.borrow().configuration.voters.contains(&local.options.id))
     }
 
     /// The alarms raised by hand that this member knows of. It asks no other member.

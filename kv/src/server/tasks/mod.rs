@@ -6,3 +6,4 @@ pub(super) mod compaction;
 mod lease_checkpoints;
 pub(super) mod lease_expiry;
 pub(super) mod new_members;
+pub(super) mod time_marks;

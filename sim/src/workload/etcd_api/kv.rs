@@ -249,6 +249,31 @@ pub(super) async fn large_read(mut errand: Errand) -> Option<()> {
     Some(())
 }
 
+/// Reads the clients' keys as a stream, slowly, while they change.
+pub(super) async fn range_stream(mut errand: Errand) -> Option<()> {
+    let request = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let oldest = errand.shared.ledger.read();
+    let mut stream = errand.call("RangeStream", etcd::proto::range_stream(errand.channel(), request)).await?;
+    let mut kvs = Vec::new();
+    loop {
+        let next = async { stream.message().await.map(tonic::Response::new) };
+        let part = errand.try_call("RangeStream", &[COMPACTED], next).await.ok()?;
+        let part = part.and_then(|part| part.range_response);
+        errand.require("ranges are answered", part.is_some(), || "a stream ends without a header".to_owned());
+        let part = part?;
+        kvs.extend(part.kvs.iter().cloned());
+        if part.header.is_some() {
+            let is_whole = revision(part.header) >= oldest && part.count == kvs.len() as i64 && !part.more;
+            errand.require("ranges are answered", is_whole, || {
+                format!("a stream after revision {oldest} has {} pairs, and ends with {part:?}", kvs.len())
+            });
+            claim_range(&errand, KeyRange::Prefix("k".into()), pb::RangeResponse { kvs, ..part });
+            return Some(());
+        }
+        errand.pause(10 * MILLISECOND).await;
+    }
+}
+
 /// Repeats a write until it succeeds, and returns its revision.
 pub(super) async fn last_write(errand: &mut Errand) -> Revision {
     loop {

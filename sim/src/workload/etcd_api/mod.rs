@@ -16,6 +16,7 @@ mod locks;
 mod maintenance;
 mod native;
 mod refusals;
+pub mod undo;
 mod watches;
 
 use std::sync::Arc;
@@ -56,6 +57,8 @@ enum Kind {
     NativeMaintenance,
     Refusal,
     LargeRead,
+    Undo,
+    RangeStream,
 }
 
 /// The clients of one run. Clones share their state.
@@ -85,7 +88,7 @@ impl EtcdClients {
     /// The clients of a run, if it has any.
     pub fn of(setup: &WorkloadSetup, ledger: &Ledger) -> Option<Self> {
         let mut random = Random::stream(setup.context.seed, "errands");
-        let weights: [(Kind, &[usize]); 9] = [
+        let weights: [(Kind, &[usize]); 10] = [
             (Kind::Watch, &[2, 4, 8]),
             (Kind::Lease, &[0, 2, 4]),
             (Kind::Lock, &[0, 4, 10]),
@@ -95,9 +98,11 @@ impl EtcdClients {
             (Kind::NativeMaintenance, &[0, 2]),
             (Kind::Refusal, &[0, 2]),
             (Kind::LargeRead, &[0, 1]),
+            (Kind::RangeStream, &[0, 0, 3]),
         ];
+        let kinds = weights.into_iter().flat_map(|(kind, weights)| vec![kind; *random.pick(weights)]);
         let kinds =
-            weights.into_iter().flat_map(|(kind, weights)| vec![kind; *random.pick(weights)]).collect();
+            kinds.chain(vec![Kind::Undo; if undo::is_used(&setup.context) { 4 } else { 0 }]).collect();
         is_used(&setup.context).then(|| Self { shared: Arc::new(Shared::new(setup, ledger)), kinds })
     }
 
@@ -126,6 +131,8 @@ impl EtcdClients {
             Kind::NativeMaintenance => Box::pin(native::run(errand)),
             Kind::Refusal => Box::pin(refusals::run(errand)),
             Kind::LargeRead => Box::pin(kv::large_read(errand)),
+            Kind::Undo => Box::pin(undo::run(errand)),
+            Kind::RangeStream => Box::pin(kv::range_stream(errand)),
         };
         tokio::spawn(run);
     }

@@ -33,6 +33,7 @@ pub fn sizes(context: &RunContext, node: u8) -> Sizes {
     sizes.inline_events_max = *random.pick(&[0, 2, 1_024]);
     sizes.inline_bytes_max = *random.pick(&[1 << 10, 256 << 10]);
     sizes.backup_part_bytes = *random.pick(&[4 << 10, 16 << 10, 256 << 10]);
+    sizes.range_page_bytes = *random.pick(&[1, 200, 1 << 20]);
     sizes
 }
 

@@ -70,6 +70,17 @@ where
     })
 }
 
+/// Receives the only message of a request.
+pub(in crate::services) async fn message<B, In>(request: Request<B>, bytes_max: usize) -> Result<In, Status>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>>,
+    In: Message + Default,
+{
+    let is_gzip = is_gzip(request.headers())?;
+    let framed = receive(request.into_body(), PREFIX_BYTES + bytes_max).await?;
+    In::decode(unframe(framed, is_gzip, bytes_max)?).map_err(|error| Status::internal(error.to_string()))
+}
+
 /// Whether the client may compress its message. Fails if it does so in another way.
 pub(crate) fn is_gzip(headers: &HeaderMap) -> Result<bool, Status> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
@@ -135,11 +146,16 @@ async fn answer(resources: &Resources, message: impl Message + 'static) -> Resul
 }
 
 fn encode(message: &impl Message, bytes: usize) -> Result<Response<Body>, Status> {
+    Ok(response(Body::new(Answer::Message(with_prefix(message, bytes)?))))
+}
+
+/// Encodes a message of this size, after its prefix.
+pub(crate) fn with_prefix(message: &impl Message, bytes: usize) -> Result<Bytes, Status> {
     let prefix = prefix(bytes)?;
     let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes);
     framed.extend_from_slice(&prefix);
     message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(response(Body::new(Answer::Message(framed.into()))))
+    Ok(framed.into())
 }
 
 /// What comes before a message of this size.

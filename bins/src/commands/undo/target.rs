@@ -1,0 +1,116 @@
+//! The earlier state that `raftkv undo` puts back: from the cluster's history, or from a backup.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etcd::proto::raftkvpb::history_client::HistoryClient;
+use etcd::proto::raftkvpb::{RevisionAtRequest, RevisionAtResponse};
+use kv::backup::{self, Contents};
+use kv::client::{Client, ClientError, ClientReason, Consistency};
+use kv::command::{KeyRange, KeyValue, Range, Refusal, Revision};
+use raft::disk::{RealDisk, SharedDisk};
+use tonic::Code;
+
+use crate::cli::{GlobalArgs, Moment};
+use crate::commands::login::{channel, with_token};
+use crate::failure::Failure;
+use crate::output::time;
+
+/// The pairs of a prefix at a revision.
+pub(super) struct Target {
+    pub(super) pairs: Vec<KeyValue>,
+    pub(super) revision: Revision,
+    /// When the leader saw that revision, if it was found by its time.
+    pub(super) unix_ms: Option<u64>,
+}
+
+fn too_early(asked_ms: u64, oldest_ms: Option<u64>, advice: &str) -> Failure {
+    let oldest =
+        oldest_ms.map(|oldest| format!("; the history begins at {}", time(oldest))).unwrap_or_default();
+    Failure::NotDone(format!("no revision is known for {}{oldest}; {advice}", time(asked_ms)))
+}
+
+pub(super) async fn in_history(
+    client: &Client,
+    global: &GlobalArgs,
+    prefix: &Bytes,
+    moment: Moment,
+) -> Result<Target, Failure> {
+    const ADVICE: &str = "give a backup with --from";
+    let (revision, unix_ms) = match moment {
+        Moment::Revision(revision) => (revision, None),
+        Moment::UnixMs(asked) => match revision_at(global, asked).await? {
+            RevisionAtResponse { revision: 0, unix_ms } => {
+                return Err(too_early(asked, (unix_ms > 0).then_some(unix_ms), ADVICE));
+            }
+            RevisionAtResponse { revision, unix_ms } => (revision, Some(unix_ms)),
+        },
+    };
+    let range = Range { revision: Some(revision), ..Range::of(KeyRange::Prefix(prefix.clone())) };
+    match client.range(range, Consistency::Linearizable).await {
+        Ok(found) => Ok(Target { pairs: found.kvs, revision, unix_ms }),
+        Err(ClientError::NotDone(ClientReason::Refused(refusal @ Refusal::RevisionCompacted { .. }))) => {
+            Err(Failure::NotDone(format!("{refusal}; {ADVICE}")))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn revision_at(global: &GlobalArgs, unix_ms: u64) -> Result<RevisionAtResponse, Failure> {
+    let mut last = String::new();
+    for endpoint in &global.endpoints {
+        let mut history = HistoryClient::new(channel(global, endpoint, global.timeout)?);
+        match history.revision_at(with_token(global, RevisionAtRequest { unix_ms })).await {
+            Ok(answer) => return Ok(answer.into_inner()),
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                return Err(Failure::NotDone(status.message().to_owned()));
+            }
+            Err(status) if status.code() == Code::Unimplemented => {
+                last = format!("{endpoint}: its release does not know times; give a revision");
+            }
+            Err(status) => last = format!("{endpoint}: {}", status.message()),
+        }
+    }
+    Err(Failure::NotDone(format!("cannot find the revision of {}: {last}", time(unix_ms))))
+}
+
+pub(super) fn in_backup(file: &Path, prefix: &Bytes, moment: Option<Moment>) -> Result<Target, Failure> {
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let select = |contents: Contents<'_>| select(contents, prefix, moment);
+    let selected = match etcd::database::is_database(&disk, file) {
+        true => etcd::database::visit(&disk, file, select),
+        false => backup::visit(&disk, file, select),
+    };
+    selected.map_err(|error| Failure::NotDone(error.to_string()))?
+}
+
+fn select(contents: Contents<'_>, prefix: &Bytes, moment: Option<Moment>) -> Result<Target, Failure> {
+    let Contents { state, timeline, versions, .. } = contents;
+    let (revision, unix_ms) = match moment {
+        None => (state.revision, None),
+        Some(Moment::Revision(revision)) => (revision, None),
+        Some(Moment::UnixMs(asked)) => {
+            let oldest = timeline.first().map(|mark| mark.unix_ms);
+            let advice = if oldest.is_some() { "use an older backup" } else { "this backup has no times" };
+            let mark = timeline.at(asked).ok_or_else(|| too_early(asked, oldest, advice))?;
+            (mark.revision, Some(mark.unix_ms))
+        }
+    };
+    let (oldest, newest) = (state.compacted.max(1), state.revision);
+    if !(oldest..=newest).contains(&revision) {
+        return Err(Failure::NotDone(format!(
+            "the backup has revisions {oldest} to {newest}, not {revision}"
+        )));
+    }
+    let mut pairs = BTreeMap::new();
+    // Reads to the end, where the checksum is.
+    for version in versions {
+        let pair = version.map_err(|error| Failure::NotDone(error.to_string()))?.kv;
+        if pair.mod_revision <= revision && pair.key.starts_with(prefix) {
+            pairs.insert(pair.key.clone(), pair);
+        }
+    }
+    Ok(Target { pairs: pairs.into_values().filter(|pair| pair.version > 0).collect(), revision, unix_ms })
+}

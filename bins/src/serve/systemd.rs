@@ -1,0 +1,27 @@
+//! Tells systemd when the node is ready. A service of the type `notify` needs it.
+
+use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use kv::server::Node;
+
+/// Does nothing unless systemd has started this process.
+pub(super) async fn notify_when_ready(node: &Node) -> Infallible {
+    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+        node.ready().await;
+        if let Err(error) = notify(&socket) {
+            tracing::warn!(%error, "cannot tell systemd that this node is ready");
+        }
+    }
+    std::future::pending().await
+}
+
+fn notify(socket: &OsStr) -> std::io::Result<()> {
+    let address = match socket.as_encoded_bytes() {
+        #[cfg(target_os = "linux")]
+        [b'@', name @ ..] => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
+}

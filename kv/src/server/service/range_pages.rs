@@ -1,0 +1,57 @@
+//! Reads a range page by page at one revision, so that memory does not grow with the range.
+
+use super::Api;
+use crate::client::{ClientError, Consistency};
+use crate::command::{Range, RangeResult};
+use crate::state_machine::{KvReader, Page};
+use crate::wire::ServerReason;
+
+/// The pages of a range that are not read yet. Nothing is pinned between two pages, so a compaction can end the read.
+pub struct RangePages {
+    api: Api,
+    reader: KvReader,
+    /// With the revision of the first page, and what is left of the limit.
+    range: Range,
+    page: Page,
+    _memory: Box<dyn Send>,
+}
+
+impl Api {
+    /// Reads the first page of a range in key order, with up to `page_bytes` or one pair. It has the count of the whole range.
+    /// Also returns the other pages, if there are any.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn range_pages(
+        &self,
+        range: Range,
+        consistency: Consistency,
+        page_bytes: usize,
+    ) -> Result<(RangeResult, Option<RangePages>), ClientError> {
+        if !range.is_plain() {
+            let invalid = "a range with a filter or another order than that of its keys has no pages";
+            return Err(self.local_error(ServerReason::Invalid(invalid.to_owned())));
+        }
+        let memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
+        let reader = self.up_to_date(consistency).await?.reader.clone();
+        let page = Page { after: None, bytes_max: Some(page_bytes) };
+        RangePages { api: self.clone(), reader, range, page, _memory: Box::new(memory) }.next().await
+    }
+}
+
+impl RangePages {
+    /// Reads the next page, and returns the others. The last page has `more` set if the limit has left out pairs.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. The revision may have been compacted, and the caller may have lost its right.
+    pub async fn next(mut self) -> Result<(RangeResult, Option<Self>), ClientError> {
+        let read = self.api.read(&self.reader, self.range.clone(), self.page.clone()).await;
+        let found = read.map_err(|failure| self.api.read_error(failure))?;
+        let (pairs, limit) = (found.kvs.len() as u64, self.range.limit);
+        self.range.revision = Some(found.revision).filter(|_| !raft::mutant!("stream-unpinned"));
+        self.range.limit = limit.saturating_sub(pairs);
+        self.page.after = found.kvs.last().map(|pair| pair.key.clone());
+        let rest = (found.more && pairs != limit).then_some(self);
+        Ok((found, rest))
+    }
+}

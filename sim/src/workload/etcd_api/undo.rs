@@ -1,0 +1,71 @@
+//! An operator puts a prefix back while another client writes to it, and asks for the revision of a time.
+
+use std::collections::BTreeSet;
+
+use etcd::proto::raftkvpb::RevisionAtRequest;
+use etcd::proto::raftkvpb::history_client::HistoryClient;
+use kv::client::{Client, Consistency, Writer};
+use kv::command::{DeleteRange, KeyRange, KeyValue, Put, Range, Revision, Txn, TxnOperation};
+use kv::undo::{self, Outcome};
+
+use super::errand::{Errand, MILLISECOND};
+use crate::context::RunContext;
+use crate::random::Random;
+use crate::workload::client::connect;
+
+/// Whether the nodes of a run record times, and its clients undo.
+pub fn is_used(context: &RunContext) -> bool {
+    context.has_etcd_api && Random::stream(context.seed, "undo").chance(150)
+}
+
+pub(super) async fn run(mut errand: Errand) -> Option<()> {
+    let client = connect(errand.context(), errand.client, vec![format!("n{}:client", errand.node)]);
+    let prefix = format!("undo{}/", errand.number);
+    let key = |name: &str| format!("{prefix}{name}");
+    let put = |name: &str, value: &'static str| TxnOperation::Put(Put::new(key(name), value));
+    let delete = |name: &str| {
+        TxnOperation::DeleteRange(DeleteRange { range: KeyRange::Key(key(name).into()), prev_kv: false })
+    };
+    let old = write(&client, ["a", "b", "c", "d"].map(|name| put(name, "old")).into()).await?;
+    errand.pause(200 * MILLISECOND).await;
+    let between_ms = errand.now_ns() / MILLISECOND;
+    errand.sleep(MILLISECOND).await;
+    let mistake =
+        vec![put("a", "bad"), delete("b"), put("c", "bad"), delete("d"), put("e", "bad"), put("f", "bad")];
+    let mistake = write(&client, mistake).await?;
+
+    let (current, target) = (read(&client, &prefix, None).await?, read(&client, &prefix, Some(old)).await?);
+    let mut changes = undo::plan(current, target, &BTreeSet::new());
+    write(&client, ["c", "d", "e"].map(|name| put(name, "other")).into()).await?;
+    let is_complete = Box::pin(undo::apply(&client, &mut changes, |_| {})).await.is_ok();
+    let found = read(&client, &prefix, None).await?;
+    let value = |name: &str| found.iter().find(|pair| pair.key == key(name)).map(|pair| &pair.value[..]);
+    let is_kept = ["c", "d", "e"].iter().all(|name| value(name) == Some(b"other"));
+    errand.require("undo keeps what others write meanwhile", is_kept, || format!("it leaves {found:?}"));
+    let done = changes.iter().map(|change| change.outcome == Outcome::Done);
+    let is_back = [value("a"), value("b"), value("f")] == [Some(&b"old"[..]), Some(b"old"), None]
+        && done.eq([true, true, false, false, false, true]);
+    errand.require("undo puts the keys back", is_back || !is_complete, || {
+        format!("{changes:?} leave {found:?}")
+    });
+
+    errand.pause(300 * MILLISECOND).await;
+    let mut history = HistoryClient::new(errand.channel());
+    let asked = history.revision_at(RevisionAtRequest { unix_ms: between_ms });
+    let revision = errand.try_call("RevisionAt", &["`raftkv upgrade finish`"], asked).await.ok()?.revision;
+    errand.require("the revision of a time existed at that time", revision < mistake, || {
+        format!("{between_ms} ms is said to have revision {revision}, but {mistake} was requested later")
+    });
+    Some(())
+}
+
+async fn write(client: &Client, success: Vec<TxnOperation>) -> Option<Revision> {
+    Some(
+        Box::pin(client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() })).await.ok()?.revision,
+    )
+}
+
+async fn read(client: &Client, prefix: &str, revision: Option<Revision>) -> Option<Vec<KeyValue>> {
+    let range = Range { revision, ..Range::of(KeyRange::Prefix(prefix.to_owned().into())) };
+    Some(Box::pin(client.range(range, Consistency::Linearizable)).await.ok()?.kvs)
+}
