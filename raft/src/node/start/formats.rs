@@ -5,9 +5,10 @@ use std::path::Path;
 use super::error::StartError;
 use crate::core::{Configuration, Index};
 use crate::disk::{self, SharedDisk};
+use crate::identity::{self, Identity};
+use crate::node::NodeOptions;
 use crate::snapshot::{self, SnapshotDir, restore_dir};
 use crate::wal::{self, Recovered, StoredLog, WalError, WalIdentity, WalOptions};
-use crate::{identity, node::NodeOptions};
 
 const LOGS: &str = "logs";
 /// The upgraded log while it is written.
@@ -16,12 +17,14 @@ const NEW_LOGS: &str = "upgrade-logs.new";
 const OLD_LOGS: &str = "upgrade-logs.old";
 
 /// Refuses an identity, a log or a snapshot of an unknown format. Changes nothing, so it comes first in a start.
-pub(super) fn check(disk: &SharedDisk, options: &NodeOptions) -> Result<(), StartError> {
+/// Returns the identity, if there is one.
+pub(super) fn check(disk: &SharedDisk, options: &NodeOptions) -> Result<Option<Identity>, StartError> {
     let dir = options.data_dir.as_path();
-    identity::load(disk.as_ref(), dir)?;
+    let identity = identity::load(disk.as_ref(), dir)?;
     wal::check_format(disk, &dir.join(LOGS))?;
     snapshot::check_format(disk, &dir.join("snapshots"))?;
-    Ok(snapshot::check_format(disk, &restore_dir(dir))?)
+    snapshot::check_format(disk, &restore_dir(dir))?;
+    Ok(identity)
 }
 
 /// Whether a log does not open because its segments lack configurations, as those of fc3e643 do.

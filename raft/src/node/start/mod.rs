@@ -3,7 +3,7 @@
 //! The order matters, because a crash may have interrupted the last start after any step:
 //!
 //! 1. Lock the directory. Refuse files of an unknown format, before anything changes. Read the identity, or create it.
-//! 2. Listen. Form or join the cluster if that has not happened yet.
+//! 2. Listen. Form or join the cluster if that has not happened yet. If that is refused, remove a new identity again.
 //! 3. Create the log if it was never created. The identity records that it was. If the log is missing later, the start
 //!    fails, because this node may have voted and acknowledged entries in it.
 //! 4. Open the state machine. Its store determines how far it has applied. Recover the log. If it lost entries to
@@ -26,8 +26,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::blocking::Worker;
 use crate::clock::sleep;
 use crate::core::{Configuration, Raft};
-use crate::formation::{self, FormationConfig};
+use crate::formation::{self, FormationConfig, FormationError};
 use crate::identity::Identity;
+use crate::net::Listener;
 use crate::snapshot::{Origin, SnapshotDir};
 use crate::state_machine::{StateMachine, StateMachineError};
 use crate::transport::{IncomingReceiver, PeerObserver, PeerOptions, Transport, TransportConfig};
@@ -43,7 +44,7 @@ use super::storage::{LogExtent, LogReads, LogWriter, MachineWorker, Snapshots, S
 
 pub use error::StartError;
 use lock::DataLock;
-use open::{Opened, make_core, newest_configuration, open_identity, open_storage};
+use open::{Claimed, Opened, forget_identity, make_core, newest_configuration, open_identity, open_storage};
 
 /// How long a start waits if the data directory is locked, and the pause between two attempts.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,25 +81,19 @@ where
         return Err(StartError::Options(format!("node {id} is not in its own list of members")));
     }
     options.space.check(options.wal.segment_bytes).map_err(StartError::Options)?;
-    let (mut lock, identity, origin) = unlocked_identity(&options, &environment).await?;
+    let Claimed { mut lock, identity, is_new, origin } = unlocked_identity(&options, &environment).await?;
     environment.blocking = lock.workers(environment.blocking);
     let wal_worker = environment.blocking.worker("wal");
-    if options.join && origin.is_some() {
-        let reason = "the data directory contains a backup to restore; a restored node forms a cluster and cannot join \
-                   one";
-        return Err(StartError::Options(reason.to_owned()));
-    }
-    let mut listener = environment
-        .net
-        .listen(&options.listen)
-        .await
-        .map_err(|source| StartError::Listen { address: options.listen.clone(), source })?;
-    let config = formation_config(&options, &environment, origin);
-    let identity = match options.join {
-        // Boxed, so that the future of this function stays small.
-        true => Box::pin(formation::join(config, identity, listener.as_mut())).await?,
-        false => Box::pin(formation::form(config, identity, listener.as_mut())).await?,
-    };
+    // Boxed, so that the future of this function stays small.
+    let entered = Box::pin(enter_cluster(&options, &environment, identity, origin)).await;
+    let (identity, listener) = entered.inspect_err(|error| {
+        // After these two, the record may be on the disk, and other members may rely on the incarnation.
+        let is_refused =
+            !matches!(error, StartError::Formation(FormationError::Identity(_) | FormationError::Stopped));
+        if is_new && is_refused {
+            forget_identity(&environment.disk, &options);
+        }
+    })?;
     let Some(record) = &identity.cluster else { panic!("formation ended without a cluster") };
     let formed = record.configuration();
     let mut opened = {
@@ -114,6 +109,31 @@ where
     );
     let raft = make_core(&begun.options, &mut opened, &begun.formed)?;
     Ok(run(begun, opened, wire, raft))
+}
+
+/// Listens, and forms or joins the cluster. Returns the identity with the cluster's record.
+async fn enter_cluster(
+    options: &NodeOptions,
+    environment: &Environment,
+    identity: Identity,
+    origin: Option<Origin>,
+) -> Result<(Identity, Box<dyn Listener>), StartError> {
+    if options.join && origin.is_some() {
+        let reason = "the data directory contains a backup to restore; a restored node forms a cluster and cannot join \
+                   one";
+        return Err(StartError::Options(reason.to_owned()));
+    }
+    let mut listener = environment
+        .net
+        .listen(&options.listen)
+        .await
+        .map_err(|source| StartError::Listen { address: options.listen.clone(), source })?;
+    let config = formation_config(options, environment, origin);
+    let identity = match options.join {
+        true => formation::join(config, identity, listener.as_mut()).await?,
+        false => formation::form(config, identity, listener.as_mut()).await?,
+    };
+    Ok((identity, listener))
 }
 
 /// The connections to the other members.
@@ -240,10 +260,7 @@ fn run<S: StateMachine>(
 }
 
 /// Opens the identity. The last jobs of a node that has just ended may still hold the lock, so this waits for them.
-async fn unlocked_identity(
-    options: &NodeOptions,
-    environment: &Environment,
-) -> Result<(DataLock, Identity, Option<Origin>), StartError> {
+async fn unlocked_identity(options: &NodeOptions, environment: &Environment) -> Result<Claimed, StartError> {
     let worker = environment.blocking.worker("identity");
     let deadline = environment.clock.now() + LOCK_TIMEOUT;
     loop {

@@ -9,7 +9,7 @@ use crate::clock::Monotonic;
 use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
 };
-use crate::disk::SharedDisk;
+use crate::disk::{LOCK_FILE, SharedDisk};
 use crate::identity::{self, Identity};
 use crate::node::options::NodeOptions;
 use crate::node::storage::space;
@@ -25,6 +25,16 @@ pub(crate) struct Opened<S> {
     pub(crate) snapshots: Arc<SnapshotDir>,
 }
 
+/// A locked data directory.
+pub(super) struct Claimed {
+    pub(super) lock: DataLock,
+    pub(super) identity: Identity,
+    /// Whether this start has created the identity.
+    pub(super) is_new: bool,
+    /// The backup to restore.
+    pub(super) origin: Option<Origin>,
+}
+
 /// Locks the directory, reads or creates the identity, and looks for a backup to restore.
 ///
 /// `now` makes the incarnation of a new directory different from that of an earlier one, even if the options contain the
@@ -33,7 +43,7 @@ pub(super) fn open_identity(
     disk: &SharedDisk,
     options: &NodeOptions,
     now: Monotonic,
-) -> Result<(DataLock, Identity, Option<Origin>), StartError> {
+) -> Result<Claimed, StartError> {
     let dir = options.data_dir.as_path();
     let at = |source| StartError::DataDir { path: dir.to_owned(), source };
     disk.create_dir_all(dir).map_err(at)?;
@@ -42,8 +52,15 @@ pub(super) fn open_identity(
         _ => at(error),
     })?;
     let lock = DataLock::new(lock);
-    formats::check(disk, options)?;
+    let found = formats::check(disk, options)?;
+    let is_new = found.is_none();
     space::release_if_low(disk.as_ref(), dir, &options.space).map_err(at)?;
+    // A node that has never been in a cluster has promised nothing, so it may take another id.
+    if let Some(found) = found.filter(|found| found.cluster.is_none() && !found.log_created)
+        && found.member != options.core.id
+    {
+        identity::store(disk.as_ref(), dir, &Identity { member: options.core.id, ..found })?;
+    }
     let identity = identity::open(
         disk.as_ref(),
         dir,
@@ -52,10 +69,17 @@ pub(super) fn open_identity(
     )?;
     if identity.log_created {
         origin::clear(disk.as_ref(), dir)?;
-        return Ok((lock, identity, None));
+        return Ok(Claimed { lock, identity, is_new, origin: None });
     }
     let origin = if identity.cluster.is_none() { origin::find(disk, dir)? } else { None };
-    Ok((lock, identity, origin))
+    Ok(Claimed { lock, identity, is_new, origin })
+}
+
+/// Removes the files that a refused first start has created. They do no harm, so errors and crashes do not matter.
+pub(super) fn forget_identity(disk: &SharedDisk, options: &NodeOptions) {
+    for name in [identity::IDENTITY_FILE, LOCK_FILE] {
+        let _ = disk.remove_file(&options.data_dir.join(name));
+    }
 }
 
 /// Opens log, snapshots and state machine. Runs on a worker.
