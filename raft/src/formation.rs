@@ -33,6 +33,8 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod inquiry;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -55,6 +57,8 @@ use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{AcceptedNodes, Answer, Hello, Purpose, Refusal};
 use crate::transport::incoming_handshakes::IncomingHandshakes;
 use crate::transport::support::{Backoff, Tasks, run_on};
+
+pub use inquiry::{Inquirer, NO_ID, Recognition};
 
 /// The longest wait between two rounds of questions. A cluster forms within two such waits after its last member has
 /// started.
@@ -458,7 +462,8 @@ impl Asking<'_> {
 
     fn log_waiting(&self, reasons: &[String], not_added: bool) {
         let (member, topic) = (self.identity.member, if not_added { "not added" } else { "waiting" });
-        if !self.handshakes.may_log((0, "forming", topic)) {
+        // Nobody can add a node without an id by hand. Its program says what it waits for.
+        if member == NO_ID || !self.handshakes.may_log((0, "forming", topic)) {
             return;
         }
         let reasons = reasons.join("; ");

@@ -136,11 +136,19 @@ impl Service {
         self.check_expected(node, expected)?;
         // A caller that names the configuration has judged the change.
         if expected.is_none() {
-            self.check_quorum(&changes).await.map_err(|error| match error {
-                MemberChangeError::Unhealthy(danger) => ServerReason::Invalid(danger.to_string()),
-                MemberChangeError::Failed(error) => server_reason(error.reason().clone()),
-            })?;
+            self.check_quorum(&changes).await.map_err(refusal)?;
         }
+        let changed = node.raft.change_membership(changes).await;
+        changed.map_err(|error| error.map(ServerReason::Raft))?;
+        Ok(self.current_membership())
+    }
+
+    /// Makes a change that this leader has planned itself, for the configuration at `expected`.
+    pub(crate) async fn change_unless_unsafe(&self, changes: Vec<Change>, expected: u64) -> Outcome {
+        let node = self.local.leading()?;
+        self.check_quorum(&changes).await.map_err(refusal)?;
+        let _one_at_a_time = self.begin_change()?;
+        self.check_expected(node, Some(expected))?;
         let changed = node.raft.change_membership(changes).await;
         changed.map_err(|error| error.map(ServerReason::Raft))?;
         Ok(self.current_membership())
@@ -162,9 +170,7 @@ impl Service {
     async fn expect(&self, peer: String, joining: bool) -> Outcome {
         let node = self.local.ready()?;
         let _one_at_a_time = self.begin_change()?;
-        let configuration = Arc::clone(&node.membership.borrow().configuration);
-        let used = configuration.members().into_iter().chain(configuration.removed.iter().copied());
-        let id = NodeId(used.map(|id| id.0).max().unwrap_or(0).saturating_add(1));
+        let id = next_id(&node.membership.borrow().configuration);
         self.check_new(node, &NewMember { id, client: peer.clone(), peer: peer.clone(), joining })?;
         let member = core::Member::at(peer);
         let added = node.raft.change_membership(vec![Change::AddLearner { id, member, joining }]).await;
@@ -240,6 +246,19 @@ impl Api {
             _ => Err(wrong_answer()),
         }
     }
+}
+
+fn refusal(error: MemberChangeError) -> ServerReason {
+    match error {
+        MemberChangeError::Unhealthy(danger) => ServerReason::Invalid(danger.to_string()),
+        MemberChangeError::Failed(error) => server_reason(error.reason().clone()),
+    }
+}
+
+/// An id above all that were ever used.
+pub(crate) fn next_id(configuration: &Configuration) -> NodeId {
+    let used = configuration.members().into_iter().chain(configuration.removed.iter().copied());
+    NodeId(used.map(|id| id.0).max().unwrap_or(0).saturating_add(1))
 }
 
 /// The maximum length of an address: a host name has at most 253 bytes.

@@ -1,0 +1,64 @@
+//! Starts and runs a node, with `--self-healing` or without.
+
+use std::sync::Arc;
+
+use kv::server::{Healing, Node, NodeError, NodeSetup};
+use raft::node::{Environment, StopReason};
+
+use crate::cli::ServeArgs;
+use crate::config::{ConfigError, NodeConfig};
+
+/// Starts the nodes of this process. With self-healing, a removed member is followed by a new one.
+pub(super) struct Starter {
+    setup: NodeSetup,
+    environment: Environment,
+    healing: Option<Healing>,
+}
+
+impl Starter {
+    pub(super) fn new(
+        (args, config): (&ServeArgs, &NodeConfig),
+        mut setup: NodeSetup,
+        environment: Environment,
+    ) -> Result<Self, ConfigError> {
+        if !config.self_healing {
+            return Ok(Self { setup, environment, healing: None });
+        }
+        let Some(name) = config.name.clone().filter(|_| args.etcd.has_list()) else {
+            let message = "--self-healing knows members by their names, so it needs --name, and --initial-cluster or \
+                           --initial-cluster-file with all members";
+            return Err(ConfigError::Value(message.to_owned()));
+        };
+        // A member does not need the list to start, but a mistake in it should show now.
+        args.etcd.listed()?;
+        let flags = args.etcd.clone();
+        let list = Arc::new(move || flags.listed().map_err(|error| error.to_string()));
+        // This also holds for the successor of a member.
+        setup.raft.join = args.join || args.etcd.is_existing();
+        let healing = Some(Healing::new(name, list, &setup, environment.clone()));
+        Ok(Self { setup, environment, healing })
+    }
+
+    pub(super) async fn start(&self) -> Result<Node, NodeError> {
+        match &self.healing {
+            Some(healing) => healing.start(&self.setup).await,
+            None => Node::start(self.setup.clone(), self.environment.clone()).await,
+        }
+    }
+
+    /// Waits until the node stops by itself.
+    pub(super) async fn stopped(&self, node: &Node) -> Arc<StopReason> {
+        match &self.healing {
+            Some(healing) => healing.run(node).await,
+            None => node.stopped().await,
+        }
+    }
+
+    /// Whether a node that has stopped by itself is to be started again, as a new member.
+    pub(super) async fn prepare_successor(&self, node: Node, reason: &StopReason) -> Result<bool, NodeError> {
+        match (&self.healing, reason) {
+            (Some(healing), StopReason::Removed) => healing.set_aside(node).await,
+            _ => Ok(false),
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Which membership changes bring a configuration closer to the list. Pure functions.
+//!
+//! A member that answers is never removed, so healing cannot lower the number of voters that answer. Members without a name
+//! are left alone.
+
+use std::collections::BTreeSet;
+
+use raft::core::{Change, Configuration, Member, NodeId};
+use raft::transport::Probe;
+
+use super::MemberList;
+use crate::wire::Contact;
+
+/// What the leader knows.
+pub(super) struct Situation<'a> {
+    pub(super) configuration: &'a Configuration,
+    pub(super) list: &'a MemberList,
+    /// The members that have not answered for long.
+    pub(super) silent: BTreeSet<NodeId>,
+    /// The members that answer and have the log, including the leader.
+    pub(super) caught_up: BTreeSet<NodeId>,
+}
+
+impl Situation<'_> {
+    /// The members with this name, oldest first. One that `etcdctl member add` has announced has only an address.
+    fn members_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
+        let has_name = |member: &Member| match Contact::of(member).name {
+            own if own.is_empty() => member.incarnation == 0 && self.list.get(name) == Some(&member.address),
+            own => own == name,
+        };
+        let members = self.configuration.nodes.iter().map(|(id, member)| (*id, member));
+        members.filter(|(_, member)| has_name(member)).collect()
+    }
+
+    /// Whether the member votes, or will when it has caught up.
+    fn is_to_vote(&self, id: NodeId) -> bool {
+        self.configuration.voters.contains(&id) || self.configuration.joining.contains(&id)
+    }
+
+    /// Removes silent members that have a successor or are not listed. A successor takes over the vote.
+    pub(super) fn removals(&self) -> Vec<Change> {
+        let names = self.configuration.nodes.values().map(|member| Contact::of(member).name);
+        let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
+        let mut changes = Vec::new();
+        for name in names {
+            let ids: Vec<NodeId> = self.members_named(&name).into_iter().map(|(id, _)| id).collect();
+            let successor = ids.iter().copied().rfind(|id| self.caught_up.contains(id));
+            let is_listed = self.list.contains_key(&name);
+            if successor.is_none() && is_listed && !raft::mutant!("heal-removes-listed") {
+                continue;
+            }
+            let is_gone = |id: &NodeId| {
+                self.silent.contains(id) || (!is_listed && raft::mutant!("heal-removes-answering"))
+            };
+            let gone: Vec<NodeId> = ids.into_iter().filter(is_gone).collect();
+            let promoted = successor
+                .filter(|id| !self.configuration.voters.contains(id))
+                .filter(|_| gone.iter().any(|id| self.is_to_vote(*id)));
+            changes.extend(gone.into_iter().map(Change::Remove).chain(promoted.map(Change::Promote)));
+        }
+        changes
+    }
+
+    /// The listed names and addresses without a member that answers.
+    pub(super) fn vacancies(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.list
+            .iter()
+            .filter(|(name, _)| self.members_named(name).iter().all(|(id, _)| self.silent.contains(id)))
+    }
+
+    /// Adds the node that has answered at the address of a vacancy as a learner, unless it is added already or does not wait for
+    /// that. Learners of that name have lost their disks, too, and go.
+    ///
+    /// The learner has no incarnation yet. So the node gets the cluster's record only after its id is committed, and two nodes
+    /// cannot keep the same id.
+    pub(super) fn admission(&self, (name, address): (&str, &str), node: &Probe, id: NodeId) -> Vec<Change> {
+        let former = self.members_named(name);
+        let is_added = former.iter().any(|(_, member)| {
+            member.incarnation == node.incarnation || (member.incarnation == 0 && member.address == address)
+        });
+        if is_added || !node.joining || !node.empty {
+            return Vec::new();
+        }
+        let (voters, learners): (Vec<NodeId>, Vec<NodeId>) =
+            former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
+        let joining =
+            voters.is_empty() && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
+        let context = Contact { name: name.to_owned(), ..Contact::default() }.to_context();
+        let added = Change::AddLearner { id, member: Member { context, ..Member::at(address) }, joining };
+        learners.into_iter().map(Change::Remove).chain([added]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A configuration from words such as `3c`: the id and the name, then `?` for a learner or `+` for a joining one.
+    fn configuration(members: &str) -> Configuration {
+        let mut configuration = Configuration::default();
+        for word in members.split(' ') {
+            let (id, name) = (NodeId(word[..1].parse().unwrap()), word[1..].trim_end_matches(['?', '+']));
+            let contact = Contact { name: name.to_owned(), ..Contact::default() };
+            let member =
+                Member { incarnation: id.0, address: format!("{name}:1"), context: contact.to_context() };
+            configuration.nodes.insert(id, member);
+            let is_learner = word.ends_with(['?', '+']);
+            if is_learner { &mut configuration.learners } else { &mut configuration.voters }.insert(id);
+            configuration.joining.extend(word.ends_with('+').then_some(id));
+        }
+        configuration
+    }
+
+    /// Judges a cluster whose list names a, b and c.
+    fn judge<T>(
+        configuration: &Configuration,
+        silent: &[u64],
+        behind: &[u64],
+        f: impl Fn(Situation) -> T,
+    ) -> T {
+        let list = ["a", "b", "c"].map(|name| (name.to_owned(), format!("{name}:1"))).into();
+        let mut caught_up = configuration.members();
+        caught_up.retain(|id| !silent.contains(&id.0) && !behind.contains(&id.0));
+        f(Situation {
+            configuration,
+            list: &list,
+            silent: silent.iter().copied().map(NodeId).collect(),
+            caught_up,
+        })
+    }
+
+    fn text(changes: Vec<Change>) -> String {
+        let word = |change| match change {
+            Change::Remove(id) => format!("remove {}", id.0),
+            Change::Promote(id) => format!("promote {}", id.0),
+            Change::AddLearner { id, joining, .. } => {
+                format!("add {}{}", id.0, if joining { "+" } else { "?" })
+            }
+            other => panic!("{other:?}"),
+        };
+        changes.into_iter().map(word).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn only_silent_members_with_a_successor_or_without_a_listed_name_are_removed() {
+        let cases: [(&str, &[u64], &[u64], &str); 9] = [
+            ("1a 2b 3c", &[3], &[], ""),
+            ("1a 2b 3c 4c?", &[3], &[4], ""),
+            ("1a 2b 3c 4c?", &[3], &[], "remove 3, promote 4"),
+            ("1a 2b 3c 4c?", &[], &[], ""),
+            // The former self has returned in time.
+            ("1a 2b 3c 4c?", &[4], &[], "remove 4"),
+            ("1a 2b 3c? 4c?", &[3], &[], "remove 3"),
+            ("1a 2b 3c 4d 5e", &[4, 5], &[], "remove 4, remove 5"),
+            ("1a 2b 3c 4d 5e", &[5], &[], "remove 5"),
+            ("1a 2b 3c 4", &[4], &[], ""),
+        ];
+        for (members, silent, behind, expected) in cases {
+            let changes = judge(&configuration(members), silent, behind, |it| it.removals());
+            assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
+        }
+    }
+
+    fn admit(configuration: &Configuration, silent: &[u64], node: &Probe) -> String {
+        text(judge(configuration, silent, &[], |it| {
+            it.vacancies()
+                .flat_map(|(name, address)| it.admission((name, address), node, NodeId(9)))
+                .collect()
+        }))
+    }
+
+    fn waiting() -> Probe {
+        let context = bytes::Bytes::new();
+        Probe { member: NodeId(0), incarnation: 77, cluster: None, empty: true, joining: true, context }
+    }
+
+    #[test]
+    fn a_waiting_node_gets_the_role_of_its_former_self() {
+        let cases: [(&str, &[u64], &str); 6] = [
+            ("1a 2b", &[], "add 9+"),
+            ("1a 2b 3c", &[], ""),
+            ("1a 2b 3c", &[3], "add 9?"),
+            ("1a 2b 3c 4c?", &[3, 4], "remove 4, add 9?"),
+            ("1a 2b 3c+", &[3], "remove 3, add 9+"),
+            ("1a 2b 3c?", &[3], "remove 3, add 9?"),
+        ];
+        for (members, silent, expected) in cases {
+            assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_node_is_added_once_and_only_if_it_waits_for_that() {
+        let mut members = configuration("1a 2b 3c 4c?");
+        assert_eq!(admit(&members, &[3, 4], &Probe { joining: false, ..waiting() }), "");
+        assert_eq!(admit(&members, &[3, 4], &Probe { incarnation: 4, ..waiting() }), "");
+        members.nodes.insert(NodeId(4), Member::at("c:1"));
+        assert_eq!(admit(&members, &[3, 4], &waiting()), "", "the operator has added its address");
+    }
+}

@@ -1,0 +1,93 @@
+//! Questions to a node whose id is not known, by its address. None of them changes anything.
+
+use crate::clock::SharedClock;
+use crate::core::NodeId;
+use crate::identity::Identity;
+use crate::net::SharedNet;
+use crate::transport::dial::{DialError, dial};
+use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
+use crate::transport::{Found, PeerOptions, Probe, find};
+
+/// Stands for the id of a node that has none yet. No member has it.
+pub const NO_ID: NodeId = NodeId(0);
+
+/// What a member's configuration says about a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Recognition {
+    /// It contains the node, with its disk.
+    Member,
+    /// It has no disk for the node's id.
+    Unknown,
+    /// The node's id belongs to another disk.
+    OtherDisk,
+    /// A committed configuration has removed the node's id.
+    Removed,
+}
+
+/// Asks nodes at their addresses for peers.
+#[derive(Clone)]
+pub struct Inquirer {
+    clock: SharedClock,
+    net: SharedNet,
+    options: PeerOptions,
+}
+
+impl Inquirer {
+    /// Each question ends after the timeouts in `options`.
+    #[must_use]
+    pub const fn new(clock: SharedClock, net: SharedNet, options: PeerOptions) -> Self {
+        Self { clock, net, options }
+    }
+
+    /// Asks which node is at `address`.
+    ///
+    /// # Errors
+    /// No node answers there.
+    pub async fn identify(&self, address: &str) -> Result<Probe, String> {
+        let (cluster, purpose) = (None, Purpose::Probe);
+        let hello =
+            Hello { cluster, member: NO_ID, incarnation: 0, address: String::new(), to: NO_ID, purpose };
+        match self.ask(address, &hello).await.map_err(|error| error.to_string())? {
+            Answer::Probed(probe) => Ok(probe),
+            _ => Err(INVALID.to_owned()),
+        }
+    }
+
+    /// See [`find`].
+    ///
+    /// # Errors
+    /// No member of a cluster answers at `address`.
+    pub async fn find(&self, address: &str, own: &str) -> Result<Found, String> {
+        find(&*self.clock, &*self.net, &self.options, address, own).await
+    }
+
+    /// Asks member `by` at `address` about the node with this identity, which is reached at `own`.
+    ///
+    /// # Errors
+    /// That member does not answer there, or is in another cluster than the node.
+    pub async fn recognition(
+        &self,
+        (by, address): (NodeId, &str),
+        (identity, own): (&Identity, &str),
+    ) -> Result<Recognition, String> {
+        let Identity { member, incarnation, .. } = *identity;
+        let cluster = identity.cluster.as_ref().map(|record| record.cluster);
+        let hello =
+            Hello { cluster, member, incarnation, address: own.to_owned(), to: by, purpose: Purpose::Join };
+        match self.ask(address, &hello).await {
+            Ok(Answer::Formed(_)) => Ok(Recognition::Member),
+            Ok(_) => Err(INVALID.to_owned()),
+            Err(DialError::Refused(Refusal::UnknownMember)) => Ok(Recognition::Unknown),
+            Err(DialError::Refused(Refusal::WrongIncarnation { .. })) => Ok(Recognition::OtherDisk),
+            Err(DialError::Refused(Refusal::Removed)) => Ok(Recognition::Removed),
+            Err(error) => Err(error.explain(member, by)),
+        }
+    }
+
+    async fn ask(&self, address: &str, hello: &Hello) -> Result<Answer, DialError> {
+        Ok(dial(&*self.clock, &*self.net, address, hello, &self.options).await?.answer)
+    }
+}
+
+const INVALID: &str = "the program there does not answer as a member";
