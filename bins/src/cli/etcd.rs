@@ -7,6 +7,7 @@ mod auth;
 mod file;
 mod http;
 mod inert;
+mod list;
 mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +50,9 @@ pub(crate) struct EtcdArgs {
     /// The names and peer URLs of all members that form the cluster
     #[arg(long, value_name = "NAME=URL,..")]
     initial_cluster: Option<String>,
+    /// The same from a file, separated by commas or lines; with --self-healing, changes of the file apply while the member runs
+    #[arg(long, value_name = "FILE", conflicts_with = "initial_cluster")]
+    initial_cluster_file: Option<PathBuf>,
     /// `existing` joins a cluster, after `etcdctl member add`
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,
@@ -281,7 +285,7 @@ impl EtcdArgs {
     /// Whether any of the options is about the members.
     pub(crate) fn describes_members(&self) -> bool {
         self.name.is_some()
-            || self.initial_cluster.is_some()
+            || self.has_list()
             || self.initial_cluster_state.is_some()
             || self.initial_advertise_peer_urls.is_some()
             || self.advertise_client_urls.is_some()
@@ -320,7 +324,7 @@ impl EtcdArgs {
             Some(id) => (id.0, vec![MemberFlag { id: id.0, addresses: Addresses { peer, client } }]),
             None => self.first_members(&peer, &client)?,
         };
-        let joins = settings.join || self.initial_cluster_state == Some(ClusterState::Existing);
+        let joins = settings.join || self.is_existing();
         Ok(Overrides {
             id: Some(id),
             members,
@@ -332,33 +336,39 @@ impl EtcdArgs {
         })
     }
 
-    /// The id of a new member, and all members that it knows.
-    fn first_members(&self, peer: &str, client: &str) -> Result<(u64, Vec<MemberFlag>), ConfigError> {
-        let name = self.name();
+    /// The address of each name in `--initial-cluster`, or in its file as it is now.
+    pub(crate) fn listed(&self) -> Result<BTreeMap<String, String>, ConfigError> {
+        let (flag, text) = (self.list_flag(), self.list_text()?);
         let mut listed = BTreeMap::new();
-        let members = self.initial_cluster.iter().flat_map(|members| members.split(','));
+        let members = text.split(',');
         // Scripts may leave a comma at the end.
         for member in members.filter(|member| !member.trim().is_empty()) {
             let Some((name, url)) = member.split_once('=') else {
-                return wrong(format!("--initial-cluster: {member:?} is not NAME=URL"));
+                return wrong(format!("--{flag}: {member:?} is not NAME=URL"));
             };
             // A member with several URLs is listed several times.
-            let address = address("initial-cluster", url)?;
+            let address = address(flag, url)?;
             listed.entry(name.trim().to_owned()).or_insert(address);
         }
-        if self.initial_cluster.is_none() {
+        Ok(listed)
+    }
+
+    /// The id of a new member, and all members that it knows.
+    fn first_members(&self, peer: &str, client: &str) -> Result<(u64, Vec<MemberFlag>), ConfigError> {
+        let (name, flag, mut listed) = (self.name(), self.list_flag(), self.listed()?);
+        if !self.has_list() {
             listed.insert(name.to_owned(), peer.to_owned());
         }
         if self.initial_advertise_peer_urls.is_some()
             && let Some(listed) = listed.get(name).filter(|listed| *listed != peer)
         {
             return wrong(format!(
-                "--initial-cluster has {name} at {listed}, but --initial-advertise-peer-urls says {peer}"
+                "--{flag} has {name} at {listed}, but --initial-advertise-peer-urls says {peer}"
             ));
         }
         let Some((_, id)) = listed.keys().zip(1..).find(|(listed, _)| *listed == name) else {
             let names: Vec<_> = listed.keys().map(String::as_str).collect();
-            return wrong(format!("--initial-cluster lists {}, but not --name {name}", names.join(", ")));
+            return wrong(format!("--{flag} lists {}, but not --name {name}", names.join(", ")));
         };
         let members = listed.into_iter().zip(1..).map(|((listed, peer), id)| {
             let client = if listed == name { client.to_owned() } else { String::new() };

@@ -291,6 +291,10 @@ pub(crate) struct ServeArgs {
     /// Join an existing cluster: wait, with an empty data directory, for `raftkv member add`
     #[arg(long)]
     pub(crate) join: bool,
+    /// Keep the members as --initial-cluster lists them: replace those that lost their data, add new ones, and remove silent
+    /// ones that are not listed
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub(crate) self_healing: Option<bool>,
     /// Shut down when stdin closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) stop_with_stdin: bool,
@@ -303,7 +307,7 @@ pub(crate) struct ServeArgs {
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the format of the log.
+    /// `--config`, `--self-healing` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
         log_format: Option<LogFormat>,
@@ -322,6 +326,7 @@ impl ServeArgs {
             return Err(wrong("it does not configure a server"));
         };
         (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
+        args.self_healing = self.self_healing.or(args.self_healing);
         let args = Self { config: self.config, stop_with_stdin: self.stop_with_stdin, ..*args };
         Ok((args, cli.global.log_format))
     }
@@ -363,6 +368,7 @@ impl ServeArgs {
             client_listen: self.client_listen.clone(),
             members: self.members.clone(),
             join: self.join,
+            self_healing: self.self_healing,
             log_format,
             ..Overrides::default()
         };

@@ -63,6 +63,11 @@ impl NodeConfig {
         if self.peer_listen == self.client_listen {
             return wrong(format!("peer_listen and client_listen are both {}", self.peer_listen));
         }
+        if self.join && self.members.len() < 2 && self.name.is_some() {
+            return wrong(
+                "with --initial-cluster-state existing, --initial-cluster must list a running member".into(),
+            );
+        }
         if self.join && self.members.len() < 2 {
             return wrong("to join a cluster, list at least one of its members beside this node".into());
         }

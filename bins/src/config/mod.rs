@@ -58,6 +58,10 @@ struct File {
     /// Whether it waits to be added to a running cluster. Otherwise it forms one with `members`.
     #[serde(default, deserialize_with = "in_file::boolean")]
     join: bool,
+    /// Whether members that lost their data come back by themselves. Needs `--name`, and `--initial-cluster` or
+    /// `--initial-cluster-file`.
+    #[serde(default, deserialize_with = "in_file::boolean")]
+    self_healing: bool,
     /// The members, including this one.
     #[serde(default)]
     members: Vec<MemberEntry>,
@@ -142,6 +146,7 @@ pub(crate) struct Overrides {
     pub(crate) auth: AuthSettings,
     pub(crate) members: Vec<MemberFlag>,
     pub(crate) join: bool,
+    pub(crate) self_healing: Option<bool>,
     pub(crate) log_format: Option<LogFormat>,
     /// The level of the log, if `RUST_LOG` is not set.
     pub(crate) log_level: Option<String>,
@@ -202,6 +207,7 @@ pub(crate) struct NodeConfig {
     pub(crate) members: BTreeMap<NodeId, Addresses>,
     /// Whether to join an existing cluster instead of forming one.
     pub(crate) join: bool,
+    pub(crate) self_healing: bool,
     pub(crate) timeouts: Timeouts,
     pub(crate) limits: Limits,
     pub(crate) disk: DiskLimits,
@@ -250,6 +256,7 @@ impl NodeConfig {
             auth: flags.auth,
             members,
             join: flags.join || file.join,
+            self_healing: flags.self_healing.unwrap_or(file.self_healing),
             timeouts,
             limits,
             disk,

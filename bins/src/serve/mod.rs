@@ -1,6 +1,7 @@
 //! `raftkv serve`: runs one node.
 
 pub(crate) mod allocator;
+mod healing;
 pub(crate) mod member_id;
 mod observer;
 
@@ -12,7 +13,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use kv::limits::Limits;
-use kv::server::{Node, NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
+use kv::server::{NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
@@ -29,6 +30,7 @@ use crate::commands::local::StopSignals;
 use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
 use crate::failure::Failure;
 use crate::net::NodeNet;
+use crate::serve::healing::Starter;
 use crate::serve::observer::Measurements;
 use crate::tls::TlsFiles;
 
@@ -272,10 +274,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let config = tokio::select! {
         biased;
         () = stop.wait() => return Ok(ExitCode::SUCCESS),
-        config = member_id::settle(config, &nets.peers) => config,
+        config = member_id::settle(config, &args, &nets.peers) => config?,
     };
     let setup = setup(&config, seed()?, &nets);
     let environment = Environment { net: nets.peers, ..Environment::real() };
+    let starter = Starter::new((&args, &config), setup, environment)?;
     tracing::info!(
         id = config.id.0,
         clients = %config.client_listen,
@@ -285,21 +288,39 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         commit = crate::commands::upgrade::COMMIT,
         "starting"
     );
+    loop {
+        if let Some(code) = run(&starter, &config, &mut stop).await? {
+            return Ok(code);
+        }
+    }
+}
+
+/// Runs one node. Returns `None` if another one follows it.
+async fn run(
+    starter: &Starter,
+    config: &NodeConfig,
+    stop: &mut StopRequest,
+) -> Result<Option<ExitCode>, Failure> {
     let node = tokio::select! {
         biased;
         () = stop.wait() => {
             tracing::info!("stopped before the node was up");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(Some(ExitCode::SUCCESS));
         }
-        node = Node::start(setup, environment) => node.map_err(|e| Failure::NotDone(e.to_string()))?,
+        node = starter.start() => node.map_err(|error| member_id::explain(&error, config))?,
     };
-    tracing::info!(id = config.id.0, "running");
+    tracing::info!(id = node.raft().id().0, "running");
     if let Err(error) = notify_ready() {
         tracing::warn!(%error, "cannot tell systemd that this node is running");
     }
     let reason = tokio::select! {
         biased;
-        reason = node.stopped() => reason,
+        reason = starter.stopped(&node) => {
+            if starter.prepare_successor(node, &reason).await.map_err(|error| member_id::explain(&error, config))? {
+                return Ok(None);
+            }
+            reason
+        }
         () = stop.wait() => {
             tracing::info!("shutting down");
             node.shutdown().await
@@ -308,12 +329,12 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     match &*reason {
         StopReason::Shutdown => {
             tracing::info!("shut down");
-            Ok(ExitCode::SUCCESS)
+            Ok(Some(ExitCode::SUCCESS))
         }
         // Intended: a supervisor must not restart the node.
         StopReason::Removed => {
-            tracing::warn!("{reason}");
-            Ok(ExitCode::SUCCESS)
+            tracing::warn!("{}", member_id::explain_removal(config));
+            Ok(Some(ExitCode::SUCCESS))
         }
         StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),
     }

@@ -16,6 +16,7 @@
 
 mod forward;
 mod front_end;
+mod healing;
 mod local;
 mod native;
 mod node;
@@ -49,6 +50,7 @@ use service::{Limiter, Service};
 use tasks::{announce, cluster_time, compaction, lease_expiry, new_members};
 
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
+pub use healing::{Healing, MemberList, ReadMemberList};
 pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;

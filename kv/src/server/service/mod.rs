@@ -47,7 +47,7 @@ use write::Writes;
 pub use backup::SavedState;
 pub(crate) use limits::{Limiter, Permit, Reservation};
 pub use limits::{Unread, UnreadAnswer};
-pub(crate) use members::check_changes;
+pub(crate) use members::{check_changes, next_id};
 pub use quorum_check::MemberChangeError;
 pub(crate) use quotas::WATCHES_PER_REQUEST;
 pub use quotas::{ConnectionQuota, RequestPermit, WatchPermit};

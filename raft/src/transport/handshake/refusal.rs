@@ -75,6 +75,9 @@ impl Refusal {
                  another cluster",
                 ClusterId(*cluster)
             ),
+            Self::WrongMember { member: NodeId(0) } => {
+                format!("the node at the address of {to} has no data, and waits to be added as a new member")
+            }
             Self::WrongMember { member } => format!(
                 "{from} tried to reach {to}, but {member} is at that address: correct the address of {to} in the \
                  configuration of {from}"
