@@ -66,6 +66,7 @@ pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<
                 cluster_version: version,
                 cluster_version_min: version,
                 cluster_version_max: version,
+                cluster_id: 0,
             };
             releases.insert(report.id, release);
         } else {

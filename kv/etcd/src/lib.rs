@@ -41,6 +41,7 @@ use bytes::Bytes;
 
 #[cfg(not(madsim))]
 pub use self::http::{HttpOptions, front_end, restricted_front_end};
+pub use messages::header::member_id_in;
 #[cfg(not(madsim))]
 pub use monitoring::metrics::Metrics;
 pub use services::upgrade::set_commit;

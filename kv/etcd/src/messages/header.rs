@@ -38,8 +38,14 @@ pub(crate) fn cluster_id(cluster: u128) -> u64 {
 
 /// A member's id in etcd's API. It differs between clusters, as programs expect.
 pub(crate) fn member_id(cluster: u128, member: u64) -> u64 {
+    member_id_in(cluster_id(cluster), member)
+}
+
+/// The id that etcd's API shows for a member, given the `cluster_id` in its headers and the member's id in raftkv.
+#[must_use]
+pub fn member_id_in(cluster_id: u64, member: u64) -> u64 {
     // SplitMix64's mixing function.
-    let z = cluster_id(cluster).wrapping_add(member.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let z = cluster_id.wrapping_add(member.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     large(z ^ (z >> 31))

@@ -6,6 +6,7 @@ use kv::server::{Api, UpgradeError};
 use kv::version::{ClusterVersion, RELEASE};
 use tonic::{Request, Response, Status};
 
+use crate::messages::header::cluster_id;
 use crate::proto::raftkvpb::{
     FinishRequest, FinishResponse, ReleaseRequest, ReleaseResponse, upgrade_server,
 };
@@ -32,6 +33,7 @@ impl upgrade_server::Upgrade for Upgrade {
             cluster_version: self.0.cluster_version().map_or(0, ClusterVersion::get),
             cluster_version_min: ClusterVersion::OLDEST.get(),
             cluster_version_max: ClusterVersion::NEWEST.get(),
+            cluster_id: Some(self.0.member_state().cluster).filter(|id| *id != 0).map_or(0, cluster_id),
         }))
     }
 
