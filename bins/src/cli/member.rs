@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::seconds_or_zero;
-use crate::config::MemberFlag;
+use crate::config::{Addresses, MemberFlag};
 
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
@@ -68,8 +68,9 @@ pub(crate) struct AddArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArgs {
-    /// The learner
-    pub(crate) id: u64,
+    /// The learner, by its name, its id or its id in etcd's API
+    #[arg(value_name = "MEMBER")]
+    pub(crate) id: String,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
     #[command(flatten)]
@@ -78,16 +79,17 @@ pub(crate) struct PromoteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct MemberIdArgs {
-    /// The member
-    pub(crate) id: u64,
+    /// The member, by its name, its id or its id in etcd's API
+    #[arg(value_name = "MEMBER")]
+    pub(crate) id: String,
     #[command(flatten)]
     pub(crate) change: ChangeArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceArgs {
-    /// The member to remove
-    pub(crate) old: u64,
+    /// The member to remove, by its name, its id or its id in etcd's API
+    pub(crate) old: String,
     /// The new member, with an id that was never used
     #[arg(value_name = "ID=PEER,CLIENT")]
     pub(crate) new: MemberFlag,
@@ -99,9 +101,14 @@ pub(crate) struct ReplaceArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateArgs {
-    /// The member and its new addresses
-    #[arg(value_name = "ID=PEER,CLIENT")]
-    pub(crate) member: MemberFlag,
+    /// The member, by its name, its id or its id in etcd's API, and its new addresses
+    #[arg(value_name = "MEMBER=PEER,CLIENT", value_parser = member_and_addresses)]
+    pub(crate) member: (String, Addresses),
+}
+
+fn member_and_addresses(text: &str) -> Result<(String, Addresses), String> {
+    let (member, addresses) = text.split_once('=').ok_or("write it as MEMBER=PEER_ADDRESS,CLIENT_ADDRESS")?;
+    Ok((member.to_owned(), format!("0={addresses}").parse::<MemberFlag>()?.addresses))
 }
 
 #[derive(Debug, Args)]
@@ -121,8 +128,8 @@ pub(crate) enum LeaderCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct TransferArgs {
-    /// The new leader [default: the most up-to-date voter]
-    pub(crate) to: Option<u64>,
+    /// The new leader, by its name, its id or its id in etcd's API [default: the most up-to-date voter]
+    pub(crate) to: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -4,13 +4,13 @@ use std::process::ExitCode;
 
 use kv::client::{ClientError, ClientReason};
 use kv::wire::{NodeReport, PeerReport};
-use raft::core::{RoleName, Space};
+use raft::core::{NodeId, RoleName, Space};
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
 use crate::commands::diagnosis::{no_leader, nobody_answers};
-use crate::commands::member::{lease_json, lease_text};
+use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::upgrade::{self, Releases};
 use crate::commands::{client, process_seed, yes_if};
 use crate::failure::Failure;
@@ -26,10 +26,12 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     }
     answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
     let releases = upgrade::releases(&answers, global).await?;
+    let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
+    let names = Names::of_members(&client.members().await.unwrap_or_default(), cluster);
     if global.json {
-        print_json(&json(&answers, &releases))?;
+        print_json(&json(&answers, &releases, &names))?;
     } else {
-        print(table(&answers, &releases).trim_end().as_bytes())?;
+        print(table(&answers, &releases, &names).trim_end().as_bytes())?;
         if leader(&answers).is_none() {
             print(no_leader(&answers, &client.members().await?).as_bytes())?;
         }
@@ -53,7 +55,7 @@ fn role(report: &NodeReport) -> &'static str {
     report.role.name()
 }
 
-fn json(answers: &[Answer], releases: &Releases) -> Value {
+fn json(answers: &[Answer], releases: &Releases, names: &Names) -> Value {
     let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
     let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
     let node = |answer: &Answer| match &answer.report {
@@ -98,11 +100,11 @@ fn json(answers: &[Answer], releases: &Releases) -> Value {
     };
     json!({
         "leader": leader(answers).map(|r| json_id(r.id)),
-        "nodes": answers.iter().map(node).collect::<Value>(),
+        "nodes": answers.iter().map(|answer| names.add_to(node(answer), id(answer))).collect::<Value>(),
     })
 }
 
-fn table(answers: &[Answer], releases: &Releases) -> String {
+fn table(answers: &[Answer], releases: &Releases, names: &Names) -> String {
     let header = [
         "node",
         "endpoint",
@@ -119,9 +121,9 @@ fn table(answers: &[Answer], releases: &Releases) -> String {
         "cluster-version",
     ]
     .map(String::from);
-    let mut rows = vec![header.to_vec()];
+    let mut rows = vec![[header.to_vec(), names.cells(None)].concat()];
     for answer in answers {
-        rows.push(match &answer.report {
+        let mut row = match &answer.report {
             Ok(r) => vec![
                 r.id.to_string(),
                 answer.endpoint.clone(),
@@ -142,11 +144,23 @@ fn table(answers: &[Answer], releases: &Releases) -> String {
             Err(error) => vec![
                 answer.id.map_or_else(|| "-".to_owned(), |id| id.to_string()),
                 answer.endpoint.clone(),
-                format!("no answer: {}", cause(error)),
+                match names.name(id(answer)) {
+                    Some(name) => format!("no answer from {name}: {}", cause(error)),
+                    None => format!("no answer: {}", cause(error)),
+                },
             ],
-        });
+        };
+        if answer.report.is_ok() {
+            row.extend(names.cells(Some(id(answer))));
+        }
+        rows.push(row);
     }
-    let mut text = aligned(&rows);
+    aligned(&rows) + &notes(answers, releases)
+}
+
+/// The lines below the table.
+fn notes(answers: &[Answer], releases: &Releases) -> String {
+    let mut text = String::new();
     for report in answers.iter().filter_map(|a| a.report.as_ref().ok()) {
         if let Some(index) = report.diverged {
             text.push_str(&format!("node {} found that states differ, first at entry {index}\n", report.id));
@@ -168,6 +182,11 @@ fn table(answers: &[Answer], releases: &Releases) -> String {
         text.push('\n');
     }
     text
+}
+
+/// The node at an endpoint; 0 if that is not known.
+fn id(answer: &Answer) -> NodeId {
+    NodeId(answer.report.as_ref().map_or(answer.id.unwrap_or(0), |report| report.id))
 }
 
 /// The cause of an error, without the endpoint.
@@ -233,11 +252,11 @@ mod tests {
     use super::*;
 
     fn json(answers: &[Answer]) -> Value {
-        super::json(answers, &Releases::new())
+        super::json(answers, &Releases::new(), &Names::default())
     }
 
     fn table(answers: &[Answer]) -> String {
-        super::table(answers, &Releases::new())
+        super::table(answers, &Releases::new(), &Names::default())
     }
 
     fn report(id: u64, role: RoleName, term: u64) -> Answer {

@@ -11,7 +11,6 @@ use kv::dry_run::{Danger, DryRun};
 use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
-use serde_json::Value;
 
 use super::view::{View, dry_run_json, dry_run_text};
 use crate::cli::{ChangeArgs, GlobalArgs};
@@ -29,8 +28,7 @@ pub(super) struct Changing {
     pub(super) client: Client,
     dry_run_only: bool,
     force: bool,
-    json: bool,
-    timeout: Duration,
+    global: GlobalArgs,
     /// The dry run, for the answer in JSON.
     dry_run: Option<DryRun>,
 }
@@ -50,8 +48,7 @@ impl Changing {
             client: client(global, process_seed())?,
             dry_run_only: args.dry_run,
             force: args.force,
-            json: global.json,
-            timeout: global.timeout,
+            global: global.clone(),
             dry_run: None,
         })
     }
@@ -59,7 +56,7 @@ impl Changing {
     /// The membership, once no change is in progress. A removed leader answers until it has transferred the leadership,
     /// and knows less than the next one will.
     pub(super) async fn settled_view(&self) -> Result<View, Failure> {
-        let deadline = RealClock.now() + self.timeout;
+        let deadline = RealClock.now() + self.global.timeout;
         loop {
             let view = View::of(&self.client).await?;
             if view.is_settled() || RealClock.now() >= deadline {
@@ -80,7 +77,7 @@ impl Changing {
         answering.extend(also_answers);
         let dry_run = DryRun::new(&view.membership.configuration, changes, &answering);
         let danger = dry_run.danger();
-        if !self.json && dry_run.changes_voters() {
+        if !self.global.json && dry_run.changes_voters() {
             let text = dry_run_text(&dry_run);
             print(text.trim_end().as_bytes())?;
         }
@@ -110,14 +107,17 @@ impl Changing {
         }
     }
 
-    /// Makes the change, based on `view`. If its outcome is unknown, reads the membership until `made` holds.
+    /// Makes the change. If its outcome is unknown, reads the membership until `made` holds.
+    ///
+    /// A view counts a member that died a moment ago as answering. The leader's own check does not, and applies to a change
+    /// that names no configuration.
     pub(super) async fn make(
         &self,
         view: &View,
         changes: Vec<Change>,
         made: impl Fn(&View) -> bool,
     ) -> Result<(), Failure> {
-        let result = self.client.change_members(changes, Some(view.membership.index)).await;
+        let result = self.client.change_members(changes, self.force.then_some(view.membership.index)).await;
         self.made(result, made).await
     }
 
@@ -131,7 +131,7 @@ impl Changing {
         if !matches!(error, ClientError::Unknown(_)) {
             return Err(error.into());
         }
-        let deadline = RealClock.now() + self.timeout;
+        let deadline = RealClock.now() + self.global.timeout;
         while RealClock.now() < deadline {
             if let Ok(view) = View::of(&self.client).await
                 && view.membership.is_settled()
@@ -192,14 +192,14 @@ impl Changing {
 
     /// Prints what was done.
     pub(super) async fn print_done(&self, text: &str) -> Result<(), Failure> {
-        if !self.json {
+        if !self.global.json {
             return print(text.as_bytes());
         }
         // The change is done, even if the new membership cannot be read.
-        let mut answer = self.settled_view().await.map_or(Value::Null, |view| view.json());
-        if !answer.is_object() {
-            answer = serde_json::json!({});
-        }
+        let mut answer = match self.settled_view().await {
+            Ok(view) => view.with_etcd_ids(&self.global).await.json(),
+            Err(_) => serde_json::json!({}),
+        };
         answer["done"] = text.into();
         if let Some(dry_run) = &self.dry_run {
             answer["dry_run"] = dry_run_json(dry_run);
@@ -210,7 +210,7 @@ impl Changing {
     /// Prints the result of a dry run.
     pub(super) fn print_plan(&self) -> Result<(), Failure> {
         match &self.dry_run {
-            Some(dry_run) if self.json => {
+            Some(dry_run) if self.global.json => {
                 print_json(&serde_json::json!({ "dry_run": dry_run_json(dry_run) }))
             }
             Some(dry_run) if !dry_run.changes_voters() => print(b"the voters do not change"),

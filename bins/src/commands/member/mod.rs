@@ -3,14 +3,16 @@
 //! | file | content |
 //! |---|---|
 //! | `view.rs` | the cluster as its leader sees it |
+//! | `names.rs` | members by name and by etcd's id |
 //! | `change.rs` | a membership change, step by step |
 //!
 //! Changes are safe by default. A new node must answer at its address before anything changes, joins as a learner, and
 //! votes once it has caught up. Every change of voters prints how many may fail before and after it, and is refused if
-//! too few of the new voters answer. Each change names the configuration that it is based on, so that one of two
-//! concurrent operators is refused. All commands can be repeated: they do only what is missing.
+//! too few of the new voters answer. The leader checks that again, more exactly, and makes one change at a time.
+//! All commands can be repeated: they do only what is missing.
 
 mod change;
+mod names;
 mod view;
 
 use std::process::ExitCode;
@@ -34,6 +36,7 @@ use crate::output::{print, print_json};
 use change::{Changing, Verdict, is_nothing};
 use view::{View, client_address};
 
+pub(crate) use names::Names;
 pub(crate) use view::{lease_json, lease_text};
 
 pub(crate) async fn member(args: MemberArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
@@ -49,7 +52,7 @@ pub(crate) async fn member(args: MemberArgs, global: &GlobalArgs) -> Result<Exit
 }
 
 async fn list(global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let view = View::of(&client(global, process_seed())?).await?;
+    let view = View::of(&client(global, process_seed())?).await?.with_etcd_ids(global).await;
     if global.json {
         print_json(&view.json())?;
     } else {
@@ -143,8 +146,8 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
 }
 
 async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let id = NodeId(args.id);
     let mut changing = Changing::new(&args.change, global)?;
+    let id = names::resolve(&args.id, &changing.client, global).await?;
     let mut view = changing.settled_view().await?;
     match view.role(id) {
         None => return Err(refused(Reason::NotMember(id))),
@@ -172,8 +175,8 @@ async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
 }
 
 async fn demote(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let id = NodeId(args.id);
     let mut changing = Changing::new(&args.change, global)?;
+    let id = names::resolve(&args.id, &changing.client, global).await?;
     let view = changing.settled_view().await?;
     match view.role(id) {
         None => return Err(refused(Reason::NotMember(id))),
@@ -194,8 +197,8 @@ async fn demote(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
 }
 
 async fn remove(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let id = NodeId(args.id);
     let mut changing = Changing::new(&args.change, global)?;
+    let id = names::resolve(&args.id, &changing.client, global).await?;
     let view = changing.settled_view().await?;
     if view.role(id).is_none() {
         if view.is_removed(id) {
@@ -215,11 +218,11 @@ async fn remove(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
 }
 
 async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let (old, new) = (NodeId(args.old), NodeId(args.new.id));
+    let mut changing = Changing::new(&args.change, global)?;
+    let (old, new) = (names::resolve(&args.old, &changing.client, global).await?, NodeId(args.new.id));
     if old == new {
         return Err(Failure::NotDone("the new member needs a new id: ids are never reused".to_owned()));
     }
-    let mut changing = Changing::new(&args.change, global)?;
     let view = changing.settled_view().await?;
     check_new(&view, &args.new)?;
     let done = format!("member {} replaced member {}", new.0, old.0);
@@ -262,9 +265,9 @@ fn steps(view: &View, old: NodeId, new: NodeId) -> Vec<Change> {
 }
 
 async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let MemberFlag { id, addresses } = args.member;
-    let id = NodeId(id);
+    let (member, addresses) = args.member;
     let client = client(global, process_seed())?;
+    let id = names::resolve(&member, &client, global).await?;
     let view = View::of(&client).await?;
     let (Some(_), Some(known)) = (view.role(id), view.member(id)) else {
         return Err(refused(Reason::NotMember(id)));
@@ -279,7 +282,7 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
         client.change_members(changes, Some(view.membership.index)).await?;
     }
     if global.json {
-        print_json(&View::of(&client).await?.json())?;
+        print_json(&View::of(&client).await?.with_etcd_ids(global).await.json())?;
     } else {
         let Addresses { peer, client } = addresses;
         print(format!("member {} serves peers at {peer} and clients at {client}", id.0).as_bytes())?;
@@ -293,7 +296,11 @@ pub(crate) async fn leader(args: LeaderArgs, global: &GlobalArgs) -> Result<Exit
         LeaderCommand::Lease(args) => return lease(args, global).await,
     };
     let client = client(global, process_seed())?;
-    let leader = client.transfer_leader(args.to.map(NodeId)).await?;
+    let to = match &args.to {
+        Some(member) => Some(names::resolve(member, &client, global).await?),
+        None => None,
+    };
+    let leader = client.transfer_leader(to).await?;
     if global.json {
         print_json(&json!({ "leader": json_id(leader.0) }))?;
     } else {

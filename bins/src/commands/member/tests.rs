@@ -37,6 +37,7 @@ fn view() -> View {
     View {
         membership: Membership { index: 5, committed: true, configuration, ..Membership::default() },
         leader,
+        etcd_cluster: None,
     }
 }
 
@@ -99,7 +100,7 @@ fn the_list_in_json_has_the_same_content() {
         json["members"][2],
         json!({
             "id": 3, "role": "voter", "leader": false, "peer": "h:31", "client": "h:30", "incarnation": "0000000000000003",
-            "answers": false, "matched": 7,
+            "answers": false, "matched": 7, "name": null, "etcd_id": null,
         })
     );
     assert_eq!((&json["removed"], &json["lease"]), (&json!([9]), &json!(null)));

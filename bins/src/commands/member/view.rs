@@ -8,6 +8,8 @@ use kv::wire::{Addresses, Contact, MemberRole, Membership, NodeReport};
 use raft::core::{Lease, Member, NodeId};
 use serde_json::{Value, json};
 
+use super::names::{Names, etcd_cluster_id};
+use crate::cli::GlobalArgs;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
 
@@ -16,13 +18,25 @@ use crate::output::table::aligned;
 pub(super) struct View {
     pub(super) membership: Membership,
     pub(super) leader: NodeReport,
+    /// The cluster's id in etcd's API, if it was asked for.
+    pub(super) etcd_cluster: Option<u64>,
 }
 
 impl View {
     pub(super) async fn of(client: &Client) -> Result<Self, ClientError> {
         // In this order, the leader's status covers every member of the configuration.
         let membership = client.membership().await?;
-        Ok(Self { membership, leader: client.leader_status().await? })
+        Ok(Self { membership, leader: client.leader_status().await?, etcd_cluster: None })
+    }
+
+    /// Adds what is needed to show the members' ids in etcd's API. The leader has just answered, so it is asked first.
+    pub(super) async fn with_etcd_ids(self, global: &GlobalArgs) -> Self {
+        let endpoints = [&[self.addresses(NodeId(self.leader.id)).client], &global.endpoints[..]].concat();
+        Self { etcd_cluster: etcd_cluster_id(global, &endpoints).await, ..self }
+    }
+
+    fn names(&self) -> Names {
+        Names::of(&self.membership.configuration, self.etcd_cluster)
     }
 
     /// Whether neither a membership change nor a leadership transfer is in progress.
@@ -82,7 +96,8 @@ impl View {
 
     pub(super) fn table(&self) -> String {
         let header = ["id", "role", "peer", "client", "answers", "log"].map(String::from);
-        let mut rows = vec![header.to_vec()];
+        let names = self.names();
+        let mut rows = vec![[header.to_vec(), names.cells(None)].concat()];
         let known = |text: String| if text.is_empty() { "unknown".to_owned() } else { text };
         for id in self.membership.configuration.members() {
             let role = self.role(id).map_or("unknown", MemberRole::name);
@@ -92,14 +107,15 @@ impl View {
                 Some(matched) if matched >= self.leader.last => matched.to_string(),
                 Some(matched) => format!("{matched} of {}", self.leader.last),
             };
-            rows.push(vec![
+            let cells = vec![
                 id.0.to_string(),
                 if self.leader.id == id.0 { format!("{role}, leader") } else { role.to_owned() },
                 known(peer),
                 known(client),
                 self.answers(id).map_or("unknown", |answers| if answers { "yes" } else { "no" }).to_owned(),
                 log,
-            ]);
+            ];
+            rows.push([cells, names.cells(Some(id))].concat());
         }
         let mut text = aligned(&rows);
         for line in self.remarks() {
@@ -143,9 +159,10 @@ impl View {
 
     pub(super) fn json(&self) -> Value {
         let configuration = &self.membership.configuration;
+        let names = self.names();
         let members = configuration.members().into_iter().map(|id| {
             let Addresses { peer, client } = self.addresses(id);
-            json!({
+            let member = json!({
                 "id": json_id(id.0),
                 "role": self.role(id).map(MemberRole::name),
                 "leader": self.leader.id == id.0,
@@ -154,7 +171,8 @@ impl View {
                 "incarnation": format!("{:016x}", self.member(id).map_or(0, |member| member.incarnation)),
                 "answers": self.answers(id),
                 "matched": self.matched(id),
-            })
+            });
+            names.add_to(member, id)
         });
         json!({
             "index": self.membership.index,
