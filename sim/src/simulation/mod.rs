@@ -11,7 +11,7 @@
 //! 4. *Check*: every acknowledged write is present exactly once, and the history is linearizable. Two checkers decide
 //!    this, one from the store's own order and one without it, and they must agree.
 //!
-//! The first violation ends the run.
+//! Some runs then check self-healing, on a cluster of its own. The first violation ends the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -44,6 +44,7 @@ mod catch_up;
 mod damaged_snapshots;
 mod forwarding;
 mod full_disks;
+mod healing;
 mod joining;
 mod lost_tail;
 mod member_api;
@@ -233,7 +234,8 @@ impl Simulation {
         self.stays_bounded(&healed).await?;
         self.phase("check");
         self.check_safety()?;
-        self.workload.check()
+        self.workload.check()?;
+        Box::pin(self.healing()).await
     }
 
     /// Heals these nodes, and connects them only with each other and with the clients. Some of the other nodes still
