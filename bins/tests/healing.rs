@@ -185,8 +185,9 @@ fn lose_volumes_and_scale(pods: &mut Pods) {
     pods.wait_for_voters(3, &[]);
     pods.list(4);
     pods.start(3, &[]);
+    let set_aside = format!("removed-{}/identity", former["id"]);
     pods.wait_for_voters(4, &[former]);
-    assert!(pods.volume(3).join("removed/identity").exists(), "{}", pods.log(3));
+    assert!(pods.volume(3).join(set_aside).exists(), "{}", pods.log(3));
 }
 
 /// The pause depends on the machine, so it is only printed, unless `RAFTKV_PAUSE_MS_MAX` sets a limit.

@@ -113,11 +113,12 @@ impl Healing {
     }
 
     /// Shuts down a node for which [`run`](Self::run) has returned [`StopReason::Removed`]. If the list names it, moves its
-    /// files to `removed` in its data directory and returns true: the next [`start`](Self::start) joins as a new member.
+    /// files to `removed-ID` in its data directory and returns true: the next [`start`](Self::start) joins as a new member.
     ///
     /// # Errors
     /// The list cannot be read, or the disk failed.
     pub async fn set_aside(&self, node: Node) -> Result<bool, NodeError> {
+        let folder = self.data_dir.join(format!("{}{}", set_aside::PREFIX, node.raft().id().0));
         node.shutdown().await;
         if !self.list().await.map_err(StartError::Options)?.contains_key(&self.name) {
             return Ok(false);
@@ -128,7 +129,7 @@ impl Healing {
             "{} was removed from the cluster, but is listed, so it joins as a new member; its old files are in {}, which \
              can be deleted",
             self.name,
-            self.data_dir.join(set_aside::DONE).display()
+            folder.display()
         );
         Ok(true)
     }

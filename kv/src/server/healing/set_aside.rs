@@ -7,11 +7,11 @@ use std::io;
 use std::path::Path;
 
 use raft::disk::{Disk, remove_tree};
-use raft::identity::IDENTITY_FILE;
+use raft::identity::{self, IDENTITY_FILE};
 use raft::node::StartError;
 
-/// The folder with the files. It replaces an earlier one, so a member keeps at most one old copy.
-pub(super) const DONE: &str = "removed";
+/// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps at most one old copy.
+pub(super) const PREFIX: &str = "removed-";
 
 /// Its name while files are moved.
 const BEGUN: &str = "removed.new";
@@ -27,13 +27,17 @@ pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
 
 /// Does the rest of [`begin`], if that was interrupted.
 pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
-    let (begun, done) = (dir.join(BEGUN), dir.join(DONE));
+    let begun = dir.join(BEGUN);
     let finish = || {
         if !disk.exists(&begun)? {
             return Ok(());
         }
         let _lock = disk.lock_dir(dir)?;
-        remove_tree(disk, &done)?;
+        let is_earlier =
+            |name: &&String| name.strip_prefix(PREFIX).is_some_and(|id| id.parse::<u64>().is_ok());
+        for earlier in disk.list(dir)?.iter().filter(is_earlier) {
+            remove_tree(disk, &dir.join(earlier))?;
+        }
         disk.sync_dir(dir)?;
         for name in FILES {
             if disk.exists(&dir.join(name))? {
@@ -42,7 +46,8 @@ pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
         }
         disk.sync_dir(&begun)?;
         disk.sync_dir(dir)?;
-        disk.rename(&begun, &done)?;
+        let id = identity::load(disk, &begun).ok().flatten().map_or(0, |identity| identity.member.0);
+        disk.rename(&begun, &dir.join(format!("{PREFIX}{id}")))?;
         disk.sync_dir(dir)
     };
     finish().map_err(|source| failure(dir, source))
@@ -56,6 +61,7 @@ fn failure(dir: &Path, source: io::Error) -> StartError {
 mod tests {
     use std::fs;
 
+    use raft::core::NodeId;
     use raft::disk::RealDisk;
 
     use super::*;
@@ -65,18 +71,19 @@ mod tests {
         for moved in 0..=FILES.len() {
             let temporary = tempfile::tempdir().unwrap();
             let dir = temporary.path();
-            for folder in [BEGUN, "removed/logs", "fixtures"] {
+            identity::open(&RealDisk, dir, NodeId(7), 1).unwrap();
+            for folder in [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a"] {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
-            for (number, name) in FILES.iter().enumerate() {
-                fs::write(if number < moved { dir.join(BEGUN) } else { dir.into() }.join(name), name)
-                    .unwrap();
+            for name in &FILES[..moved] {
+                fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
             finish(&RealDisk, dir).unwrap();
-            assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "fixtures", DONE]);
-            for name in FILES {
-                assert_eq!(fs::read_to_string(dir.join(DONE).join(name)).unwrap(), name);
-            }
+            assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-by-hand"]);
+            assert_eq!(
+                RealDisk.list(&dir.join("removed-7")).unwrap(),
+                ["identity", "logs", "snapshots", "store"]
+            );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();
             assert!(dir.join(IDENTITY_FILE).exists(), "a later start moves nothing");
