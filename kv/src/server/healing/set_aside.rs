@@ -40,8 +40,12 @@ pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
         }
         disk.sync_dir(dir)?;
         for name in FILES {
-            if disk.exists(&dir.join(name))? {
-                disk.rename(&dir.join(name), &begun.join(name))?;
+            let (from, to) = (dir.join(name), begun.join(name));
+            if disk.exists(&to)? {
+                // A crash between the two syncs below can keep both names.
+                remove_tree(disk, &from)?;
+            } else if disk.exists(&from)? {
+                disk.rename(&from, &to)?;
             }
         }
         disk.sync_dir(&begun)?;
