@@ -1,4 +1,7 @@
-//! The network of a process: TCP, and TLS where the operator wants it.
+//! The network of a process: TCP and Unix sockets, and TLS where the operator wants it.
+
+mod optional_tls;
+mod unix;
 
 use std::future::poll_fn;
 use std::io;
@@ -7,13 +10,14 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use raft::address;
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, Listener, Net, Remote, TcpNet};
 use raftkv_tls::Credentials;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 
-use crate::config::listen_addresses;
+use crate::config::{listen_addresses, socket_path};
 
 /// A silent stream is probed after this time. Otherwise, nobody would notice that the other computer has vanished.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
@@ -43,28 +47,90 @@ impl Net for NodeNet {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
         let (credentials, address) = (self.credentials.clone(), address.to_owned());
         Box::pin(async move {
-            let stream = TCP.connect(&address).await?;
-            let Some(credentials) = credentials else { return Ok(stream) };
-            credentials.connect(stream, &address).await
+            let (stream, host) = match socket_path(&address) {
+                Some(path) => (Box::new(UnixStream::connect(path).await?) as BoxStream, "localhost"),
+                None => (TCP.connect(&address).await?, address.as_str()),
+            };
+            match credentials.filter(|_| !address.starts_with("unix://")) {
+                Some(credentials) => credentials.connect(stream, host).await,
+                None => Ok(stream),
+            }
         })
     }
 
     fn listen(&self, addresses: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         let (credentials, addresses) = (self.credentials.clone(), addresses.to_owned());
         Box::pin(async move {
-            let mut listeners = Vec::new();
-            for address in listen_addresses(&addresses).map_err(io::Error::other)? {
-                let credentials = credentials.clone().filter(|_| !address.is_plain);
-                let listener = listen_at(address.address).await?;
-                listeners.push(Bound { listener, address: address.address.into(), credentials });
+            let mut listeners = Vec::<Bound>::new();
+            for wanted in listen_addresses(&addresses).map_err(io::Error::other)? {
+                let credentials = credentials.clone().filter(|_| !wanted.is_plain);
+                let allows_plain = credentials.is_none();
+                if let Some(bound) = listeners.iter_mut().find(|bound| *bound.address == *wanted.address) {
+                    bound.allows_plain |= allows_plain;
+                    bound.credentials = bound.credentials.take().or(credentials);
+                } else {
+                    let listener = listen_at(wanted.address).await?;
+                    listeners.push(Bound {
+                        listener,
+                        address: wanted.address.into(),
+                        credentials,
+                        allows_plain,
+                    });
+                }
             }
             Ok(Box::new(Listeners(listeners)) as Box<dyn Listener>)
         })
     }
 }
 
+/// The network between members. Each URL says whether to use TLS, so members can move to it one at a time.
+pub(crate) struct PeerNet {
+    pub(crate) net: NodeNet,
+    /// Whether an address without a scheme means TLS.
+    pub(crate) uses_tls: bool,
+}
+
+impl Net for PeerNet {
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
+        self.connect_url(address)
+    }
+
+    fn connect_url(&self, url: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
+        let is_tls = url.starts_with("https://") || (self.uses_tls && !url.starts_with("http://"));
+        let (credentials, address) = (self.net.credentials.clone(), address::host_port(url).to_owned());
+        let mismatch = |text: &str| io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {text}"));
+        Box::pin(async move {
+            let stream = TCP.connect(&address).await?;
+            if !is_tls {
+                return Ok(stream);
+            }
+            let Some(credentials) = credentials else {
+                return Err(mismatch(
+                    "its URL begins with https, but this member has no certificate for peers: set --peer-cert-file, \
+                     --peer-key-file and --peer-trusted-ca-file, or tls.peers",
+                ));
+            };
+            credentials.connect(stream, &address).await.map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                    mismatch("the other side has closed the connection; check that it uses TLS")
+                }
+                _ => error,
+            })
+        })
+    }
+
+    fn listen(&self, addresses: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
+        self.net.listen(addresses)
+    }
+}
+
 /// Listens on one address.
 async fn listen_at(address: &str) -> io::Result<Box<dyn Listener>> {
+    if let Some(path) = socket_path(address) {
+        return unix::listen(path)
+            .await
+            .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")));
+    }
     // As in all Go programs, this means all addresses of IPv6, too. Without IPv6, those of IPv4 remain.
     let port = address.strip_prefix("0.0.0.0:").and_then(|port| port.parse().ok());
     if let Some(listener) = port.and_then(|port| listen_everywhere(port).ok()) {
@@ -92,8 +158,10 @@ struct Bound {
     listener: Box<dyn Listener>,
     /// As the operator wrote it.
     address: Arc<str>,
-    /// Set if connections use TLS.
+    /// Set if connections can use TLS.
     credentials: Option<Arc<Credentials>>,
+    /// Whether they can do without.
+    allows_plain: bool,
 }
 
 impl Bound {
@@ -101,6 +169,9 @@ impl Bound {
         let (stream, remote) = self.listener.accept().await?;
         let remote = remote.accepted_at(Arc::clone(&self.address));
         Ok(match &self.credentials {
+            Some(credentials) if self.allows_plain => {
+                (optional_tls::accept(stream, remote.clone(), Arc::clone(credentials)), remote)
+            }
             Some(credentials) => (credentials.accept(stream, &remote), remote.encrypted()),
             None => (stream, remote),
         })

@@ -4,12 +4,14 @@ use std::fmt;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::address;
 use crate::clock::BoxFuture;
 
 /// An ordered, reliable stream of bytes in both directions, which can break at any time.
@@ -87,7 +89,7 @@ pub struct Remote {
     address: String,
     name: Arc<OnceLock<String>>,
     listen_address: Option<Arc<str>>,
-    is_encrypted: bool,
+    is_encrypted: Arc<AtomicBool>,
 }
 
 impl Remote {
@@ -109,16 +111,17 @@ impl Remote {
         self.listen_address.as_deref()
     }
 
-    /// Records that the stream uses TLS.
+    /// Records that the stream uses TLS, for all clones too.
     #[must_use]
     pub fn encrypted(self) -> Self {
-        Self { is_encrypted: true, ..self }
+        self.is_encrypted.store(true, Ordering::Relaxed);
+        self
     }
 
-    /// Whether the stream uses TLS.
+    /// Whether the stream uses TLS. It is known as soon as something was read from the stream.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
-        self.is_encrypted
+        self.is_encrypted.load(Ordering::Relaxed)
     }
 
     /// The name that the other end has proved, such as the common name in a client's certificate. It is known as soon
@@ -160,6 +163,15 @@ pub trait Net: Send + Sync + 'static {
     /// # Errors
     /// The address cannot be resolved, or nothing answers there. This call can also hang: use a timeout.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>>;
+
+    /// Opens a stream to one [address](crate::address) of a member, which may begin with `http://` or `https://`. By default,
+    /// the scheme is ignored.
+    ///
+    /// # Errors
+    /// As for [`connect`](Self::connect). [`io::ErrorKind::InvalidData`] means that the two sides disagree about TLS.
+    fn connect_url(&self, url: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
+        self.connect(address::host_port(url))
+    }
 
     /// Listens on `address`.
     ///

@@ -1,10 +1,15 @@
 //! Explains why no leader answered, from the states that the nodes report.
 //!
 //! A client that finds no leader only knows which address failed last. That is rarely the reason: with one of three
-//! voters up, the reason is that two are needed.
+//! voters up, the reason is that two are needed. With all up, it may be that they do not reach each other. So each node is also
+//! asked about its connections, and a message says "try again" only if none of them has failed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use etcd::proto::raftkvpb::peer::Reach;
+use etcd::proto::raftkvpb::peers_client::PeersClient;
+use etcd::proto::raftkvpb::{Peer, PeersRequest};
 use kv::client::{Client, ClientError, ClientOptions, ClientReason};
 use kv::wire::{Member, NodeReport};
 use raft::core::{Reason, majority};
@@ -12,10 +17,17 @@ use raft::core::{Reason, majority};
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
 use crate::commands::client_with;
+use crate::commands::login::channel;
 use crate::failure::Failure;
 
 /// How long each node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long it may take to report its connections. Before the cluster has formed, it tries them first.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What each node says about its connections to the others, by its id.
+type Connections = BTreeMap<u64, Vec<Peer>>;
 
 /// Replaces an error that the absence of a leader explains.
 pub(crate) async fn explain(error: ClientError, global: &GlobalArgs) -> Failure {
@@ -28,7 +40,7 @@ pub(crate) async fn explain(error: ClientError, global: &GlobalArgs) -> Failure 
     else {
         return error.into();
     };
-    match diagnose(&client, &global.endpoints).await {
+    match diagnose(&client, &global).await {
         Some(diagnosis) => Failure::NoLeader { error, diagnosis },
         None => error.into(),
     }
@@ -43,7 +55,8 @@ fn may_lack_a_leader(error: &ClientError) -> bool {
         )
 }
 
-async fn diagnose(client: &Client, endpoints: &[String]) -> Option<String> {
+async fn diagnose(client: &Client, global: &GlobalArgs) -> Option<String> {
+    let endpoints = &global.endpoints;
     let answers = ask_all(client, endpoints).await;
     let refused =
         |answer: &Answer| answer.report.as_ref().is_err_and(|error| error.to_string().contains("TLS: "));
@@ -57,7 +70,7 @@ async fn diagnose(client: &Client, endpoints: &[String]) -> Option<String> {
     if leader(&answers).is_some() {
         return None;
     }
-    Some(no_leader(&answers, &client.members().await.ok()?))
+    Some(no_leader(&answers, &client.members().await.ok()?, global).await)
 }
 
 /// The message if none of `endpoints` answers.
@@ -69,36 +82,136 @@ pub(crate) fn nobody_answers(endpoints: &[String]) -> String {
     )
 }
 
-/// Why nobody leads: too few voters are reachable, or they have not elected a leader yet.
-pub(crate) fn no_leader(answers: &[Answer], members: &[Member]) -> String {
-    let reports = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-    let is_up = |id: &u64| reports().any(|report| report.id == *id);
-    let Some(newest) = reports().max_by_key(|report| (report.term, report.commit)) else {
-        return "no leader".to_owned();
-    };
-    // Nobody has ever stood for election: the first one needs all members that are listed.
-    let has_formed = newest.term > 0;
-    let (voters, needed) = limiting_voters(newest, has_formed, is_up);
-    let (up, down): (Vec<u64>, Vec<u64>) = voters.iter().partition(|id| is_up(id));
-    let count = format!("{} of {} voters reachable", up.len(), voters.len());
-    let named = |id: &u64| match members.iter().find(|member| member.id.0 == *id) {
-        Some(member) if !member.client.is_empty() => format!("member {id} ({})", member.client),
-        _ => format!("member {id}"),
-    };
-    let down: Vec<_> = down.iter().map(named).collect();
-    let missing = needed.saturating_sub(up.len());
-    let start = match missing {
-        1 => down.join(" or "),
-        _ if missing == down.len() => down.join(" and "),
-        _ => format!("{missing} of {}", down.join(", ")),
-    };
-    match (has_formed, missing) {
-        (false, 0) => format!("the cluster is forming: {count}; try again in a moment"),
-        (false, _) => {
-            format!("the cluster has not formed yet: {count}, and the first start needs all; start {start}")
+/// Why no node that has answered leads.
+pub(crate) async fn no_leader(answers: &[Answer], members: &[Member], global: &GlobalArgs) -> String {
+    let (mut asked, mut connections) = (Vec::new(), Connections::new());
+    for Answer { endpoint, report, .. } in answers {
+        if let (Ok(report), Ok(channel)) = (report, channel(global, endpoint, PEERS_TIMEOUT)) {
+            let list = async move { PeersClient::new(channel).list(PeersRequest {}).await };
+            asked.push((report.id, tokio::spawn(list)));
         }
-        (true, 0) => format!("no leader: {count}; an election may be under way, try again in a moment"),
-        (true, _) => format!("no leader: {count}, {needed} needed; start {start}"),
+    }
+    for (id, answer) in asked {
+        // 0.1.0 has no such service.
+        if let Ok(Ok(answer)) = answer.await {
+            connections.insert(id, answer.into_inner().peers);
+        }
+    }
+    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok()).collect();
+    Facts { reports, members, connections }.explain()
+}
+
+/// What the nodes have said.
+struct Facts<'a> {
+    reports: Vec<&'a NodeReport>,
+    members: &'a [Member],
+    connections: Connections,
+}
+
+impl Facts<'_> {
+    fn explain(&self) -> String {
+        let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.commit)) else {
+            return "no leader".to_owned();
+        };
+        if let Some(leader) = newest.leader.filter(|id| self.is_reached(*id) && self.report(*id).is_none()) {
+            let leader = self.named(leader);
+            return format!(
+                "{leader} leads, but does not answer this client: check that it advertises an address that this machine \
+                 can reach, or add that to --endpoints"
+            );
+        }
+        // Nobody has ever stood for election: the first one needs all members that are listed.
+        let has_formed = newest.term > 0;
+        let mut newest = newest.clone();
+        // A node that does not run yet may know the others only by their addresses for peers.
+        if newest.log_bytes == 0 {
+            newest.voters.extend(self.connections.get(&newest.id).into_iter().flatten().map(|peer| peer.id));
+            newest.voters.sort_unstable();
+            newest.voters.dedup();
+        }
+        let is_up = |id: &u64| self.report(*id).is_some() || self.is_reached(*id);
+        let (voters, needed) = limiting_voters(&newest, has_formed, is_up);
+        let (up, down): (Vec<u64>, Vec<u64>) = voters.iter().partition(|id| is_up(id));
+        let state = if has_formed { "no leader" } else { "the cluster has not formed yet" };
+        if let Some(obstacle) = self.obstacle(voters, is_up) {
+            return format!("{state}: {obstacle}");
+        }
+        let count = format!("{} of {} voters reachable", up.len(), voters.len());
+        let down: Vec<_> = down.iter().map(|id| self.named(*id)).collect();
+        let missing = needed.saturating_sub(up.len());
+        let start = match missing {
+            1 => down.join(" or "),
+            _ if missing == down.len() => down.join(" and "),
+            _ => format!("{missing} of {}", down.join(", ")),
+        };
+        let is_damaged = |id: &u64| self.report(*id).is_some_and(|report| report.damaged.is_some());
+        match (has_formed, missing) {
+            (false, 0) => format!("the cluster is forming: {count}; try again in a moment"),
+            (false, _) => format!("{state}: {count}, and the first start needs all; start {start}"),
+            (true, 0)
+                if up.iter().any(is_damaged) && up.iter().filter(|id| !is_damaged(id)).count() < needed =>
+            {
+                let damaged: Vec<_> =
+                    up.iter().filter(|id| is_damaged(id)).map(|id| self.named(*id)).collect();
+                let start = if down.is_empty() {
+                    String::new()
+                } else {
+                    format!("start {}, or ", down.join(" and "))
+                };
+                format!(
+                    "{state}: {count}, but the log of {} is damaged, so only a member that has all lost entries can be \
+                     elected; {start}see docs/operations.md",
+                    damaged.join(" and ")
+                )
+            }
+            (true, 0) => format!("{state}: {count}; an election may be under way, try again in a moment"),
+            (true, _) => format!("{state}: {count}, {needed} needed; start {start}"),
+        }
+    }
+
+    /// A connection between two voters that fails although both run. A refusal explains more than silence.
+    fn obstacle(&self, voters: &[u64], is_up: impl Fn(&u64) -> bool) -> Option<String> {
+        let all = || {
+            let of_voters = self.connections.iter().filter(|(from, _)| voters.contains(from));
+            let all = of_voters.flat_map(|(from, peers)| peers.iter().map(move |peer| (from, peer)));
+            all.filter(|(_, peer)| voters.contains(&peer.id))
+        };
+        let refused = all().find(|(_, peer)| peer.reach() == Reach::Refused);
+        let (from, peer) =
+            refused.or_else(|| all().find(|(_, peer)| peer.reach() == Reach::Absent && is_up(&peer.id)))?;
+        let Peer { id, address, reason, .. } = peer;
+        Some(match refused {
+            Some(_) => format!("member {from} cannot connect to member {id} at {address}: {reason}"),
+            None => format!(
+                "member {id} runs, but member {from} does not reach it at {address} ({reason}); if members have moved, \
+                 restart them with their new peer URLs in --initial-cluster or in their configuration files; otherwise \
+                 check the network"
+            ),
+        })
+    }
+
+    fn report(&self, id: u64) -> Option<&NodeReport> {
+        self.reports.iter().copied().find(|report| report.id == id)
+    }
+
+    /// What the others say about member `id`.
+    fn about(&self, id: u64) -> impl Iterator<Item = &Peer> {
+        self.connections.values().flatten().filter(move |peer| peer.id == id)
+    }
+
+    fn is_reached(&self, id: u64) -> bool {
+        self.about(id).any(|peer| peer.reach() == Reach::Reached)
+    }
+
+    fn named(&self, id: u64) -> String {
+        let client = self.members.iter().find(|member| member.id.0 == id).map(|member| &member.client);
+        match client
+            .filter(|client| !client.is_empty())
+            .or_else(|| self.about(id).next().map(|peer| &peer.address))
+        {
+            Some(address) => format!("member {id} ({address})"),
+            None => format!("member {id}"),
+        }
     }
 }
 
@@ -124,20 +237,78 @@ mod tests {
 
     /// The diagnosis of a cluster of `voters` in `term`, of which `up` answer.
     fn diagnosis(voters: u64, up: &[u64], term: u64) -> String {
-        let ids = || 1..=voters;
-        let answer = |id: &u64| {
-            let report = NodeReport { id: *id, term, voters: ids().collect(), ..NodeReport::default() };
-            Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }
-        };
-        let member = |id| Member {
+        diagnosis_with(&reports(voters, up, term), &[])
+    }
+
+    fn reports(voters: u64, up: &[u64], term: u64) -> Vec<NodeReport> {
+        let report =
+            |id: &u64| NodeReport { id: *id, term, voters: (1..=voters).collect(), ..NodeReport::default() };
+        up.iter().map(report).collect()
+    }
+
+    /// The diagnosis, if member 1 says this about the others.
+    fn diagnosis_with(reports: &[NodeReport], peers: &[(u64, Reach)]) -> String {
+        let member = |id: &u64| Member {
             name: String::new(),
-            id: NodeId(id),
+            id: NodeId(*id),
             client: format!("h:{id}"),
             peer: String::new(),
             role: MemberRole::Voter,
             leader: false,
         };
-        no_leader(&up.iter().map(answer).collect::<Vec<_>>(), &ids().map(member).collect::<Vec<_>>())
+        let peer = |&(id, reach): &(u64, Reach)| Peer {
+            id,
+            address: format!("p:{id}"),
+            reach: reach.into(),
+            reason: "why".to_owned(),
+        };
+        let members: Vec<_> = reports[0].voters.iter().map(member).collect();
+        let connections = [(1, peers.iter().map(peer).collect())].into();
+        Facts { reports: reports.iter().collect(), members: &members, connections }.explain()
+    }
+
+    #[test]
+    fn waiting_is_not_advised_if_voters_run_but_do_not_reach_each_other() {
+        let all = reports(3, &[1, 2, 3], 4);
+        let moved = diagnosis_with(&all, &[(2, Reach::Absent), (3, Reach::Absent)]);
+        assert!(
+            moved.starts_with("no leader: member 2 runs, but member 1 does not reach it at p:2 (why); if"),
+            "{moved}"
+        );
+        for up in [&all, &reports(3, &[1], 4)] {
+            let refused = diagnosis_with(up, &[(2, Reach::Absent), (3, Reach::Refused)]);
+            assert_eq!(refused, "no leader: member 1 cannot connect to member 3 at p:3: why");
+        }
+        let election = diagnosis_with(&reports(3, &[1], 4), &[(2, Reach::Reached), (3, Reach::Absent)]);
+        assert!(election.starts_with("no leader: 2 of 3 voters reachable; an election"), "{election}");
+    }
+
+    #[test]
+    fn a_leader_that_only_its_peers_reach_is_named() {
+        let mut reports = reports(3, &[1, 2], 4);
+        reports.iter_mut().for_each(|report| report.leader = Some(3));
+        let text = diagnosis_with(&reports, &[(2, Reach::Reached), (3, Reach::Reached)]);
+        assert!(text.starts_with("member 3 (h:3) leads, but does not answer this client"), "{text}");
+    }
+
+    #[test]
+    fn damage_is_named_if_the_election_depends_on_it() {
+        let mut reports = reports(3, &[1, 2, 3], 4);
+        reports[0].damaged = Some(9);
+        assert!(diagnosis_with(&reports, &[]).ends_with("try again in a moment"));
+        let text = diagnosis_with(&reports[..2], &[]);
+        assert!(
+            text.contains("the log of member 1 (h:1) is damaged") && text.contains("start member 3"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_founder_counts_the_members_that_it_knows_only_as_peers() {
+        assert_eq!(
+            diagnosis_with(&reports(1, &[1], 0), &[(2, Reach::Reached), (3, Reach::Absent)]),
+            "the cluster has not formed yet: 2 of 3 voters reachable, and the first start needs all; start member 3 (p:3)"
+        );
     }
 
     #[test]

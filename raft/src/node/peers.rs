@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use crate::core::{Configuration, Message, MessageBody, NodeId, Raft, Term};
 use crate::snapshot::SnapshotFile;
-use crate::transport::Transport;
+use crate::transport::{PeerState, Transport};
 
+use super::handle::RaftHandle;
 use super::options::Observer;
 
 /// The transport, and the nodes that it reaches.
@@ -80,6 +81,29 @@ impl Peers {
 
     pub(crate) async fn shutdown(&self) {
         self.transport.shutdown().await;
+    }
+}
+
+impl<R: Send + 'static> RaftHandle<R> {
+    /// Whether this node reaches each other member, and why not.
+    #[must_use]
+    pub fn peer_states(&self) -> Vec<PeerState> {
+        self.context.caller.peer_states()
+    }
+
+    /// Looks for members that have moved, until the node stops. Run it as a task.
+    ///
+    /// Without it, two members find each other only if one of them knows the other's address. With it, this node also asks the
+    /// members that it reaches, and tries `seeds`: a [list of addresses](crate::address) at which any members may be.
+    pub fn search_for_members(&self, seeds: String) -> impl Future<Output = ()> + use<R> {
+        let node = self.clone();
+        async move {
+            tokio::select! {
+                biased;
+                _ = node.stopped() => {}
+                never = node.context.caller.search(&seeds) => match never {},
+            }
+        }
     }
 }
 

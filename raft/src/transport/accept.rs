@@ -132,6 +132,7 @@ async fn receive_messages(shared: &Arc<Shared>, hello: &Hello, mut accepted: Acc
             return;
         }
     };
+    shared.heard(from, &hello.address);
     shared.directory.with_outbox(from, |outbox| outbox.set_incoming_broke(false));
     let serve = async {
         let _unknown = match registered {

@@ -29,6 +29,9 @@ const OPEN_MAX: usize = 4096;
 /// How many bytes are collected for one write, if that much is waiting.
 const WRITE_BYTES: usize = 64 << 10;
 
+/// Asks the transport, and not the program, where it reaches each member. The last byte is the format of the answer.
+pub(super) const CONNECTIONS_REQUEST: &[u8] = b"raftkv/connections\x01";
+
 /// A request from another member. If it is dropped, the other member never gets an answer.
 #[derive(Debug)]
 pub struct PeerRequest {
@@ -59,7 +62,6 @@ struct Answer {
 
 /// Passes the requests on a peer's stream to this node's program, and writes its answers.
 pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
-    let Some(requests) = &shared.requests else { return };
     let Accepted { mut reader, mut writer, from, .. } = accepted;
     // The permits limit the length of this queue.
     let (answers, mut answered) = mpsc::unbounded_channel::<Answer>();
@@ -68,6 +70,11 @@ pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
         while let Ok(Some((number, request))) = reader.read::<(u64, Bytes)>().await {
             let Ok(permit) = Arc::clone(&open).acquire_owned().await else { return };
             let request = PeerRequest { from, request, number, answers: answers.clone(), permit };
+            if request.request == CONNECTIONS_REQUEST {
+                request.answer(postcard::to_stdvec(&shared.connections()).unwrap_or_default().into());
+                continue;
+            }
+            let Some(requests) = &shared.requests else { return };
             if requests.send(request).await.is_err() {
                 return;
             }
@@ -119,6 +126,10 @@ impl Caller {
         Self { shared, queues: Mutex::default() }
     }
 
+    pub(super) const fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
     /// Opens a stream to the program of member `to`.
     pub(crate) async fn connect(&self, to: NodeId, address: &str) -> io::Result<BoxStream> {
         streams::open(&self.shared, to, address).await.map_err(|error| match error {
@@ -129,9 +140,9 @@ impl Caller {
 
     /// Whether the node at `address` supports version `protocol` or a later one.
     pub(crate) async fn supports(&self, to: NodeId, address: &str, protocol: u16) -> Result<bool, DialError> {
-        let Shared { clock, net, options, .. } = &*self.shared;
-        let hello = self.shared.hello(to, Purpose::Probe);
-        match dial_offering(&**clock, &**net, address, &hello, protocol..=u16::MAX, options).await {
+        let Shared { clock, net, options, routes, .. } = &*self.shared;
+        let (hello, address) = (self.shared.hello(to, Purpose::Probe), routes.candidates(to, address));
+        match dial_offering(&**clock, &**net, &address, &hello, protocol..=u16::MAX, options).await {
             Ok(_) => Ok(true),
             Err(DialError::Refused(Refusal::Version { .. })) => Ok(false),
             Err(error) => Err(error),

@@ -1,7 +1,10 @@
 //! Connects to another member, and sends the hello.
 
+use std::future::poll_fn;
 use std::io;
 use std::ops::RangeInclusive;
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
@@ -10,16 +13,22 @@ use super::PeerOptions;
 use super::handshake::{
     ANSWER_BYTES_MAX, Answer, Hello, PROTOCOL_MAX, PROTOCOL_MIN, Probe, Purpose, Refusal, encode_hello,
 };
-use crate::clock::{Clock, timeout};
+use crate::address;
+use crate::clock::{BoxFuture, Clock, timeout};
 use crate::codec::{FrameError, FrameReader};
 use crate::core::NodeId;
 use crate::net::{BoxStream, Net};
+
+/// How long an attempt to connect runs alone, before the next address is tried beside it (RFC 8305, section 5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
 /// A stream after the other end has answered the hello.
 pub(crate) struct Dialled {
     pub(crate) reader: FrameReader<ReadHalf<BoxStream>>,
     pub(crate) writer: WriteHalf<BoxStream>,
     pub(crate) answer: Answer,
+    /// The address that has answered.
+    pub(crate) address: String,
 }
 
 /// Why a member could not be reached.
@@ -57,10 +66,22 @@ impl DialError {
         !matches!(self, Self::Refused(_) | Self::Mismatch(_))
     }
 
+    /// Whether nothing answers at the address. Otherwise something does, but not as expected.
+    pub(crate) fn is_absence(&self) -> bool {
+        match self {
+            Self::Connect(error) => error.kind() != io::ErrorKind::InvalidData,
+            Self::ConnectTimeout | Self::HandshakeTimeout => true,
+            Self::Closed | Self::Handshake(_) | Self::Refused(_) | Self::Mismatch(_) => false,
+        }
+    }
+
     /// The full explanation for this node's log, in one line.
     pub(crate) fn explain(&self, from: NodeId, to: NodeId) -> String {
         match self {
             Self::Refused(refusal) => refusal.explain(from, to),
+            Self::Closed | Self::Handshake(_) => {
+                format!("{self}; check that this is its port for members, and that both or neither use TLS")
+            }
             other => other.to_string(),
         }
     }
@@ -68,6 +89,8 @@ impl DialError {
 
 /// Connects to `address`, sends `hello` and waits for the answer. A refusal is an error. The caller decides whether
 /// another answer is the right one.
+///
+/// If `address` is a [list](crate::address), the first that leads to `hello.to` is used.
 pub(crate) async fn dial(
     clock: &dyn Clock,
     net: &dyn Net,
@@ -87,18 +110,76 @@ pub(super) async fn dial_offering(
     offered: RangeInclusive<u16>,
     options: &PeerOptions,
 ) -> Result<Dialled, DialError> {
-    let stream = match timeout(clock, options.connect_timeout, net.connect(address)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Err(DialError::Connect(error)),
-        Err(_) => return Err(DialError::ConnectTimeout),
-    };
-    match timeout(clock, options.handshake_timeout, greet(stream, hello, offered)).await {
-        Ok(Ok(dialled)) => match dialled.answer {
-            Answer::Refuse(refusal) => Err(DialError::Refused(refusal)),
-            _ => Ok(dialled),
-        },
-        Ok(Err(error)) => Err(error),
-        Err(_) => Err(DialError::HandshakeTimeout),
+    let mut waiting = address::split(address).peekable();
+    let (mut attempts, mut best) = (Vec::<BoxFuture<'_, _>>::new(), None);
+    while waiting.peek().is_some() || !attempts.is_empty() {
+        if let Some(address) = waiting.next() {
+            attempts.push(Box::pin(async move {
+                let connected = timeout(clock, options.connect_timeout, net.connect_url(address)).await;
+                (
+                    address,
+                    connected.map_or(Err(DialError::ConnectTimeout), |it| it.map_err(DialError::Connect)),
+                )
+            }));
+        }
+        let ended = match waiting.peek() {
+            Some(_) => timeout(clock, ATTEMPT_DELAY, first_of(&mut attempts)).await,
+            None => Ok(first_of(&mut attempts).await),
+        };
+        // Only one hello is under way at a time, because a member closes a stream when it accepts the next one.
+        let result = match ended {
+            Ok((address, Ok(stream))) => {
+                let greeted = greet(stream, address, hello, offered.clone());
+                timeout(clock, options.handshake_timeout, greeted)
+                    .await
+                    .unwrap_or(Err(DialError::HandshakeTimeout))
+            }
+            Ok((_, Err(error))) => Err(error),
+            Err(_) => continue,
+        };
+        match Answerer::of(&result, hello.to) {
+            Answerer::Member => return result,
+            by if best.as_ref().is_none_or(|(best, _)| by > *best) => best = Some((by, result)),
+            _ => {}
+        }
+    }
+    let no_address = || Err(DialError::Connect(io::Error::new(io::ErrorKind::NotFound, "it has no address")));
+    best.map_or_else(no_address, |(_, result)| result)
+}
+
+/// Waits for the first attempt that ends, and removes it. Can be cancelled.
+async fn first_of<T>(attempts: &mut Vec<BoxFuture<'_, T>>) -> T {
+    let (index, result) = poll_fn(|cx| {
+        let mut polled =
+            attempts.iter_mut().enumerate().map(|(i, it)| it.as_mut().poll(cx).map(|it| (i, it)));
+        polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+    })
+    .await;
+    drop(attempts.remove(index));
+    result
+}
+
+/// Who has answered at an address. If all addresses fail, the greatest explains most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Answerer {
+    Nobody,
+    /// Another node or program, or one that cannot be understood.
+    Other,
+    /// The member that was asked for. Its answer is final.
+    Member,
+}
+
+impl Answerer {
+    fn of(result: &Result<Dialled, DialError>, to: NodeId) -> Self {
+        match result {
+            Ok(Dialled { answer: Answer::Probed(probe), .. }) if probe.member != to => Self::Other,
+            Ok(_)
+            | Err(DialError::Refused(
+                Refusal::Removed | Refusal::WrongIncarnation { .. } | Refusal::UnknownMember,
+            )) => Self::Member,
+            Err(error) if error.is_absence() => Self::Nobody,
+            Err(_) => Self::Other,
+        }
     }
 }
 
@@ -117,14 +198,7 @@ pub async fn probe(
     address: &str,
     expected: NodeId,
 ) -> Result<Probe, String> {
-    let hello = Hello {
-        cluster: None,
-        member: from,
-        incarnation: 0,
-        address: String::new(),
-        to: expected,
-        purpose: Purpose::Probe,
-    };
+    let hello = Hello::anonymous(from, expected, Purpose::Probe);
     let dialled = match dial(clock, net, address, &hello, options).await {
         Ok(dialled) => dialled,
         Err(error) => {
@@ -154,7 +228,7 @@ pub struct Found {
     pub member: Option<NodeId>,
 }
 
-/// Asks the member at `address` which member of its cluster has the address `own`. A node that was added by its address
+/// Asks the member at `address` which member of its cluster has an address in `own`. A node that was added by its address
 /// learns its id in this way.
 ///
 /// # Errors
@@ -166,24 +240,28 @@ pub async fn find(
     address: &str,
     own: &str,
 ) -> Result<Found, String> {
-    let unknown = NodeId(0);
-    let hello = Hello {
-        cluster: None,
-        member: unknown,
-        incarnation: 0,
-        address: own.to_owned(),
-        to: unknown,
-        purpose: Purpose::Find,
-    };
-    match dial(clock, net, address, &hello, options).await {
-        Ok(Dialled { answer: Answer::Found { by, member }, .. }) => Ok(Found { by, member }),
-        Ok(_) => Err("the program there does not answer as a member".to_owned()),
-        Err(DialError::Refused(Refusal::NotFormed)) => Err("it is in no cluster yet".to_owned()),
-        Err(error) => Err(error.to_string()),
+    let mut found = Err("this node has no address".to_owned());
+    for own in address::split(own).map(address::host_port) {
+        let hello =
+            Hello { address: own.to_owned(), ..Hello::anonymous(NodeId(0), NodeId(0), Purpose::Find) };
+        found = match dial(clock, net, address, &hello, options).await {
+            Ok(Dialled { answer: Answer::Found { by, member }, .. }) => {
+                Ok(Found { by, member: member.max(found.ok().and_then(|before: Found| before.member)) })
+            }
+            Ok(_) => return Err("the program there does not answer as a member".to_owned()),
+            Err(DialError::Refused(Refusal::NotFormed)) => return Err("it is in no cluster yet".to_owned()),
+            Err(error) => return Err(error.to_string()),
+        };
     }
+    found
 }
 
-async fn greet(stream: BoxStream, hello: &Hello, offered: RangeInclusive<u16>) -> Result<Dialled, DialError> {
+async fn greet(
+    stream: BoxStream,
+    address: &str,
+    hello: &Hello,
+    offered: RangeInclusive<u16>,
+) -> Result<Dialled, DialError> {
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = FrameReader::new(reader, ANSWER_BYTES_MAX);
     let mut out = BytesMut::new();
@@ -194,7 +272,8 @@ async fn greet(stream: BoxStream, hello: &Hello, offered: RangeInclusive<u16>) -
     };
     sent.await.map_err(|error| DialError::Handshake(error.into()))?;
     match reader.read::<Answer>().await {
-        Ok(Some(answer)) => Ok(Dialled { reader, writer, answer }),
+        Ok(Some(Answer::Refuse(refusal))) => Err(DialError::Refused(refusal)),
+        Ok(Some(answer)) => Ok(Dialled { reader, writer, answer, address: address.to_owned() }),
         Ok(None) => Err(DialError::Closed),
         Err(error) => Err(DialError::Handshake(error)),
     }

@@ -167,6 +167,11 @@ impl Directory {
         entries.unknown.remove(&peer)?.link
     }
 
+    /// The addresses that an unknown peer has sent.
+    pub(super) fn address_of_unknown(&self, peer: NodeId) -> Option<String> {
+        self.lock().unknown.get(&peer).map(|known| known.address.clone())
+    }
+
     /// Removes an unknown peer that becomes a member, or that is not accepted any more. Returns the connection to it.
     pub(super) fn take_unknown(&self, peer: NodeId) -> Option<ReturnLink> {
         let mut entries = self.lock();

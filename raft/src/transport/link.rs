@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 
 use super::dial::{DialError, Dialled};
 use super::frame::Pong;
-use super::handshake::{Purpose, Refusal, check_accept};
-use super::outbox::Outbox;
+use super::handshake::{Answer, Purpose, Refusal, check_accept};
+use super::outbox::{LinkState, Outbox};
 use super::support::{Backoff, TICKS, Ticker, write_some};
 use super::{Incoming, PeerEvent, Shared};
 use crate::clock::{Monotonic, sleep};
@@ -30,14 +30,17 @@ enum Ended {
     Stalled,
     #[error("the peer does not answer pings")]
     Silent,
+    #[error("the peer has moved")]
+    Moved,
     #[error("the node has stopped")]
     NodeStopped,
 }
 
-/// The connection to one peer. Exists for as long as the peer has this address.
+/// The connection to one peer. It is replaced if the configuration gives the peer another address.
 pub(super) struct Link {
     shared: Arc<Shared>,
     to: NodeId,
+    /// For a peer that is no member. Those of members are in the [routes](super::routes).
     address: String,
     outbox: Arc<Outbox>,
     backoff: Backoff,
@@ -71,7 +74,12 @@ impl Link {
             return;
         }
         loop {
-            match self.connect().await {
+            let connected = tokio::select! {
+                biased;
+                () = self.outbox.redirected() => continue,
+                connected = self.connect() => connected,
+            };
+            match connected {
                 Ok(stream) => {
                     let began = self.shared.clock.now();
                     let ended = self.serve(stream).await;
@@ -79,12 +87,16 @@ impl Link {
                         self.log_end(&ended);
                     }
                     // If a peer accepts connections and closes them at once, wait longer and longer.
-                    if self.shared.clock.now().since(began) >= self.shared.options.backoff_max {
+                    let lasted = self.shared.clock.now().since(began);
+                    if lasted >= self.shared.options.backoff_max || matches!(ended, Ended::Moved) {
                         self.backoff.reset();
                     }
                 }
                 Err(error) => {
                     self.log(&error);
+                    let (reason, is_absent) =
+                        (error.explain(self.shared.member(), self.to), error.is_absence());
+                    self.outbox.set_link_state(LinkState::Failed { reason, is_absent });
                     let by = self.to;
                     if matches!(error, DialError::Refused(Refusal::Removed))
                         && self.tell(Incoming::Removed { by }).await.is_err()
@@ -106,14 +118,19 @@ impl Link {
         let wait = self.backoff.draw();
         tokio::select! {
             biased;
+            () = self.outbox.redirected() => {}
             () = self.outbox.returned() => {}
             () = sleep(&*self.shared.clock, wait) => {}
         }
     }
 
+    fn listed(&self) -> String {
+        self.shared.routes.listed(self.to).unwrap_or_else(|| self.address.clone())
+    }
+
     async fn connect(&self) -> Result<Dialled, DialError> {
         let Shared { record, directory, .. } = &*self.shared;
-        let dialled = self.shared.dial(self.to, &self.address, Purpose::Messages).await?;
+        let dialled = self.shared.dial(self.to, &self.listed(), Purpose::Messages).await?;
         check_accept(record.cluster, self.to, directory.incarnation(self.to), &dialled.answer)
             .map_err(DialError::Mismatch)?;
         Ok(dialled)
@@ -121,18 +138,24 @@ impl Link {
 
     /// Sends on a new stream until it ends. Reports both to the event loop.
     async fn serve(&mut self, stream: Dialled) -> Ended {
-        tracing::debug!(peer = %self.to, address = self.address, "connected");
+        tracing::debug!(peer = %self.to, address = stream.address, "connected");
+        if let Answer::Accept { protocol, .. } = stream.answer {
+            self.outbox.set_link_state(LinkState::Connected { address: stream.address, protocol });
+        }
         self.outbox.open();
         self.reported_unreachable = false;
         if let Err(gone) = self.tell_connected(true).await {
             return gone;
         }
         self.tried();
-        let ended = match self.pump(stream.reader, stream.writer).await {
-            Err(ended) => ended,
-            Ok(never) => match never {},
+        let outbox = Arc::clone(&self.outbox);
+        let ended = tokio::select! {
+            biased;
+            Err(ended) = self.pump(stream.reader, stream.writer) => ended,
+            () = outbox.redirected() => Ended::Moved,
         };
         self.outbox.close();
+        self.outbox.set_link_state(LinkState::Connecting);
         ended
     }
 
@@ -240,14 +263,15 @@ impl Link {
     }
 
     fn log_end(&self, ended: &Ended) {
-        let (to, address) = (self.to, &self.address);
+        let (to, address) = (self.to, self.listed());
         if self.shared.handshakes.may_log((to.0, "sending", "ended")) {
             tracing::info!(peer = %to, address, "the stream to {to} ended: {ended}");
         }
     }
 
     fn log(&self, error: &DialError) {
-        let (local, to, address) = (self.shared.member(), self.to, &self.address);
+        let (local, to) = (self.shared.member(), self.to);
+        let address = self.shared.routes.candidates(to, &self.listed());
         if matches!(error, DialError::Refused(Refusal::NotFormed)) {
             tracing::debug!(peer = %to, address, "the peer does not know the cluster yet");
             return;

@@ -19,6 +19,8 @@
 //! - If the event loop is behind, the readers wait for it and stop reading. TCP then makes the sender wait.
 //! - The [handshake] identifies the sender by cluster, member and incarnation. Every message is checked against that
 //!   (rule 6). A stream that breaks a rule is closed, with one line in the log.
+//! - An [address](crate::address) is a hint. A member is dialled at its addresses in the configuration, and at those in
+//!   its own hello. So a node can answer a member that has moved, whatever its log says.
 //! - A silent stream counts as broken: both ends expect a ping or its answer within `read_idle_max`.
 //! - The core copes with lost and reordered messages, but not with corrupted ones. So every frame has a checksum.
 //!
@@ -48,6 +50,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::address;
 use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{Elapsed, SharedClock, timeout};
 use crate::codec::FrameError;
@@ -58,6 +61,7 @@ use crate::snapshot::{SnapshotDir, SnapshotFile};
 
 mod accept;
 mod calls;
+mod diagnosis;
 pub(crate) mod dial;
 mod directory;
 mod frame;
@@ -68,6 +72,8 @@ mod link;
 mod observe;
 mod outbox;
 mod receive;
+mod routes;
+mod search;
 mod send;
 mod streams;
 pub(crate) mod support;
@@ -79,6 +85,7 @@ mod transfer;
 
 pub(crate) use calls::Caller;
 pub use calls::PeerRequest;
+pub use diagnosis::{PeerState, Reach, founder_states};
 use dial::{DialError, Dialled, dial_offering};
 pub use dial::{Found, find, probe};
 use directory::{Directory, ReturnLink};
@@ -89,6 +96,7 @@ pub use inbox::IncomingReceiver;
 use incoming_handshakes::IncomingHandshakes;
 pub use observe::{PeerEvent, PeerObserver};
 use outbox::Outbox;
+use routes::Routes;
 pub use streams::PeerStream;
 use support::{Task, Tasks};
 
@@ -239,6 +247,7 @@ pub(crate) struct Shared {
     snapshots: Arc<SnapshotDir>,
     inbox: InboxSender,
     directory: Directory,
+    routes: Routes,
     streams: accept::Streams,
     /// The streams on which peers send requests.
     callers: accept::Streams,
@@ -260,11 +269,11 @@ impl Shared {
     /// The hello that this node sends to `to`.
     fn hello(&self, to: NodeId, purpose: handshake::Purpose) -> handshake::Hello {
         let Identity { member, incarnation, .. } = *self.handshakes.local();
-        let (cluster, address) = (Some(self.record.cluster), self.address.clone());
+        let (cluster, address) = (Some(self.record.cluster), self.own_addresses());
         handshake::Hello { cluster, member, incarnation, address, to, purpose }
     }
 
-    /// Connects to `to` at `address`, and completes the handshake with the protocol versions of this node.
+    /// Connects to `to` at `address` or where it has moved, and completes the handshake with the protocol versions of this node.
     async fn dial(
         &self,
         to: NodeId,
@@ -272,7 +281,8 @@ impl Shared {
         purpose: handshake::Purpose,
     ) -> Result<Dialled, DialError> {
         let (hello, offered) = (self.hello(to, purpose), self.handshakes.protocols().range());
-        dial_offering(&*self.clock, &*self.net, address, &hello, offered, &self.options).await
+        let address = self.routes.candidates(to, address);
+        dial_offering(&*self.clock, &*self.net, &address, &hello, offered, &self.options).await
     }
 
     /// Empties `out` and writes its content.
@@ -358,6 +368,7 @@ impl Transport {
             handshakes: IncomingHandshakes::new(Arc::clone(&clock), identity, context, &options)
                 .accepting(protocols),
             directory: Directory::default(),
+            routes: Routes::default(),
             streams: accept::Streams::default(),
             callers: accept::Streams::default(),
             opened_streams: accept::Streams::default(),
@@ -493,7 +504,11 @@ impl Transport {
             })
             .collect();
         let removed = removed.into_iter().filter(|id| !retain.contains(id)).collect();
-        let addresses = configuration.nodes.iter().map(|(id, member)| (member.address.clone(), *id));
+        let own = configuration.nodes.get(&self.shared.member());
+        self.shared.routes.update(own.map_or("", |own| &own.address), &wanted);
+        let addresses = configuration.nodes.iter().flat_map(|(id, member)| {
+            address::split(&member.address).map(|it| (address::host_port(it).to_owned(), *id))
+        });
         let expelled = self.shared.directory.update(incarnations, addresses.collect(), removed);
         for id in expelled {
             self.shared.streams.close(id);
@@ -512,7 +527,10 @@ impl Transport {
 
     /// Connects to `id` at `address`, unless it already does.
     fn connect(&self, peers: &mut Peers, id: NodeId, address: String) {
-        if peers.by_id.get(&id).is_some_and(|peer| peer.address == address) {
+        if let Some(peer) = peers.by_id.get_mut(&id)
+            && (peer.address == address || self.shared.is_connected_at(id, &address))
+        {
+            peer.address = address;
             return;
         }
         let transfer = peers.by_id.remove(&id).and_then(|peer| peer.transfer);
@@ -520,7 +538,10 @@ impl Transport {
         let mut connected = false;
         directory.with_outbox(id, |outbox| connected = outbox.is_connected());
         let seed = peers.random.next_u64();
-        let return_link = directory.take_unknown(id).filter(|return_link| return_link.address == address);
+        if let Some(heard) = directory.address_of_unknown(id) {
+            self.shared.heard(id, &heard);
+        }
+        let return_link = directory.take_unknown(id).filter(|link| address::overlap(&link.address, &address));
         let link = match return_link {
             _ if address.is_empty() => {
                 directory.remove_outbox(id);

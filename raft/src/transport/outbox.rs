@@ -35,9 +35,28 @@ pub(super) struct Outbox {
     report_due: Notify,
     /// Notified if the peer connects to this node while there is no stream to it.
     returned: Notify,
+    /// Notified if the peer has a new address.
+    redirected: Notify,
+    link_state: Mutex<LinkState>,
     appends_max: usize,
     append_bytes_max: usize,
     frame_bytes_max: u32,
+}
+
+/// The result of the last attempt to connect to a peer.
+#[derive(Clone, Debug, Default)]
+pub(super) enum LinkState {
+    /// No attempt has ended since the start, or since the last stream ended.
+    #[default]
+    Connecting,
+    Connected {
+        address: String,
+        protocol: u16,
+    },
+    Failed {
+        reason: String,
+        is_absent: bool,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -86,6 +105,8 @@ impl Outbox {
             wake: Notify::new(),
             report_due: Notify::new(),
             returned: Notify::new(),
+            redirected: Notify::new(),
+            link_state: Mutex::default(),
             appends_max: options.queue_messages_max.max(1),
             append_bytes_max: options.queue_bytes_max.max(1),
             frame_bytes_max: options.frame_bytes_max,
@@ -203,6 +224,24 @@ impl Outbox {
     /// Waits until the peer connects to this node while there is no stream to it. Can be cancelled without missing that.
     pub(super) async fn returned(&self) {
         self.returned.notified().await;
+    }
+
+    /// Makes the link connect again at once, because the peer has a new address.
+    pub(super) fn redirect(&self) {
+        self.redirected.notify_one();
+    }
+
+    /// Waits until [`redirect`](Self::redirect) was called. Can be cancelled without missing a call.
+    pub(super) async fn redirected(&self) {
+        self.redirected.notified().await;
+    }
+
+    pub(super) fn link_state(&self) -> LinkState {
+        self.link_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_link_state(&self, state: LinkState) {
+        *self.link_state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
     /// Requests another report to the event loop, which may have ignored the last one.

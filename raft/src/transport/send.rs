@@ -107,7 +107,7 @@ pub(super) async fn fail(shared: Arc<Shared>, to: NodeId, file: SnapshotFile) {
 
 async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
     let dialled = shared.dial(order.to, &order.address, Purpose::Snapshot).await;
-    let Dialled { reader, writer, answer } = dialled.map_err(Fault::Dial)?;
+    let Dialled { reader, writer, answer, .. } = dialled.map_err(Fault::Dial)?;
     check_accept(shared.record.cluster, order.to, shared.directory.incarnation(order.to), &answer)
         .map_err(|reason| Fault::Dial(DialError::Mismatch(reason)))?;
     let transfer = order.transfer_id;

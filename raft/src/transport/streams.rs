@@ -43,7 +43,7 @@ pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
 
 /// Opens a stream to the program of member `to`.
 pub(super) async fn open(shared: &Shared, to: NodeId, address: &str) -> Result<BoxStream, DialError> {
-    let Dialled { reader, writer, answer } = shared.dial(to, address, Purpose::Stream).await?;
+    let Dialled { reader, writer, answer, .. } = shared.dial(to, address, Purpose::Stream).await?;
     check_accept(shared.record.cluster, to, shared.directory.incarnation(to), &answer)
         .map_err(DialError::Mismatch)?;
     match reader.into_stream() {

@@ -128,7 +128,11 @@ impl TlsArgs {
         let client_urls = [&others.client_listen, &others.http_listen, &others.metrics_listen];
         Ok(Tls {
             clients: made(self.auto_tls, clients, "client")?.filter(|_| is_encrypted(&client_urls)),
-            peers: made(self.peer_auto_tls, peers, "peer")?.filter(|_| is_encrypted(&[&others.peer_listen])),
+            // A member that listens without TLS needs them to reach those that have moved to it.
+            peers: made(self.peer_auto_tls, peers, "peer")?.filter(|files| {
+                let can_dial = files.ca.is_some() || files.self_signed_years.is_some();
+                is_encrypted(&[&others.peer_listen]) || (can_dial && others.peer_listen.is_some())
+            }),
         })
     }
 
@@ -237,5 +241,63 @@ fn given(
             Ok(Some(TlsFiles { cert, key, ca, ..TlsFiles::default() }))
         }
         _ => wrong(format!("--{prefix}cert-file and --{prefix}key-file are needed together")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::config;
+
+    const FILES: &str = "--peer-cert-file c --peer-key-file k --peer-trusted-ca-file a";
+
+    fn peers(listen: &str, cluster: &str) -> (Vec<String>, String, bool) {
+        let config =
+            config(&format!("{FILES} --name a --listen-peer-urls {listen} --initial-cluster {cluster}"))
+                .unwrap();
+        (
+            config.members.values().map(|it| it.peer.clone()).collect(),
+            config.seeds.clone(),
+            config.peers_use_tls(),
+        )
+    }
+
+    #[test]
+    fn a_member_that_needs_tls_does_not_search_without_it() {
+        let cluster = "a=https://a:1,b=http://b:1,b=HTTPS://b:2/";
+        let (members, seeds, uses_tls) = peers("https://a:1", cluster);
+        assert_eq!(members, ["https://a:1", "http://b:1,https://b:2"]);
+        assert_eq!((seeds.as_str(), uses_tls), ("https://a:1,https://b:2", true));
+        assert_eq!(peers("https://a:1,http://a:1", cluster).1, "https://a:1,http://b:1,https://b:2");
+    }
+
+    #[test]
+    fn advertised_schemes_that_contradict_the_listener_are_ignored() {
+        let plain = || (vec!["a:1".to_owned(), "b:1".to_owned()], "a:1,b:1".to_owned());
+        for (listen, cluster, uses_tls) in [
+            ("https://a:1", "a=http://a:1,b=http://b:1", true),
+            ("http://a:1", "a=https://a:1,b=https://b:1", false),
+        ] {
+            assert_eq!(peers(listen, cluster), (plain().0, plain().1, uses_tls));
+        }
+    }
+
+    #[test]
+    fn addresses_that_cannot_work_are_refused() {
+        let clients = "--advertise-client-urls http://h:1 --cert-file c --key-file k --listen-client-urls";
+        for (line, expected) in [
+            ("--listen-peer-urls unix:///s", "which only clients can use"),
+            ("--initial-advertise-peer-urls unix:///s", "is not a URL such as"),
+            ("--initial-advertise-peer-urls http://h:1,http://h", "it must be HOST:PORT"),
+            ("--advertise-client-urls http://h:1 --listen-client-urls unixs:///s", "there is no certificate"),
+            (&format!("{clients} unix://"), "is neither HOST:PORT nor a URL"),
+            (
+                &format!("{clients} https://h:1 --listen-client-http-urls http://h:1"),
+                "listed with two schemes",
+            ),
+            ("--name a --initial-cluster a=http://h:1,b=https://h:1", "h:1 is listed twice"),
+        ] {
+            let error = config(line).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
     }
 }

@@ -3,6 +3,7 @@
 use kv::client::Consistency;
 use kv::server::{Api, MemberChangeError};
 use kv::wire::{Member, MemberRole};
+use raft::address;
 use raft::core::{Change, NodeId, Reason};
 use tonic::{Request, Response, Status};
 
@@ -59,10 +60,10 @@ impl Cluster {
     }
 
     fn describe(&self, cluster: u128, member: Member) -> pb::Member {
-        let Member { id, name, client, peer, role, .. } = member;
-        let url = |scheme: &str, address: String| {
-            if address.is_empty() { vec![] } else { vec![format!("{scheme}://{address}")] }
-        };
+        let Member { id, name, peer, role, .. } = member;
+        let client = self.api.client_urls(id);
+        let url =
+            |scheme: &str, list: String| address::split(&list).map(|it| address::url(it, scheme)).collect();
         // As in etcd, a member has no name before it has started.
         let name = if name.is_empty() && !client.is_empty() { format!("n{}", id.0) } else { name };
         pb::Member {
@@ -75,18 +76,30 @@ impl Cluster {
             is_learner: role == MemberRole::Learner,
         }
     }
+
+    /// What the configuration gets for these URLs, if no member but `owner` has one of them.
+    async fn free_address(&self, urls: &str, owner: Option<NodeId>) -> Result<String, Status> {
+        let members = self.members(Consistency::Linearizable).await?;
+        if members.iter().any(|member| Some(member.id) != owner && address::overlap(&member.peer, urls)) {
+            return Err(Error::PEER_URL_EXISTS.into());
+        }
+        let stored = self.api.peer_address(urls, self.options.peer_scheme == "https").await;
+        stored.map_err(|error| Status::failed_precondition(error.to_string()))
+    }
 }
 
-/// The address in a URL such as `http://10.0.0.1:2380`.
-fn address(urls: &[String]) -> Result<String, Status> {
-    let [url] = urls else { return Err(Error::BAD_URLS.into()) };
-    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    let address = address.map(|address| address.trim_end_matches('/'));
-    match address.and_then(|address| address.rsplit_once(':').map(|(_, port)| (address, port.parse::<u16>())))
-    {
-        Some((address, Ok(_))) => Ok(address.to_owned()),
-        _ => Err(Error::BAD_URLS.into()),
+/// Checks URLs such as `http://10.0.0.1:2380`, and returns them as one list.
+fn peer_urls(urls: &[String]) -> Result<String, Status> {
+    let is_valid = |url: &str| {
+        let (host, port) = address::host_port(url).rsplit_once(':').unwrap_or_default();
+        let has_host = !host.is_empty() && !host.contains(|c: char| "/,".contains(c) || c.is_whitespace());
+        address::host_port(url) != url && has_host && port.parse::<u16>().is_ok()
+    };
+    let urls = urls.iter().map(|url| url.trim_end_matches('/'));
+    if urls.len() == 0 || !urls.clone().all(is_valid) {
+        return Err(Error::BAD_URLS.into());
     }
+    Ok(address::join(urls))
 }
 
 #[tonic::async_trait]
@@ -96,11 +109,7 @@ impl cluster_server::Cluster for Cluster {
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let peer = address(&peer_ur_ls)?;
-        let members = self.members(Consistency::Linearizable).await?;
-        if members.iter().any(|member| member.peer == peer) {
-            return Err(Error::PEER_URL_EXISTS.into());
-        }
+        let peer = self.free_address(&peer_urls(&peer_ur_ls)?, None).await?;
         let added = self.api.expect_member(peer.clone(), !is_learner).await;
         let nodes = added.map_err(|error| status(&error))?.configuration.nodes;
         let id = nodes.into_iter().find(|(_, member)| member.address == peer).map(|(id, _)| id);
@@ -124,16 +133,11 @@ impl cluster_server::Cluster for Cluster {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let peer = address(&peer_ur_ls)?;
+        let urls = peer_urls(&peer_ur_ls)?;
         let Member { id, .. } = self.find(id).await?;
-        let members = self.members(Consistency::Linearizable).await?;
-        if members.iter().any(|member| member.id != id && member.peer == peer) {
-            return Err(Error::PEER_URL_EXISTS.into());
-        }
-        let membership = self.api.membership().await.map_err(|error| status(&error))?;
-        let member = membership.configuration.nodes.get(&id).cloned().ok_or(Error::MEMBER_NOT_FOUND)?;
-        let member = raft::core::Member { address: peer, ..member };
-        let members = self.change(Change::Update { id, member }).await?;
+        let peer = self.free_address(&urls, Some(id)).await?;
+        self.api.move_member(id, &peer).await.map_err(|error| status(&error))?;
+        let members = self.listed(Consistency::Linearizable).await?;
         Ok(Response::new(pb::MemberUpdateResponse { header: self.header(), members }))
     }
 

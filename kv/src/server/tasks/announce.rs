@@ -1,22 +1,38 @@
-//! Announces this member's name and its address for clients, if they have changed since its last start.
+//! Tells the cluster this member's name and addresses, if they differ from those in the configuration.
+//!
+//! The name and the addresses for clients are those in the member's options. For peers the configuration comes first, as in
+//! etcd: `member update` changes it, and the options may still describe the first start. So the options replace it only if
+//! an address in it does not lead to this member any more, and one in the options does.
+//!
+//! This happens once after each start, and once more when the cluster version allows URLs.
 
 use std::time::Duration;
 
-use raft::core::{Change, Member, NodeId};
+use raft::address;
+use raft::core::{Member, NodeId, Reason};
 
-use crate::client::ClientError;
-use crate::wire::{Contact, RequestBody};
-
+use crate::client::{ClientError, Consistency};
 use crate::server::service::Api;
+use crate::version::ClusterVersion;
+use crate::wire::Contact;
 
-/// The time between two attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The first and the longest time between two attempts.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Tries until the configuration has `own` for this member, or the server stops.
+/// Tries until the configuration has `own` and the right addresses for this member, or the server stops.
 pub(crate) async fn run(api: Api, id: NodeId, own: Contact) {
+    let listed = api.service.local.listed.get().and_then(|listed| listed.get(&id));
+    let peer = listed.map(|member| member.address.clone()).unwrap_or_default();
+    let mut announcer = Announcer { api: &api, id, own, peer, first_listed: None, has_warned: false };
     let announced = async {
-        while !matches!(try_to_announce(&api, id, &own).await, Ok(true)) {
-            api.sleep(PAUSE).await;
+        let (mut pause, mut announced) = (PAUSE_MIN, None);
+        while announced < Some(ClusterVersion::V3) {
+            if announced < api.cluster_version() {
+                announced = announcer.attempt().await.unwrap_or_default();
+            }
+            api.sleep(pause).await;
+            pause = (2 * pause).min(PAUSE_MAX);
         }
     };
     tokio::select! {
@@ -26,20 +42,89 @@ pub(crate) async fn run(api: Api, id: NodeId, own: Contact) {
     }
 }
 
-/// Returns whether there is nothing left to do.
-async fn try_to_announce(api: &Api, id: NodeId, own: &Contact) -> Result<bool, ClientError> {
-    let membership = api.membership().await?;
-    let Some(member) = membership.configuration.nodes.get(&id) else { return Ok(false) };
-    if Contact::of(member) == *own {
-        return Ok(true);
+struct Announcer<'a> {
+    api: &'a Api,
+    id: NodeId,
+    own: Contact,
+    /// The addresses for peers in this member's options; may be empty.
+    peer: String,
+    /// Those in the configuration at the first attempt. If they change later, the operator prepares a move.
+    first_listed: Option<String>,
+    has_warned: bool,
+}
+
+impl Announcer<'_> {
+    /// Returns the cluster version, if there is nothing left to do in it.
+    async fn attempt(&mut self) -> Result<Option<ClusterVersion>, ClientError> {
+        let (api, id) = (self.api, self.id);
+        let membership = api.membership().await?;
+        // If the disk is unknown, the leader adds it first.
+        let Some(known) = membership.configuration.nodes.get(&id).filter(|known| known.incarnation != 0)
+        else {
+            return Ok(None);
+        };
+        self.first_listed.get_or_insert_with(|| known.address.clone());
+        // Otherwise this member could miss that the version has risen, and replace its URLs.
+        api.members(Consistency::Linearizable).await?;
+        let version = api.cluster_version().unwrap_or_default();
+        let stored = |urls: &str| {
+            if version < ClusterVersion::V3 { address::plain(urls).to_owned() } else { urls.to_owned() }
+        };
+        let client =
+            api.service.local.options.clients.get(&id).filter(|urls| address::plain(urls) == self.own.client);
+        let contact = Contact { client: stored(client.unwrap_or(&self.own.client)), ..self.own.clone() };
+        let peer = self.peer_address(known, stored(&self.peer)).await;
+        let address = peer.clone().unwrap_or_else(|| known.address.clone());
+        let member = Member { address, context: contact.to_context(), ..known.clone() };
+        if member != *known {
+            api.update_member(id, member, membership.index).await?;
+            tracing::info!(
+                peer,
+                client = contact.client,
+                name = contact.name,
+                "announced this member's addresses"
+            );
+        }
+        Ok(peer.map(|_| version))
     }
-    if member.incarnation == 0 {
-        // The leader adds everything at once when it reaches this member.
-        return Ok(false);
+
+    /// The addresses for peers that the configuration should have; `None` if none of `own` works yet.
+    async fn peer_address(&mut self, known: &Member, own: String) -> Option<String> {
+        let listed = &known.address;
+        if own.is_empty() || own == *listed || raft::mutant!("address-unannounced") {
+            return Some(listed.clone());
+        }
+        // It was recorded before the cluster version allowed URLs.
+        let is_shortened = address::split(&own).any(|url| address::host_port(url) == listed);
+        let is_updated = self.first_listed.as_ref() != Some(listed);
+        if !is_shortened && (is_updated || self.failures(known, listed).await.is_empty()) {
+            return Some(listed.clone());
+        }
+        let failures = self.failures(known, &own).await;
+        if failures.len() < address::split(&own).count() {
+            return Some(own);
+        }
+        if !std::mem::replace(&mut self.has_warned, true) {
+            let failures = failures.join("; ");
+            tracing::warn!(
+                "the cluster keeps {listed} for this member, which does not reach itself at {own}: {failures}"
+            );
+        }
+        None
     }
-    let member = Member { context: own.to_context(), ..member.clone() };
-    let (changes, expected) = (vec![Change::Update { id, member }], Some(membership.index));
-    api.service.ask_about_members(RequestBody::ChangeMembers { changes, expected }).await?;
-    tracing::info!(client = own.client, name = own.name, "announced this member's new address or name");
-    Ok(true)
+
+    /// Says for each address in `list` that does not lead to this member why not.
+    async fn failures(&self, known: &Member, list: &str) -> Vec<String> {
+        let Some(node) = self.api.service.local.node() else { return Vec::new() };
+        let mut failures = Vec::new();
+        for address in address::split(list) {
+            match node.raft.probe_member(self.id, address).await {
+                Ok(found) if found.incarnation == known.incarnation => {}
+                Ok(_) => failures.push(format!("another node is at {address}")),
+                Err(Reason::NotReady { reason, .. }) => failures.push(reason),
+                Err(reason) => failures.push(reason.to_string()),
+            }
+        }
+        failures
+    }
 }

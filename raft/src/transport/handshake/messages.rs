@@ -40,12 +40,19 @@ pub(crate) struct Hello {
     pub(crate) member: NodeId,
     /// The sender's incarnation.
     pub(crate) incarnation: u64,
-    /// The address at which the sender can be reached, for nodes that do not know it yet.
+    /// The [addresses](crate::address) at which the sender can be reached, for nodes that do not know them yet.
     pub(crate) address: String,
     /// The member that the sender wants to reach.
     pub(crate) to: NodeId,
     /// The purpose of the stream.
     pub(crate) purpose: Purpose,
+}
+
+impl Hello {
+    /// A hello that names neither a cluster, nor a disk, nor an address.
+    pub(crate) const fn anonymous(member: NodeId, to: NodeId, purpose: Purpose) -> Self {
+        Self { cluster: None, member, incarnation: 0, address: String::new(), to, purpose }
+    }
 }
 
 /// The purpose of a stream.

@@ -59,7 +59,7 @@ pub(crate) enum AcceptedNodes {
 pub(crate) struct Members {
     /// The incarnation of each member, 0 if it is unknown. Includes members that are leaving and still need entries.
     pub(crate) incarnations: BTreeMap<NodeId, u64>,
-    /// The member at each address.
+    /// The member at each `HOST:PORT`. If several have the same, the one with the highest id.
     pub(crate) addresses: BTreeMap<String, NodeId>,
     /// Members that a committed configuration has removed.
     pub(crate) removed: BTreeSet<NodeId>,

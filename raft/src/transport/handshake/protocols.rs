@@ -3,9 +3,9 @@
 //! | protocol | release | messages |
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
-//! | 2 | 0.2.0 | the same as in 1 |
+//! | 2 | 0.2.0 | the same as in 1. A hello can have several URLs, and a member says where it reaches the others |
 //!
-//! Protocol 2 only tells the releases apart. A cluster that writes entries which 0.1.0 cannot decode requires it, because
+//! Protocol 2 tells the releases apart. A cluster that writes entries which 0.1.0 cannot decode requires it, because
 //! 0.1.0 would skip them.
 
 use std::ops::RangeInclusive;

@@ -280,7 +280,13 @@ async fn the_local_address_overrides_the_one_in_the_configuration() {
             config.overrides = [(NodeId(2), address(2))].into();
         })
         .await;
-    let _two = harness.node(2).await;
+    // It does not say where it is.
+    let _two = harness
+        .node_with(2, |config| {
+            config.address.clear();
+            config.configuration.nodes.remove(&NodeId(2));
+        })
+        .await;
     one.connected(2).await;
     one.reports_about(2).await;
     one.set(&moved);

@@ -4,6 +4,7 @@ mod calls;
 mod formats;
 mod handshakes;
 mod members;
+mod moves;
 mod snapshots;
 mod streams;
 mod tcp;
