@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "lock.proto",
         "election.proto",
         "health.proto",
+        "peers.proto",
         "upgrade.proto",
     ])?;
     let out = std::env::var("OUT_DIR")?;

@@ -355,7 +355,9 @@ impl Asking<'_> {
     /// The members for the record: their addresses from this node's list, everything else from their answers.
     fn members(&self, reports: &Reports) -> BTreeMap<NodeId, Member> {
         let known = reports.iter().map(|(id, (incarnation, context))| {
-            (*id, Member { incarnation: *incarnation, address: self.address(*id), context: context.clone() })
+            // A founder may run a release that knows no URLs.
+            let address = crate::address::plain(&self.address(*id)).to_owned();
+            (*id, Member { incarnation: *incarnation, address, context: context.clone() })
         });
         known.collect()
     }

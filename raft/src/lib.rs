@@ -35,6 +35,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | [`core`] | Raft itself: inputs in, effects out. No async code, clock, disk, socket or thread |
+//! | [`address`] | reads the addresses of members |
 //! | [`clock`], [`net`], [`disk`], [`blocking`] | traits for time, network, disk and threads |
 //! | [`codec`] | encodes values for streams, log records and files |
 //! | [`wal`] | the durable log: term, vote and entries |
@@ -60,6 +61,8 @@ mod golden_bytes;
 mod mutants;
 mod renamed;
 
+#[cfg(feature = "node")]
+pub mod address;
 #[cfg(feature = "node")]
 pub mod blocking;
 #[cfg(feature = "node")]

@@ -16,11 +16,12 @@ use std::time::Duration;
 
 use clap::{Args, Command, ValueEnum};
 use kv::server::AutoCompaction;
+use raft::address;
 use raft::core::NodeId;
 
 use crate::config::units;
 use crate::config::{
-    Addresses, ConfigError, MemberFlag, Overrides, REQUEST_BYTES, TICK, Tls, check_address, split_url,
+    Addresses, ConfigError, Forms, MemberFlag, Overrides, REQUEST_BYTES, TICK, Tls, url_list,
 };
 use auth::AuthArgs;
 pub(crate) use file::flags as flags_of_file;
@@ -53,10 +54,10 @@ pub(crate) struct EtcdArgs {
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,
     /// Where other members reach this one [default: http://localhost:2380]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL,..")]
     initial_advertise_peer_urls: Option<String>,
     /// Where clients reach this member [default: http://localhost:2379]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL,..")]
     advertise_client_urls: Option<String>,
     /// Where only metrics and health are served, besides the address for clients
     #[arg(long, value_name = "URL")]
@@ -201,16 +202,6 @@ fn wrong<T>(message: String) -> Result<T, ConfigError> {
     Err(ConfigError::Value(message))
 }
 
-/// The address in the first URL of a list.
-fn address(flag: &str, urls: &str) -> Result<String, ConfigError> {
-    let url = units::items(urls).next().unwrap_or_default();
-    let (Some(_), address) = split_url(url) else {
-        return wrong(format!("--{flag}: {url:?} is not a URL such as http://10.0.0.1:2380"));
-    };
-    check_address(&format!("--{flag}"), address)?;
-    Ok(address.to_owned())
-}
-
 /// etcd takes any limit. Servers that are set up for very large requests rarely get one, so the nearest possible limit is
 /// better than none.
 fn possible_request_bytes(bytes: u64) -> u64 {
@@ -312,18 +303,25 @@ impl EtcdArgs {
             );
         }
         let peer = self.initial_advertise_peer_urls.as_deref().unwrap_or("http://localhost:2380");
-        let peer = address("initial-advertise-peer-urls", peer)?;
+        let peer = url_list("--initial-advertise-peer-urls", peer, Forms::Url)?;
         let client = self.advertise_client_urls.as_deref().unwrap_or("http://localhost:2379");
-        let client = address("advertise-client-urls", client)?;
+        let client = url_list("--advertise-client-urls", client, Forms::UrlOrSocket)?;
         // The other options describe the first start. They may be out of date.
+        let listed = self.listed().unwrap_or_default();
         let (id, members) = match member {
-            Some(id) => (id.0, vec![MemberFlag { id: id.0, addresses: Addresses { peer, client } }]),
+            Some(id) => {
+                // The default must not replace the address that the cluster has.
+                let given = self.initial_advertise_peer_urls.as_ref().map(|_| peer);
+                let peer = given.or_else(|| listed.get(self.name()).cloned()).unwrap_or_default();
+                (id.0, vec![MemberFlag { id: id.0, addresses: Addresses { peer, client } }])
+            }
             None => self.first_members(&peer, &client)?,
         };
         let joins = settings.join || self.initial_cluster_state == Some(ClusterState::Existing);
         Ok(Overrides {
             id: Some(id),
             members,
+            seeds: address::join(listed.values().map(String::as_str)),
             join: joins && member.is_none(),
             peer_listen: Some(settings.peer_listen.unwrap_or_else(|| "localhost:2380".to_owned())),
             client_listen: Some(settings.client_listen.unwrap_or_else(|| "localhost:2379".to_owned())),
@@ -332,10 +330,9 @@ impl EtcdArgs {
         })
     }
 
-    /// The id of a new member, and all members that it knows.
-    fn first_members(&self, peer: &str, client: &str) -> Result<(u64, Vec<MemberFlag>), ConfigError> {
-        let name = self.name();
-        let mut listed = BTreeMap::new();
+    /// The peer URLs of each name in `--initial-cluster`.
+    fn listed(&self) -> Result<BTreeMap<String, String>, ConfigError> {
+        let mut listed = BTreeMap::<_, String>::new();
         let members = self.initial_cluster.iter().flat_map(|members| members.split(','));
         // Scripts may leave a comma at the end.
         for member in members.filter(|member| !member.trim().is_empty()) {
@@ -343,18 +340,27 @@ impl EtcdArgs {
                 return wrong(format!("--initial-cluster: {member:?} is not NAME=URL"));
             };
             // A member with several URLs is listed several times.
-            let address = address("initial-cluster", url)?;
-            listed.entry(name.trim().to_owned()).or_insert(address);
+            let urls = listed.entry(name.trim().to_owned()).or_default();
+            *urls = address::join([urls.as_str(), &url_list("--initial-cluster", url, Forms::Url)?]);
         }
+        Ok(listed)
+    }
+
+    /// The id of a new member, and all members that it knows.
+    fn first_members(&self, peer: &str, client: &str) -> Result<(u64, Vec<MemberFlag>), ConfigError> {
+        let (name, mut listed) = (self.name(), self.listed()?);
         if self.initial_cluster.is_none() {
             listed.insert(name.to_owned(), peer.to_owned());
         }
         if self.initial_advertise_peer_urls.is_some()
-            && let Some(listed) = listed.get(name).filter(|listed| *listed != peer)
+            && let Some(listed) = listed.get_mut(name)
         {
-            return wrong(format!(
-                "--initial-cluster has {name} at {listed}, but --initial-advertise-peer-urls says {peer}"
-            ));
+            if !address::overlap(listed, peer) {
+                return wrong(format!(
+                    "--initial-cluster has {name} at {listed}, but --initial-advertise-peer-urls says {peer}"
+                ));
+            }
+            peer.clone_into(listed);
         }
         let Some((_, id)) = listed.keys().zip(1..).find(|(listed, _)| *listed == name) else {
             let names: Vec<_> = listed.keys().map(String::as_str).collect();
@@ -439,7 +445,7 @@ mod tests {
             let config = config(&format!("{CLUSTER}, --name {name} {client}")).unwrap();
             assert_eq!((config.id.0, config.name.as_deref()), (id, Some(name)));
             for (member, addresses) in &config.members {
-                assert_eq!(addresses.peer, format!("10.0.0.{}:2380", member.0));
+                assert_eq!(addresses.peer, format!("http://10.0.0.{}:2380", member.0));
                 assert_eq!(addresses.client.is_empty(), *member != config.id);
             }
         }
@@ -504,7 +510,9 @@ mod tests {
         assert_eq!((peers.key, peers.self_signed_years), (Some("/d/fixtures/peer/key.pem".into()), Some(3)));
         let given = config(&format!("{auto} --cert-file c --key-file k")).unwrap().tls.clients.unwrap();
         assert_eq!((given.cert, given.self_signed_years), (Some("c".into()), None));
-        assert_eq!(config(&auto.replace("https", "http")).unwrap().tls, Tls::default());
+        let plain = config(&auto.replace("https", "http")).unwrap();
+        assert!(plain.tls.clients.is_none() && !plain.accepts_peer_tls() && !plain.peers_use_tls());
+        assert!(plain.tls.peers.is_some(), "other members may have moved to TLS");
         assert_eq!(config("--auto-tls --peer-auto-tls").unwrap().tls, Tls::default());
     }
 
@@ -530,7 +538,10 @@ mod tests {
             assert!(config(&line).is_err(), "a new member needs correct options");
             let config = config_of(&line, Some(NodeId(7))).unwrap();
             let client = config.members[&NodeId(7)].client.as_str();
-            assert_eq!((config.id, config.members.len(), config.join, client), (NodeId(7), 1, false, "h:9"));
+            assert_eq!(
+                (config.id, config.members.len(), config.join, client),
+                (NodeId(7), 1, false, "http://h:9")
+            );
         }
     }
 
@@ -540,7 +551,10 @@ mod tests {
             ("--name x --initial-cluster a=http://h:1", "lists a, but not --name x"),
             ("--name a --initial-cluster a", "\"a\" is not NAME=URL"),
             ("--name a --initial-cluster a=h:1", "is not a URL such as"),
-            ("--name a --initial-cluster a=http://h:1 --initial-advertise-peer-urls http://h:2", "says h:2"),
+            (
+                "--name a --initial-cluster a=http://h:1 --initial-advertise-peer-urls http://h:2",
+                "says http://h:2",
+            ),
             ("--listen-client-urls http://0.0.0.0:2379", "--advertise-client-urls is missing"),
             ("--name a --id 1", "either by --id and --member"),
             ("--cert-file c", "--cert-file and --key-file are needed together"),

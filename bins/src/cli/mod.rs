@@ -22,7 +22,8 @@ use crate::commands::manual::ManualArgs;
 use crate::commands::upgrade::{UpgradeArgs, VERSION};
 use crate::config::units;
 use crate::config::{
-    ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text, split_url,
+    ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text, socket_path,
+    split_url,
 };
 
 use etcd::EtcdArgs;
@@ -159,7 +160,7 @@ fn reject<T>(_: &str) -> Result<T, String> {
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
-    if !text.trim().is_empty() {
+    if !text.trim().is_empty() && socket_path(text.trim()).is_none() {
         check_address("an endpoint", split_url(text).1).map_err(|error| error.to_string())?;
     }
     Ok(text.to_owned())
@@ -179,6 +180,11 @@ impl GlobalArgs {
                 ((Some(Scheme::Http), _), Some(_)) => {
                     return Err(format!(
                         "{endpoint} means no TLS, but --cacert asks for it; write https://, or leave out --cacert"
+                    ));
+                }
+                ((None, socket), None) if socket.starts_with("unixs://") => {
+                    return Err(format!(
+                        "{socket} needs --cacert, the authority of the server's certificate"
                     ));
                 }
                 ((_, address), _) => address.to_owned(),

@@ -27,8 +27,8 @@ use crate::output::terminal;
 /// The pause before a command authenticates again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Opens the connections of gRPC clients.
-struct Connector(NodeNet);
+/// Opens the connections of gRPC clients to one endpoint.
+struct Connector(NodeNet, String);
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<BoxStream>;
@@ -39,9 +39,8 @@ impl Service<Uri> for Connector {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, server: Uri) -> Self::Future {
-        let address = server.authority().map(ToString::to_string).unwrap_or_default();
-        let stream = self.0.connect(&address);
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let stream = self.0.connect(&self.1);
         Box::pin(async move { stream.await.map(TokioIo::new) })
     }
 }
@@ -49,9 +48,10 @@ impl Service<Uri> for Connector {
 /// A connection for gRPC clients. It is opened by the first request.
 pub(crate) fn channel(global: &GlobalArgs, endpoint: &str, timeout: Duration) -> Result<Channel, Failure> {
     // The connector adds TLS.
-    let server = Endpoint::from_shared(format!("http://{endpoint}"));
+    let authority = crate::config::socket_path(endpoint).map_or(endpoint, |_| "localhost");
+    let server = Endpoint::from_shared(format!("http://{authority}"));
     let server = server.map_err(|error| Failure::NotDone(format!("{endpoint}: {error}")))?;
-    Ok(server.timeout(timeout).connect_with_connector_lazy(Connector(net(global)?)))
+    Ok(server.timeout(timeout).connect_with_connector_lazy(Connector(net(global)?, endpoint.to_owned())))
 }
 
 /// Whether a request was refused because the user's token has ended. A command that runs for long then needs

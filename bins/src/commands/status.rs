@@ -31,7 +31,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     } else {
         print(table(&answers, &releases).trim_end().as_bytes())?;
         if leader(&answers).is_none() {
-            print(no_leader(&answers, &client.members().await?).as_bytes())?;
+            print(no_leader(&answers, &client.members().await?, global).await.as_bytes())?;
         }
     }
     Ok(yes_if(leader(&answers).is_some() && answers.iter().all(|answer| answer.report.is_ok())))

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::NodeId;
 
-use super::addresses::member_address;
 use super::{
     Addresses, ConfigError, DiskLimits, Limits, NodeConfig, REQUEST_BYTES, TICK_MS, Timeouts, Tls,
     listen_addresses,
@@ -161,11 +160,7 @@ pub(super) fn check_members(
         if id == 0 {
             return wrong("a member has id 0; ids begin at 1".into());
         }
-        for (key, address) in [("peer", &mut addresses.peer), ("client", &mut addresses.client)] {
-            if by_name && address.is_empty() {
-                continue;
-            }
-            *address = member_address(&format!("the {key} address of member {id}"), address)?;
+        for address in addresses.check(id, by_name)? {
             if !taken.insert(address.clone()) {
                 return wrong(format!("the address {address} is listed twice among the members"));
             }

@@ -23,7 +23,9 @@ use serde::Deserialize;
 
 use crate::config::units::in_file;
 use crate::tls::TlsFiles;
-pub(crate) use addresses::{Addresses, MemberFlag, Scheme, check_address, listen_addresses, split_url};
+pub(crate) use addresses::{
+    Addresses, Forms, MemberFlag, Scheme, check_address, listen_addresses, socket_path, split_url, url_list,
+};
 use check::check_members;
 pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
@@ -94,7 +96,7 @@ struct MemberEntry {
     /// Its id, from 1. An id is never used twice in a cluster.
     #[serde(deserialize_with = "in_file::count")]
     id: u64,
-    /// The address at which other members reach it.
+    /// Where other members reach it: `HOST:PORT`, or URLs with `http` or `https`, separated by commas.
     peer: String,
     /// The address at which clients reach it.
     client: String,
@@ -141,6 +143,7 @@ pub(crate) struct Overrides {
     pub(crate) http: HttpOptions,
     pub(crate) auth: AuthSettings,
     pub(crate) members: Vec<MemberFlag>,
+    pub(crate) seeds: String,
     pub(crate) join: bool,
     pub(crate) log_format: Option<LogFormat>,
     /// The level of the log, if `RUST_LOG` is not set.
@@ -200,6 +203,8 @@ pub(crate) struct NodeConfig {
     pub(crate) http: HttpOptions,
     pub(crate) auth: AuthSettings,
     pub(crate) members: BTreeMap<NodeId, Addresses>,
+    /// The URLs at which to look for members that have moved.
+    pub(crate) seeds: String,
     /// Whether to join an existing cluster instead of forming one.
     pub(crate) join: bool,
     pub(crate) timeouts: Timeouts,
@@ -249,6 +254,7 @@ impl NodeConfig {
             http: flags.http,
             auth: flags.auth,
             members,
+            seeds: flags.seeds,
             join: flags.join || file.join,
             timeouts,
             limits,
@@ -265,6 +271,7 @@ impl NodeConfig {
             config.add_http_only(urls)?;
         }
         config.check()?;
+        config.settle_addresses()?;
         Ok(config)
     }
 

@@ -98,6 +98,10 @@ fn each_mistake_has_a_one_line_error() {
         (&GOOD.replace("10.0.0.1:23801", "10.0.0.1"), "it must be HOST:PORT"),
         (&GOOD.replace("client = \"10.0.0.1:23800\"", ""), "missing key `client`"),
         (&format!("store = \"rocks\"\n{GOOD}"), "unknown value `rocks`"),
+        (
+            &format!("peer_listen = \"a:1\"\n{}", GOOD.replace("peer = \"", "peer = \"https://")),
+            "does not serve that scheme",
+        ),
         (&format!("peer_listen = \"a:1\"\nclient_listen = \"a:1\"\n{GOOD}"), "are both a:1"),
         (&format!("{GOOD}[timeouts]\nelection_ms = 100\n"), "at least three times"),
         (&format!("{GOOD}[limits]\nrequest_bytes = 1\n"), "limits.request_bytes is 1"),
@@ -140,7 +144,7 @@ fn a_file_means_the_same_however_it_was_typed_and_saved() {
                  [timeouts]\nelection_ms = 5000\n\
                  [limits]\ncache_bytes = 67108864\nsegment_bytes = 8388608\nkeep_log_seconds = 120\nreads = 10000\n";
     let typed = "id = \"1\"\njoin = Yes\nlog_format = \"JSON\"\nstore = Sled\n\
-                 members = [{ id = 1, peer = \"http://a:1\", client = \" a:2\" }, { id = 2, peer = \"b:1\", client = \"b:2/\" }]\n\
+                 members = [{ id = 1, peer = \" a:1\", client = \"http://a:2\" }, { id = 2, peer = \"b:1\", client = \"b:2/\" }]\n\
                  [timeouts]\nelection_ms = \"5s\"\n\
                  [limits]\ncache_bytes = 64 MiB # more\nsegment_bytes = 8.388608e+06\nkeep_log_seconds = 2m\nreads = 1e4\n";
     let file = tempfile::NamedTempFile::new().unwrap();

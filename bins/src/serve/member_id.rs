@@ -84,9 +84,10 @@ async fn ask(
         let now = RealClock.now();
         if logged.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {
             logged = Some(now);
+            let urls: Vec<_> = raft::address::split(own).map(|it| raft::address::url(it, "http")).collect();
             tracing::info!(
-                "waiting until the cluster has added this member (`etcdctl member add {name} --peer-urls=http://{own}`, \
-                 or https): {}",
+                "waiting until the cluster has added this member (`etcdctl member add {name} --peer-urls={}`): {}",
+                urls.join(","),
                 reasons.join("; ")
             );
         }

@@ -16,6 +16,7 @@ use kv::server::{Node, NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
+use raft::address;
 use raft::core::{self, NodeId};
 use raft::net::SharedNet;
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
@@ -28,7 +29,7 @@ use crate::cli::{GlobalArgs, ServeArgs};
 use crate::commands::local::StopSignals;
 use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
 use crate::failure::Failure;
-use crate::net::NodeNet;
+use crate::net::{NodeNet, PeerNet};
 use crate::serve::observer::Measurements;
 use crate::tls::TlsFiles;
 
@@ -61,7 +62,7 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets) -> NodeSetup {
     };
     let member = |id: NodeId, addresses: &Addresses| {
         let name = config.name.clone().filter(|_| id == config.id).unwrap_or_default();
-        let contact = Contact { client: addresses.client.clone(), name };
+        let contact = Contact { client: address::plain(&addresses.client).to_owned(), name };
         core::Member { context: contact.to_context(), ..core::Member::at(&addresses.peer) }
     };
     let members = config.members.iter().map(|(&id, addresses)| (id, member(id, addresses))).collect();
@@ -119,8 +120,8 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
     server.net = Some(Arc::clone(&nets.clients));
     server.auto_compaction = limits.auto_compaction();
     let options = etcd::Options {
-        peer_scheme: if config.tls.peers.is_some() { "https" } else { "http" },
-        client_scheme: if config.tls.clients.is_some() { "https" } else { "http" },
+        peer_scheme: if config.peers_use_tls() { "https" } else { "http" },
+        client_scheme: config.client_scheme(),
         progress_interval: std::time::Duration::from_millis(config.timeouts.watch_progress_ms),
     };
     let (front_end, auth) = (etcd::restricted_front_end(options, config.http.clone(), metrics), config.auth);
@@ -160,19 +161,32 @@ impl Nets {
     fn new(config: &NodeConfig) -> Result<Self, Failure> {
         let own = config.members.get(&config.id);
         let net =
-            |files: &Option<TlsFiles>, listen: &str, own: Option<&String>| -> Result<SharedNet, Failure> {
-                let Some(files) = files else { return Ok(Arc::new(NodeNet::default())) };
+            |files: &Option<TlsFiles>, listen: &str, own: Option<&String>| -> Result<NodeNet, Failure> {
+                let Some(files) = files else { return Ok(NodeNet::default()) };
                 let files = raftkv_tls::TlsFiles::from(files.clone());
                 let loaded =
                     files.prepare(hosts(listen, own)).and_then(|()| raftkv_tls::Credentials::load(files));
                 let credentials = loaded.map_err(|error| Failure::NotDone(error.to_string()))?;
                 credentials.follow();
-                Ok(Arc::new(NodeNet { credentials: Some(credentials) }))
+                Ok(NodeNet { credentials: Some(credentials) })
             };
         let Tls { clients, peers } = &config.tls;
+        let uses_tls = config.peers_use_tls();
+        if peers.is_some() && !uses_tls {
+            tracing::warn!(
+                "connections of members are not encrypted: none of the URLs for them begins with https"
+            );
+        }
+        let peers = match net(peers, &config.peer_listen, own.map(|own| &own.peer)) {
+            Err(error) if !uses_tls => {
+                tracing::warn!("this member cannot reach members that use TLS: {error}");
+                NodeNet::default()
+            }
+            peers => peers?,
+        };
         Ok(Self {
-            peers: net(peers, &config.peer_listen, own.map(|own| &own.peer))?,
-            clients: net(clients, &config.client_listen, own.map(|own| &own.client))?,
+            peers: Arc::new(PeerNet { net: peers, uses_tls }),
+            clients: Arc::new(net(clients, &config.client_listen, own.map(|own| &own.client))?),
         })
     }
 }
@@ -180,7 +194,8 @@ impl Nets {
 /// The names and addresses by which others may reach this node.
 fn hosts(listen: &str, own: Option<&String>) -> BTreeSet<String> {
     let addresses = listen_addresses(listen).unwrap_or_default();
-    let addresses = addresses.iter().map(|listen| listen.address).chain(own.map(String::as_str));
+    let own = own.into_iter().flat_map(|own| address::split(own)).map(address::host_port);
+    let addresses = addresses.iter().map(|listen| listen.address).chain(own).filter(|it| !it.contains("://"));
     let hosts = addresses.filter_map(|address| address.rsplit_once(':')).map(|(host, _)| host);
     let hosts = hosts.chain(["localhost", "127.0.0.1"]).filter(|host| !host.is_empty());
     hosts.map(|host| host.trim_matches(['[', ']']).to_owned()).collect()
@@ -265,7 +280,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     crate::log(config.log_format, &config.log_level);
     args.etcd.log_flags_without_effect(&config.tls);
     for address in config.addresses_without_certificates() {
-        tracing::warn!("http://{address} serves keys without TLS, so clients need no certificate there");
+        let url = address::url(address, "http");
+        tracing::warn!("{url} serves keys without TLS, so clients need no certificate there");
     }
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
     let nets = Nets::new(&config)?;
@@ -293,6 +309,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         }
         node = Node::start(setup, environment) => node.map_err(|e| Failure::NotDone(e.to_string()))?,
     };
+    tokio::spawn(node.raft().search_for_members(config.seeds.clone()));
     tracing::info!(id = config.id.0, "running");
     if let Err(error) = notify_ready() {
         tracing::warn!(%error, "cannot tell systemd that this node is running");

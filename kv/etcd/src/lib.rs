@@ -51,9 +51,9 @@ pub const ETCD_VERSION: &str = "3.6.5";
 /// What an operator can choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The scheme of the members' URLs for peers: `http`, or `https` for TLS.
+    /// The scheme of the members' addresses for peers that have none: `http`, or `https` for TLS.
     pub peer_scheme: &'static str,
-    /// The scheme of the members' URLs for clients.
+    /// The same for their addresses for clients.
     pub client_scheme: &'static str,
     /// How often a watch without events reports its progress, if the client wants that.
     pub progress_interval: Duration,

@@ -63,6 +63,9 @@ impl Rule {
 
             ("grpc.health.v1.Health", "Check" | "Watch" | "List") => Self::Anyone,
 
+            // Without a leader nobody can log in, and this says why there is none.
+            ("raftkvpb.Peers", "List") => Self::Anyone,
+
             ("raftkvpb.Upgrade", "Release") => Self::Anyone,
             ("raftkvpb.Upgrade", "Finish") => Self::RootOfMember,
 

@@ -1,12 +1,14 @@
 //! This member: its options, its node once that runs, and whether it stops.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft::blocking::{self, Worker};
 use raft::clock::{self, SharedClock};
-use raft::core::{Reason, RequestError, RoleName};
+use raft::core::{Member, NodeId, Reason, RequestError, RoleName};
+use raft::net::SharedNet;
 use raft::node::{ClusterTime, Environment, Leadership, Membership, RaftHandle};
 use tokio::sync::{oneshot, watch};
 
@@ -32,6 +34,10 @@ pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
 pub(crate) struct Local {
     pub(crate) options: ServerOptions,
     pub(crate) clock: SharedClock,
+    /// The network for peers.
+    pub(crate) net: SharedNet,
+    /// The members in the options of the node.
+    pub(crate) listed: OnceLock<BTreeMap<NodeId, Member>>,
     /// Empty until the node has formed or joined its cluster and read its log.
     node: OnceLock<Attached>,
     pub(crate) time: ClusterTime,
@@ -65,6 +71,8 @@ impl Local {
         Arc::new(Self {
             options,
             clock: Arc::clone(&environment.clock),
+            net: Arc::clone(&environment.net),
+            listed: OnceLock::new(),
             node: OnceLock::new(),
             time: ClusterTime::new(Arc::clone(&environment.clock)),
             stopping: watch::Sender::new(false),

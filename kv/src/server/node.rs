@@ -97,6 +97,7 @@ impl Node {
         let server = Server::listen(server, &environment)
             .await
             .map_err(|source| NodeError::Listen { address, source })?;
+        server.service.local.listed.get_or_init(|| options.members.clone());
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();

@@ -26,6 +26,7 @@ use super::kv::Kv;
 use super::lease::Lease;
 use super::lock::Lock;
 use super::maintenance::Maintenance;
+use super::peers::Peers;
 use super::resources::Resources;
 use super::upgrade::Upgrade;
 use super::watch;
@@ -35,6 +36,7 @@ use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
+use crate::proto::raftkvpb::peers_server::PeersServer;
 use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
@@ -145,6 +147,7 @@ where
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api, resources))),
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("etcdserverpb.Watch") => watch::call(&api, resources, request).unwrap_or_else(Status::into_http),
+        Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
         Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),

@@ -22,6 +22,7 @@ mod lease;
 mod lock;
 pub(crate) mod maintenance;
 mod passwords;
+mod peers;
 pub(crate) mod pool;
 mod resources;
 pub(crate) mod upgrade;

@@ -141,6 +141,16 @@ impl Cluster {
         Self { net, nodes, dir }
     }
 
+    /// Starts one member that stays at the oldest cluster version.
+    pub(crate) async fn start_oldest() -> Self {
+        let (net, dir) = (NamedNet::default(), tempfile::tempdir().unwrap());
+        let environment = Environment { net: Arc::new(net.clone()), ..Environment::real() };
+        let node =
+            Node::start_up_to(kv::version::ClusterVersion::OLDEST, setup(&dir, 1, 1, client), environment);
+        let nodes = vec![node.await.unwrap()];
+        Self { net, nodes, dir }
+    }
+
     /// Starts one member whose threads come from `blocking`.
     pub(crate) async fn start_on(blocking: SharedBlocking) -> Self {
         let (net, dir) = (NamedNet::default(), tempfile::tempdir().unwrap());

@@ -93,3 +93,25 @@ fn a_learner_cannot_lead() {
         assert_eq!(refused.message(), "etcdserver: bad leader transferee");
     });
 }
+
+// 0.1.0 would take a URL for the name of a host.
+#[test]
+fn urls_are_recorded_only_from_cluster_version_3() {
+    run(async {
+        let cluster = Cluster::start_oldest().await;
+        let add = async |urls: &[&str]| {
+            let peer_ur_ls = urls.iter().map(|url| (*url).to_owned()).collect();
+            ClusterClient::new(cluster.channel(1))
+                .member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: true })
+                .await
+        };
+        for urls in [&["http://a:1", "http://b:1"][..], &["https://a:1"]] {
+            let refused = add(urls).await.unwrap_err();
+            assert!(refused.message().contains("needs cluster version 3"), "{refused}");
+        }
+        let added = add(&["http://a:1/"]).await.unwrap().into_inner();
+        assert_eq!(added.member.unwrap().peer_ur_ls, ["http://a:1"]);
+        let configuration = cluster.nodes[0].raft().membership().borrow().configuration.clone();
+        assert_eq!(configuration.nodes.values().last().unwrap().address, "a:1");
+    });
+}

@@ -97,6 +97,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Election.Leader", Some("election/leader"), ELECTION, Alice),
     ("Election.Observe", Some("election/observe"), ELECTION, Alice),
     ("Election.Resign", Some("election/resign"), LEADER, Alice),
+    ("Peers.List", None, "{}", Nobody),
     ("Upgrade.Release", None, "{}", Nobody),
     ("Upgrade.Finish", None, "{}", Root),
     ("Health.Check", None, "{}", Nobody),

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use raft::address;
 use raft::core::{self, Change, Configuration, NodeId, Reason};
 
 use crate::wire::{
@@ -45,13 +46,21 @@ impl Service {
                 peer: self.local.options.peers.get(id).cloned().unwrap_or_else(|| listed.peer.clone()),
                 client: self.local.options.clients.get(id).cloned().unwrap_or_else(|| listed.client.clone()),
             };
-            (used != listed).then_some((*id, used))
+            let is_same = |used: &str, listed: &str| used == listed || address::overlap(used, listed);
+            let differs = !is_same(&used.peer, &listed.peer) || !is_same(&used.client, &listed.client);
+            let plain = |list: &str| address::plain(list).to_owned();
+            differs.then(|| (*id, Addresses { peer: plain(&used.peer), client: plain(&used.client) }))
         });
         differing.collect()
     }
 
-    /// The client address of member `id`, if known.
+    /// The client address of member `id`, if known, as clients of the native protocol understand it.
     pub(crate) fn client_of(&self, id: NodeId) -> Option<String> {
+        self.client_urls_of(id).map(|urls| address::plain(&urls).to_owned())
+    }
+
+    /// All client addresses of member `id`, if known.
+    pub(super) fn client_urls_of(&self, id: NodeId) -> Option<String> {
         let known = self.local.options.clients.get(&id).cloned();
         known.or_else(|| client_in(&self.local.node()?.membership.borrow().configuration, id))
     }
@@ -245,13 +254,17 @@ impl Api {
 /// The maximum length of an address: a host name has at most 253 bytes.
 const ADDRESS_BYTES_MAX: usize = 300;
 
+/// The maximum number of a member's addresses, for peers and for clients each.
+const ADDRESSES_MAX: usize = 16;
+
 /// The maximum length of a member's name.
 const NAME_BYTES_MAX: usize = 300;
 
 /// Whether an address can be written to messages, files and logs. Only the network knows whether it is valid.
 fn is_address(address: &str) -> bool {
     let unprintable = |c: char| c.is_whitespace() || c.is_control();
-    !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX && !address.contains(unprintable)
+    let fits = |one: &str| !one.is_empty() && one.len() <= ADDRESS_BYTES_MAX && !one.contains(unprintable);
+    address.split(',').count() <= ADDRESSES_MAX && address.split(',').all(fits)
 }
 
 fn check_addresses(id: NodeId, peer: &str, client: &str) -> Result<(), String> {
@@ -259,7 +272,7 @@ fn check_addresses(id: NodeId, peer: &str, client: &str) -> Result<(), String> {
         if !is_address(address) {
             return Err(format!(
                 "the {what} address of member {} is {address:?}; it must have 1 to \
-                 {ADDRESS_BYTES_MAX} bytes and no spaces",
+                 {ADDRESS_BYTES_MAX} bytes and no spaces, and a list can have {ADDRESSES_MAX} addresses",
                 id.0
             ));
         }
@@ -316,11 +329,11 @@ fn client_in(configuration: &Configuration, id: NodeId) -> Option<String> {
 
 /// Finds an address of the new member that another member already has, and that member.
 fn taken(configuration: &Configuration, new: &NewMember) -> Option<(String, NodeId)> {
-    let mut addresses = BTreeMap::new();
-    for (&id, member) in configuration.nodes.iter().filter(|(id, _)| configuration.contains(**id)) {
-        addresses.insert(member.address.clone(), id);
-        addresses.extend(client_in(configuration, id).map(|client| (client, id)));
-    }
-    let wanted: BTreeSet<&String> = BTreeSet::from([&new.peer, &new.client]);
-    wanted.into_iter().find_map(|address| Some((address.clone(), *addresses.get(address)?)))
+    let members = || configuration.nodes.iter().filter(|(id, _)| configuration.contains(**id));
+    BTreeSet::from([&new.peer, &new.client]).into_iter().find_map(|wanted| {
+        let has = |list: &str| address::overlap(list, wanted);
+        let (id, _) =
+            members().rfind(|(_, member)| has(&member.address) || has(&Contact::of(member).client))?;
+        Some((wanted.clone(), *id))
+    })
 }

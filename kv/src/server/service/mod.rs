@@ -7,6 +7,7 @@
 //! A write is admitted (limits and memory), waits if it is costly, and is proposed. A read is admitted, confirmed by a read
 //! index, and read from the store. What only the leader can do begins at [`Service::lead`].
 
+mod addresses;
 mod backup;
 mod lease;
 mod limits;
