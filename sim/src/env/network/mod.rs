@@ -44,6 +44,17 @@ use crate::scenario::NetworkScenario;
 /// A host's index in the list of hosts with which the network was created.
 pub type HostId = usize;
 
+/// What the operator has told a node that has moved.
+#[derive(Clone, Debug)]
+pub struct Move {
+    /// Where it listens for peers.
+    pub listen: String,
+    /// The URLs that it advertises to them.
+    pub urls: String,
+    /// Where it looks for other members.
+    pub seeds: String,
+}
+
 /// The network of a simulated run. Clones share their state.
 #[derive(Clone)]
 pub struct Network {
@@ -70,6 +81,8 @@ struct State {
     connections: BTreeMap<u64, Connection>,
     connections_made: u64,
     listeners_made: u64,
+    /// The hosts whose nodes have moved.
+    moves: BTreeMap<HostId, Move>,
 }
 
 impl Network {
@@ -92,6 +105,7 @@ impl Network {
             connections: BTreeMap::new(),
             connections_made: 0,
             listeners_made: 0,
+            moves: BTreeMap::new(),
         };
         Self { shared: Arc::new(Shared { time, trace, state: Mutex::new(state), changed: Notify::new() }) }
     }
@@ -210,6 +224,16 @@ impl Network {
         }
         drop(state);
         self.shared.changed.notify_waiters();
+    }
+
+    /// Gives the node at `host` other addresses, from its next start on.
+    pub fn set_move(&self, host: HostId, to: Move) {
+        self.lock().moves.insert(host, to);
+    }
+
+    /// The last move of the node at `host`.
+    pub fn last_move(&self, host: HostId) -> Option<Move> {
+        self.lock().moves.get(&host).cloned()
     }
 
     /// The number of connections with at least one open end.
