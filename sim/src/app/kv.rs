@@ -86,6 +86,9 @@ impl App for KvApp {
         Box::pin(async move {
             let running = start_release(&context, node, is_store_damaged, setup, environment).await;
             let (running, supported) = running.map_err(|error| error.to_string())?;
+            if let Some(moved) = context.network.last_move(crate::cluster::host(node)) {
+                tokio::spawn(running.raft().search_for_members(moved.seeds));
+            }
             if let Some(why) = running.lost_store().filter(|_| !is_store_damaged) {
                 context.invariants.fail(stable_storage::store_lost(id, why));
             }

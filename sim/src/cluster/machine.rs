@@ -393,6 +393,11 @@ impl Machine {
             format!("n{node}:peer"),
             members(scenario, node),
         );
+        if let Some(moved) = context.network.last_move(host(node)) {
+            // As with etcd's flags, which name only this member after its first start.
+            raft.members.insert(id, Member { address: moved.urls, ..member(node, 0) });
+            (raft.listen, raft.overrides) = (moved.listen, false);
+        }
         raft.join = node > scenario.nodes;
         raft.tick = Duration::from_nanos(scenario.raft.tick_ns);
         raft.wal = WalOptions { segment_bytes: scenario.storage.segment_bytes, recycled_max: 2 };

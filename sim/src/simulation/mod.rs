@@ -6,8 +6,8 @@
 //! 3. *Heal*: faults end, and a random set of nodes is healed ([`healed_nodes`](crate::cluster::healed_nodes)). It includes a
 //!    majority of every active voter set. All other nodes stay broken, and disconnected in one direction or in both.
 //!    Now each healed node must make progress and catch up during writes, all of them must converge to the same state,
-//!    and every key is read once more. Some runs also fill the disks, silence or slow the leader, or add or remove a
-//!    member.
+//!    and every key is read once more. Some runs also fill the disks, silence or slow the leader, add or remove a
+//!    member, or move members to other addresses.
 //! 4. *Check*: every acknowledged write is present exactly once, and the history is linearizable. Two checkers decide
 //!    this, one from the store's own order and one without it, and they must agree.
 //!
@@ -47,6 +47,7 @@ mod full_disks;
 mod joining;
 mod lost_tail;
 mod member_api;
+mod moves;
 mod removal;
 mod settled;
 mod stuck;
@@ -227,6 +228,7 @@ impl Simulation {
         }
         self.full_disks(&healed).await?;
         self.removal(&healed).await?;
+        Box::pin(self.moves(&healed)).await?;
         let read = self.workload.read_all(&healed);
         self.refuse_requests(&healed).await;
         self.wait("all keys are read", HEAL_NS_MAX, || read.is_finished()).await?;
