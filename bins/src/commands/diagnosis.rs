@@ -133,7 +133,10 @@ impl Facts<'_> {
         let (voters, needed) = limiting_voters(&newest, has_formed, is_up);
         let (up, down): (Vec<u64>, Vec<u64>) = voters.iter().partition(|id| is_up(id));
         let state = if has_formed { "no leader" } else { "the cluster has not formed yet" };
-        if let Some(obstacle) = self.obstacle(voters, is_up) {
+        // A member answers its peers only when it has opened its log.
+        let is_starting =
+            |id: &u64| has_formed && self.report(*id).is_some_and(|it| it.term == 0 && it.log_bytes == 0);
+        if let Some(obstacle) = self.obstacle(voters, |id| is_up(id) && !is_starting(id)) {
             return format!("{state}: {obstacle}");
         }
         let count = format!("{} of {} voters reachable", up.len(), voters.len());
@@ -281,6 +284,14 @@ mod tests {
         }
         let election = diagnosis_with(&reports(3, &[1], 4), &[(2, Reach::Reached), (3, Reach::Absent)]);
         assert!(election.starts_with("no leader: 2 of 3 voters reachable; an election"), "{election}");
+    }
+
+    #[test]
+    fn a_member_that_still_opens_its_files_is_waited_for() {
+        let mut reports = reports(3, &[1, 2], 4);
+        reports[1].term = 0;
+        let text = diagnosis_with(&reports, &[(2, Reach::Absent), (3, Reach::Absent)]);
+        assert!(text.ends_with("try again in a moment"), "{text}");
     }
 
     #[test]

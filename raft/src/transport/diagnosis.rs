@@ -32,7 +32,7 @@ pub struct PeerState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reach {
-    /// The attempt is still under way.
+    /// The attempt is still under way, or one of the two is still starting.
     Unknown,
     /// It answers as expected.
     Reached,
@@ -89,9 +89,13 @@ pub async fn founder_states(
     while let Some((id, answer)) = answers.recv().await {
         founders.insert(id, answer);
     }
-    let ours = founders.remove(&own).and_then(|(_, origin)| origin.ok());
+    let ours = founders.remove(&own).map(|(_, origin)| origin);
+    // This node is past formation, and opens its log and its state.
+    let is_starting = ours == Some(Err(Reach::Unknown));
+    let ours = ours.and_then(Result::ok);
     let state = |(id, (address, origin)): (_, (_, Result<_, Reach>))| {
         let reach = match origin {
+            _ if is_starting => Reach::Unknown,
             Ok(origin) if ours.is_some_and(|ours| ours != origin) => Reach::Refused(
                 "the two were not restored from the same backup: restore all members from one file"
                     .to_owned(),
@@ -113,7 +117,11 @@ async fn ask_founder(
 ) -> Result<Option<Origin>, Reach> {
     let ask = async |purpose| {
         let dialled = dial(clock, net, address, &Hello::anonymous(own, id, purpose), options).await;
-        let failed = |error: DialError| Reach::failed(error.explain(own, id), error.is_absence());
+        let failed = |error| match error {
+            // A node listens while it opens its files, but does not answer.
+            DialError::HandshakeTimeout => Reach::Unknown,
+            error => Reach::failed(error.explain(own, id), error.is_absence()),
+        };
         dialled.map(|dialled| dialled.answer).map_err(failed)
     };
     // A member of a cluster would log the other question as that of a wiped disk.

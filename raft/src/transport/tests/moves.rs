@@ -142,3 +142,15 @@ async fn a_node_says_why_it_does_not_reach_a_member() {
         "{states:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_opens_its_files_is_not_said_to_be_outside_the_cluster() {
+    let harness = Harness::new();
+    let (clock, net): (SharedClock, SharedNet) = (harness.clock.clone(), harness.net.clone());
+    let (members, options) = (of_members(1..=2).nodes, PeerOptions::default());
+    let _two = harness.node(2).await;
+    let reach = async || founder_states(&clock, &net, &options, NodeId(1), &members).await.remove(0).reach;
+    assert!(matches!(reach().await, Reach::Refused(why) if why.contains("it is in a cluster")));
+    let _not_accepting = harness.net.listen("n1").await.unwrap();
+    assert_eq!(reach().await, Reach::Unknown);
+}
