@@ -1,12 +1,14 @@
 //! This member: its options, its node once that runs, and whether it stops.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft::blocking::{self, Worker};
 use raft::clock::{self, SharedClock};
-use raft::core::{Reason, RequestError, RoleName};
+use raft::core::{Member, NodeId, Reason, RequestError, RoleName};
+use raft::net::SharedNet;
 use raft::node::{ClusterTime, Environment, Leadership, Membership, RaftHandle};
 use tokio::sync::{oneshot, watch};
 
@@ -34,6 +36,10 @@ pub(crate) struct Local {
     pub(crate) clock: SharedClock,
     /// Reads the milliseconds since 1970. Only for what operators are told.
     pub(crate) wall_clock: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
+    /// The network for peers.
+    pub(crate) net: SharedNet,
+    /// The members in the options of the node.
+    pub(crate) listed: OnceLock<BTreeMap<NodeId, Member>>,
     /// Empty until the node has formed or joined its cluster and read its log.
     node: OnceLock<Attached>,
     pub(crate) time: ClusterTime,
@@ -68,6 +74,8 @@ impl Local {
             options,
             clock: Arc::clone(&environment.clock),
             wall_clock: OnceLock::new(),
+            net: Arc::clone(&environment.net),
+            listed: OnceLock::new(),
             node: OnceLock::new(),
             time: ClusterTime::new(Arc::clone(&environment.clock)),
             stopping: watch::Sender::new(false),

@@ -28,6 +28,7 @@ use super::lease::Lease;
 use super::lock::Lock;
 use super::maintenance::Maintenance;
 use super::range_stream;
+use super::peers::Peers;
 use super::resources::Resources;
 use super::upgrade::Upgrade;
 use super::watch;
@@ -38,6 +39,7 @@ use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
+use crate::proto::raftkvpb::peers_server::PeersServer;
 use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
@@ -153,6 +155,7 @@ where
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("etcdserverpb.Watch") => watch::call(&api, resources, request).unwrap_or_else(Status::into_http),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
+        Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
         Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),

@@ -23,6 +23,7 @@ mod lease;
 mod lock;
 pub(crate) mod maintenance;
 mod passwords;
+mod peers;
 pub(crate) mod pool;
 mod range_stream;
 mod resources;
