@@ -22,7 +22,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -46,6 +46,9 @@ use crate::store::rows::StoredLease;
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
+
+/// A fresh volume has this directory at its root, and still counts as empty.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The greatest revision and log index that can be restored, so that they can still grow. Clients of etcd read revisions as
 /// signed numbers.
@@ -460,14 +463,24 @@ pub fn restore(
 pub fn restore_state(
     disk: &SharedDisk,
     path: &Path,
-    mut state: State,
+    state: State,
     versions: impl IntoIterator<Item = Result<Version, BackupError>>,
     data_dir: &Path,
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
-    let in_dir = |source| BackupError::Directory { path: data_dir.to_owned(), source };
-    let (summary, mut counter) = (Backup::without_keys(&state), Counter::default());
     let (_lock, staged) = stage(disk, data_dir)?;
+    write_staged(&staged, path, state, versions, bump)
+}
+
+/// Writes the state with which a new cluster starts. `path` is its source, for errors.
+pub(crate) fn write_staged(
+    staged: &SnapshotDir,
+    path: &Path,
+    mut state: State,
+    versions: impl IntoIterator<Item = Result<Version, BackupError>>,
+    bump: u64,
+) -> Result<(Backup, Origin), BackupError> {
+    let (summary, mut counter) = (Backup::without_keys(&state), Counter::default());
     let mut meta = Meta {
         applied: state.last,
         cluster_time_ms: state.cluster_time_ms,
@@ -506,7 +519,6 @@ pub fn restore_state(
         out.row(&mut writer, version.row()).map_err(&at)?;
     }
     out.end(&mut writer).map_err(&at)?;
-    writer.flush().map_err(in_dir)?;
     Ok((counter.finish(summary), writer.commit()?.origin()))
 }
 
@@ -540,7 +552,8 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
     let in_dir = |source| BackupError::Directory { path: path(), source };
     let check = || {
         let names = disk.list(data_dir).map_err(in_dir)?;
-        let is_free = names.iter().all(|name| name == LOCK_FILE || dir.ends_with(name));
+        let is_free =
+            names.iter().all(|name| name == LOCK_FILE || name == LOST_AND_FOUND || dir.ends_with(name));
         if is_free { Ok(()) } else { Err(BackupError::NotEmpty { path: path() }) }
     };
     // First, because the lock leaves a file.

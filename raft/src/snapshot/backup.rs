@@ -23,6 +23,15 @@ pub struct SnapshotLabel {
     pub bytes: u64,
 }
 
+impl SnapshotLabel {
+    /// When the backup was saved, in milliseconds since the Unix epoch, if it went through a
+    /// [`TimeStamper`](super::TimeStamper).
+    #[must_use]
+    pub fn saved_at_ms(&self) -> Option<u64> {
+        super::stamp::saved_at_ms(&self.meta)
+    }
+}
+
 /// Opens a snapshot file at any path. Its header is verified now, the rest while it is read.
 ///
 /// # Errors

@@ -29,6 +29,7 @@ mod backup;
 mod error;
 mod format;
 mod reader;
+mod stamp;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -45,6 +46,7 @@ pub use backup::{FrameCheck, NO_CLUSTER, Origin, SnapshotLabel, open_backup, res
 pub use backup::{open_loose, verify_loose};
 pub use error::SnapshotError;
 pub use reader::{ChunkReader, SnapshotReader};
+pub use stamp::TimeStamper;
 pub use writer::{SnapshotReceiver, SnapshotWriter};
 
 use error::Context;
@@ -427,14 +429,23 @@ impl Folder {
     }
 }
 
+/// The snapshot files in `dir`, oldest first. There are none if it does not exist. Changes nothing.
+///
+/// # Errors
+/// The disk failed.
+pub fn files(disk: &SharedDisk, dir: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
+    if !disk.exists(dir).during("access", dir)? {
+        return Ok(Vec::new());
+    }
+    let names = disk.list(dir).during("list", dir)?;
+    Ok(names.iter().filter(|name| named(name).is_some()).map(|name| dir.join(name)).collect())
+}
+
 /// Refuses a snapshot in `dir` that has an unknown format. Changes nothing, and leaves damage to
 /// [`SnapshotDir::open`].
 pub(crate) fn check_format(disk: &SharedDisk, dir: &Path) -> Result<(), SnapshotError> {
-    if !disk.exists(dir).during("access", dir)? {
-        return Ok(());
-    }
-    for name in disk.list(dir).during("list", dir)?.iter().filter(|name| named(name).is_some()) {
-        match open_backup(disk, &dir.join(name)) {
+    for path in files(disk, dir)? {
+        match open_backup(disk, &path) {
             Err(error) if !error.is_damage() => return Err(error),
             _ => {}
         }

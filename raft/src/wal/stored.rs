@@ -1,12 +1,12 @@
-//! Reads a log without changing it, and copies it. This is how a log is upgraded.
+//! Reads a log without changing it, and copies it. This is how a log is upgraded or recovered.
 //!
 //! The release fc3e643 wrote the same segments as later ones, but without the configuration after the header. A
 //! [`StoredLog`] reads both kinds, and its copy is of the later kind.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::core::{Configuration, Entry, HardState, Index, LogId, SnapshotMeta, Terms};
+use crate::core::{Configuration, Entry, HardState, Index, LogId, SnapshotMeta, Term, Terms};
 use crate::disk::SharedDisk;
 
 use super::folder::Files;
@@ -21,6 +21,7 @@ const BATCH_BYTES: u64 = 4 << 20;
 /// The log of a node that does not run.
 pub struct StoredLog {
     disk: SharedDisk,
+    dir: PathBuf,
     identity: WalIdentity,
     live: Live,
     terms: Terms,
@@ -55,7 +56,7 @@ impl StoredLog {
             End::Damaged { fault, .. } => Some(fault),
         };
         let (first_configuration, state) = (first.cloned(), scanned.log_state);
-        Ok(Self { disk, identity, live, terms, first_configuration, state, fault })
+        Ok(Self { disk, dir: dir.to_owned(), identity, live, terms, first_configuration, state, fault })
     }
 
     /// Term and vote.
@@ -88,6 +89,30 @@ impl StoredLog {
         self.fault.as_ref()
     }
 
+    /// The term of the entry at `index`, from [`start`](Self::start) to [`last`](Self::last).
+    #[must_use]
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.terms.at(index).filter(|_| index <= self.last().index)
+    }
+
+    /// Reads the entries after `after`, up to `through`, about `bytes_max` at a time. Ends after an error.
+    pub fn batches(
+        &self,
+        mut after: Index,
+        through: Index,
+        bytes_max: u64,
+    ) -> impl Iterator<Item = Result<Vec<Entry>, WalError>> {
+        let mut reader = LogReader::new(self.disk.clone(), self.live.clone());
+        std::iter::from_fn(move || {
+            let from = std::mem::replace(&mut after, through);
+            (from < through).then(|| {
+                let entries = reader.read(from, through, bytes_max)?.unwrap_or_default();
+                after = entries.last().ok_or_else(|| WalError::Changing { dir: self.dir.clone() })?.index;
+                Ok(entries)
+            })
+        })
+    }
+
     /// Creates a log in the empty directory `dir`, durably, with the same term, vote and losses. It has the entries after
     /// `snapshot`, or all entries. If this log lacks the snapshot's last entry, none of its entries follows the snapshot
     /// (§5.3), and the copy is empty. `progress` gets the last entry that was copied so far.
@@ -110,16 +135,13 @@ impl StoredLog {
         let options = WalOptions { recycled_max: 0, ..options };
         let mut copy = Wal::create(self.disk.clone(), dir, self.identity, options)?;
         copy.reset(prev, Some(hard_state), configuration)?;
-        let is_held = prev.index <= self.last().index && self.terms.at(prev.index) == Some(prev.term);
-        let (mut after, through) = (prev.index, if is_held { self.last().index } else { prev.index });
-        let mut reader = LogReader::new(self.disk.clone(), self.live.clone());
-        while after < through {
-            let entries = reader.read(after, through, BATCH_BYTES)?.unwrap_or_default();
-            let Some(last) = entries.last() else { return Err(WalError::Changing { dir: dir.to_owned() }) };
-            after = last.index;
+        let is_held = self.term_at(prev.index) == Some(prev.term);
+        let through = if is_held { self.last().index } else { prev.index };
+        for entries in self.batches(prev.index, through, BATCH_BYTES) {
+            let entries = entries?;
             copy.append(None, &entries)?;
             copy.sync()?;
-            progress(after);
+            progress(entries.last().map_or(through, |entry| entry.index));
         }
         if let Some(lost) = self.lost() {
             copy.record_loss(lost)?;

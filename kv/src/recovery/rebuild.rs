@@ -1,0 +1,167 @@
+//! Rebuilds the newest state that the survivors have together.
+//!
+//! A *route* is a base of one survivor, and a log that continues it. That may be the log of another survivor, whose own
+//! snapshot and store are damaged. The best route is tried first. Damage in a base shows only when it is read, and then the
+//! next route is tried.
+
+use std::cmp::Reverse;
+use std::io::{self, Read};
+
+use raft::core::{Configuration, Index, LogId, Payload};
+use raft::snapshot::open_backup;
+use raft::state_machine::{StateMachine, StateMachineError};
+use raft::wal::StoredLog;
+
+use super::scratch::Scratch;
+use super::survivor::{Base, Source, Survivor};
+use super::{Point, Progress, RecoveryError};
+use crate::state_machine::{KvReader, KvStateMachine};
+use crate::store::StoreError;
+
+/// A checkpoint is written when this many steps of it are waiting in memory.
+const CHECKPOINT_STEPS: u64 = 8;
+
+/// A state in a temporary store.
+pub(super) struct Rebuilt {
+    /// The number of the survivor whose log was applied, or else whose base it is.
+    pub(super) survivor: usize,
+    pub(super) safe: Point,
+    pub(super) last: Point,
+    /// The configuration at `safe`, and all later ones.
+    pub(super) configurations: Vec<Configuration>,
+    pub(super) machine: KvStateMachine,
+    reader: KvReader,
+    /// Dropped last, when the store is closed.
+    scratch: Scratch,
+}
+
+/// Survivors are named by their numbers.
+struct Route {
+    owner: usize,
+    base: Base,
+    log: Option<usize>,
+    /// The last entry on this route that is known to be committed.
+    safe: LogId,
+    last: LogId,
+}
+
+/// All routes, the best one last.
+fn routes(survivors: &[Survivor]) -> Vec<Route> {
+    let mut routes = Vec::new();
+    for (owner, base) in
+        survivors.iter().enumerate().flat_map(|(at, it)| it.bases.iter().map(move |base| (at, base)))
+    {
+        routes.push(Route { owner, base: base.clone(), log: None, safe: base.last, last: base.last });
+        for (log, holder) in survivors.iter().enumerate().filter(|(_, it)| it.holds(base.last)) {
+            let committed =
+                survivors.iter().flat_map(Survivor::committed).filter(|entry| holder.holds(*entry));
+            let (safe, last) = (committed.max().unwrap_or(base.last), holder.last().unwrap_or(base.last));
+            routes.push(Route { owner, base: base.clone(), log: Some(log), safe, last });
+        }
+    }
+    routes.retain(|route| route.last.index > Index::ZERO);
+    // A log that ends in a later term may lack an entry that was committed in a still later one (§3.6.2), so `safe`
+    // comes first. A store comes after a snapshot, because sled may panic on a damaged one.
+    routes.sort_by_key(|Route { owner, base, log, safe, last }| {
+        (*safe, *last, Reverse(log.unwrap_or(*owner)), base.source != Source::Store, base.last, log.is_some())
+    });
+    routes
+}
+
+/// Follows the best route that is not damaged.
+pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result<Rebuilt, RecoveryError> {
+    let mut routes = routes(survivors);
+    while let Some(route) = routes.pop() {
+        let Some(owner) = survivors.get_mut(route.owner) else { continue };
+        let loaded = load(owner, &route, progress);
+        let Some(rebuilt) = owner.unless_damaged(loaded)? else {
+            raft::sometimes!("recovery/damaged-base");
+            routes.retain(|other| (other.owner, &other.base) != (route.owner, &route.base));
+            continue;
+        };
+        let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
+        // A store may have more than it has recorded, and more than a damaged log.
+        let Some((number, holder)) = holder.filter(|(_, holder)| holder.holds(rebuilt.last.entry)) else {
+            return Ok(rebuilt);
+        };
+        let Some(log) = &holder.log else { continue };
+        let replayed = Rebuilt { survivor: number, ..rebuilt }.replay(log, route.safe.index, progress);
+        if let Some(rebuilt) = holder.unless_damaged(replayed)? {
+            return Ok(rebuilt);
+        }
+    }
+    Err(RecoveryError::Nothing { damage: survivors.iter().flat_map(|it| it.damage.clone()).collect() })
+}
+
+/// Loads the base of a route into a temporary store.
+fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebuilt, RecoveryError> {
+    let dir = &owner.dir;
+    let scratch = match route.base.source {
+        Source::Store => Scratch::copy_of(dir, progress)?,
+        Source::Empty | Source::Snapshot(_) => Scratch::empty(dir)?,
+    };
+    let (mut machine, reader) = KvStateMachine::open(dir.disk.clone(), scratch.kv.clone())?;
+    if let Some(why) = machine.lost() {
+        return Err(StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why).into());
+    }
+    if let Source::Snapshot(path) = &route.base.source {
+        let (label, state) = open_backup(&dir.disk, path)?;
+        let (mut job, mut state) = (machine.begin_install(&label.meta), state.take(u64::MAX));
+        let in_file = |error: StateMachineError| match error.source.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                StateMachineError { context: format!("load {}", path.display()), ..error }
+            }
+            _ => error,
+        };
+        while job.step(&mut machine, &mut state).map_err(in_file)?.is_continue() {
+            let read = u64::MAX - state.limit();
+            progress(format_args!("loading the snapshot: {} of {} MiB", read >> 20, label.bytes >> 20));
+        }
+    }
+    let point = Point { entry: reader.applied(), revision: reader.revision() };
+    let configurations =
+        vec![machine.applied().configuration.unwrap_or_else(|| owner.record.configuration())];
+    Ok(Rebuilt { survivor: route.owner, safe: point, last: point, configurations, machine, reader, scratch })
+}
+
+impl Rebuilt {
+    /// Applies the rest of a log, which is committed up to `safe`.
+    fn replay(mut self, log: &StoredLog, safe: Index, progress: Progress<'_>) -> Result<Self, RecoveryError> {
+        self.apply(log, safe, progress)?;
+        self.safe = self.last;
+        self.configurations.drain(..self.configurations.len() - 1);
+        if self.last.entry != log.last() && !raft::mutant!("recover-applied-only") {
+            raft::sometimes!("recovery/entries-not-known-committed");
+            self.apply(log, log.last().index, progress)?;
+        }
+        Ok(self)
+    }
+
+    fn apply(
+        &mut self,
+        log: &StoredLog,
+        through: Index,
+        progress: Progress<'_>,
+    ) -> Result<(), RecoveryError> {
+        let step_bytes = self.scratch.kv.step_bytes as u64;
+        for entries in log.batches(self.last.entry.index, through, step_bytes) {
+            let entries = entries?;
+            self.machine.apply_unread(&entries)?;
+            for entry in entries {
+                if let Payload::Configuration(configuration) = entry.payload {
+                    self.configurations.push(configuration);
+                }
+            }
+            if self.machine.unsaved_bytes() >= CHECKPOINT_STEPS * step_bytes {
+                self.machine.begin_checkpoint().run()?;
+            }
+            self.last = Point { entry: self.reader.applied(), revision: self.reader.revision() };
+            progress(format_args!(
+                "applying the log: entry {} of {}",
+                self.last.entry.index,
+                log.last().index
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,180 @@
+//! Reads what a data directory has, without changing it.
+
+use std::path::PathBuf;
+
+use raft::core::{Index, LogId, Term};
+use raft::disk::DirLock;
+use raft::identity::{self, ClusterRecord, Identity};
+use raft::snapshot::{self, SnapshotError, open_backup};
+use raft::wal::{StoredLog, WalError, WalIdentity};
+
+use super::{DataDir, Progress, RecoveryError};
+use crate::store::directory;
+use crate::version::ClusterVersion;
+
+/// A state from which entries can be applied. All entries in it are committed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Base {
+    /// The last entry in it. A store may have later ones too.
+    pub(super) last: LogId,
+    pub(super) source: Source,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Empty,
+    Snapshot(PathBuf),
+    Store,
+}
+
+/// A locked data directory.
+pub(super) struct Survivor {
+    pub(super) dir: DataDir,
+    pub(super) identity: Identity,
+    pub(super) record: ClusterRecord,
+    pub(super) bases: Vec<Base>,
+    /// `None` if it cannot be read.
+    pub(super) log: Option<StoredLog>,
+    pub(super) damage: Vec<String>,
+    _lock: DirLock,
+}
+
+/// Reads different members of one cluster.
+pub(super) fn read_all(dirs: &[DataDir], progress: Progress<'_>) -> Result<Vec<Survivor>, RecoveryError> {
+    let mut survivors: Vec<Survivor> = Vec::new();
+    for dir in dirs {
+        // Before the lock, which would leave a file in a directory that was named by mistake.
+        let (Identity { member, .. }, record) = identity_of(dir)?;
+        for earlier in &survivors {
+            let paths = (earlier.dir.path.clone(), dir.path.clone());
+            if earlier.record.cluster != record.cluster {
+                return Err(RecoveryError::OtherCluster {
+                    paths,
+                    clusters: (earlier.record.cluster, record.cluster),
+                });
+            }
+            if earlier.identity.member == member {
+                return Err(RecoveryError::SameMember { paths, member });
+            }
+        }
+        progress(format_args!("reading {}", dir.path.display()));
+        survivors.push(Survivor::read(dir)?);
+    }
+    Ok(survivors)
+}
+
+/// Whether this is the only member of a restored or recovered cluster, before its first start.
+pub(super) fn is_unstarted(identity: &Identity) -> bool {
+    let is_alone =
+        |record: &ClusterRecord| record.origin.is_some() && record.members.keys().eq([&identity.member]);
+    !identity.log_created && identity.cluster.as_ref().is_some_and(is_alone)
+}
+
+fn identity_of(dir: &DataDir) -> Result<(Identity, ClusterRecord), RecoveryError> {
+    let (identity, path) = (identity::load(&*dir.disk, &dir.path)?, dir.path.clone());
+    if identity.as_ref().is_some_and(is_unstarted) {
+        return Err(RecoveryError::Recovered { path });
+    }
+    let started = identity.filter(|identity| identity.log_created);
+    started.and_then(|it| Some((it.clone(), it.cluster?))).ok_or(RecoveryError::NoMember { path })
+}
+
+impl Survivor {
+    fn read(dir: &DataDir) -> Result<Self, RecoveryError> {
+        let _lock = dir.lock()?;
+        let (identity, record) = identity_of(dir)?;
+        let bases = vec![Base { last: LogId::ZERO, source: Source::Empty }];
+        let mut survivor =
+            Self { dir: dir.clone(), identity, record, bases, log: None, damage: Vec::new(), _lock };
+        match directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)? {
+            Some(Ok(current)) => survivor.bases.push(Base { last: current.durable, source: Source::Store }),
+            Some(Err(damage)) => survivor.damage.push(damage),
+            None => {}
+        }
+        for path in snapshot::files(&dir.disk, &dir.path.join("snapshots"))? {
+            let base = survivor.unless_damaged(survivor.snapshot(path))?;
+            survivor.bases.extend(base);
+        }
+        survivor.log = survivor.unless_damaged(survivor.open_log())?;
+        if let Some(fault) = survivor.log.as_ref().and_then(StoredLog::fault).cloned() {
+            survivor.damage.extend(RecoveryError::Log(fault.into()).damage());
+        }
+        Ok(survivor)
+    }
+
+    fn snapshot(&self, path: PathBuf) -> Result<Base, RecoveryError> {
+        let (label, _) = open_backup(&self.dir.disk, &path)?;
+        let (found, expected) = (label.cluster, self.record.cluster);
+        if found != expected {
+            return Err(SnapshotError::WrongCluster { path, found, expected }.into());
+        }
+        Ok(Base { last: label.meta.last, source: Source::Snapshot(path) })
+    }
+
+    fn open_log(&self) -> Result<StoredLog, RecoveryError> {
+        let (Identity { member, incarnation, .. }, dir) = (&self.identity, self.dir.path.join("logs"));
+        if !self.dir.disk.exists(&dir).map_err(self.dir.failed())? {
+            return Err(WalError::Missing { dir }.into());
+        }
+        let owner = WalIdentity { cluster: self.record.cluster, member: *member, incarnation: *incarnation };
+        let stored = self.bases.iter().map(|base| base.last.index).max().unwrap_or_default();
+        Ok(StoredLog::open(self.dir.disk.clone(), &dir, owner, stored)?)
+    }
+
+    /// Notes damage, and returns other errors.
+    pub(super) fn unless_damaged<T>(
+        &mut self,
+        result: Result<T, RecoveryError>,
+    ) -> Result<Option<T>, RecoveryError> {
+        let error = match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) => error,
+        };
+        let damage = error.damage().ok_or(error)?;
+        if !self.damage.contains(&damage) {
+            self.damage.push(damage);
+        }
+        Ok(None)
+    }
+
+    /// The last entry of its log.
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.log.as_ref().map(StoredLog::last)
+    }
+
+    pub(super) fn term_at(&self, index: Index) -> Option<Term> {
+        self.log.as_ref()?.term_at(index)
+    }
+
+    /// Whether its log has this entry, or starts right after it. It then continues the same history (§3.5).
+    pub(super) fn holds(&self, entry: LogId) -> bool {
+        self.term_at(entry.index) == Some(entry.term)
+    }
+
+    /// The entries of its log after `index`.
+    pub(super) fn entries_after(&self, index: Index) -> impl Iterator<Item = LogId> {
+        let range = self.log.as_ref().map(|log| log.start().index.max(index).0 + 1..=log.last().index.0);
+        range
+            .into_iter()
+            .flatten()
+            .map(Index)
+            .filter_map(|index| Some(LogId { term: self.term_at(index)?, index }))
+    }
+
+    /// Entries that it knows to be committed. A log drops only such entries.
+    pub(super) fn committed(&self) -> impl Iterator<Item = LogId> {
+        self.bases.iter().map(|base| base.last).chain(self.log.as_ref().map(StoredLog::start))
+    }
+
+    /// The newest entry that it is known to have had, and that may follow the committed entry `safe`.
+    pub(super) fn newest_ever(&self, safe: LogId) -> LogId {
+        let lost = self.log.as_ref().and_then(StoredLog::lost);
+        let follows = self.log.as_ref().is_some_and(|log| log.start().index > safe.index) || self.holds(safe);
+        self.committed().chain(self.last().filter(|_| follows)).chain(lost).max().unwrap_or_default()
+    }
+
+    /// Whether its log has everything that it has acknowledged.
+    pub(super) fn has_whole_log(&self) -> bool {
+        self.log.as_ref().is_some_and(|log| log.lost().is_none() && log.fault().is_none())
+    }
+}
