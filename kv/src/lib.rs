@@ -24,6 +24,7 @@ pub mod auth;
 pub mod backup;
 mod intervals;
 mod migration;
+pub mod recovery;
 mod renewal;
 pub mod server;
 pub mod state_machine;

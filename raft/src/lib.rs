@@ -40,6 +40,7 @@
 //! | [`wal`] | the durable log: term, vote and entries |
 //! | [`snapshot`] | writes, verifies and reads snapshot files |
 //! | [`identity`] | records which member of which cluster a data directory belongs to |
+//! | [`lineage`] | tells from its id which cluster a recovered one has replaced |
 //! | [`transport`] | sends messages and snapshots to peers |
 //! | [`formation`] | forms a new cluster, or joins an existing one |
 //! | [`state_machine`] | the trait for state machines with large states |
@@ -75,6 +76,8 @@ pub mod driver;
 pub mod formation;
 #[cfg(feature = "node")]
 pub mod identity;
+#[cfg(feature = "node")]
+pub mod lineage;
 #[cfg(feature = "node")]
 pub mod machine;
 #[cfg(feature = "node")]

@@ -95,6 +95,14 @@ impl MemoryDisk {
         self.lock().opening += 1;
     }
 
+    /// Returns another disk with the flushed rows of this one.
+    #[must_use]
+    pub fn durable_copy(&self) -> Self {
+        let copy = |rows: &StoredRows| StoredRows { durable: rows.durable.clone(), unflushed: Vec::new() };
+        let stores = self.lock().stores.iter().map(|(number, rows)| (*number, copy(rows))).collect();
+        Self { inner: Arc::new(Mutex::new(DiskState { stores, ..DiskState::default() })) }
+    }
+
     /// Returns the numbers of the existing stores.
     pub(crate) fn numbers(&self) -> Vec<u64> {
         self.lock().stores.keys().copied().collect()

@@ -30,6 +30,7 @@ use bytes::Bytes;
 
 use crate::core::NodeId;
 use crate::identity::{ClusterId, Identity};
+use crate::lineage::supersedes;
 use crate::mutant;
 use crate::snapshot::Origin;
 pub use messages::Probe;
@@ -113,6 +114,9 @@ pub(crate) fn judge(
             return Answer::Refuse(Refusal::NotFormed);
         };
         return Answer::Found { by: member, member: members.addresses.get(&hello.address).copied() };
+    }
+    if local.cluster.as_ref().zip(hello.cluster).is_some_and(|(ours, its)| supersedes(ours.cluster, its)) {
+        return Answer::Refuse(Refusal::Removed);
     }
     if hello.to != member && !mutant!("cluster-mix") {
         return Answer::Refuse(Refusal::WrongMember { member });
