@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock::SharedClock;
 use crate::core::{
-    Change, Configuration, Growth, Index, Member, NodeId, Reason, RequestError, RoleName, Term,
+    Change, Configuration, Entry, Growth, Index, Member, NodeId, Reason, RequestError, RoleName, Term,
 };
 use crate::net::{BoxStream, SharedNet};
 use crate::snapshot::{ChunkReader, SnapshotDir, SnapshotError, SnapshotFile};
 use crate::transport::{self, Caller, PeerOptions, Probe};
+use crate::wal::{LogReader, WalError};
 
 use super::pending::changes::{ChangeWaiter, Membership};
 use super::pending::transfers::TransferWaiter;
@@ -75,6 +76,7 @@ pub(crate) struct HandleContext {
     pub(crate) net: SharedNet,
     pub(crate) options: PeerOptions,
     pub(crate) snapshots: Arc<SnapshotDir>,
+    pub(crate) log: Mutex<LogReader>,
     pub(crate) caller: Caller,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
@@ -232,6 +234,19 @@ impl<R: Send + 'static> RaftHandle<R> {
     /// The disk failed.
     pub fn snapshot_frames(&self, file: &SnapshotFile) -> Result<ChunkReader, SnapshotError> {
         self.context.snapshots.chunks(file)
+    }
+
+    /// Reads durable entries of this node's log, committed or not, as [`LogReader::read`] does. Blocks.
+    ///
+    /// # Errors
+    /// An entry is damaged, or the disk failed.
+    pub fn read_log(
+        &self,
+        after: Index,
+        through: Index,
+        bytes_max: u64,
+    ) -> Result<Option<Vec<Entry>>, WalError> {
+        self.context.log.lock().unwrap_or_else(PoisonError::into_inner).read(after, through, bytes_max)
     }
 
     /// Changes the membership, of several members at once if needed (§4.3). Returns the committed configuration when

@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::clock::sleep;
+use raft::core::{Entry, Index, Payload, Reason};
 use raft::node::RaftHandle;
 use raft::snapshot::{ChunkReader, SnapshotError, SnapshotFile, SnapshotReader};
 
 use crate::backup::{self, State, Versions};
-use crate::command::Response;
+use crate::command::{Command, CommandBody, Response};
 use crate::store::StoreError;
 use crate::wire::{BackupBegun, ServerReason};
 
@@ -56,6 +57,27 @@ impl Service {
         Ok(BackupBegun { backup, index, term, bytes, frames })
     }
 
+    /// Refuses a backup that ends at `applied` if the log has later writes. They may have been acknowledged: a member does
+    /// not remember across a restart how much of its log is committed.
+    async fn expect_no_writes_after(
+        &self,
+        raft: &RaftHandle<Response>,
+        applied: Index,
+    ) -> Result<(), ServerReason> {
+        let status = raft.status().await.ok_or(ServerReason::Raft(Reason::Stopped))?;
+        let (raft, through) = (raft.clone(), status.core.durable);
+        if through <= applied
+            || !run_on(&self.local.worker, move || has_writes(&raft, applied, through)).await?
+        {
+            return Ok(());
+        }
+        Err(ServerReason::BackupUnreadable(
+            "this member's log has writes that it cannot apply without a majority, and a backup would lack them; if the \
+             majority is lost for good, stop the member and run `raftkv recover`"
+                .to_owned(),
+        ))
+    }
+
     /// Reads a frame of a backup. It is empty after the last one.
     pub(crate) async fn read_backup(&self, backup: u64, frame: u64) -> Result<Bytes, ServerReason> {
         let file = self.backups.get(backup, self.local.clock.now()).ok_or_else(|| {
@@ -77,13 +99,20 @@ impl Service {
 
 impl Api {
     /// Saves this member's state, with everything that was acknowledged before the call. Without a majority, it may lack the
-    /// newest changes.
+    /// newest changes, but none that this member's log has.
     ///
     /// # Errors
-    /// See [`ClientError`].
+    /// See [`ClientError`]. [`ServerReason::BackupUnreadable`] if the log has writes that cannot be applied without a majority.
     pub async fn save(&self) -> Result<SavedState, ClientError> {
-        let Attached { raft, reader, .. } = self.newest().await?;
-        let file = raft.snapshot_from(reader.applied().index).await;
+        let Attached { raft, reader, leadership, .. } = self.newest().await?;
+        let (applied, has_leader) = (reader.applied().index, leadership.borrow().leader.is_some());
+        if !has_leader {
+            self.service
+                .expect_no_writes_after(raft, applied)
+                .await
+                .map_err(|reason| self.local_error(reason))?;
+        }
+        let file = raft.snapshot_from(applied).await;
         let file = file.map_err(|reason| self.local_error(reason.into()))?;
         Ok(SavedState { raft: raft.clone(), file })
     }
@@ -104,6 +133,24 @@ impl SavedState {
         let reader = self.raft.snapshot_frames(&self.file).and_then(ChunkReader::into_state);
         backup::read(reader.map_err(|error| StoreError::io("open a snapshot", error.into()))?)
     }
+}
+
+/// Whether the log has an operation after `after`, or cannot be read up to `through`. Blocks.
+fn has_writes(raft: &RaftHandle<Response>, mut after: Index, through: Index) -> bool {
+    let is_write = |entry: &Entry| match &entry.payload {
+        Payload::Command(bytes) => {
+            matches!(Command::decode(bytes), Ok(Command { body: CommandBody::Operate { .. }, .. }))
+        }
+        _ => false,
+    };
+    while after < through {
+        let entries = raft.read_log(after, through, 1 << 20).ok().flatten().unwrap_or_default();
+        match entries.last() {
+            Some(last) if !entries.iter().any(is_write) => after = last.index,
+            _ => return true,
+        }
+    }
+    false
 }
 
 fn unreadable(error: &SnapshotError) -> ServerReason {

@@ -180,6 +180,7 @@ fn run<S: StateMachine>(
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
         snapshots: Arc::clone(&snapshots),
+        log: wal.reader().into(),
         caller: transport.caller(),
         addresses: options.addresses(),
     };

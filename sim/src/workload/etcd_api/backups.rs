@@ -114,9 +114,13 @@ async fn read_etcd(errand: &Errand, pause_ns: u64) -> Option<Vec<u8>> {
         Ok(Response::new(file))
     };
     let read = grpc::within(errand.context(), READ_NS_MAX, Box::pin(reading)).await;
-    // The member's disk may fail.
+    // The member's disk may fail, or it may have no leader and writes that it has not applied.
     read.inspect_err(|status| {
-        errand.failed("Snapshot", if status.code() == Code::Internal { &[""] } else { &[] }, status)
+        errand.failed(
+            "Snapshot",
+            if status.code() == Code::Internal { &[""] } else { &["run `raftkv recover`"] },
+            status,
+        )
     })
     .ok()
 }
