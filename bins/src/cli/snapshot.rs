@@ -1,4 +1,4 @@
-//! Arguments of `raftkv snapshot`.
+//! Arguments of `raftkv snapshot` and `raftkv recover`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::{OfflineArgs, seconds};
+use crate::config::units;
 
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotArgs {
@@ -39,6 +40,9 @@ pub(crate) struct SnapshotStatusArgs {
     pub(crate) offline: OfflineArgs,
     /// The backup
     pub(crate) file: PathBuf,
+    /// Accept a file without a checksum: a copy of etcd's member/snap/db
+    #[arg(long)]
+    pub(crate) skip_hash_check: bool,
 }
 
 /// Restore every member of the new cluster from the same file, then start them all. The new cluster has a new id;
@@ -49,14 +53,57 @@ pub(crate) struct RestoreArgs {
     pub(crate) offline: OfflineArgs,
     /// The backup
     pub(crate) file: PathBuf,
-    /// The member's data directory; must be empty
-    #[arg(long)]
-    pub(crate) data_dir: PathBuf,
+    /// The member's data directory; must be empty [default with --name: NAME.etcd]
+    #[arg(long, required_unless_present = "name")]
+    data_dir: Option<PathBuf>,
     /// Restore all three nodes that `raftkv local --data-dir` runs
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["name", "initial_cluster"])]
     pub(crate) local: bool,
     /// Added to the revision, so that no revision that a client has seen is used twice; must be the same for all
     /// members
     #[arg(long, default_value_t = kv::backup::REVISION_BUMP, value_name = "N")]
     pub(crate) bump_revision: u64,
+    /// Accept a file without a checksum: a copy of etcd's member/snap/db
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, require_equals = true, default_value = "false", hide_default_value = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    pub(crate) skip_hash_check: bool,
+    /// This member's name in --initial-cluster [default: default]
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// The members of the new cluster; replaces the same flag of the server [default: those of the server's settings]
+    #[arg(long, value_name = "NAME=URL,..")]
+    pub(crate) initial_cluster: Option<String>,
+    /// Where other members reach this one; must agree with --initial-cluster
+    #[arg(long, value_name = "URL")]
+    pub(crate) initial_advertise_peer_urls: Option<String>,
+    /// Older revisions count as compacted; implied by a --bump-revision above 0
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    pub(crate) mark_compacted: Option<bool>,
+    #[arg(long, hide = true)]
+    pub(crate) wal_dir: Option<String>,
+    /// Every new cluster gets an id of its own, which is the purpose of the token.
+    #[arg(long = "initial-cluster-token", hide = true)]
+    _token: Option<String>,
+    /// There is no memory map.
+    #[arg(long = "initial-memory-map-size", hide = true)]
+    _map_bytes: Option<String>,
+}
+
+impl RestoreArgs {
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        let name = self.name.as_deref().unwrap_or("default");
+        self.data_dir.clone().unwrap_or_else(|| format!("{name}.etcd").into())
+    }
+}
+
+/// Stop the surviving members first. Without --apply, this only prints what would be kept and what may be lost.
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    #[command(flatten)]
+    pub(crate) offline: OfflineArgs,
+    /// The data directories of all surviving members
+    #[arg(required = true, value_name = "DIR")]
+    pub(crate) dirs: Vec<PathBuf>,
+    /// Carry out the plan: the survivor that has most becomes the only member of a new cluster
+    #[arg(long)]
+    pub(crate) apply: bool,
 }

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::writer::{Bucket, Layout, Pages, Tree};
 use super::{
     AUTH, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX,
-    KEY, LEASE, Lease, META, Role, TERM, User, position,
+    KEY, LEASE, Lease, META, Role, SAVED_AT, TERM, User, position,
 };
 use crate::messages::convert;
 use crate::messages::header::signed;
@@ -32,22 +32,24 @@ pub(crate) struct Export {
 /// Turns a state into pages, a few at a time.
 struct Pass {
     state: State,
+    saved_at_ms: Option<u64>,
     versions: Versions<SnapshotReader>,
     keys: Tree,
     pages: Pages,
 }
 
 impl Pass {
-    fn new(saved: &SavedState) -> Result<Self, StoreError> {
+    fn new(saved: &SavedState, saved_at_ms: Option<u64>) -> Result<Self, StoreError> {
         let (state, versions) = saved.read()?;
-        Ok(Self { state, versions, keys: Tree::default(), pages: Pages::new() })
+        Ok(Self { state, saved_at_ms, versions, keys: Tree::default(), pages: Pages::new() })
     }
 
     /// Writes until there are pages of at least `bytes`. Returns the layout if the last page is among them.
     fn advance(&mut self, bytes: usize) -> Result<Option<Layout>, StoreError> {
         while self.pages.written.len() < bytes.max(1) {
             let Some(version) = self.versions.next() else {
-                let buckets = buckets(&self.state, std::mem::take(&mut self.keys), &mut self.pages);
+                let buckets =
+                    buckets(&self.state, self.saved_at_ms, std::mem::take(&mut self.keys), &mut self.pages);
                 return Ok(Some(self.pages.end(buckets)));
             };
             let version = version?;
@@ -63,15 +65,15 @@ impl Pass {
 
 impl Export {
     /// Reads the whole state once, to measure it.
-    pub(crate) fn new(saved: SavedState) -> Result<Self, StoreError> {
-        let mut measuring = Pass::new(&saved)?;
+    pub(crate) fn new(saved: SavedState, saved_at_ms: Option<u64>) -> Result<Self, StoreError> {
+        let mut measuring = Pass::new(&saved, saved_at_ms)?;
         let layout = loop {
             match measuring.advance(MEASURE_BYTES)? {
                 Some(layout) => break layout,
                 None => measuring.pages.written.clear(),
             }
         };
-        let mut pass = Pass::new(&saved)?;
+        let mut pass = Pass::new(&saved, saved_at_ms)?;
         pass.pages.written.splice(..0, layout.headers());
         Ok(Self { _saved: saved, layout, pass, sum: Some(Sha256::new()) })
     }
@@ -112,7 +114,7 @@ fn bucket(
 }
 
 /// Completes all buckets that etcd has. `keys` has the versions of the keys.
-fn buckets(state: &State, keys: Tree, pages: &mut Pages) -> Vec<Bucket> {
+fn buckets(state: &State, saved_at_ms: Option<u64>, keys: Tree, pages: &mut Pages) -> Vec<Bucket> {
     let auth = [
         (ENABLED.to_vec(), vec![u8::from(state.auth.is_enabled())]),
         (AUTH_REVISION.to_vec(), state.auth.revision().to_be_bytes().to_vec()),
@@ -138,6 +140,7 @@ fn buckets(state: &State, keys: Tree, pages: &mut Pages) -> Vec<Bucket> {
     let meta = [
         (INDEX, Some(state.last.index.0.to_be_bytes().to_vec())),
         (COMPACTION_DONE, compaction.clone()),
+        (SAVED_AT, saved_at_ms.map(|ms| [state.last.index.0.to_be_bytes(), ms.to_be_bytes()].concat())),
         (COMPACTION_BEGUN, compaction),
         (TERM, Some(state.last.term.0.to_be_bytes().to_vec())),
     ];

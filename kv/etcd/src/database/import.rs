@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 use super::reader::{self, Database, Pair, damaged};
 use super::{
     AUTH, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX, KEY, LEASE,
-    Lease, META, Role, SEPARATOR, TERM, User,
+    Lease, META, Role, SAVED_AT, SEPARATOR, TERM, User,
 };
 use crate::messages::convert::{lease, number, permission};
 use crate::proto::{authpb, mvccpb};
@@ -56,7 +56,52 @@ pub fn restore(
     data_dir: &Path,
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
-    let import = Import::open(disk, path)?;
+    restore_import(disk, &Import::open(disk, path)?, data_dir, bump)
+}
+
+/// Like [`inspect`], but also takes a file without a checksum: a copy of `member/snap/db` from etcd's data directory. A
+/// checksum that the file has is still verified.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn inspect_copy(disk: &SharedDisk, path: &Path) -> Result<Backup, BackupError> {
+    Import::open_copy(disk, path)?.inspect()
+}
+
+/// Like [`restore`], for the files that [`inspect_copy`] takes.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn restore_copy(
+    disk: &SharedDisk,
+    path: &Path,
+    data_dir: &Path,
+    bump: u64,
+) -> Result<(Backup, Origin), BackupError> {
+    restore_import(disk, &Import::open_copy(disk, path)?, data_dir, bump)
+}
+
+/// When raftkv saved this file, in milliseconds since the Unix epoch. `None` if etcd saved it, or it cannot be read.
+#[must_use]
+pub fn saved_at_ms(disk: &SharedDisk, path: &Path) -> Option<u64> {
+    let database = Database::open(disk, path).ok()?;
+    let value = |key: &[u8]| Some(database.pairs(META).ok()?.flatten().find(|pair| pair.key == key)?.value);
+    let (stamp, index) = (value(SAVED_AT)?, value(INDEX)?);
+    Some(u64::from_be_bytes(stamp.strip_prefix(&index[..])?.try_into().ok()?))
+}
+
+/// Whether a database of this length ends with a checksum.
+#[must_use]
+pub const fn has_checksum(file_bytes: u64) -> bool {
+    file_bytes % SECTOR_BYTES == SUM_BYTES
+}
+
+fn restore_import(
+    disk: &SharedDisk,
+    import: &Import,
+    data_dir: &Path,
+    bump: u64,
+) -> Result<(Backup, Origin), BackupError> {
     let (state, versions) = (import.state()?, import.versions()?);
     // Some versions of etcd kept keys whose lease had ended. They must not belong to a later lease with the same id.
     let leases: BTreeSet<_> = state.leases.keys().copied().collect();
@@ -66,11 +111,11 @@ pub fn restore(
             Version { order, kv: KeyValue { lease, ..kv } }
         })
     });
-    let (found, origin) = backup::restore_state(disk, path, state, versions, data_dir, bump)?;
+    let (found, origin) = backup::restore_state(disk, import.path(), state, versions, data_dir, bump)?;
     Ok((Backup { bytes: import.bytes, ..found }, origin))
 }
 
-/// A file whose checksum is right.
+/// A file whose checksum is right, if it has one.
 struct Import {
     database: Database,
     bytes: u64,
@@ -85,19 +130,28 @@ fn unusable(path: &Path, reason: impl Into<String>) -> BackupError {
 
 impl Import {
     fn open(disk: &SharedDisk, path: &Path) -> Result<Self, BackupError> {
+        let import = Self::open_copy(disk, path)?;
+        if !has_checksum(import.bytes) {
+            let reason = "it has no checksum; save it with `etcdctl snapshot save`, or give --skip-hash-check if it is a \
+                          copy of member/snap/db";
+            return Err(unusable(path, reason));
+        }
+        Ok(import)
+    }
+
+    fn open_copy(disk: &SharedDisk, path: &Path) -> Result<Self, BackupError> {
         let database = Database::open(disk, path)?;
         let io = |error| BackupError::State {
             path: path.to_owned(),
             source: StoreError::io("read a backup of etcd", error),
         };
         let bytes = database.file().len().map_err(io)?;
-        if bytes % SECTOR_BYTES != SUM_BYTES {
-            let reason = "it has no checksum; save it with `etcdctl snapshot save`, not by copying a file";
-            return Err(unusable(path, reason));
+        if !has_checksum(bytes) && !bytes.is_multiple_of(SECTOR_BYTES) {
+            return Err(damaged(path, bytes, "the file ends early"));
         }
         let (mut sum, mut secret) = (Sha256::new(), Sha256::new());
         secret.update(b"raftkv signs tokens with this");
-        let (end, mut at, mut chunk) = (bytes - SUM_BYTES, 0, vec![0; CHUNK_BYTES]);
+        let (end, mut at, mut chunk) = (bytes - bytes % SECTOR_BYTES, 0, vec![0; CHUNK_BYTES]);
         while at < end {
             let read = database.file().read_at(&mut chunk, at).map_err(io)?;
             let left = usize::try_from(end - at).unwrap_or(usize::MAX);
@@ -111,7 +165,7 @@ impl Import {
         }
         let mut expected = [0; super::CHECKSUM_BYTES];
         database.file().read_at(&mut expected, end).map_err(io)?;
-        if sum.finalize()[..] != expected {
+        if has_checksum(bytes) && sum.finalize()[..] != expected {
             return Err(damaged(path, end, "its checksum is another one"));
         }
         Ok(Self { database, bytes, secret: Bytes::copy_from_slice(&secret.finalize()[..]) })

@@ -27,7 +27,7 @@ mod reader;
 mod writer;
 
 pub(crate) use export::Export;
-pub use import::{inspect, is_database, restore};
+pub use import::{has_checksum, inspect, inspect_copy, is_database, restore, restore_copy, saved_at_ms};
 
 /// The size of the SHA-256 checksum at the end of a backup.
 const CHECKSUM_BYTES: usize = 32;
@@ -48,6 +48,9 @@ const INDEX: &[u8] = b"consistent_index";
 const TERM: &[u8] = b"term";
 const COMPACTION_BEGUN: &[u8] = b"scheduledCompactRev";
 const COMPACTION_DONE: &[u8] = b"finishedCompactRev";
+/// Only raftkv writes this: the value of `INDEX`, then the time in milliseconds since the Unix epoch. An etcd that was restored
+/// from the file keeps the pair, but the index then differs.
+const SAVED_AT: &[u8] = b"raftkvSavedAt";
 
 /// What follows the key of a deletion in `key`.
 const DELETION: u8 = b't';

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use kv::client::ClientReason;
 use kv::server::Api;
+use kv::wire::ServerReason;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -27,9 +29,16 @@ pub(super) async fn stream(
     resources: &Arc<Resources>,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
     let permit = Arc::clone(&resources.open_backups).acquire_owned().await;
-    let state = api.save().await.map_err(|error| status(&error))?;
+    let saved_at_ms = None;
+    let state = api.save().await.map_err(|error| match error.reason() {
+        ClientReason::Server { reason: ServerReason::BackupUnreadable(why), .. } => {
+            Status::failed_precondition(format!("etcdserver: {why}"))
+        }
+        _ => status(&error),
+    })?;
     let header = Some(header::now(api));
-    let export = resources.backups.run(|| Export::new(state)).await?.map_err(ended_early)?;
+    let export =
+        resources.backups.run(move || Export::new(state, saved_at_ms)).await?.map_err(ended_early)?;
     let remaining = export.bytes();
     let (sender, parts) = mpsc::channel(2);
     let reading = read(api.clone(), Arc::clone(resources), export, sender);

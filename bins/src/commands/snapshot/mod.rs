@@ -1,25 +1,28 @@
 //! `raftkv snapshot`: saves, verifies and restores backups.
 
-use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+pub(crate) mod part;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use jiff::Timestamp;
 use kv::backup::{self, Backup, BackupError};
 use kv::client::BackupStream;
 use raft::disk::{RealDisk, SharedDisk};
 use raft::identity::ClusterId;
-use raft::snapshot::NO_CLUSTER;
+use raft::snapshot::{NO_CLUSTER, open_backup};
 use serde_json::{Value, json};
 
-use crate::cli::{GlobalArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs};
+use crate::cli::{
+    GlobalArgs, RestoreArgs, RestoredMembers, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
+};
 use crate::commands::{client, process_seed};
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::{print, print_json};
+use part::{Part, at, directory};
 
 /// The data directories of `raftkv local`.
 const LOCAL: [&str; 3] = ["n1", "n2", "n3"];
@@ -36,53 +39,6 @@ fn disk() -> SharedDisk {
     Arc::new(RealDisk)
 }
 
-fn at(path: &Path) -> impl Fn(std::io::Error) -> Failure {
-    move |error| Failure::NotDone(format!("{}: {error}", path.display()))
-}
-
-/// The directory that contains `file`.
-fn directory(file: &Path) -> &Path {
-    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// An incomplete file under a temporary name. Removed when dropped.
-struct Part {
-    path: PathBuf,
-    file: File,
-    done: bool,
-}
-
-impl Part {
-    fn create(target: &Path) -> Result<Self, Failure> {
-        let mut name = target.file_name().unwrap_or_default().to_owned();
-        name.push(format!(".{}.part", std::process::id()));
-        let path = target.with_file_name(name);
-        // A backup contains the hashes of passwords, and the secret that signs tokens.
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(at(&path))?;
-        Ok(Self { path, file, done: false })
-    }
-
-    /// Makes the file durable and gives it its final name, which must be free.
-    fn finish(mut self, target: &Path) -> Result<(), Failure> {
-        self.file.sync_all().map_err(at(&self.path))?;
-        // Unlike a rename, a link does not replace a file that was created meanwhile.
-        std::fs::hard_link(&self.path, target).map_err(at(target))?;
-        self.done = true;
-        std::fs::remove_file(&self.path).map_err(at(&self.path))?;
-        let dir = directory(target);
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))
-    }
-}
-
-impl Drop for Part {
-    fn drop(&mut self) {
-        if !self.done {
-            // If this fails, the file's name still says that it is incomplete.
-            let _ = std::fs::remove_file(&self.path);
-        }
-    }
-}
-
 async fn save(args: SaveArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     if args.file.exists() {
         return Err(Failure::NotDone(format!("{} exists already", args.file.display())));
@@ -94,15 +50,15 @@ async fn save(args: SaveArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> 
     let client = client(global, process_seed())?;
     // This fails soon if no node runs. A backup waits longer, because preparing it takes time.
     client.members().await?;
-    let mut part = Part::create(&args.file)?;
+    let mut part = Part::create(&args.file, Timestamp::now())?;
     let mut stream = client.backup(args.prepare_timeout).await?;
     receive(&mut stream, &mut part).await?;
     let endpoint = stream.endpoint().to_owned();
     // Verifies what is on disk, not what was sent.
     let found = backup::inspect(&disk(), &part.path).map_err(|e| Failure::NotDone(e.to_string()))?;
-    part.finish(&args.file)?;
+    part.finish()?;
     if global.json {
-        let mut answer = json(&found);
+        let mut answer = json(&found, saved_at(&args.file));
         answer["file"] = args.file.display().to_string().into();
         answer["endpoint"] = endpoint.into();
         print_json(&answer)?;
@@ -127,7 +83,7 @@ async fn receive(stream: &mut BackupStream, part: &mut Part) -> Result<(), Failu
         bar.set_style(style);
     }
     while let Some(frame) = stream.next().await? {
-        part.file.write_all(&frame).map_err(at(&part.path))?;
+        part.write(&frame)?;
         bar.inc(frame.len() as u64);
     }
     bar.finish_and_clear();
@@ -146,17 +102,45 @@ fn check_file(file: &Path) -> Result<(), Failure> {
 }
 
 /// Reads a backup of raftkv or etcd.
-fn inspect(file: &Path) -> Result<Backup, BackupError> {
+fn inspect(file: &Path, may_be_copy: bool) -> Result<Backup, BackupError> {
     let disk = disk();
-    if etcd::database::is_database(&disk, file) {
-        return etcd::database::inspect(&disk, file);
+    match etcd::database::is_database(&disk, file) {
+        true if may_be_copy => etcd::database::inspect_copy(&disk, file),
+        true => etcd::database::inspect(&disk, file),
+        false => backup::inspect(&disk, file),
     }
-    backup::inspect(&disk, file)
+}
+
+/// Whether a file is a copy of etcd's `member/snap/db`, and so has no checksum.
+fn is_copy(file: &Path, found: &Backup) -> bool {
+    etcd::database::is_database(&disk(), file) && !etcd::database::has_checksum(found.bytes)
+}
+
+/// When a backup was saved, to the second. Those of etcd and of raftkv 0.1.0 do not say.
+fn saved_at(file: &Path) -> Option<Timestamp> {
+    let disk = disk();
+    let saved_at_ms = match etcd::database::is_database(&disk, file) {
+        true => etcd::database::saved_at_ms(&disk, file)?,
+        false => open_backup(&disk, file).ok()?.0.saved_at_ms()?,
+    };
+    Timestamp::from_second((saved_at_ms / 1000).try_into().ok()?).ok()
+}
+
+/// When a backup was saved, for people.
+fn describe_time(file: &Path) -> String {
+    if let Some(saved_at) = saved_at(file) {
+        return saved_at.to_string();
+    }
+    let changed = std::fs::metadata(file).and_then(|found| found.modified()).ok();
+    match changed.and_then(|changed| Timestamp::try_from(changed).ok()) {
+        Some(changed) => format!("not recorded; the file was last changed at {changed:.0}"),
+        None => "not recorded".to_owned(),
+    }
 }
 
 fn status(args: &SnapshotStatusArgs, as_json: bool) -> Result<ExitCode, Failure> {
     check_file(&args.file)?;
-    let found = match inspect(&args.file) {
+    let found = match inspect(&args.file, args.skip_hash_check) {
         Ok(found) => found,
         Err(error) if error.is_damage() => {
             return Err(Failure::Negative(error.to_string()));
@@ -164,15 +148,16 @@ fn status(args: &SnapshotStatusArgs, as_json: bool) -> Result<ExitCode, Failure>
         Err(error) => return Err(Failure::NotDone(error.to_string())),
     };
     if as_json {
-        print_json(&json(&found))?;
+        print_json(&json(&found, saved_at(&args.file)))?;
     } else {
-        print(text(&found).as_bytes())?;
+        print(text(&found, &args.file).as_bytes())?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn json(found: &Backup) -> Value {
+fn json(found: &Backup, saved_at: Option<Timestamp>) -> Value {
     json!({
+        "saved_at": saved_at.map(|saved_at| saved_at.to_string()),
         "cluster": ClusterId(found.cluster).to_string(),
         "index": found.last.index.0,
         "term": found.last.term.0,
@@ -189,13 +174,14 @@ fn json(found: &Backup) -> Value {
     })
 }
 
-fn text(found: &Backup) -> String {
+fn text(found: &Backup, file: &Path) -> String {
     let members: Vec<_> = found.members.iter().map(u64::to_string).collect();
     // A backup in etcd's format names no cluster and no members.
     let cluster =
         if found.cluster == NO_CLUSTER { "any".to_owned() } else { ClusterId(found.cluster).to_string() };
     let rows = [
-        ("checksums", "correct".to_owned()),
+        ("checksums", if is_copy(file, found) { "none" } else { "correct" }.to_owned()),
+        ("saved", describe_time(file)),
         ("cluster", cluster),
         ("members", if members.is_empty() { "any".to_owned() } else { members.join(", ") }),
         ("index", found.last.index.0.to_string()),
@@ -213,24 +199,52 @@ fn text(found: &Backup) -> String {
     lines.join("\n")
 }
 
+/// Checks the flags that `etcdutl snapshot restore` has too. Returns the members if they are named.
+fn check_flags_of_etcd(args: &RestoreArgs) -> Result<Option<RestoredMembers>, Failure> {
+    if args.mark_compacted.is_some_and(|marks| marks != (args.bump_revision > 0)) {
+        let why = "older revisions count as compacted exactly if --bump-revision is above 0; leave out --mark-compacted";
+        return Err(Failure::NotDone(why.to_owned()));
+    }
+    if args.wal_dir.is_some() {
+        tracing::warn!("--wal-dir is accepted but has no effect: the log is in the data directory");
+    }
+    let (name, peer_urls) =
+        (args.name.as_deref().unwrap_or("default"), args.initial_advertise_peer_urls.as_deref());
+    Ok(args
+        .initial_cluster
+        .as_ref()
+        .map(|members| RestoredMembers::new(name, members, peer_urls))
+        .transpose()?)
+}
+
 fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
+    let (data_dir, members) = (args.data_dir(), check_flags_of_etcd(args)?);
     let dirs: Vec<PathBuf> = match args.local {
-        true => LOCAL.iter().map(|node| args.data_dir.join(node)).collect(),
-        false => vec![args.data_dir.clone()],
+        true => LOCAL.iter().map(|node| data_dir.join(node)).collect(),
+        false => vec![data_dir.clone()],
     };
     check_file(&args.file)?;
     let disk = disk();
     let definite = |error: BackupError| Failure::NotDone(error.to_string());
     // Check all directories first, so that none is restored if another cannot be.
     dirs.iter().try_for_each(|dir| backup::check_data_dir(&disk, dir)).map_err(definite)?;
-    let is_etcds = etcd::database::is_database(&disk, &args.file);
-    let restore = if is_etcds { etcd::database::restore } else { backup::restore };
+    let restore = match etcd::database::is_database(&disk, &args.file) {
+        true if args.skip_hash_check => etcd::database::restore_copy,
+        true => etcd::database::restore,
+        false => backup::restore,
+    };
     let mut found = None;
     for dir in &dirs {
         let (backup, _) = restore(&disk, &args.file, dir, args.bump_revision).map_err(definite)?;
+        members.iter().try_for_each(|members| members.store(dir)).map_err(at(dir))?;
         found = Some(backup);
     }
     let Some(found) = found else { return Err(Failure::NotDone("nothing to restore into".to_owned())) };
+    if is_copy(&args.file, &found) {
+        tracing::warn!(
+            "the file has no checksum, and lacks the writes that etcd had only in its log when it was copied"
+        );
+    }
     let revision = found.revision.saturating_add(args.bump_revision);
     if as_json {
         print_json(&json!({
@@ -246,7 +260,10 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
             )?;
         }
         let next = match args.local {
-            true => format!("start it: raftkv local --data-dir {}", args.data_dir.display()),
+            true => format!("start it: raftkv local --data-dir {}", data_dir.display()),
+            false if members.is_some_and(|members| members.count() == 1) => {
+                "start the member: it forms a new cluster".to_owned()
+            }
             false => {
                 "restore every other member from the same file, then start them all: they form a new cluster"
                     .to_owned()

@@ -1,0 +1,91 @@
+//! The members of a restored cluster, as etcd's runbooks name them.
+//!
+//! `etcdutl snapshot restore` fixes the members, and the server then ignores its own `--initial-cluster` and
+//! `--initial-cluster-state`. Those of kubeadm, for one, describe the cluster at the time when each node joined it.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use raft::snapshot::{self, restore_dir};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterState, EtcdArgs};
+use crate::config::units;
+use crate::config::{ConfigError, Overrides};
+
+/// Whether `data_dir` has a backup with which no node has started yet.
+pub(crate) fn is_restored(data_dir: &Path) -> bool {
+    let disk: raft::disk::SharedDisk = std::sync::Arc::new(raft::disk::RealDisk);
+    // The start reports a directory that cannot be read.
+    snapshot::files(&disk, &restore_dir(data_dir)).is_ok_and(|files| !files.is_empty())
+}
+
+/// The flags of a restore that name the members. They wait beside the backup, and the first start removes both.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RestoredMembers {
+    name: String,
+    initial_cluster: String,
+}
+
+impl RestoredMembers {
+    /// Checks the flags as the server would.
+    pub(crate) fn new(
+        name: &str,
+        initial_cluster: &str,
+        peer_urls: Option<&str>,
+    ) -> Result<Self, ConfigError> {
+        let args = EtcdArgs {
+            name: Some(name.to_owned()),
+            initial_cluster: Some(initial_cluster.to_owned()),
+            initial_advertise_peer_urls: peer_urls.map(str::to_owned),
+            ..EtcdArgs::default()
+        };
+        args.add_to(Overrides::default(), true, None)?;
+        Ok(Self { name: name.to_owned(), initial_cluster: initial_cluster.to_owned() })
+    }
+
+    fn path(data_dir: &Path) -> PathBuf {
+        restore_dir(data_dir).join("members")
+    }
+
+    /// Writes the file, durably.
+    pub(crate) fn store(&self, data_dir: &Path) -> io::Result<()> {
+        let mut file = std::fs::File::create(Self::path(data_dir))?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.sync_all()?;
+        std::fs::File::open(restore_dir(data_dir))?.sync_all()
+    }
+
+    pub(crate) fn load(data_dir: &Path) -> Result<Option<Self>, ConfigError> {
+        let path = Self::path(data_dir);
+        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(|source| ConfigError::Read { path, source }),
+        }
+    }
+
+    /// The number of members. One with several URLs is listed several times.
+    pub(crate) fn count(&self) -> usize {
+        let names = units::items(&self.initial_cluster).filter_map(|member| member.split_once('='));
+        names.map(|(name, _)| name.trim()).collect::<std::collections::BTreeSet<_>>().len()
+    }
+}
+
+impl EtcdArgs {
+    /// Makes a node that was restored into `data_dir` form a cluster, with the members that the restore has named.
+    pub(crate) fn follow_restore(&mut self, data_dir: &Path) -> Result<(), ConfigError> {
+        if !is_restored(data_dir) {
+            return Ok(());
+        }
+        self.initial_cluster_state = Some(ClusterState::New);
+        match RestoredMembers::load(data_dir)? {
+            // Its own flags know best how it is reached.
+            Some(members) if members.count() == 1 => self.initial_cluster = None,
+            Some(members) => {
+                (self.name, self.initial_cluster) = (Some(members.name), Some(members.initial_cluster))
+            }
+            None => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,196 @@
+//! `raftkv recover`: makes a new cluster from the data directories that are left after a majority was lost.
+
+use std::fmt;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv::recovery::{DataDir, Plan, Point, Recovery, RecoveryError, SurvivorReport};
+use kv::state_machine::KvOptions;
+use kv::store::{SledOptions, StoreKind};
+use raft::clock::{Clock, RealClock};
+use raft::core::NodeId;
+use raft::disk::RealDisk;
+use raft::identity::ClusterId;
+use serde_json::{Value, json};
+
+use crate::cli::RecoverArgs;
+use crate::failure::Failure;
+use crate::output::json::json_id;
+use crate::output::table::aligned;
+use crate::output::{print, print_json};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The directory as `raftkv serve` lays it out.
+pub(crate) fn data_dir(path: &Path) -> DataDir {
+    let store = path.join("store");
+    let kv = KvOptions::new(&store, StoreKind::Sled(SledOptions::new(&store)));
+    DataDir::new(Arc::new(RealDisk), path.to_owned(), kv)
+}
+
+/// Passes on a step of long work now and then.
+pub(crate) fn throttled(show: impl Fn(fmt::Arguments<'_>)) -> impl FnMut(fmt::Arguments<'_>) {
+    let mut next = RealClock.now() + PROGRESS_INTERVAL;
+    move |step| {
+        if RealClock.now() >= next {
+            next = RealClock.now() + PROGRESS_INTERVAL;
+            show(step);
+        }
+    }
+}
+
+pub(crate) fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCode, Failure> {
+    let failed = |error: RecoveryError| Failure::NotDone(error.to_string());
+    for dir in &args.dirs {
+        let found = std::fs::metadata(dir);
+        found.map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))?;
+    }
+    let mut progress = throttled(|step| eprintln!("{step}"));
+    let dirs: Vec<DataDir> = args.dirs.iter().map(|dir| data_dir(dir)).collect();
+    let recovery = Recovery::prepare(&dirs, &mut progress).map_err(failed)?;
+    let plan = recovery.plan().clone();
+    if !as_json {
+        print(text(&plan).as_bytes())?;
+    }
+    let mut cluster = None;
+    if args.apply {
+        let (mut seed, dir) = ([0; 8], chosen_dir(&plan));
+        expect_owner(dir)?;
+        let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut seed));
+        drawn.map_err(|error| Failure::NotDone(format!("cannot draw a random number: {error}")))?;
+        let applied = recovery.apply(u64::from_le_bytes(seed), &mut progress);
+        let again =
+            |error| Failure::NotDone(format!("{error}; no data is lost: correct that, and run this again"));
+        cluster = Some(ClusterId(applied.map_err(again)?));
+    }
+    let (member, dir) = (plan.chosen.0, chosen_dir(&plan).display());
+    match cluster {
+        _ if as_json => print_json(&json(&plan, cluster))?,
+        None => print(b"Nothing was changed. To carry this out, add --apply.")?,
+        Some(cluster) => print(
+            format!(
+                "Recovered as cluster {cluster}. Start member {member} on {dir} with its usual settings. Then add the others \
+                 as new members, with empty data directories."
+            )
+            .as_bytes(),
+        )?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn chosen_dir(plan: &Plan) -> &Path {
+    let chosen = plan.survivors.iter().find(|survivor| survivor.member == plan.chosen);
+    chosen.map_or(Path::new(""), |survivor| &survivor.path)
+}
+
+/// With `sudo`, the new files would belong to root, and the member could not start.
+fn expect_owner(dir: &Path) -> Result<(), Failure> {
+    match std::fs::metadata(dir.join(raft::identity::IDENTITY_FILE)).map(|found| found.uid()) {
+        Ok(owner) if owner != 0 && rustix::process::geteuid().is_root() => Err(Failure::NotDone(format!(
+            "the files in {} belong to user {owner}, who could not use the new ones; run this as that user (sudo -u \
+             '#{owner}')",
+            dir.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn text(plan: &Plan) -> String {
+    let role = |member| match &plan.configuration {
+        configuration if configuration.is_voter(member) => "voter",
+        configuration if configuration.contains(member) => "learner",
+        _ => "none",
+    };
+    let row = |SurvivorReport { member, path, last, .. }: &SurvivorReport| {
+        let last =
+            last.map_or("unreadable".to_owned(), |last| format!("{} (term {})", last.index, last.term));
+        vec![member.0.to_string(), role(*member).to_owned(), last, path.display().to_string()]
+    };
+    let head = ["member", "role", "last entry", "directory"].map(str::to_owned).to_vec();
+    let survivors: Vec<_> = [head].into_iter().chain(plan.survivors.iter().map(row)).collect();
+    let findings: Vec<_> =
+        describe(plan).into_iter().map(|(topic, text)| vec![topic.to_owned(), text]).collect();
+    format!("{}\n{}", aligned(&survivors), aligned(&findings))
+}
+
+fn list(ids: impl IntoIterator<Item = NodeId>) -> String {
+    ids.into_iter().map(|id| id.0.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// The voters whose directories are not among the survivors.
+fn absent_voters(plan: &Plan) -> Vec<NodeId> {
+    let is_absent = |id: &NodeId| plan.survivors.iter().all(|survivor| survivor.member != *id);
+    plan.configuration
+        .members()
+        .into_iter()
+        .filter(|id| plan.configuration.is_voter(*id) && is_absent(id))
+        .collect()
+}
+
+/// The plan, as topics and sentences.
+pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
+    let (safe, last, absent) = (plan.safe.revision, plan.last.revision, absent_voters(plan));
+    let mut lines = vec![("cluster", ClusterId(plan.cluster).to_string())];
+    lines.extend((!absent.is_empty()).then(|| ("absent", format!("voters {}", list(absent)))));
+    lines.push((
+        "kept",
+        format!("the log of member {} up to entry {}: revision {last}", plan.chosen.0, plan.last.entry.index),
+    ));
+    if plan.is_complete {
+        lines.push((
+            "safe",
+            "every acknowledged write, because no majority could commit without a survivor".to_owned(),
+        ));
+    } else {
+        lines.push(("safe", format!("everything up to revision {safe}")));
+        if safe < last {
+            let first = safe + 1;
+            lines.push((
+                "unconfirmed",
+                format!("revisions {first} to {last} are kept, but are not known to be committed"),
+            ));
+        }
+        lines.push(("may be lost", format!("writes after revision {safe} that reached none of these logs")));
+    }
+    lines.extend(
+        plan.destroyed.map(|entry| ("lost", format!("entries up to {} were in damaged files", entry.index))),
+    );
+    for SurvivorReport { member, dropped, damage, .. } in &plan.survivors {
+        let text = format!("{dropped} entries of member {} that do not continue the kept log", member.0);
+        lines.extend((*dropped > 0).then_some(("dropped", text)));
+        lines.extend(damage.iter().map(|damage| ("damaged", damage.clone())));
+    }
+    let (member, revision) = (plan.chosen.0, plan.new_revision());
+    lines.push(("afterwards", format!("member {member} alone is a new cluster at revision {revision}; old members stop when they reach it")));
+    lines
+}
+
+fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
+    let point = |point: Point| json!({"index": point.entry.index.0, "term": point.entry.term.0, "revision": point.revision});
+    let survivor = |survivor: &SurvivorReport| {
+        json!({
+            "member": json_id(survivor.member.0),
+            "data_dir": survivor.path.display().to_string(),
+            "last": survivor.last.map(|last| json!({"index": last.index.0, "term": last.term.0})),
+            "dropped": survivor.dropped,
+            "damage": survivor.damage,
+        })
+    };
+    json!({
+        "cluster": ClusterId(plan.cluster).to_string(),
+        "survivors": plan.survivors.iter().map(survivor).collect::<Value>(),
+        "absent": absent_voters(plan).into_iter().map(|id| json_id(id.0)).collect::<Value>(),
+        "chosen": json_id(plan.chosen.0),
+        "safe": point(plan.safe),
+        "kept": point(plan.last),
+        "complete": plan.is_complete,
+        "lost_up_to_index": plan.destroyed.map(|entry| entry.index.0),
+        "new_revision": plan.new_revision(),
+        "applied": new_cluster.is_some(),
+        "new_cluster": new_cluster.map(|cluster| cluster.to_string()),
+    })
+}

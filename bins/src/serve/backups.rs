@@ -1,0 +1,225 @@
+//! Saves backups on a schedule.
+//!
+//! The directory is the only state. A backup is due when the newest one of this cluster there is older than the interval, and
+//! whoever holds the directory's lock saves it. So a restart does not shift the schedule, and members that share a directory
+//! save one backup per interval together, whichever of them run.
+//!
+//! Only files that a schedule of this cluster has written are counted and removed. A cluster that starts empty after a
+//! disaster must not push out the backups of the lost one.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use kv::command::{Response, Revision};
+use raft::blocking::{Blocking, RealBlocking, Worker, run_on};
+use raft::clock::{self, RealClock};
+use raft::disk::{Disk, RealDisk, SharedDisk};
+use raft::identity::ClusterId;
+use raft::node::RaftHandle;
+use raft::snapshot::{SnapshotFile, open_backup};
+
+use crate::commands::snapshot::part::{PART_SUFFIX, Part, at};
+use crate::config::{BackupSchedule, NodeConfig};
+use crate::failure::Failure;
+
+/// The pause after a failure doubles between these. The directory is read at least as often, for the metric.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// A backup from further in the future was saved with a wrong clock, and must not delay the next one.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+/// The scheduled backups of one member.
+pub(super) struct Backups {
+    schedule: BackupSchedule,
+    /// When the newest backup was saved, or this process started if there is none, in ms since the Unix epoch.
+    newest_ms: Arc<AtomicI64>,
+    count_failure: Box<dyn Fn() + Send + Sync>,
+    worker: Arc<dyn Worker>,
+}
+
+fn failed(error: impl ToString) -> Failure {
+    Failure::NotDone(error.to_string())
+}
+
+fn age(saved_at: Timestamp) -> Duration {
+    Timestamp::now().duration_since(saved_at).try_into().unwrap_or_default()
+}
+
+impl Backups {
+    /// Checks that the directory can be used, and adds the metrics.
+    pub(super) fn new(config: &NodeConfig, metrics: &etcd::Metrics) -> Result<Option<Self>, Failure> {
+        let Some(schedule) = config.backups.clone() else { return Ok(None) };
+        let dir = &schedule.dir;
+        let unusable = |why: &str| failed(format!("cannot save backups into {}: {why}", dir.display()));
+        std::fs::create_dir_all(dir).map_err(|error| unusable(&error.to_string()))?;
+        if dir.canonicalize().ok() == config.data_dir.canonicalize().ok() {
+            return Err(unusable("it is the data directory; choose one on another disk"));
+        }
+        if let Some(error) =
+            RealDisk.lock_dir(dir).err().filter(|error| error.kind() != ErrorKind::WouldBlock)
+        {
+            return Err(unusable(&error.to_string()));
+        }
+        let newest_ms = Arc::new(AtomicI64::new(Timestamp::now().as_millisecond()));
+        let shown = Arc::clone(&newest_ms);
+        let help = "The age of the newest backup of this cluster in the backup directory, or the time since the start.";
+        metrics.add_gauge("raftkv_backup_age_seconds", help, move || {
+            (Timestamp::now().as_millisecond() - shown.load(Ordering::Relaxed)).max(0) as f64 / 1000.0
+        });
+        let help = "The number of scheduled backups that have failed.";
+        let count_failure = Box::new(metrics.add_counter("raftkv_backup_failures_total", help));
+        Ok(Some(Self { schedule, newest_ms, count_failure, worker: RealBlocking.worker("backups") }))
+    }
+
+    /// Runs as long as the process.
+    pub(super) async fn run(self, raft: RaftHandle<Response>) {
+        let Some(cluster) = raft.cluster() else { return };
+        let (folder, mut pause) = (Folder { dir: self.schedule.dir.clone(), cluster }, PAUSE_MIN);
+        loop {
+            let wait = match self.save_if_due(&raft, &folder).await {
+                Ok(wait) => {
+                    pause = PAUSE_MIN;
+                    wait
+                }
+                Err(error) => {
+                    tracing::error!(%error, "a scheduled backup has failed");
+                    (self.count_failure)();
+                    pause = (2 * pause).min(self.schedule.interval).min(PAUSE_MAX);
+                    pause
+                }
+            };
+            clock::sleep(&RealClock, wait.min(PAUSE_MAX)).await;
+        }
+    }
+
+    /// Returns when to look again.
+    async fn save_if_due(&self, raft: &RaftHandle<Response>, folder: &Folder) -> Result<Duration, Failure> {
+        let wait = self.until_due(folder).await?;
+        if !wait.is_zero() {
+            return Ok(wait);
+        }
+        // Without a leader, nobody knows what the backup must contain.
+        if raft.leadership().borrow().leader.is_none() {
+            return Ok(PAUSE_MIN);
+        }
+        let Some(_lock) = self.on_worker(folder, Folder::lock).await? else { return Ok(PAUSE_MIN) };
+        // Another member may have just saved one.
+        if self.until_due(folder).await?.is_zero() {
+            let (saved_at, keep) = (Timestamp::now(), self.schedule.keep);
+            let (file, raft) = (raft.snapshot().await.map_err(failed)?, raft.clone());
+            let save = move |folder: &Folder| {
+                let (path, revision) = folder.save(&raft, &file, saved_at)?;
+                tracing::info!(file = %path.display(), revision, "saved a backup");
+                folder.remove_oldest(keep, &path)
+            };
+            self.on_worker(folder, save).await?;
+        }
+        self.until_due(folder).await.map(|wait| wait.max(PAUSE_MIN))
+    }
+
+    /// Also updates the metric.
+    async fn until_due(&self, folder: &Folder) -> Result<Duration, Failure> {
+        let (saved, latest) =
+            (self.on_worker(folder, Folder::list).await?, Timestamp::now() + CLOCK_SKEW_MAX);
+        let Some((newest, _)) = saved.into_iter().rfind(|(saved_at, _)| *saved_at <= latest) else {
+            return Ok(Duration::ZERO);
+        };
+        self.newest_ms.store(newest.as_millisecond(), Ordering::Relaxed);
+        Ok(self.schedule.interval.saturating_sub(age(newest)))
+    }
+
+    async fn on_worker<T: Send + 'static>(
+        &self,
+        folder: &Folder,
+        job: impl FnOnce(&Folder) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let folder = folder.clone();
+        run_on(&*self.worker, move || job(&folder)).await.ok_or_else(|| failed("its thread has ended"))?
+    }
+}
+
+/// The backups of one cluster in a directory. All methods block.
+#[derive(Clone)]
+struct Folder {
+    dir: PathBuf,
+    cluster: u128,
+}
+
+impl Folder {
+    fn name_end(&self) -> String {
+        format!("-{}.snap", ClusterId(self.cluster))
+    }
+
+    fn path(&self, saved_at: Timestamp) -> PathBuf {
+        self.dir.join(format!("raftkv-{}{}", saved_at.strftime("%Y%m%dT%H%M%SZ"), self.name_end()))
+    }
+
+    /// Creates the directory again if somebody has removed it.
+    fn names(&self) -> Result<Vec<String>, Failure> {
+        std::fs::create_dir_all(&self.dir).and_then(|()| RealDisk.list(&self.dir)).map_err(at(&self.dir))
+    }
+
+    /// The backups and their times, oldest first. One that was renamed, or whose header is damaged, does not count.
+    fn list(&self) -> Result<Vec<(Timestamp, PathBuf)>, Failure> {
+        let (disk, end) = (Arc::new(RealDisk) as SharedDisk, self.name_end());
+        let backup = |name: String| {
+            let path = self.dir.join(name);
+            let saved_at_ms = open_backup(&disk, &path).ok()?.0.saved_at_ms()?;
+            let saved_at = Timestamp::from_millisecond(saved_at_ms.try_into().ok()?).ok()?;
+            (path == self.path(saved_at)).then_some((saved_at, path))
+        };
+        Ok(self.names()?.into_iter().filter(|name| name.ends_with(&end)).filter_map(backup).collect())
+    }
+
+    /// Returns `None` if another member has the lock. Removes what a killed one has left.
+    fn lock(&self) -> Result<Option<raft::disk::DirLock>, Failure> {
+        let lock = match RealDisk.lock_dir(&self.dir) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
+            lock => lock.map_err(at(&self.dir))?,
+        };
+        for name in
+            self.names()?.iter().filter(|name| name.contains(&self.name_end()) && name.ends_with(PART_SUFFIX))
+        {
+            let path = self.dir.join(name);
+            std::fs::remove_file(&path).map_err(at(&path))?;
+        }
+        Ok(Some(lock))
+    }
+
+    fn save(
+        &self,
+        raft: &RaftHandle<Response>,
+        file: &SnapshotFile,
+        saved_at: Timestamp,
+    ) -> Result<(PathBuf, Revision), Failure> {
+        let path = self.path(saved_at);
+        let (mut part, mut frames) =
+            (Part::create(&path, saved_at)?, raft.snapshot_frames(file).map_err(failed)?);
+        while let Some(frame) = frames.next_chunk().map_err(failed)? {
+            part.write(&frame)?;
+        }
+        let revision = verify(&part.path)?;
+        part.finish()?;
+        Ok((path, revision))
+    }
+
+    /// Keeps `new` in any case, even if the clock has gone back.
+    fn remove_oldest(&self, keep: usize, new: &Path) -> Result<(), Failure> {
+        let others = self.list()?.into_iter().rev().filter(|(_, path)| path != new);
+        others.skip(keep - 1).try_for_each(|(_, path)| std::fs::remove_file(&path).map_err(at(&path)))
+    }
+}
+
+/// Reads every version back from the file. Unlike `snapshot status`, it needs no memory for an index.
+fn verify(path: &Path) -> Result<Revision, Failure> {
+    let in_file = |error| failed(format!("{}: {error}", path.display()));
+    let (_, reader) = open_backup(&(Arc::new(RealDisk) as SharedDisk), path).map_err(failed)?;
+    let (state, mut versions) = kv::backup::read(reader).map_err(in_file)?;
+    versions.try_for_each(|version| version.map(drop)).map_err(in_file)?;
+    Ok(state.revision)
+}

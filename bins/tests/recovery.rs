@@ -1,0 +1,246 @@
+//! Follows the procedures for a lost majority in docs/operations.md.
+
+mod common;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use common::single::{Single, http};
+use common::{Cluster, RAFTKV, client, code, eventually, raftkv, run, stderr, stdout};
+use kv::backup::REVISION_BUMP;
+use kv::client::Writer;
+use serde_json::Value;
+
+const KEYS: u64 = 20;
+
+/// A cluster in which every member has `KEYS` keys.
+fn filled() -> Cluster {
+    let cluster = Cluster::started();
+    put(&cluster, 0..KEYS);
+    for id in 1..=3 {
+        run(eventually("every member has the keys", || async {
+            cluster.node_status(id).is_some_and(|status| status["revision"] == KEYS + 1)
+        }));
+    }
+    cluster
+}
+
+fn put(cluster: &Cluster, keys: std::ops::Range<u64>) {
+    let client = cluster.client(1);
+    for n in keys {
+        run(client.put(format!("key{n}"), "value")).unwrap();
+    }
+}
+
+fn kill_all(cluster: &mut Cluster) {
+    (1..=3).for_each(|id| cluster.kill(id));
+}
+
+fn recover(cluster: &Cluster, ids: &[usize], flags: &[&str]) -> std::process::Output {
+    let dirs: Vec<String> = ids.iter().map(|id| cluster.data_dir(*id).display().to_string()).collect();
+    let dirs: Vec<&str> = dirs.iter().map(String::as_str).collect();
+    raftkv(&[&["recover"], &dirs[..], flags].concat(), "")
+}
+
+fn plan(cluster: &Cluster, ids: &[usize], flags: &[&str]) -> Value {
+    let output = recover(cluster, ids, &[flags, &["--json"]].concat());
+    assert_eq!(code(&output), 0, "{}{}", stdout(&output), stderr(&output));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// The content of every file below `dir`.
+fn files(dir: &Path) -> BTreeMap<PathBuf, u32> {
+    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let below = |path: PathBuf| match path.is_dir() {
+        true => files(&path),
+        false => [(path.clone(), crc32c::crc32c(&std::fs::read(path).unwrap()))].into(),
+    };
+    paths.flat_map(below).collect()
+}
+
+/// Waits until member `id` serves all of these keys.
+fn expect_keys(cluster: &Cluster, id: usize, keys: u64) {
+    run(async {
+        let client = client(&cluster.endpoints[id - 1..id], 2);
+        eventually("the member serves", || async { client.get("x").await.is_ok() }).await;
+        for n in 0..keys {
+            assert!(client.get(format!("key{n}")).await.unwrap().is_some(), "key{n}\n{}", cluster.logs());
+        }
+    });
+}
+
+fn exit_code(cluster: &mut Cluster, id: usize) -> i32 {
+    run(eventually("the node exits", || std::future::ready(cluster.ended(id).is_some())));
+    cluster.ended(id).unwrap()
+}
+
+/// Adds node `id` as a new member, with an empty directory.
+fn add_again(cluster: &mut Cluster, id: usize) {
+    std::fs::remove_dir_all(cluster.data_dir(id)).unwrap();
+    let config = std::fs::read_to_string(cluster.config(id)).unwrap();
+    let peer = config.lines().filter_map(|line| line.strip_prefix("peer = ")).nth(id - 1).unwrap();
+    let named = format!("{id}={},{}", peer.trim_matches('"'), cluster.endpoints[id - 1]);
+    std::fs::write(cluster.config(id), format!("join = true\n{config}")).unwrap();
+    cluster.start_spare(id, &named);
+    let added = cluster.raftkv(&["member", "add", &named]);
+    assert_eq!(code(&added), 0, "{}\n{}", stderr(&added), cluster.logs());
+}
+
+fn start_forced(cluster: &mut Cluster, id: usize) {
+    let mut command = Command::new(RAFTKV);
+    command.env("ETCD_FORCE_NEW_CLUSTER", "true");
+    cluster.start_with(id, command);
+}
+
+#[test]
+fn one_survivor_becomes_a_cluster_of_three_again() {
+    let mut cluster = filled();
+    kill_all(&mut cluster);
+    let before = files(&cluster.data_dir(2));
+    let shown = stdout(&recover(&cluster, &[2], &[]));
+    for expected in ["voters 1, 3", "revision 21", "may be lost", "Nothing was changed"] {
+        assert!(shown.contains(expected), "{shown}");
+    }
+    assert_eq!(files(&cluster.data_dir(2)), before, "the plan changes no file");
+
+    let applied = plan(&cluster, &[2], &["--apply"]);
+    assert_eq!((&applied["chosen"], &applied["complete"]), (&2.into(), &false.into()), "{applied}");
+    assert!(stderr(&recover(&cluster, &[2], &["--apply"])).contains("is recovered already"));
+    cluster.start(2);
+    expect_keys(&cluster, 2, KEYS);
+    let watch = cluster.raftkv(&["watch", "key", "--prefix", "--from-revision", "22"]);
+    assert!(code(&watch) != 0 && stderr(&watch).contains("compacted"), "{}", stderr(&watch));
+
+    // Together, they are a majority of the old cluster.
+    [1, 3].into_iter().for_each(|id| cluster.start(id));
+    for id in [1, 3] {
+        assert_eq!(exit_code(&mut cluster, id), 0, "{}", cluster.logs());
+        assert!(cluster.log(id).contains("was removed"), "{}", cluster.log(id));
+    }
+    [1, 3].into_iter().for_each(|id| add_again(&mut cluster, id));
+    cluster.kill(2);
+    assert_eq!(run(cluster.client(3).put("new", "1")).unwrap(), KEYS + 2 + REVISION_BUMP);
+    assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 3);
+}
+
+#[test]
+fn the_survivor_that_has_most_is_chosen_and_damaged_files_are_named() {
+    let mut cluster = filled();
+    cluster.stop(1);
+    put(&cluster, KEYS..2 * KEYS);
+    cluster.take_snapshot(3);
+    cluster.stop(3);
+    assert!(stderr(&recover(&cluster, &[1, 2], &[])).contains("is in use by a node"));
+    cluster.kill(2);
+    let snapshot = files(&cluster.data_dir(3).join("snapshots")).into_keys().next().unwrap();
+    let mut bytes = std::fs::read(&snapshot).unwrap();
+    *bytes.iter_mut().rev().nth(100).unwrap() ^= 1;
+    std::fs::write(&snapshot, bytes).unwrap();
+
+    let applied = plan(&cluster, &[1, 3], &["--apply"]);
+    assert_eq!((&applied["chosen"], &applied["complete"]), (&3.into(), &true.into()), "{applied}");
+    assert_eq!(applied["kept"]["revision"], 2 * KEYS + 1, "{applied}");
+    cluster.start(3);
+    expect_keys(&cluster, 3, 2 * KEYS);
+    cluster.stop(3);
+    for (ids, expected) in
+        [(&[1, 3][..], "give only members of one cluster"), (&[1, 1], "give each member once")]
+    {
+        let refused = recover(&cluster, ids, &["--apply"]);
+        assert!(code(&refused) == 2 && stderr(&refused).contains(expected), "{}", stderr(&refused));
+    }
+
+    // Its log now starts after its snapshot, which is damaged, so only its store has the keys.
+    let snapshot = files(&cluster.data_dir(3).join("snapshots")).into_keys().next().unwrap();
+    std::fs::write(&snapshot, "no snapshot").unwrap();
+    let from_store = plan(&cluster, &[3], &[]);
+    assert_eq!(from_store["kept"]["revision"], applied["new_revision"], "{from_store}");
+    assert!(from_store["survivors"][0]["damage"][0].as_str().unwrap().contains(".snap is damaged"));
+    std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
+    let refused = recover(&cluster, &[3], &["--apply"]);
+    assert!(code(&refused) == 2 && stderr(&refused).contains("restore a backup"), "{}", stderr(&refused));
+}
+
+#[test]
+fn a_directory_without_a_member_is_refused_and_stays_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    for (path, expected) in
+        [(dir.path().to_owned(), "holds no data"), (dir.path().join("absent"), "check the path")]
+    {
+        let refused = raftkv(&["recover", "--apply", path.to_str().unwrap()], "");
+        assert!(code(&refused) == 2 && stderr(&refused).contains(expected), "{}", stderr(&refused));
+    }
+    let mut cluster = Cluster::configured();
+    start_forced(&mut cluster, 1);
+    assert_eq!(exit_code(&mut cluster, 1), 2);
+    assert!(cluster.log(1).contains("holds no data"), "{}", cluster.log(1));
+    assert!(files(dir.path()).is_empty() && !cluster.data_dir(1).exists());
+}
+
+#[test]
+fn force_new_cluster_acts_once_and_only_without_a_majority() {
+    let mut cluster = filled();
+    cluster.kill(1);
+    start_forced(&mut cluster, 1);
+    assert_eq!(exit_code(&mut cluster, 1), 2);
+    assert!(cluster.log(1).contains("are a majority"), "{}", cluster.log(1));
+
+    kill_all(&mut cluster);
+    start_forced(&mut cluster, 1);
+    expect_keys(&cluster, 1, KEYS);
+    start_forced(&mut cluster, 2);
+    assert_eq!(exit_code(&mut cluster, 2), 2);
+    assert!(cluster.log(2).contains("has recovered this cluster already"), "{}", cluster.log(2));
+
+    add_again(&mut cluster, 2);
+    kill_all(&mut cluster);
+    start_forced(&mut cluster, 1);
+    cluster.start(2);
+    assert_eq!(run(cluster.client(3).put("new", "1")).unwrap(), KEYS + 2 + REVISION_BUMP);
+    assert!(cluster.log(1).contains("--force-new-cluster is ignored"), "{}", cluster.log(1));
+
+    // After a start without the flag, it acts again.
+    cluster.kill(1);
+    cluster.start(1);
+    run(cluster.client(4).put("new", "2")).unwrap();
+    kill_all(&mut cluster);
+    start_forced(&mut cluster, 1);
+    assert_eq!(run(cluster.client(5).put("new", "3")).unwrap(), KEYS + 4 + 2 * REVISION_BUMP);
+}
+
+#[test]
+fn users_need_no_login_for_a_recovery_and_are_kept() {
+    let mut node = Single::started(&[]);
+    for (path, body) in [
+        ("kv/put", r#"{"key": "aw==", "value": "dg=="}"#),
+        ("auth/user/add", r#"{"name": "root", "password": "secret"}"#),
+        ("auth/user/grant", r#"{"user": "root", "role": "root"}"#),
+        ("auth/enable", "{}"),
+    ] {
+        assert_eq!(node.post(path, "", body).status, 200, "{path}");
+    }
+    node.start(&["--force-new-cluster"]);
+    let get = |login: &[&str]| {
+        raftkv(&[&["get", "k", "--timeout", "60", "--endpoints", &node.client], login].concat(), "")
+    };
+    assert_eq!((code(&get(&[])), stdout(&get(&["--user", "root:secret"])).as_str()), (2, "v\n"));
+    assert!(node.log().contains("only one of a new cluster"), "{}", node.log());
+}
+
+#[test]
+fn a_survivor_saves_no_backup_that_lacks_writes_in_its_log() {
+    let mut cluster = filled();
+    kill_all(&mut cluster);
+    cluster.start(1);
+    let saved = std::cell::RefCell::new(String::new());
+    run(eventually("the survivor decides", || async {
+        let body = http(&cluster.endpoints[0], "POST /v3/maintenance/snapshot", "", "{}").body;
+        let is_decided = body.contains("blob") || body.contains("raftkv recover");
+        saved.replace(body);
+        is_decided
+    }));
+    // On a slow machine, the keys have reached its store before it was killed.
+    let has_keys = cluster.node_status(1).unwrap()["revision"] == KEYS + 1;
+    assert_eq!(saved.borrow().contains("blob"), has_keys, "{}", cluster.log(1));
+}
