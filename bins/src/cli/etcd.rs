@@ -7,6 +7,7 @@ mod auth;
 mod file;
 mod http;
 mod inert;
+pub(super) mod restored;
 mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +53,9 @@ pub(crate) struct EtcdArgs {
     /// `existing` joins a cluster, after `etcdctl member add`
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,
+    /// After a majority is lost: make this member the only one of a new cluster, as `raftkv recover --apply` does
+    #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub(crate) force_new_cluster: Option<bool>,
     /// Where other members reach this one [default: http://localhost:2380]
     #[arg(long, value_name = "URL")]
     initial_advertise_peer_urls: Option<String>,
@@ -127,7 +131,10 @@ fn log_level(text: &str) -> Result<String, String> {
 
 /// Options that etcd's server does not have. So variables such as `ETCD_ENDPOINTS` and `ETCD_ID` are meant for other
 /// programs.
-const OTHER_FLAGS: [&str; 16] = [
+const OTHER_FLAGS: [&str; 19] = [
+    "backup-dir",
+    "backup-interval",
+    "backup-keep",
     "cacert",
     "cert",
     "client-listen",
@@ -512,7 +519,7 @@ mod tests {
     fn some_flags_can_only_be_turned_off() {
         serve("--force-new-cluster=false --proxy off --cors=* --host-whitelist * --discovery-srv=");
         for (line, expected) in
-            [("--force-new-cluster", "raftkv snapshot restore"), ("--proxy=on", "there is no proxy")]
+            [("--discovery-srv=example.org", "there is no discovery"), ("--proxy=on", "there is no proxy")]
         {
             let error = Cli::try_parse_from(["raftkv", "serve", line]).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");

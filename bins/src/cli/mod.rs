@@ -22,18 +22,22 @@ use crate::commands::manual::ManualArgs;
 use crate::commands::upgrade::{UpgradeArgs, VERSION};
 use crate::config::units;
 use crate::config::{
-    ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text, split_url,
+    BackupArgs, ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text,
+    split_url,
 };
 
 use etcd::EtcdArgs;
 pub(crate) use etcd::as_for_etcd;
+pub(crate) use etcd::restored::{RestoredMembers, is_restored};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 pub(crate) use member::{
     AddArgs, ChangeArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
     MemberCommand, MemberIdArgs, PromoteArgs, ReplaceArgs, UpdateArgs,
 };
 
-pub(crate) use snapshot::{RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs};
+pub(crate) use snapshot::{
+    RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
+};
 pub(crate) use watch::WatchArgs;
 
 const TXN_HELP: &str = r#"Example, which creates the key "lock" unless it exists:
@@ -230,6 +234,8 @@ pub(crate) enum Command {
     Wal(WalArgs),
     /// Save, verify and restore backups
     Snapshot(SnapshotArgs),
+    /// Make a new cluster from the data directories that are left after a majority was lost
+    Recover(RecoverArgs),
     /// Measure throughput and latency
     Bench(BenchArgs),
     /// Write man pages and shell completions
@@ -246,6 +252,7 @@ impl Command {
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
             Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
+            Self::Recover(_) => false,
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
             Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
             _ => true,
@@ -298,12 +305,14 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     pub(crate) version: bool,
     #[command(flatten)]
+    pub(crate) backups: BackupArgs,
+    #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
 }
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the format of the log.
+    /// `--config`, `--stop-with-stdin` and `--backup-…`, which etcd does not have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
         log_format: Option<LogFormat>,
@@ -322,7 +331,12 @@ impl ServeArgs {
             return Err(wrong("it does not configure a server"));
         };
         (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
-        let args = Self { config: self.config, stop_with_stdin: self.stop_with_stdin, ..*args };
+        let args = Self {
+            config: self.config,
+            stop_with_stdin: self.stop_with_stdin,
+            backups: self.backups,
+            ..*args
+        };
         Ok((args, cli.global.log_format))
     }
 
@@ -337,6 +351,15 @@ impl ServeArgs {
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         let default = || self.names_members().then(|| self.etcd.default_data_dir());
         self.data_dir.clone().or_else(default)
+    }
+
+    /// Lets a restore into the data directory decide on the members, if etcd's options name them.
+    pub(crate) fn after_restore(mut self) -> Result<Self, ConfigError> {
+        if let Some(dir) = self.data_dir().filter(|_| self.names_members()) {
+            self.etcd.follow_restore(&dir)?;
+            self.data_dir = Some(dir);
+        }
+        Ok(self)
     }
 
     /// The configuration from the file and the flags. `member` is this node if it is in a cluster already.
@@ -363,6 +386,7 @@ impl ServeArgs {
             client_listen: self.client_listen.clone(),
             members: self.members.clone(),
             join: self.join,
+            backups: self.backups.clone(),
             log_format,
             ..Overrides::default()
         };

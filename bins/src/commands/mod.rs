@@ -8,6 +8,7 @@ pub(crate) mod local;
 pub(crate) mod login;
 pub(crate) mod manual;
 pub(crate) mod member;
+pub(crate) mod recover;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod upgrade;

@@ -3,6 +3,7 @@
 //! An unknown key is an error, which names the line and the known keys.
 
 mod addresses;
+mod backups;
 mod check;
 mod disk;
 mod limits;
@@ -24,6 +25,7 @@ use serde::Deserialize;
 use crate::config::units::in_file;
 use crate::tls::TlsFiles;
 pub(crate) use addresses::{Addresses, MemberFlag, Scheme, check_address, listen_addresses, split_url};
+pub(crate) use backups::{BackupArgs, BackupSchedule};
 use check::check_members;
 pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
@@ -58,6 +60,14 @@ struct File {
     /// Whether it waits to be added to a running cluster. Otherwise it forms one with `members`.
     #[serde(default, deserialize_with = "in_file::boolean")]
     join: bool,
+    /// Where it saves backups. Members may share one directory. By default it saves none.
+    backup_dir: Option<PathBuf>,
+    /// The time between two backups, with a unit. By default `1h`.
+    #[serde(default, deserialize_with = "backups::interval_in_file")]
+    backup_interval: Option<Duration>,
+    /// How many backups of this cluster it keeps there. By default 24.
+    #[serde(default, deserialize_with = "backups::keep_in_file")]
+    backup_keep: Option<usize>,
     /// The members, including this one.
     #[serde(default)]
     members: Vec<MemberEntry>,
@@ -154,6 +164,7 @@ pub(crate) struct Overrides {
     pub(crate) txn_operations: Option<usize>,
     pub(crate) snapshot_entries: Option<u64>,
     pub(crate) keep: Option<AutoCompaction>,
+    pub(crate) backups: BackupArgs,
     pub(crate) tls: Tls,
 }
 
@@ -205,6 +216,7 @@ pub(crate) struct NodeConfig {
     pub(crate) timeouts: Timeouts,
     pub(crate) limits: Limits,
     pub(crate) disk: DiskLimits,
+    pub(crate) backups: Option<BackupSchedule>,
     pub(crate) store: StoreChoice,
     pub(crate) tls: Tls,
     pub(crate) log_format: LogFormat,
@@ -239,6 +251,8 @@ impl NodeConfig {
         };
         let data_dir = flags.data_dir.or(file.data_dir).unwrap_or_else(|| format!("/var/raftkv/{id}").into());
         let disk = DiskLimits::new(&limits, file_system_bytes(&data_dir));
+        let File { backup_dir, backup_interval, backup_keep, .. } = file;
+        let backups = flags.backups.schedule(BackupArgs { backup_dir, backup_interval, backup_keep });
         let mut config = Self {
             id: NodeId(id),
             name: flags.name,
@@ -253,6 +267,7 @@ impl NodeConfig {
             timeouts,
             limits,
             disk,
+            backups: backups.map_err(ConfigError::Value)?,
             store: file.store,
             tls: Tls {
                 clients: flags.tls.clients.or(file.tls.clients),

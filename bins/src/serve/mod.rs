@@ -1,8 +1,10 @@
 //! `raftkv serve`: runs one node.
 
 pub(crate) mod allocator;
+mod backups;
 pub(crate) mod member_id;
 mod observer;
+mod recovery;
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -42,7 +44,7 @@ fn seed() -> Result<u64, Failure> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-fn setup(config: &NodeConfig, seed: u64, nets: &Nets) -> NodeSetup {
+fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) -> NodeSetup {
     let (limits, disk) = (&config.limits, &config.disk);
     let core = core::Config {
         id: config.id,
@@ -92,7 +94,6 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets) -> NodeSetup {
         dead_bytes_min: 2 * disk.checkpoint_bytes,
         ..KvOptions::new(store, StoreKind::Sled(sled))
     };
-    let metrics = etcd::Metrics::default();
     raft.observer = Some(Arc::new(Measurements::new(metrics.clone())));
     NodeSetup { raft, kv, server: server(config, nets, metrics) }
 }
@@ -259,6 +260,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
     }
     let (args, log_format) = args.with_config_file(global.log_format)?;
+    let args = args.after_restore()?;
     let member = args.data_dir().map(|dir| member_id::of(&dir)).transpose()?.flatten();
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
@@ -269,12 +271,16 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     }
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
     let nets = Nets::new(&config)?;
+    let metrics = etcd::Metrics::default();
+    let backups = backups::Backups::new(&config, &metrics)?;
+    let is_forced = args.etcd.force_new_cluster == Some(true);
+    let prepared = Box::pin(recovery::prepare(config, is_forced, &nets.peers, seed()?));
     let config = tokio::select! {
         biased;
         () = stop.wait() => return Ok(ExitCode::SUCCESS),
-        config = member_id::settle(config, &nets.peers) => config,
+        config = async { Ok::<_, Failure>(member_id::settle(prepared.await?, &nets.peers).await) } => config?,
     };
-    let setup = setup(&config, seed()?, &nets);
+    let setup = setup(&config, seed()?, &nets, metrics);
     let environment = Environment { net: nets.peers, ..Environment::real() };
     tracing::info!(
         id = config.id.0,
@@ -294,6 +300,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         node = Node::start(setup, environment) => node.map_err(|e| Failure::NotDone(e.to_string()))?,
     };
     tracing::info!(id = config.id.0, "running");
+    if let Some(backups) = backups {
+        tokio::spawn(backups.run(node.raft().clone()));
+    }
     if let Err(error) = notify_ready() {
         tracing::warn!(%error, "cannot tell systemd that this node is running");
     }
@@ -305,7 +314,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
             node.shutdown().await
         }
     };
-    match &*reason {
+    exit_code(&reason)
+}
+
+fn exit_code(reason: &StopReason) -> Result<ExitCode, Failure> {
+    match reason {
         StopReason::Shutdown => {
             tracing::info!("shut down");
             Ok(ExitCode::SUCCESS)

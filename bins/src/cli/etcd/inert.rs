@@ -147,10 +147,6 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
 
 /// Flags that are accepted only when they are turned off, and what to do instead.
 const ONLY_OFF: &[(&str, &[&str])] = &[
-    (
-        "it is not supported; start a new cluster from a backup, with `raftkv snapshot restore`",
-        &["force-new-cluster"],
-    ),
     ("there is no proxy", &["proxy"]),
     (
         "there is no discovery; list the members with --initial-cluster",

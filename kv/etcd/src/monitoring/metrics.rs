@@ -20,7 +20,7 @@ use prometheus::process_collector::ProcessCollector;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use prometheus::{
     Encoder, Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntCounterVec, Opts,
-    Registry, TextEncoder, exponential_buckets,
+    PullingGauge, Registry, TextEncoder, exponential_buckets,
 };
 use prost_reflect::DescriptorPool;
 use raft::core::NodeId;
@@ -200,6 +200,27 @@ impl Metrics {
             log_writes,
             peers,
         })
+    }
+
+    /// Adds a gauge that is read whenever the metrics are asked for.
+    ///
+    /// # Panics
+    /// If the name is invalid or taken.
+    pub fn add_gauge(&self, name: &str, help: &str, read: impl Fn() -> f64 + Send + Sync + 'static) {
+        let added =
+            PullingGauge::new(name, help, Box::new(read)).and_then(|it| self.registry.register(Box::new(it)));
+        added.unwrap_or_else(|error| panic!("cannot add the metric {name}: {error}"));
+    }
+
+    /// Adds a counter, and returns the function that increments it.
+    ///
+    /// # Panics
+    /// If the name is invalid or taken.
+    pub fn add_counter(&self, name: &str, help: &str) -> impl Fn() + Send + Sync + use<> {
+        let added = IntCounter::new(name, help)
+            .and_then(|it| self.registry.register(Box::new(it.clone())).map(|()| it));
+        let counter = added.unwrap_or_else(|error| panic!("cannot add the metric {name}: {error}"));
+        move || counter.inc()
     }
 
     /// Records how long it took to write entries to the log and to sync them.
