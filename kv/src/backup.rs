@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use raft::core::{Configuration, LogId, SnapshotMeta};
 use raft::disk::{DirLock, LOCK_FILE, SharedDisk};
+use raft::identity::{self, IDENTITY_FILE};
 use raft::snapshot::{
     NO_CLUSTER, Origin, SnapshotDir, SnapshotError, SnapshotReader, open_backup, restore_dir, verify_backup,
 };
@@ -542,7 +543,13 @@ fn stage(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), B
         // An ancestor that this process may not open was not created by it, and needs no sync.
         let _ = disk.sync_dir(ancestor);
     }
-    lock(disk, data_dir)
+    let locked = lock(disk, data_dir)?;
+    // The restored member may have another id.
+    let unused = data_dir.join(IDENTITY_FILE);
+    if disk.exists(&unused).map_err(in_dir)? {
+        disk.remove_file(&unused).and_then(|()| disk.sync_dir(data_dir)).map_err(in_dir)?;
+    }
+    Ok(locked)
 }
 
 /// Locks a data directory that holds no data. A node that started there now would remove the unfinished state, and begin
@@ -552,8 +559,14 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
     let in_dir = |source| BackupError::Directory { path: path(), source };
     let check = || {
         let names = disk.list(data_dir).map_err(in_dir)?;
-        let is_free =
-            names.iter().all(|name| name == LOCK_FILE || name == LOST_AND_FOUND || dir.ends_with(name));
+        let is_free = names.iter().all(|name| match name.as_str() {
+            LOCK_FILE | LOST_AND_FOUND => true,
+            // A node that has only waited for a cluster has promised nothing.
+            IDENTITY_FILE => {
+                identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))
+            }
+            name => dir.ends_with(name),
+        });
         if is_free { Ok(()) } else { Err(BackupError::NotEmpty { path: path() }) }
     };
     // First, because the lock leaves a file.
@@ -610,6 +623,20 @@ mod tests {
         assert!(!restored(state(u64::MAX, 5), version(2, 2), 0));
         assert!(!restored(state(2, u64::MAX), version(2, 2), 0));
         assert!(!restored(state(2, 5), version(2, u64::MAX >> 1), 0));
+    }
+
+    #[test]
+    fn a_directory_counts_as_empty_until_its_node_is_in_a_cluster() {
+        for is_member in [false, true] {
+            let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk) as SharedDisk);
+            let mut waiting = identity::open(&RealDisk, dir.path(), raft::core::NodeId(1), 1).unwrap();
+            let record = identity::ClusterRecord { cluster: 7, members: BTreeMap::new(), origin: None };
+            waiting.cluster = is_member.then_some(record);
+            identity::store(&RealDisk, dir.path(), &waiting).unwrap();
+            let restored = restore_state(&disk, Path::new("backup"), state(1, 5), [], dir.path(), 0);
+            assert_eq!(matches!(restored, Err(BackupError::NotEmpty { .. })), is_member, "{restored:?}");
+            assert_eq!(dir.path().join(IDENTITY_FILE).exists(), is_member);
+        }
     }
 
     #[test]
