@@ -86,7 +86,7 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     /// A member says that this node was removed. The member knows that from a committed configuration of the same
-    /// cluster, so it is true even if this node's log does not contain it.
+    /// cluster, or its cluster has replaced this one. So it is true even if this node's log does not contain it.
     pub(super) fn on_told_removed(&mut self, by: NodeId) {
         if self.known_removed().is_none() && self.removal.told() {
             crate::sometimes!("membership/learns-of-its-removal");
@@ -108,7 +108,8 @@ impl<S: StateMachine> EventLoop<S> {
         }
         let known = self.known_removed();
         let is_removed = known.is_some() || self.removal.was_told();
-        if !is_removed || self.raft.role() == RoleName::Leader {
+        // A leader of a cluster that a recovery has replaced may never step down.
+        if !is_removed || (self.raft.role() == RoleName::Leader && !self.removal.was_told()) {
             return;
         }
         if self.removal.tick() {
