@@ -45,6 +45,10 @@ impl DurableStore for MemoryStore {
     fn cut_power(&self) {
         self.0.cut_power();
     }
+
+    fn copy(&self) -> Option<StoreKind> {
+        Some(StoreKind::Memory(self.0.durable_copy()))
+    }
 }
 
 /// The images of a node's sled stores.
@@ -89,6 +93,13 @@ impl DurableStore for SledImages {
     }
 
     fn cut_power(&self) {}
+
+    fn copy(&self) -> Option<StoreKind> {
+        let root = self.root.join("copy");
+        std::fs::create_dir_all(&root).ok()?;
+        self.images.lock().iter().try_for_each(|(name, files)| write_files(&root.join(name), files)).ok()?;
+        Some(StoreKind::Sled(SledOptions { cache_bytes: CACHE_BYTES, ..SledOptions::new(root) }))
+    }
 }
 
 /// Updates `files` to the current files below `dir`.

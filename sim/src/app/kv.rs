@@ -155,7 +155,7 @@ async fn start_release(
     Ok((Box::pin(Node::start(setup, environment)).await?, ClusterVersion::NEWEST))
 }
 
-fn session_limits(context: &RunContext) -> SessionLimits {
+pub(crate) fn session_limits(context: &RunContext) -> SessionLimits {
     let workload = &context.scenario.workload;
     SessionLimits {
         sessions_max: workload.sessions_max as usize,

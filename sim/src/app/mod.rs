@@ -69,6 +69,11 @@ pub trait DurableStore: Send {
 
     /// Cuts the power: later writes of the current process are not kept.
     fn cut_power(&self);
+
+    /// A copy of the flushed data, if this is a store of the key-value store.
+    fn copy(&self) -> Option<::kv::store::StoreKind> {
+        None
+    }
 }
 
 /// For applications that store everything on the simulated disk.

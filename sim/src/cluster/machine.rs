@@ -55,6 +55,17 @@ pub(crate) struct Machine {
     process: Option<Process>,
 }
 
+/// A copy of what a machine keeps in a power loss, from which a node can start outside the simulated cluster.
+pub(crate) struct Remains {
+    pub(crate) disk: SimDisk,
+    pub(crate) store: kv::store::StoreKind,
+    pub(crate) options: NodeOptions,
+    /// An entry that is in the store.
+    pub(crate) stored: Index,
+    /// Whether a fault has damaged a file at some time.
+    pub(crate) is_damaged: bool,
+}
+
 /// A machine's role in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MachineState {
@@ -139,6 +150,16 @@ impl Machine {
         let dir = PathBuf::from(format!("/n{}", self.node));
         let (image, id) = (self.disk.process_crash_image(), NodeId(u64::from(self.node)));
         durability::recovered(image, &dir, id, *self.stored.lock()).map(FoundLog::from)
+    }
+
+    /// `None` unless the machine runs the key-value store. `seed` selects the unsynced data that is kept.
+    pub(crate) fn remains(&self, context: &RunContext, watch: &Arc<Watch>, seed: u64) -> Option<Remains> {
+        let (store, disk) = (self.durable_store.copy()?, self.disk.power_loss_image(seed));
+        disk.set_free(None);
+        let mut options = self.options(context, watch);
+        options.observer = None;
+        let (stored, is_damaged) = (*self.stored.lock(), self.is_damaged() || self.is_store_damaged);
+        Some(Remains { disk, store, options, stored, is_damaged })
     }
 
     /// The number of files in a folder of the data directory.

@@ -23,6 +23,7 @@ use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
 use raft::node::StopReason;
 use tokio::sync::mpsc;
 
+pub(crate) use machine::Remains;
 pub use machine::low_space_bytes;
 use machine::{Machine, MachineState};
 pub use observer::{SnapshotTransfer, Watch};
@@ -192,6 +193,11 @@ impl Cluster {
 
     pub(crate) fn machine(&self, node: u8) -> MutexGuard<'_, Machine> {
         self.shared.machines[usize::from(node) - 1].lock()
+    }
+
+    /// Copies what a machine would keep if it lost power now.
+    pub(crate) fn remains(&self, node: u8, seed: u64) -> Option<Remains> {
+        self.machine(node).remains(&self.shared.context, &self.shared.watch, seed)
     }
 
     /// Starts a node. Does nothing if it is up, was removed or lost its disk.

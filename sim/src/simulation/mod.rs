@@ -9,7 +9,8 @@
 //!    and every key is read once more. Some runs also fill the disks, silence or slow the leader, or add or remove a
 //!    member.
 //! 4. *Check*: every acknowledged write is present exactly once, and the history is linearizable. Two checkers decide
-//!    this, one from the store's own order and one without it, and they must agree.
+//!    this, one from the store's own order and one without it, and they must agree. Some runs then recover a new
+//!    cluster from copies of a few disks.
 //!
 //! The first violation ends the run.
 
@@ -47,6 +48,7 @@ mod full_disks;
 mod joining;
 mod lost_tail;
 mod member_api;
+mod recovery;
 mod removal;
 mod settled;
 mod stuck;
@@ -198,6 +200,7 @@ impl Simulation {
         }
         let clients = self.workload.begin(operations);
         self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
+        let disaster = self.disaster();
         self.phase("heal");
         self.over.store(true, Ordering::Relaxed);
         self.nemesis.stop();
@@ -233,7 +236,9 @@ impl Simulation {
         self.stays_bounded(&healed).await?;
         self.phase("check");
         self.check_safety()?;
-        self.workload.check()
+        self.workload.check()?;
+        let Some(disaster) = disaster else { return Ok(()) };
+        Box::pin(self.recovery(disaster)).await
     }
 
     /// Heals these nodes, and connects them only with each other and with the clients. Some of the other nodes still
