@@ -22,12 +22,13 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::core::{Configuration, LogId, SnapshotMeta};
 use raft::disk::{DirLock, LOCK_FILE, SharedDisk};
+use raft::identity::{self, IDENTITY_FILE};
 use raft::snapshot::{
     NO_CLUSTER, Origin, SnapshotDir, SnapshotError, SnapshotReader, open_backup, restore_dir, verify_backup,
 };
@@ -47,6 +48,9 @@ use crate::timeline::Timeline;
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
+
+/// A fresh volume has this directory at its root, and still counts as empty.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The greatest revision and log index that can be restored, so that they can still grow. Clients of etcd read revisions as
 /// signed numbers.
@@ -494,14 +498,24 @@ pub fn restore(
 pub fn restore_state(
     disk: &SharedDisk,
     path: &Path,
-    mut state: State,
+    state: State,
     versions: impl IntoIterator<Item = Result<Version, BackupError>>,
     data_dir: &Path,
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
-    let in_dir = |source| BackupError::Directory { path: data_dir.to_owned(), source };
-    let (summary, mut counter) = (Backup::without_keys(&state), Counter::default());
     let (_lock, staged) = stage(disk, data_dir)?;
+    write_staged(&staged, path, state, versions, bump)
+}
+
+/// Writes the state with which a new cluster starts. `path` is its source, for errors.
+pub(crate) fn write_staged(
+    staged: &SnapshotDir,
+    path: &Path,
+    mut state: State,
+    versions: impl IntoIterator<Item = Result<Version, BackupError>>,
+    bump: u64,
+) -> Result<(Backup, Origin), BackupError> {
+    let (summary, mut counter) = (Backup::without_keys(&state), Counter::default());
     let mut meta = Meta {
         applied: state.last,
         cluster_time_ms: state.cluster_time_ms,
@@ -540,7 +554,6 @@ pub fn restore_state(
         out.row(&mut writer, version.row()).map_err(&at)?;
     }
     out.end(&mut writer).map_err(&at)?;
-    writer.flush().map_err(in_dir)?;
     Ok((counter.finish(summary), writer.commit()?.origin()))
 }
 
@@ -564,7 +577,13 @@ fn stage(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), B
         // An ancestor that this process may not open was not created by it, and needs no sync.
         let _ = disk.sync_dir(ancestor);
     }
-    lock(disk, data_dir)
+    let locked = lock(disk, data_dir)?;
+    // The restored member may have another id.
+    let unused = data_dir.join(IDENTITY_FILE);
+    if disk.exists(&unused).map_err(in_dir)? {
+        disk.remove_file(&unused).and_then(|()| disk.sync_dir(data_dir)).map_err(in_dir)?;
+    }
+    Ok(locked)
 }
 
 /// Locks a data directory that holds no data. A node that started there now would remove the unfinished state, and begin
@@ -574,7 +593,14 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
     let in_dir = |source| BackupError::Directory { path: path(), source };
     let check = || {
         let names = disk.list(data_dir).map_err(in_dir)?;
-        let is_free = names.iter().all(|name| name == LOCK_FILE || dir.ends_with(name));
+        let is_free = names.iter().all(|name| match name.as_str() {
+            LOCK_FILE | LOST_AND_FOUND => true,
+            // A node that has only waited for a cluster has promised nothing.
+            IDENTITY_FILE => {
+                identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))
+            }
+            name => dir.ends_with(name),
+        });
         if is_free { Ok(()) } else { Err(BackupError::NotEmpty { path: path() }) }
     };
     // First, because the lock leaves a file.
@@ -631,6 +657,20 @@ mod tests {
         assert!(!restored(state(u64::MAX, 5), version(2, 2), 0));
         assert!(!restored(state(2, u64::MAX), version(2, 2), 0));
         assert!(!restored(state(2, 5), version(2, u64::MAX >> 1), 0));
+    }
+
+    #[test]
+    fn a_directory_counts_as_empty_until_its_node_is_in_a_cluster() {
+        for is_member in [false, true] {
+            let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk) as SharedDisk);
+            let mut waiting = identity::open(&RealDisk, dir.path(), raft::core::NodeId(1), 1).unwrap();
+            let record = identity::ClusterRecord { cluster: 7, members: BTreeMap::new(), origin: None };
+            waiting.cluster = is_member.then_some(record);
+            identity::store(&RealDisk, dir.path(), &waiting).unwrap();
+            let restored = restore_state(&disk, Path::new("backup"), state(1, 5), [], dir.path(), 0);
+            assert_eq!(matches!(restored, Err(BackupError::NotEmpty { .. })), is_member, "{restored:?}");
+            assert_eq!(dir.path().join(IDENTITY_FILE).exists(), is_member);
+        }
     }
 
     #[test]

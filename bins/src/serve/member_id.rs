@@ -123,7 +123,7 @@ fn how_to_add(name: &str, own: &str, config: &NodeConfig) -> String {
 
 fn url(address: &str, config: &NodeConfig) -> String {
     let scheme = if config.tls.peers.is_some() { "https" } else { "http" };
-    if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") }
+    raft::address::split(address).map(|it| raft::address::url(it, scheme)).collect::<Vec<_>>().join(",")
 }
 
 /// The name and the address of a node whose members are listed by name.
@@ -185,11 +185,10 @@ async fn ask(
         let now = RealClock.now();
         if logged.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {
             logged = Some(now);
-            let urls: Vec<_> = raft::address::split(own).map(|it| raft::address::url(it, "http")).collect();
             tracing::info!(
                 "waiting until the cluster has added this member (`etcdctl member add {name} --peer-urls={}`); a new \
                  cluster needs --initial-cluster-state new instead: {}",
-                urls.join(","),
+                url(own, config),
                 reasons.join("; ")
             );
         }

@@ -1,9 +1,11 @@
 //! `raftkv serve`: runs one node.
 
 pub(crate) mod allocator;
+mod backups;
 mod healing;
 pub(crate) mod member_id;
 mod observer;
+mod recovery;
 mod systemd;
 
 use std::collections::BTreeSet;
@@ -45,7 +47,7 @@ fn seed() -> Result<u64, Failure> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-fn setup(config: &NodeConfig, seed: u64, nets: &Nets) -> NodeSetup {
+fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) -> NodeSetup {
     let (limits, disk) = (&config.limits, &config.disk);
     let core = core::Config {
         id: config.id,
@@ -95,7 +97,6 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets) -> NodeSetup {
         dead_bytes_min: 2 * disk.checkpoint_bytes,
         ..KvOptions::new(store, StoreKind::Sled(sled))
     };
-    let metrics = etcd::Metrics::default();
     raft.observer = Some(Arc::new(Measurements::new(metrics.clone())));
     NodeSetup { raft, kv, server: server(config, nets, metrics) }
 }
@@ -265,6 +266,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
     }
     let (args, log_format) = args.with_config_file(global.log_format)?;
+    let args = args.after_restore()?;
     let member = args.data_dir().map(|dir| member_id::of(&dir)).transpose()?.flatten();
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
@@ -276,12 +278,16 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     }
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
     let nets = Nets::new(&config)?;
+    let metrics = etcd::Metrics::default();
+    let backups = backups::Backups::new(&config, &metrics)?;
+    let is_forced = args.etcd.force_new_cluster == Some(true);
+    let prepared = Box::pin(recovery::prepare(config, is_forced, &nets.peers, seed()?));
     let config = tokio::select! {
         biased;
         () = stop.wait() => return Ok(ExitCode::SUCCESS),
-        config = member_id::settle(config, &args, &nets.peers) => config?,
+        config = async { member_id::settle(prepared.await?, &args, &nets.peers).await } => config?,
     };
-    let setup = setup(&config, seed()?, &nets);
+    let setup = setup(&config, seed()?, &nets, metrics);
     let environment = Environment { net: nets.peers, ..Environment::real() };
     let starter = Starter::new((&args, &config), setup, environment)?;
     tracing::info!(
@@ -294,7 +300,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         "starting"
     );
     loop {
-        if let Some(code) = run(&starter, &config, &mut stop).await? {
+        if let Some(code) = Box::pin(run(&starter, &config, backups.as_ref(), &mut stop)).await? {
             return Ok(code);
         }
     }
@@ -304,6 +310,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
 async fn run(
     starter: &Starter,
     config: &NodeConfig,
+    backups: Option<&backups::Backups>,
     stop: &mut StopRequest,
 ) -> Result<Option<ExitCode>, Failure> {
     let node = tokio::select! {
@@ -325,21 +332,26 @@ async fn run(
             }
             reason
         }
+        never = backups::run(backups, node.raft().clone()) => match never {},
         never = systemd::notify_when_ready(&node) => match never {},
         () = stop.wait() => {
             tracing::info!("shutting down");
             node.shutdown().await
         }
     };
-    match &*reason {
+    exit_code(&reason, config).map(Some)
+}
+
+fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<ExitCode, Failure> {
+    match reason {
         StopReason::Shutdown => {
             tracing::info!("shut down");
-            Ok(Some(ExitCode::SUCCESS))
+            Ok(ExitCode::SUCCESS)
         }
         // Intended: a supervisor must not restart the node.
         StopReason::Removed => {
             tracing::warn!("{}", member_id::explain_removal(config));
-            Ok(Some(ExitCode::SUCCESS))
+            Ok(ExitCode::SUCCESS)
         }
         StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),
     }

@@ -9,7 +9,8 @@
 //!    and every key is read once more. Some runs also fill the disks, silence or slow the leader, add or remove a
 //!    member, or move members to other addresses.
 //! 4. *Check*: every acknowledged write is present exactly once, and the history is linearizable. Two checkers decide
-//!    this, one from the store's own order and one without it, and they must agree.
+//!    this, one from the store's own order and one without it, and they must agree. Some runs then recover a new
+//!    cluster from copies of a few disks.
 //!
 //! Some runs then check self-healing, on a cluster of its own. The first violation ends the run.
 
@@ -49,6 +50,7 @@ mod joining;
 mod lost_tail;
 mod member_api;
 mod moves;
+mod recovery;
 mod removal;
 mod settled;
 mod stuck;
@@ -200,6 +202,7 @@ impl Simulation {
         }
         let clients = self.workload.begin(operations);
         self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
+        let disaster = self.disaster();
         self.phase("heal");
         self.over.store(true, Ordering::Relaxed);
         self.nemesis.stop();
@@ -237,6 +240,9 @@ impl Simulation {
         self.phase("check");
         self.check_safety()?;
         self.workload.check()?;
+        if let Some(disaster) = disaster {
+            Box::pin(self.recovery(disaster)).await?;
+        }
         Box::pin(self.healing()).await
     }
 
