@@ -29,7 +29,7 @@ pub(super) async fn stream(
     resources: &Arc<Resources>,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
     let permit = Arc::clone(&resources.open_backups).acquire_owned().await;
-    let saved_at_ms = None;
+    let saved_at_ms = api.unix_ms();
     let state = api.save().await.map_err(|error| match error.reason() {
         ClientReason::Server { reason: ServerReason::BackupUnreadable(why), .. } => {
             Status::failed_precondition(format!("etcdserver: {why}"))
