@@ -27,7 +27,7 @@ pub(super) fn remove(dir: &DataDir) -> io::Result<()> {
     remove_tree(&*dir.disk, &path(dir))?;
     match &dir.kv.store {
         // sled does its own I/O.
-        StoreKind::Sled(sled) => remove_tree(&RealDisk, &sled.root.join(NAME)),
+        StoreKind::Sled(options) => remove_tree(&RealDisk, &options.root.join(NAME)),
         StoreKind::Memory(_) => Ok(()),
     }
 }
@@ -36,9 +36,11 @@ impl Scratch {
     pub(super) fn empty(dir: &DataDir) -> Result<Self, RecoveryError> {
         remove(dir).map_err(dir.failed())?;
         let store = match &dir.kv.store {
-            StoreKind::Sled(sled) => {
-                StoreKind::Sled(SledOptions { root: sled.root.join(NAME), after_flush: None, ..sled.clone() })
-            }
+            StoreKind::Sled(options) => StoreKind::Sled(SledOptions {
+                root: options.root.join(NAME),
+                after_flush: None,
+                ..options.clone()
+            }),
             StoreKind::Memory(_) => StoreKind::Memory(MemoryDisk::default()),
         };
         Ok(Self { dir: dir.clone(), kv: KvOptions { dir: path(dir), store, ..dir.kv.clone() } })
@@ -55,9 +57,9 @@ impl Scratch {
             }
         }
         match &dir.kv.store {
-            StoreKind::Sled(sled) => {
+            StoreKind::Sled(options) => {
                 for name in dir.kv.store.numbers()?.into_iter().map(|number| format!("store.{number}")) {
-                    let (from, to) = (sled.root.join(&name), sled.root.join(NAME).join(&name));
+                    let (from, to) = (options.root.join(&name), options.root.join(NAME).join(&name));
                     copy(&RealDisk, &from, &to, progress).map_err(dir.failed())?;
                 }
             }

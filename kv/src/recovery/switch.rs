@@ -115,7 +115,11 @@ fn remove_old_files(dir: &DataDir) -> Result<(), RecoveryError> {
     empty(disk, &dir.kv.dir).map_err(dir.failed())?;
     // An operator may keep backups among them.
     for path in snapshot::files(&dir.disk, &snapshots)? {
-        disk.remove_file(&path).and_then(|()| disk.sync_dir(&snapshots)).map_err(dir.failed())?;
+        disk.remove_file(&path).map_err(dir.failed())?;
+    }
+    // Also if there is none: a killed process may have removed it.
+    if disk.exists(&snapshots).map_err(dir.failed())? {
+        disk.sync_dir(&snapshots).map_err(dir.failed())?;
     }
     empty(disk, &logs).map_err(dir.failed())?;
     // Without it, the node knows that it founds a cluster. It stays if it is a mount point.
