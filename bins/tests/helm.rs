@@ -76,6 +76,7 @@ fn an_api_server_takes_the_chart_and_its_scaling() {
 struct Pods {
     dir: tempfile::TempDir,
     container: Yaml,
+    extra_args: &'static [&'static str],
     running: BTreeMap<usize, Process>,
 }
 
@@ -107,7 +108,7 @@ impl Pods {
         for (file, text) in [("ca.crt", authority), ("tls.crt", member), ("tls.key", key.serialize_pem())] {
             ["clients", "peers"].iter().for_each(|side| write(&dir.path().join(side).join(file), &text));
         }
-        Self { dir, container: Yaml::Null, running: BTreeMap::new() }
+        Self { dir, container: Yaml::Null, extra_args: &[], running: BTreeMap::new() }
     }
 
     fn scale(&mut self, replicas: usize) {
@@ -138,7 +139,7 @@ impl Pods {
         });
         let log = std::fs::File::options().create(true).append(true).open(own.join("log")).unwrap();
         let mut command = Command::new(RAFTKV);
-        command.args(args).arg("--stop-with-stdin").stdin(Stdio::piped()).stderr(log);
+        command.args(args).args(self.extra_args).arg("--stop-with-stdin").stdin(Stdio::piped()).stderr(log);
         self.running.insert(pod, Process { child: command.spawn().unwrap() });
     }
 
@@ -178,7 +179,8 @@ fn client(dir: &Path, args: &[&str]) -> Value {
     let files = [("cacert", "ca.crt"), ("cert", "tls.crt"), ("key", "tls.key")];
     let files = files.map(|(flag, file)| format!("--{flag}={}/clients/{file}", dir.display()));
     let global = [&files[0], &files[1], &files[2], "--json", "--endpoints", &endpoints];
-    serde_json::from_slice(&raftkv(&[args, &global].concat(), "").stdout).unwrap()
+    let global = if args.contains(&"--endpoints") { &global[..4] } else { &global[..] };
+    serde_json::from_slice(&raftkv(&[args, global].concat(), "").stdout).unwrap()
 }
 
 #[test]
@@ -209,4 +211,24 @@ fn pods_survive_deleted_volumes_and_scaling_without_a_command() {
         let files = std::fs::read_dir(dir.join("0/backups/raftkv")).unwrap().count();
         files > 1 && metrics.contains("\nraftkv_backup_age_seconds ")
     }));
+}
+
+/// The procedure of docs/kubernetes.md. One of the lost volumes returns.
+#[test]
+fn pods_recover_from_a_lost_majority() {
+    let mut pods = Pods::new();
+    pods.scale(3);
+    let dir = pods.dir.path().to_owned();
+    assert!(client(&dir, &["put", "key", "kept"])["revision"].is_u64());
+    let own = ["get", "key", "--serializable", "--endpoints", &format!("{}:2379", ip(1))];
+    run(eventually("the survivor has the key", || async { client(&dir, &own)["value"] == "kept" }));
+    pods.running.clear();
+    std::fs::remove_dir_all(dir.join("0/lib")).unwrap();
+    pods.extra_args = &["--force-new-cluster"];
+    (0..2).for_each(|pod| pods.start(pod));
+    run(eventually("the survivor is ready", || async { pods.probe(1, "readinessProbe") }));
+    pods.running.clear();
+    pods.extra_args = &[];
+    pods.scale(3);
+    assert_eq!(client(&dir, &["get", "key"])["value"], "kept");
 }
