@@ -16,6 +16,7 @@ use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use etcd::proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 use kv::client::{Consistency, Writer};
 use kv::command::{KeyRange, Range};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
@@ -34,6 +35,7 @@ impl Pods {
         let ports = free_ports(10).chunks(2).map(|ports| (ports[0], ports[1])).collect();
         let (dir, processes) = (tempfile::tempdir().unwrap(), (0..5).map(|_| None).collect());
         let mut pods = Self { dir, ports, processes, flags: flags.to_vec() };
+        pods.make_certificate("own");
         pods.list(3);
         (0..3).for_each(|pod| pods.start(pod, &[]));
         pods.wait_for_voters(3, &[]);
@@ -45,7 +47,22 @@ impl Pods {
     }
 
     fn peer_url(&self, pod: usize) -> String {
-        format!("http://localhost:{}", self.ports[pod].1)
+        let has_tls = self.flags.iter().any(|flag| flag.starts_with("--peer-cert-file"));
+        format!("{}://localhost:{}", if has_tls { "https" } else { "http" }, self.ports[pod].1)
+    }
+
+    /// Writes a new authority to `NAME.ca`, and a certificate of it for peers to `NAME.pem` and `NAME.key`.
+    fn make_certificate(&self, name: &str) {
+        let (authority_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let mut authority = CertificateParams::default();
+        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        authority.distinguished_name.push(DnType::CommonName, name);
+        let trusted = authority.self_signed(&authority_key).unwrap().pem();
+        let peer = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        let peer = peer.signed_by(&key, &Issuer::new(authority, authority_key)).unwrap().pem();
+        for (kind, text) in [("ca", trusted), ("pem", peer), ("key", key.serialize_pem())] {
+            std::fs::write(self.dir.path().join(format!("{name}.{kind}")), text).unwrap();
+        }
     }
 
     fn volume(&self, pod: usize) -> PathBuf {
@@ -238,6 +255,22 @@ fn two_empty_members_wait_and_the_cluster_continues_when_a_volume_returns() {
     pods.start(1, &[]);
     pods.wait_for_voters(3, &[former]);
     assert_eq!(stdout(&pods.raftkv(&["get", "k"])), "v\n");
+}
+
+#[test]
+fn with_peer_tls_only_a_node_with_a_trusted_certificate_is_added() {
+    let tls = ["--peer-trusted-ca-file=own.ca", "--peer-cert-file=own.pem", "--peer-key-file=own.key"];
+    let mut pods = Pods::started(&[&["--self-healing"], &tls[..]].concat());
+    let former = pods.member(2);
+    pods.make_certificate("other");
+    pods.wipe(2);
+    pods.start(2, &["--peer-cert-file=other.pem", "--peer-key-file=other.key"]);
+    let is_refusal = |line: &str| line.contains("self-healing: m2") && line.contains("no trusted authority");
+    pods.wait("the leader refuses it", || (0..2).find(|pod| pods.log(*pod).lines().any(is_refusal)));
+    assert!(pods.members().iter().all(|member| member["id"].as_u64() <= Some(3)), "{:?}", pods.members());
+    pods.processes[2] = None;
+    pods.start(2, &[]);
+    pods.wait_for_voters(3, &[former]);
 }
 
 #[test]
