@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use common::single::{Single, http};
 use common::{Process, RAFTKV, eventually, free_ports, raftkv, run, sleep_ms, stderr, stdout};
@@ -78,6 +79,7 @@ struct Pods {
     container: Yaml,
     extra_args: &'static [&'static str],
     running: BTreeMap<usize, Process>,
+    _addresses: MutexGuard<'static, ()>,
 }
 
 fn ip(pod: usize) -> String {
@@ -98,6 +100,8 @@ fn write(path: &Path, text: &str) {
 
 impl Pods {
     fn new() -> Self {
+        static ADDRESSES: Mutex<()> = Mutex::new(());
+        let addresses = ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = tempfile::tempdir().unwrap();
         let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().unwrap());
         let mut ca = CertificateParams::default();
@@ -108,7 +112,7 @@ impl Pods {
         for (file, text) in [("ca.crt", authority), ("tls.crt", member), ("tls.key", key.serialize_pem())] {
             ["clients", "peers"].iter().for_each(|side| write(&dir.path().join(side).join(file), &text));
         }
-        Self { dir, container: Yaml::Null, extra_args: &[], running: BTreeMap::new() }
+        Self { dir, container: Yaml::Null, extra_args: &[], running: BTreeMap::new(), _addresses: addresses }
     }
 
     fn scale(&mut self, replicas: usize) {
@@ -169,7 +173,10 @@ impl Pods {
 impl Drop for Pods {
     fn drop(&mut self) {
         for pod in (0..5).filter(|_| std::thread::panicking()) {
-            println!("pod {pod}: {:#?}", std::fs::read_to_string(self.dir.path().join(format!("{pod}/log"))));
+            println!(
+                "pod {pod}:\n{}",
+                std::fs::read_to_string(self.dir.path().join(format!("{pod}/log"))).unwrap_or_default()
+            );
         }
     }
 }

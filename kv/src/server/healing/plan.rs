@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use raft::address::overlap;
 use raft::core::{Change, Configuration, Member, NodeId};
 use raft::transport::Probe;
 
@@ -25,7 +26,10 @@ impl Situation<'_> {
     /// The members with this name, oldest first. One that `etcdctl member add` has announced has only an address.
     fn members_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
         let has_name = |member: &Member| match Contact::of(member).name {
-            own if own.is_empty() => member.incarnation == 0 && self.list.get(name) == Some(&member.address),
+            own if own.is_empty() => {
+                member.incarnation == 0
+                    && self.list.get(name).is_some_and(|listed| overlap(listed, &member.address))
+            }
             own => own == name,
         };
         let members = self.configuration.nodes.iter().map(|(id, member)| (*id, member));
@@ -76,7 +80,8 @@ impl Situation<'_> {
     pub(super) fn admission(&self, (name, address): (&str, &str), node: &Probe, id: NodeId) -> Vec<Change> {
         let former = self.members_named(name);
         let is_added = former.iter().any(|(_, member)| {
-            member.incarnation == node.incarnation || (member.incarnation == 0 && member.address == address)
+            member.incarnation == node.incarnation
+                || (member.incarnation == 0 && overlap(&member.address, address))
         });
         if is_added || !node.joining || !node.empty {
             return Vec::new();

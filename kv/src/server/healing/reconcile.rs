@@ -15,6 +15,7 @@ use super::plan::Situation;
 use super::{Healing, MemberList};
 use crate::server::local::Attached;
 use crate::server::service::{Service, next_id};
+use crate::version::ClusterVersion;
 use crate::wire::Contact;
 
 /// The time between two rounds.
@@ -127,6 +128,9 @@ impl Rounds<'_> {
                     "{name} at {address} has the data of another cluster; it joins if its data directory is empty"
                 ));
             } else {
+                // The previous release must be able to come back, and knows no URLs.
+                let knows_urls = own.reader.cluster_version() >= ClusterVersion::V3;
+                let address = if knows_urls { address } else { raft::address::plain(address) };
                 let admission = situation.admission((name, address), &node, id);
                 id = NodeId(id.0.saturating_add((!admission.is_empty()).into()));
                 changes.extend(admission);
