@@ -8,18 +8,21 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use kv::client::{Client, ClientError};
 use kv::dry_run::{Danger, DryRun};
-use kv::wire::Membership;
+use kv::wire::{Membership, PeerReport};
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
 
 use super::view::{View, dry_run_json, dry_run_text};
 use crate::cli::{ChangeArgs, GlobalArgs};
 use crate::commands::{client, process_seed};
+use crate::config::TICK;
 use crate::failure::Failure;
 use crate::output::{print, print_json};
 
 /// How often to ask for the membership while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The same for the answers of the voters.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 /// A learner has caught up when a round takes at most this long (§4.2.1).
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
@@ -107,17 +110,39 @@ impl Changing {
         }
     }
 
-    /// Makes the change. If its outcome is unknown, reads the membership until `made` holds.
-    ///
-    /// A view counts a member that died a moment ago as answering. The leader's own check does not, and applies to a change
-    /// that names no configuration.
+    /// Waits until enough voters have answered the leader since this call. A view counts one that died a moment ago.
+    async fn confirm_quorum(&self, view: &View, changes: &[Change]) -> Result<(), Failure> {
+        let begun = RealClock.now();
+        loop {
+            clock::sleep(&RealClock, CONFIRM_INTERVAL).await;
+            let waited = RealClock.now().since(begun);
+            let leader = self.client.leader_status().await?;
+            let danger = |counts: &dyn Fn(&PeerReport) -> bool| {
+                let peers =
+                    leader.peers.iter().filter(|peer| peer.answers && counts(peer)).map(|peer| peer.id);
+                let answering = peers.chain([leader.id]).map(NodeId).collect();
+                DryRun::new(&view.membership.configuration, changes, &answering).danger()
+            };
+            let Some(found) = danger(&|peer| TICK * peer.silent_ticks.saturating_add(1) <= waited) else {
+                return Ok(());
+            };
+            if waited >= self.global.timeout || danger(&|_| true).is_some() {
+                return Err(refused(&found));
+            }
+        }
+    }
+
+    /// Makes the change, based on `view`. If its outcome is unknown, reads the membership until `made` holds.
     pub(super) async fn make(
         &self,
         view: &View,
         changes: Vec<Change>,
         made: impl Fn(&View) -> bool,
     ) -> Result<(), Failure> {
-        let result = self.client.change_members(changes, self.force.then_some(view.membership.index)).await;
+        if !self.force {
+            self.confirm_quorum(view, &changes).await?;
+        }
+        let result = self.client.change_members(changes, Some(view.membership.index)).await;
         self.made(result, made).await
     }
 

@@ -8,8 +8,8 @@
 //!
 //! Changes are safe by default. A new node must answer at its address before anything changes, joins as a learner, and
 //! votes once it has caught up. Every change of voters prints how many may fail before and after it, and is refused if
-//! too few of the new voters answer. The leader checks that again, more exactly, and makes one change at a time.
-//! All commands can be repeated: they do only what is missing.
+//! too few of the new voters answer. Each change names the configuration that it is based on, so that one of two
+//! concurrent operators is refused. All commands can be repeated: they do only what is missing.
 
 mod change;
 mod names;
