@@ -131,10 +131,9 @@ class Api:
                 for item in items:
                     self.visit(item, f"{path}::{item['name']}", ())
                     self.facts[f"{path}::{item['name']}", f"in impl {json.dumps(header)}"] = None
-            elif not impl["blanket_impl"] and not impl["is_negative"]:
-                if impl["trait"]["path"].split("::")[-1] not in UNSTABLE_TRAITS:
-                    types = {item["name"]: item["inner"]["assoc_type"] for item in items if "assoc_type" in item["inner"]}
-                    self.facts[path, f"impl {json.dumps([self.plain(impl['trait']), header[0]])}"] = [header[1], self.plain(types)]
+            elif not (impl["blanket_impl"] or impl["is_negative"] or impl["trait"]["path"].split("::")[-1] in UNSTABLE_TRAITS):
+                types = {item["name"]: item["inner"]["assoc_type"] for item in items if "assoc_type" in item["inner"]}
+                self.facts[path, f"impl {json.dumps([self.plain(impl['trait']), header[0]])}"] = [header[1], self.plain(types)]
 
 
 def facts(directory):
