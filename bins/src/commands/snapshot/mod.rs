@@ -91,7 +91,7 @@ async fn receive(stream: &mut BackupStream, part: &mut Part) -> Result<(), Failu
 }
 
 /// Checks that there is a backup to read.
-fn check_file(file: &Path) -> Result<(), Failure> {
+pub(crate) fn check_file(file: &Path) -> Result<(), Failure> {
     match std::fs::metadata(file) {
         Ok(found) if found.is_dir() => {
             Err(Failure::NotDone(format!("{} is a directory; give the file of a backup", file.display())))

@@ -15,6 +15,7 @@ use tonic::Code;
 
 use crate::cli::{GlobalArgs, Moment};
 use crate::commands::login::{channel, with_token};
+use crate::commands::snapshot::check_file;
 use crate::failure::Failure;
 use crate::output::time;
 
@@ -77,6 +78,7 @@ async fn revision_at(global: &GlobalArgs, unix_ms: u64) -> Result<RevisionAtResp
 }
 
 pub(super) fn in_backup(file: &Path, prefix: &Bytes, moment: Option<Moment>) -> Result<Target, Failure> {
+    check_file(file)?;
     let disk: SharedDisk = Arc::new(RealDisk);
     let select = |contents: Contents<'_>| select(contents, prefix, moment);
     let selected = match etcd::database::is_database(&disk, file) {
