@@ -164,7 +164,7 @@ pub trait Net: Send + Sync + 'static {
     /// The address cannot be resolved, or nothing answers there. This call can also hang: use a timeout.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>>;
 
-    /// Opens a stream to one [address](crate::address) of a member, which may begin with `http://` or `https://`. By default,
+    /// Opens a stream to one [`address`] of a member, which may begin with `http://` or `https://`. By default,
     /// the scheme is ignored.
     ///
     /// # Errors

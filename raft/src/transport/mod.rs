@@ -19,7 +19,7 @@
 //! - If the event loop is behind, the readers wait for it and stop reading. TCP then makes the sender wait.
 //! - The [handshake] identifies the sender by cluster, member and incarnation. Every message is checked against that
 //!   (rule 6). A stream that breaks a rule is closed, with one line in the log.
-//! - An [address](crate::address) is a hint. A member is dialled at its addresses in the configuration, and at those in
+//! - An [`address`] is a hint. A member is dialled at its addresses in the configuration, and at those in
 //!   its own hello. So a node can answer a member that has moved, whatever its log says.
 //! - A silent stream counts as broken: both ends expect a ping or its answer within `read_idle_max`.
 //! - The core copes with lost and reordered messages, but not with corrupted ones. So every frame has a checksum.

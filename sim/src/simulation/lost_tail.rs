@@ -1,9 +1,12 @@
 //! Checks that a follower gets back the last entries of its log if they are damaged (`raft::core::Damage`).
 //!
 //! Such damage looks like a write that a crash interrupted, so the follower does not notice it, and only the leader can tell.
-//! Meanwhile, the follower could vote for a leader without those entries. So this happens only in a healed cluster.
+//! Meanwhile, the follower could vote for a leader without those entries. So this happens only in a healed cluster,
+//! and only if a majority has them without it.
 
 use std::collections::BTreeSet;
+
+use raft::core::NodeId;
 
 use super::{HEAL_NS_MAX, Simulation};
 use crate::cluster::healed_nodes::is_enough;
@@ -34,7 +37,15 @@ impl Simulation {
         let follower = *random.pick(&followers);
         // At once after a write, before the log has recorded that the write is durable.
         self.answer(HEAL_NS_MAX, self.workload.write_through(leader)).await;
-        if self.cluster.leader() == Some(leader) {
+        let holders = {
+            let rules = self.context.invariants.rules();
+            let holds =
+                |node: &u8| rules.stable_storage.reaches(NodeId((*node).into()), rules.committed).is_ok();
+            healed.iter().copied().filter(|node| *node != follower && holds(node)).collect()
+        };
+        if self.cluster.leader() == Some(leader)
+            && is_enough(&holders, &damaged.iter().copied().collect(), &in_play)
+        {
             self.cluster.lose_tail(follower);
         }
         self.catches_up_alone(follower, healed).await
