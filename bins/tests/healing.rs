@@ -207,7 +207,7 @@ fn lose_volumes_and_scale(pods: &mut Pods) {
     assert!(pods.volume(3).join(set_aside).exists(), "{}", pods.log(3));
 }
 
-/// The pause depends on the machine, so it is only printed, unless `RAFTKV_PAUSE_MS_MAX` sets a limit.
+/// The limit on the pause leaves room for a busy machine. `RAFTKV_PAUSE_MS_MAX=1000` checks the aim.
 #[test]
 fn volumes_are_deleted_and_the_cluster_grows_and_shrinks_under_writes() {
     let mut pods = Pods::started(&["--self-healing"]);
@@ -222,7 +222,7 @@ fn volumes_are_deleted_and_the_cluster_grows_and_shrinks_under_writes() {
     println!("{} writes; the longest pause was {} ms", acknowledged.len(), pause.as_millis());
     assert!(!acknowledged.is_empty());
     assert!(
-        pause <= Duration::from_millis(env("RAFTKV_PAUSE_MS_MAX", 60_000)),
+        pause <= Duration::from_millis(env("RAFTKV_PAUSE_MS_MAX", 10_000)),
         "writes paused for {pause:?}"
     );
     let all = Range::of(KeyRange::Prefix("key".into()));
