@@ -191,6 +191,7 @@ fn client(dir: &Path, args: &[&str]) -> Value {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a client writes while the test waits for processes")]
 fn pods_survive_deleted_volumes_and_scaling_without_a_command() {
     let mut pods = Pods::new();
     pods.scale(3);
