@@ -38,12 +38,14 @@ pub(crate) mod leases;
 pub(crate) mod mark;
 pub(crate) mod meta;
 mod open;
+mod operation_counts;
 mod overlap;
 mod range;
 mod reader;
 pub(crate) mod reading;
 mod sessions;
 pub(crate) mod snapshot;
+mod statistics;
 mod view;
 
 use std::io::Read;
@@ -396,6 +398,7 @@ impl KvStateMachine {
         let Outcome { response, is_complete, changes, compact, lease, auth, alarm } =
             execute::execute(versions, &self.shared, state, caller, operation, ranges_bytes_max)?;
         self.meta.chain.word(EXECUTED);
+        self.shared.operations.add(&response);
         if !changes.is_empty() {
             self.meta.revision += 1;
         }

@@ -14,6 +14,7 @@ use raft::core::LogId;
 
 use super::leases::Leases;
 use super::meta::Meta;
+use super::operation_counts::OperationCounts;
 use crate::auth::Auth;
 use crate::command::Revision;
 use crate::store::versions::Versions;
@@ -82,12 +83,18 @@ pub(crate) struct Shared {
     view: Mutex<View>,
     leases: Mutex<Leases>,
     alarm: OnceLock<Alarm>,
+    pub(super) operations: OperationCounts,
 }
 
 impl Shared {
     pub(crate) fn new(published: Published, versions: Versions, leases: Leases) -> Arc<Self> {
         let view = Mutex::new(View { published, versions, pins: BTreeMap::new() });
-        Arc::new(Self { view, leases: Mutex::new(leases), alarm: OnceLock::new() })
+        Arc::new(Self {
+            view,
+            leases: Mutex::new(leases),
+            alarm: OnceLock::new(),
+            operations: OperationCounts::default(),
+        })
     }
 
     /// Sets what [`announce`](Self::announce) calls, unless it is already set.
