@@ -23,6 +23,7 @@ mod node;
 mod options;
 mod service;
 mod tasks;
+pub mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -103,6 +103,7 @@ impl Node {
             .await
             .map_err(|source| NodeError::Listen { address, source })?;
         server.service.local.listed.get_or_init(|| options.members.clone());
+        options.observer = Some(server.service.usage.pipeline.observer(options.observer.take()));
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();

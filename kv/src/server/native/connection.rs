@@ -154,6 +154,7 @@ impl Connection {
             )));
         }
         loop {
+            self.dispatcher.tick();
             let has_more = self.collect_answers(cx)?;
             let sent = self.frames.poll_send(cx)?.is_ready();
             if self.phase == Phase::Draining && sent && self.running() == 0 {

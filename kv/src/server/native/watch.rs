@@ -12,18 +12,30 @@ use raft::core::Reason;
 use crate::command::Refusal;
 use crate::server::local::Local;
 use crate::server::service::{Api, Running};
+use crate::server::usage::{Sender, WatchMeter};
 use crate::watch::{WatchError, WatchRequest, Watcher};
 use crate::wire::{Outcome, Reply, ServerReason};
 
 /// Starts to wait for the next events of a watch, but for at most `wait`.
-pub(super) fn start(api: &Api, request: &WatchRequest, wait: Duration) -> Result<Running, ServerReason> {
+pub(super) fn start(
+    api: &Api,
+    sender: Sender<'_>,
+    request: &WatchRequest,
+    wait: Duration,
+) -> Result<Running, ServerReason> {
     let permits = (api.watch_permit(&request.range, 0)?, api.service.reserve_long_poll(&request.range)?);
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
     let watcher = local.ready()?.watches.watch(request);
+    let meter = WatchMeter::new(sender, &request.range);
     Ok(Running::new(async move {
         let _permits = permits;
-        next_events(&local, watcher, wait).await
+        let outcome = next_events(&local, watcher, wait).await;
+        if let Ok(Reply::Events { events, .. }) = &outcome {
+            let pairs = events.iter().flat_map(|event| event.prev_kv.iter().chain([&event.kv]));
+            meter.sent(events.len(), pairs.map(|pair| pair.key.len() + pair.value.len()).sum());
+        }
+        outcome
     }))
 }
 

@@ -19,6 +19,7 @@ use crate::client::{ClientError, Consistency};
 use crate::command::{Access, AuthError, LeaseId};
 use crate::server::forward::wrong_answer;
 use crate::server::local::{Attached, run_on};
+use crate::server::usage::Meter;
 use crate::state_machine::KvReader;
 use crate::state_machine::leases::Renewed;
 use crate::wire::{LeaseReport, LeaseRequest, Outcome, Reply, RequestBody, ServerReason};
@@ -143,7 +144,8 @@ impl Api {
     }
 
     async fn report_on(&self, request: LeaseRequest) -> Result<Option<LeaseReport>, ClientError> {
-        match self.service.forwarder.call(RequestBody::Lease(request)).await? {
+        let mut meter = Meter::of_lease(self.sender());
+        match self.service.forwarder.call(RequestBody::Lease(request)).await.inspect(|_| meter.done())? {
             Reply::Lease(report) => Ok(report),
             _ => Err(wrong_answer()),
         }

@@ -21,6 +21,7 @@ mod read;
 mod status;
 mod survey;
 pub(super) mod tokens;
+mod top;
 pub(super) mod upgrade;
 mod users;
 mod write;
@@ -42,6 +43,7 @@ use crate::wire::{Outcome, Reply, RequestBody, ServerReason};
 
 use super::forward::{Attempt, Forwarder};
 use super::local::{Local, Proposed};
+use super::usage::Usage;
 use open_backups::Backups;
 use quotas::WatchQuota;
 use read::Reads;
@@ -67,6 +69,7 @@ const UNREAD_BYTES_MAX: u64 = 256 << 20;
 /// The state that all connections of a server share.
 pub(crate) struct Service {
     pub(crate) local: Arc<Local>,
+    pub(crate) usage: Arc<Usage>,
     forwarder: Arc<Forwarder>,
     writes: Writes,
     reads: Reads,
@@ -137,6 +140,7 @@ impl Service {
             };
             Self {
                 forwarder: Forwarder::new(Arc::clone(&local), Box::new(attempt)),
+                usage: Usage::new(&local.clock),
                 local,
                 writes: Writes::new(&limits),
                 reads: Reads::new(&limits),

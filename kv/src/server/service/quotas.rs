@@ -4,11 +4,14 @@
 
 use std::sync::Arc;
 
+use raft::net::Remote;
+
 use super::Api;
 use super::limits::{Budget, Limiter, Permit, Reservation};
 use crate::command::KeyRange;
 use crate::limits::range_bytes;
 use crate::server::options::ServerLimits;
+use crate::server::usage::{Sender, Source};
 use crate::watch::PastReads;
 use crate::wire::ServerReason;
 
@@ -68,6 +71,7 @@ struct Shares {
     past_reads: PastReads,
     renewals: Limiter,
     logins: Limiter,
+    source: Option<Arc<Source>>,
 }
 
 /// Counts a watch toward the limits until it is dropped.
@@ -85,6 +89,16 @@ impl Api {
     /// The limits for a new connection. Pass them to [`on_connection`](Self::on_connection) for each of its requests.
     #[must_use]
     pub fn connection_quota(&self) -> ConnectionQuota {
+        self.quota(None)
+    }
+
+    /// Like [`connection_quota`](Self::connection_quota). The requests also count for [`top`](Self::top) and the slow log.
+    #[must_use]
+    pub fn connection_quota_of(&self, client: &Remote) -> ConnectionQuota {
+        self.quota(Some(Source::new(&self.service.usage, client)))
+    }
+
+    fn quota(&self, source: Option<Arc<Source>>) -> ConnectionQuota {
         let limits = &self.service.local.options.limits;
         let read_bytes_max = limits.proposal_bytes_max / READ_BYTES_PART;
         ConnectionQuota(Arc::new(Shares {
@@ -93,6 +107,7 @@ impl Api {
             past_reads: PastReads::default(),
             renewals: Limiter::new(RENEWALS_MAX),
             logins: Limiter::new(LOGINS_MAX),
+            source,
         }))
     }
 
@@ -104,6 +119,10 @@ impl Api {
 
     fn shares(&self) -> Option<&Shares> {
         self.connection.as_ref().map(|quota| &*quota.0)
+    }
+
+    pub(super) fn sender(&self) -> Sender<'_> {
+        (self.shares().and_then(|shares| shares.source.as_ref()), &self.caller)
     }
 
     /// Counts a request that waits for changes of `range`, and holds `more_bytes` meanwhile.

@@ -3,6 +3,7 @@
 use super::Api;
 use crate::client::{ClientError, Consistency};
 use crate::command::{Range, RangeResult};
+use crate::server::usage::Meter;
 use crate::state_machine::{KvReader, Page};
 use crate::wire::ServerReason;
 
@@ -32,10 +33,11 @@ impl Api {
             let invalid = "a range with a filter or another order than that of its keys has no pages";
             return Err(self.local_error(ServerReason::Invalid(invalid.to_owned())));
         }
+        let meter = Meter::of_range(self.sender(), &range.range);
         let memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
         let reader = self.up_to_date(consistency).await?.reader.clone();
         let page = Page { after: None, bytes_max: Some(page_bytes) };
-        RangePages { api: self.clone(), reader, range, page, _memory: Box::new(memory) }.next().await
+        RangePages { api: self.clone(), reader, range, page, _memory: Box::new(memory) }.read(meter).await
     }
 }
 
@@ -44,8 +46,14 @@ impl RangePages {
     ///
     /// # Errors
     /// See [`ClientError`]. The revision may have been compacted, and the caller may have lost its right.
-    pub async fn next(mut self) -> Result<(RangeResult, Option<Self>), ClientError> {
-        let read = self.api.read(&self.reader, self.range.clone(), self.page.clone()).await;
+    pub async fn next(self) -> Result<(RangeResult, Option<Self>), ClientError> {
+        // Each page counts as a request, so the time that the client takes between them does not make one slow.
+        let meter = Meter::of_range(self.api.sender(), &self.range.range);
+        self.read(meter).await
+    }
+
+    async fn read(mut self, mut meter: Meter) -> Result<(RangeResult, Option<Self>), ClientError> {
+        let read = self.api.read(&self.reader, self.range.clone(), self.page.clone(), &mut meter).await;
         let found = read.map_err(|failure| self.api.read_error(failure))?;
         let (pairs, limit) = (found.kvs.len() as u64, self.range.limit);
         self.range.revision = Some(found.revision).filter(|_| !raft::mutant!("stream-unpinned"));

@@ -14,6 +14,7 @@ use crate::command::{KeyRange, Operation, Range, RangeResult, Refusal, Revision,
 use crate::limits::{TXN_RANGES_BYTES_MAX, operation_bytes, range_bytes};
 use crate::server::local::{Attached, REQUEST_TIMEOUT, run_on, timed_out};
 use crate::server::options::ServerLimits;
+use crate::server::usage::{Meter, Stage};
 use crate::state_machine::reading::Step;
 use crate::state_machine::{HistoryHash, KvReader, Page, ReadError};
 use crate::wire::ServerReason;
@@ -127,9 +128,12 @@ impl Api {
     /// # Errors
     /// See [`ClientError`].
     pub async fn range(&self, range: Range, consistency: Consistency) -> Result<RangeResult, ClientError> {
+        let mut meter = Meter::of_range(self.sender(), &range.range);
         let _memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
         let node = self.up_to_date(consistency).await?;
-        self.read(&node.reader, range, Page::default()).await.map_err(|failure| self.read_error(failure))
+        self.read(&node.reader, range, Page::default(), &mut meter)
+            .await
+            .map_err(|failure| self.read_error(failure))
     }
 
     /// Checks a read against the limits, and counts its memory.
@@ -150,7 +154,9 @@ impl Api {
         reader: &KvReader,
         range: Range,
         page: Page,
+        meter: &mut Meter,
     ) -> Result<RangeResult, ReadFailure> {
+        meter.enter(Stage::Reading);
         if matches!(range.range, KeyRange::Key(_)) {
             // To read the disk here would block all connections.
             let cached = reader.cached(&self.caller, &range, &page);
@@ -159,23 +165,32 @@ impl Api {
                 page.bytes_max.is_some() || result.kvs.iter().all(|pair| pair.value.len() <= TINY_BYTES_MAX)
             };
             if let Some(result) = cached.map_err(|error| self.service.read_failure(error))?.filter(may_pass) {
+                meter.found(&result);
                 return Ok(result);
             }
         }
         // Few reads of a single key need this, so the others need no space for it.
-        Box::pin(self.scan(reader, range, page)).await
+        Box::pin(self.scan(reader, range, page, meter)).await.inspect(|result| meter.found(result))
     }
 
     /// Reads on the worker, so that a large read does not block the connections. Other reads get their turn between two steps.
     /// The size of the answer is not known before, so the read starts again when it outgrows its permit. A page is bounded anyway.
-    async fn scan(&self, reader: &KvReader, range: Range, page: Page) -> Result<RangeResult, ReadFailure> {
+    async fn scan(
+        &self,
+        reader: &KvReader,
+        range: Range,
+        page: Page,
+        meter: &mut Meter,
+    ) -> Result<RangeResult, ReadFailure> {
         let worker = &self.service.local.worker;
         let mut size = (!matches!(range.range, KeyRange::Key(_))).then_some(AnswerSize::Small);
         loop {
+            meter.enter(Stage::Queue);
             let (_permit, bytes_max) = match size {
                 Some(size) => (Some(self.service.permit_for_range(size).await), size.bytes_max()),
                 None => (None, TINY_BYTES_MAX),
             };
+            meter.enter(Stage::Reading);
             let bytes_max = if page.bytes_max.is_some() { usize::MAX } else { bytes_max };
             let (reader, caller, part) = (reader.clone(), self.caller.clone(), (range.clone(), page.clone()));
             let mut step = run_on(worker, move || reader.begin(&caller, part, bytes_max)).await?;
@@ -207,6 +222,7 @@ impl Api {
         if operation.changes() {
             return self.operate(operation).await;
         }
+        let mut meter = Meter::of_operation(self.sender(), &operation, false);
         let service = &self.service;
         let local_error = |reason| self.local_error(reason);
         service.local.options.requests.check(&operation).map_err(|limit| local_error(limit.into()))?;
@@ -215,12 +231,15 @@ impl Api {
         let operation = Arc::new(operation);
         let mut size = AnswerSize::Small;
         loop {
+            meter.enter(Stage::Queue);
             let _permit = service.permit_for_range(size).await;
+            meter.enter(Stage::Reading);
             let (reader, caller, operation) = (reader.clone(), self.caller.clone(), Arc::clone(&operation));
             let bytes_max = TXN_RANGES_BYTES_MAX.min(size.bytes_max() as u64);
             let read = move || reader.execute(&caller, &operation, bytes_max);
             let done = run_on(&service.local.worker, read).await.map_err(local_error)?;
             if let Some((revision, result)) = done.map_err(|error| self.read_failed(error))? {
+                meter.executed(&result);
                 return Ok(Done { revision, result });
             }
             if size == AnswerSize::Large {

@@ -13,6 +13,7 @@ use raft::transport::PeerRequest;
 
 use super::{Service, overview};
 use crate::server::local::Attached;
+use crate::server::usage::Report;
 use crate::version::ClusterVersion;
 
 /// The first bytes of a request. The question follows, and its last byte is the format of the answer.
@@ -57,6 +58,7 @@ impl Service {
     async fn answer_question(&self, question: &[u8]) -> Bytes {
         match question {
             overview::QUESTION => self.encoded_health().await,
+            Report::QUESTION => self.usage.report().encode(),
             _ => Bytes::new(),
         }
     }

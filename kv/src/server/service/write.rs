@@ -14,6 +14,7 @@ use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{CommandBody, Operation, OperationResult};
 use crate::limits::operation_bytes;
 use crate::server::options::ServerLimits;
+use crate::server::usage::{Meter, Stage};
 use crate::state_machine::KvReader;
 use crate::state_machine::cost::Cost;
 use crate::wire::ServerReason;
@@ -129,17 +130,19 @@ impl Api {
     }
 
     async fn write(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
+        let mut meter = Meter::of_operation(self.sender(), &operation, true);
         self.check(|_| Ok(())).await?;
         let cost = self.service.high_cost(&operation);
         let memory = self.service.admit_command(Some(&operation), cost.as_ref(), COMMAND_BYTES);
         let memory = memory.map_err(|reason| self.local_error(reason))?;
-        let Some(cost) = cost else { return self.forward(operation, until_known).await };
+        let Some(cost) = cost else { return self.forward(operation, until_known, &mut meter).await };
         // Few commands need this, so the others need no space for it.
         Box::pin(async move {
             let permits = (memory, self.service.acquire_costly(&cost).await);
             // A command in the log is applied even if its client gives up, and so it keeps its permits.
             let api = self.clone();
-            match tokio::spawn(async move { (api.forward(operation, until_known).await, permits) }).await {
+            let forwarded = async move { (api.forward(operation, until_known, &mut meter).await, permits) };
+            match tokio::spawn(forwarded).await {
                 Ok((done, _permits)) => done,
                 Err(_) => Err(ClientError::Unknown(self.service.local.reason(Reason::Stopped))),
             }
@@ -148,7 +151,13 @@ impl Api {
     }
 
     /// Has the leader execute an operation, and waits until this member has applied it.
-    async fn forward(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
+    async fn forward(
+        &self,
+        operation: Operation,
+        until_known: bool,
+        meter: &mut Meter,
+    ) -> Result<Done, ClientError> {
+        meter.enter(Stage::Consensus);
         let Service { writes, forwarder, .. } = &*self.service;
         let compacted = if let Operation::Compact { revision } = operation { revision } else { 0 };
         let _in_flight = InFlight::begin(&writes.pending);
@@ -164,7 +173,9 @@ impl Api {
                 && (compacted == 0 || reader.compacted() >= compacted)
                 && (auth == 0 || reader.auth().revision() >= auth)
         };
+        meter.enter(Stage::Apply);
         self.wait_until(is_in).await;
+        meter.executed(&done.result);
         Ok(done)
     }
 
