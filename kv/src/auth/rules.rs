@@ -70,6 +70,9 @@ impl Rule {
             ("raftkvpb.Upgrade", "Release") => Self::Anyone,
             ("raftkvpb.Upgrade", "Finish") => Self::RootOfMember,
 
+            // It shows keys and users, and must work without a majority.
+            ("raftkvpb.Usage", "Top") => Self::RootOfMember,
+
             // Clients need these to find the leader. Members may send all requests of this protocol.
             ("raftkv", "Status" | "LeaderStatus" | "Members") => Self::Anyone,
             ("raftkv", "Propose" | "Range" | "Lease" | "Watch") => Self::RootOfMember,

@@ -24,8 +24,10 @@ use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use raft::blocking::RealBlocking;
 use serde_json::json;
 use tonic::body::Body;
+use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
+use crate::monitoring::metrics::Metrics;
 use crate::proto::DESCRIPTORS;
 use crate::services::dispatch::Router;
 use crate::services::grpc::deadline::{self, Deadline};
@@ -140,16 +142,34 @@ pub(crate) fn descriptors() -> DescriptorPool {
     }
 }
 
+/// Calls the services, and counts each call as one over gRPC.
+#[derive(Clone)]
+struct CountedServices {
+    router: Router,
+    metrics: Arc<Metrics>,
+}
+
+impl CountedServices {
+    async fn call<B>(&self, request: Request<B>) -> Response<Body>
+    where
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<StdError> + Send + 'static,
+    {
+        let call = self.metrics.begin(request.uri().path());
+        call.answer(self.router.call(request.map(|body| self.metrics.receive(body))).await)
+    }
+}
+
 /// Translates between JSON and the services.
 pub(crate) struct Gateway {
-    services: Router,
+    services: CountedServices,
     api: Api,
     /// By path, without the version.
     methods: BTreeMap<&'static str, MethodDescriptor>,
 }
 
 impl Gateway {
-    pub(crate) fn new(services: Router, api: Api) -> Self {
+    pub(crate) fn new(router: Router, api: Api, metrics: Metrics) -> Self {
         let pool = descriptors();
         let methods = ROUTES.iter().flat_map(|(service, paths)| {
             let Some(service) = pool.get_service_by_name(service) else {
@@ -162,6 +182,7 @@ impl Gateway {
                 }
             })
         });
+        let services = CountedServices { router, metrics: Arc::new(metrics) };
         Self { services, api, methods: methods.collect() }
     }
 

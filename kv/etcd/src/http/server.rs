@@ -61,7 +61,7 @@ struct Shared {
 impl Server {
     pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
         let services = Services::new(api, ServiceOptions { options, ..ServiceOptions::default() });
-        let gateway = Gateway::new(services.router.clone(), api.clone());
+        let gateway = Gateway::new(services.router.clone(), api.clone(), metrics.clone());
         let probes = Probes::new(api.clone(), metrics.clone());
         Self { shared: Arc::new(Shared { api: api.clone(), http, services, gateway, probes, metrics }) }
     }
@@ -69,7 +69,7 @@ impl Server {
     fn client(&self, from: &Remote, port: Port) -> Client {
         let serves_keys = port == Port::Clients;
         Client {
-            connection: self.shared.services.connect(),
+            connection: self.shared.services.connect_from(from),
             name: from.name().map(|name| CertificateName(name.into())),
             may_use_grpc: serves_keys && !self.is_exclusive(from),
             may_use_gateway: serves_keys && self.shared.http.gateway,

@@ -12,15 +12,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Full};
+use kv::server::usage::Totals;
 use kv::server::{Api, Counts};
 use kv::version::ClusterVersion;
 use kv::wire::NodeReport;
 use prometheus::process_collector::ProcessCollector;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use prometheus::{
-    Encoder, Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntCounterVec, Opts,
-    PullingGauge, Registry, TextEncoder, exponential_buckets,
+    Encoder, Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    Opts, PullingGauge, Registry, TextEncoder, exponential_buckets,
 };
 use prost_reflect::DescriptorPool;
 use raft::core::NodeId;
@@ -30,6 +31,7 @@ use tonic::{Code, Status};
 
 use super::peers::{Peers, show_ids};
 use crate::ETCD_VERSION;
+use crate::messages::header::member_id;
 use crate::proto::DESCRIPTORS;
 use crate::services::upgrade::commit;
 
@@ -50,6 +52,7 @@ pub struct Metrics {
     unknown: Arc<Method>,
     received_bytes: IntCounter,
     sent_bytes: IntCounter,
+    watch_streams: IntGauge,
     log_writes: Histogram,
     peers: Peers,
 }
@@ -148,6 +151,33 @@ fn of_node(report: &NodeReport, counts: Counts) -> Vec<MetricFamily> {
     gauges.into_iter().chain(counters).collect()
 }
 
+/// The metrics about keys, watches and slow requests.
+fn of_totals(totals: &Totals) -> impl Iterator<Item = MetricFamily> {
+    let gauges = [
+        ("etcd_debugging_mvcc_keys_total", "The number of keys.", totals.keys),
+        ("etcd_debugging_mvcc_watcher_total", "The number of watchers.", totals.watchers),
+    ];
+    let counters = [
+        ("etcd_mvcc_range_total", "The number of ranges that this member has read.", totals.ranges),
+        ("etcd_mvcc_put_total", "The number of puts that this member has applied.", totals.puts),
+        ("etcd_mvcc_delete_total", "The number of deletes that this member has applied.", totals.deletes),
+        (
+            "etcd_mvcc_txn_total",
+            "The number of transactions that this member has applied or read.",
+            totals.txns,
+        ),
+        ("etcd_debugging_mvcc_events_total", "The number of events sent to watchers.", totals.events),
+        (
+            "etcd_server_slow_apply_total",
+            "The number of requests that were slow to apply or to read.",
+            totals.slow_applies,
+        ),
+        ("raftkv_slow_requests_total", "The number of slow requests, logged or not.", totals.slow_requests),
+    ];
+    let of = |kind| move |(name, help, value): (&str, &str, u64)| family(name, help, kind, value as f64);
+    gauges.map(of(MetricType::GAUGE)).into_iter().chain(counters.map(of(MetricType::COUNTER)))
+}
+
 impl Metrics {
     fn new() -> prometheus::Result<Self> {
         let registry = Registry::new();
@@ -173,6 +203,8 @@ impl Metrics {
             "etcd_network_client_grpc_sent_bytes_total",
             "The total number of bytes sent to grpc clients.",
         )?;
+        let watch_streams =
+            IntGauge::new("etcd_debugging_mvcc_watch_stream_total", "The number of watch streams.")?;
         let log_writes = HistogramOpts::new(
             "etcd_disk_wal_fsync_duration_seconds",
             "The time until new entries are durable in the log, in seconds.",
@@ -188,6 +220,7 @@ impl Metrics {
         registry.register(Box::new(handling.clone()))?;
         registry.register(Box::new(received_bytes.clone()))?;
         registry.register(Box::new(sent_bytes.clone()))?;
+        registry.register(Box::new(watch_streams.clone()))?;
         registry.register(Box::new(log_writes.clone()))?;
         registry.register(Box::new(ProcessCollector::for_self()))?;
         let peers = Peers::new(&registry)?;
@@ -197,6 +230,7 @@ impl Metrics {
             unknown,
             received_bytes,
             sent_bytes,
+            watch_streams,
             log_writes,
             peers,
         })
@@ -249,7 +283,24 @@ impl Metrics {
     pub(crate) async fn text(&self, api: &Api) -> Vec<u8> {
         let report = api.status().await;
         let mut families = self.registry.gather();
-        show_ids(&mut families, api.member_state().cluster);
+        let cluster = api.member_state().cluster;
+        show_ids(&mut families, cluster);
+        if let Some(cpu_us) = report.cpu_us {
+            // The library counts only whole seconds.
+            let (name, help) =
+                ("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.");
+            families.retain(|family| family.name() != name);
+            families.push(family(name, help, MetricType::COUNTER, cpu_us as f64 / 1e6));
+        }
+        families.extend(of_totals(&api.totals().await));
+        // The id depends on the cluster.
+        if cluster != 0 {
+            let id = format!("{:x}", member_id(cluster, report.id));
+            families.push(label("etcd_server_id", "This member's id, in hexadecimal.", "server_id", &id));
+        }
+        let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
+        let help = "The cluster version of etcd that the API corresponds to.";
+        families.push(label("etcd_cluster_version", help, "cluster_version", minor));
         families.extend(of_node(&report, api.counts()));
         let version = "The version of etcd that the API corresponds to.";
         families.push(label("etcd_server_version", version, "server_version", ETCD_VERSION));
@@ -272,7 +323,9 @@ impl Metrics {
     pub(crate) fn begin(&self, path: &str) -> Call {
         let method = self.methods.get(path).unwrap_or(&self.unknown);
         method.started.inc();
+        let watch_streams = (path == "/etcdserverpb.Watch/Watch").then(|| self.watch_streams.clone());
         Call {
+            watch_streams: watch_streams.inspect(IntGauge::inc),
             _timer: method.handling().start_timer(),
             method: Arc::clone(method),
             sent_bytes: self.sent_bytes.clone(),
@@ -337,6 +390,8 @@ impl Method {
 pub(crate) struct Call {
     method: Arc<Method>,
     sent_bytes: IntCounter,
+    /// Only for a watch stream.
+    watch_streams: Option<IntGauge>,
     code: Option<&'static str>,
     /// Records the time when it is dropped.
     _timer: HistogramTimer,
@@ -364,6 +419,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         // Without a code, the client has left before the end.
         self.method.ended(self.code.unwrap_or("Canceled"));
+        self.watch_streams.iter().for_each(IntGauge::dec);
     }
 }
 
@@ -423,7 +479,7 @@ impl http_body::Body for Counted {
 
 /// The page with all metrics.
 pub(crate) fn page(text: Vec<u8>) -> Response<Body> {
-    let mut response = crate::gateway::text(http::StatusCode::OK, text);
+    let mut response = Response::new(Body::new(Full::from(text)));
     let kind = header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{Request, Response};
 use kv::server::{Api, ConnectionQuota};
+use raft::net::Remote;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 
@@ -43,7 +44,16 @@ impl Services {
     /// Begins a client's connection.
     #[must_use]
     pub fn connect(&self) -> Connection {
-        let quota = self.api.connection_quota();
+        self.connection(self.api.connection_quota())
+    }
+
+    /// Begins the connection of a known client. Its requests count for `raftkv top` and the slow log.
+    #[must_use]
+    pub fn connect_from(&self, client: &Remote) -> Connection {
+        self.connection(self.api.connection_quota_of(client))
+    }
+
+    fn connection(&self, quota: ConnectionQuota) -> Connection {
         Connection {
             api: self.api.clone(),
             router: self.router.on_connection(quota.clone()),

@@ -31,6 +31,7 @@ use super::peers::Peers;
 use super::range_stream;
 use super::resources::Resources;
 use super::upgrade::Upgrade;
+use super::usage::Usage;
 use super::watch;
 use crate::messages::error::Error;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
@@ -41,6 +42,7 @@ use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
 use crate::proto::raftkvpb::peers_server::PeersServer;
 use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
+use crate::proto::raftkvpb::usage_server::UsageServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 
@@ -157,6 +159,7 @@ where
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
+        Some("raftkvpb.Usage") => call!(UsageServer::new(Usage(api))),
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
         Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),
         Some("grpc.health.v1.Health") => {

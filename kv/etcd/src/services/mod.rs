@@ -28,6 +28,7 @@ pub(crate) mod pool;
 mod range_stream;
 mod resources;
 pub(crate) mod upgrade;
+mod usage;
 mod wait_queue;
 mod watch;
 

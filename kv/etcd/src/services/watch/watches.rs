@@ -12,6 +12,7 @@ use futures_util::Stream;
 use futures_util::future::{AbortHandle, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use kv::command::{AuthError, KeyRange, Revision};
+use kv::server::usage::WatchMeter;
 use kv::server::{Api, WatchPermit};
 use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
 use tonic::{Status, Streaming};
@@ -34,6 +35,7 @@ type Reported = (i64, Watcher, Result<WatchBatch, WatchError>);
 
 /// The client's options for a watch.
 struct Watch {
+    meter: WatchMeter,
     range: KeyRange,
     _permit: WatchPermit,
     reports_progress: bool,
@@ -244,6 +246,7 @@ impl Watches {
         self.watches.insert(
             id,
             Watch {
+                meter: self.api.watch_meter(&range),
                 range,
                 _permit,
                 reports_progress: request.progress_notify,
@@ -292,7 +295,9 @@ impl Watches {
                 (watch.next, watch.has_sent) = (next, true);
                 self.reported = self.reported.max(through);
                 let fragment_bytes = self.resources.sizes.fragment_bytes;
-                let divide = watch.allows_fragments && encoded_bytes(&parts) >= fragment_bytes;
+                let bytes = encoded_bytes(&parts);
+                watch.meter.sent(parts.iter().map(|part| part.events().len()).sum(), bytes);
+                let divide = watch.allows_fragments && bytes >= fragment_bytes;
                 let header = Some(header::at(&self.api, through));
                 let response = pb::WatchResponse { header, watch_id: id, ..Default::default() };
                 if divide {
