@@ -193,7 +193,9 @@ fn a_clean_start_logs_no_warnings() {
     put(&endpoints);
     for id in 1..=3 {
         let log = std::fs::read_to_string(dir.path().join(format!("n{id}.log"))).unwrap();
-        assert!(log.contains(" INFO ") && !log.contains(" WARN ") && !log.contains(" ERROR "), "{log}");
+        // The first request may wait for the election, and any may be slow on a busy machine.
+        let warns = log.lines().any(|line| line.contains(" WARN ") && !line.contains(" slow request "));
+        assert!(log.contains(" INFO ") && !warns && !log.contains(" ERROR "), "{log}");
     }
     local.stop();
 }

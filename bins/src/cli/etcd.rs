@@ -100,6 +100,12 @@ pub(crate) struct EtcdArgs {
     /// How often watches without events report their progress, such as 5s
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "TIME")]
     watch_progress_notify_interval: Option<String>,
+    /// Log requests that take longer than this [default: 300ms]
+    #[arg(long, alias = "experimental-warning-unary-request-duration", value_parser = threshold_ms, value_name = "TIME")]
+    warning_unary_request_duration: Option<u64>,
+    /// Log requests that take longer than this to apply or to read [default: 100ms]
+    #[arg(long, alias = "experimental-warning-apply-duration", value_parser = threshold_ms, value_name = "TIME")]
+    warning_apply_duration: Option<u64>,
     /// Level of the log; RUST_LOG overrides it
     #[arg(long, value_parser = log_level, value_name = "debug|info|warn|error")]
     log_level: Option<String>,
@@ -132,6 +138,12 @@ fn log_level(text: &str) -> Result<String, String> {
         "dpanic" | "panic" | "fatal" => Ok("error".to_owned()),
         _ => Err("known levels: debug, info, warn, error".to_owned()),
     }
+}
+
+/// A time, rounded up to milliseconds.
+fn threshold_ms(text: &str) -> Result<u64, String> {
+    let time = units::duration(text, Duration::from_millis(1))?;
+    Ok(time.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX))
 }
 
 /// Options that etcd's server does not have. So variables such as `ETCD_ENDPOINTS` and `ETCD_ID` are meant for other
@@ -265,6 +277,9 @@ impl EtcdArgs {
                 .map(|ms| ms.max(3 * HEARTBEAT_MS_MIN))
                 .or(is_timed.then_some(1000)),
             watch_progress_ms: self.watch_progress()?,
+            // As in etcd, 0 stands for the default.
+            slow_request_ms: self.warning_unary_request_duration.filter(|ms| *ms > 0),
+            slow_apply_ms: self.warning_apply_duration.filter(|ms| *ms > 0),
             request_bytes: self.max_request_bytes.map(possible_request_bytes),
             txn_operations: self.max_txn_ops.filter(|operations| *operations > 0),
             snapshot_entries: self.snapshot_count,
@@ -501,6 +516,22 @@ mod tests {
         );
         assert_eq!(config.log_level, "warn");
         assert_eq!(config.client_listen, "https://10.0.0.1:2379,http://127.0.0.1:2379");
+    }
+
+    #[test]
+    fn the_thresholds_for_slow_requests_are_etcds() {
+        for (line, expected_ms) in [
+            ("", (300, 100)),
+            ("--warning-unary-request-duration 2s --warning-apply-duration 1us", (2000, 1)),
+            (
+                "--experimental-warning-unary-request-duration 0 --experimental-warning-apply-duration 50",
+                (300, 50),
+            ),
+        ] {
+            let timeouts = config(line).unwrap().timeouts;
+            assert_eq!((timeouts.slow_request_ms, timeouts.slow_apply_ms), expected_ms, "{line}");
+        }
+        assert!(Cli::try_parse_from(["raftkv", "serve", "--warning-apply-duration=soon"]).is_err());
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use kv::server::AutoCompaction;
+use kv::server::usage::SlowThresholds;
 use serde::Deserialize;
 
 use crate::config::units::in_file::{bytes, count, milliseconds, seconds};
@@ -28,6 +29,21 @@ pub(crate) struct Timeouts {
     /// How often a watch without events reports its progress, if the client wants that.
     #[serde(deserialize_with = "milliseconds")]
     pub(crate) watch_progress_ms: u64,
+    /// A request that takes longer is logged.
+    #[serde(deserialize_with = "milliseconds")]
+    pub(crate) slow_request_ms: u64,
+    /// So is one that takes longer than this to apply or to read.
+    #[serde(deserialize_with = "milliseconds")]
+    pub(crate) slow_apply_ms: u64,
+}
+
+impl Timeouts {
+    pub(crate) const fn slow_thresholds(&self) -> SlowThresholds {
+        SlowThresholds::new(
+            Duration::from_millis(self.slow_request_ms),
+            Duration::from_millis(self.slow_apply_ms),
+        )
+    }
 }
 
 impl Default for Timeouts {
@@ -38,6 +54,8 @@ impl Default for Timeouts {
             failover_ms: 30,
             shutdown_ms: 5_000,
             watch_progress_ms: 600_000,
+            slow_request_ms: 300,
+            slow_apply_ms: 100,
         }
     }
 }

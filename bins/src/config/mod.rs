@@ -168,6 +168,8 @@ pub(crate) struct Overrides {
     pub(crate) heartbeat_ms: Option<u64>,
     pub(crate) election_ms: Option<u64>,
     pub(crate) watch_progress_ms: Option<u64>,
+    pub(crate) slow_request_ms: Option<u64>,
+    pub(crate) slow_apply_ms: Option<u64>,
     pub(crate) request_bytes: Option<u64>,
     pub(crate) txn_operations: Option<usize>,
     pub(crate) snapshot_entries: Option<u64>,
@@ -198,6 +200,8 @@ impl Overrides {
             heartbeat_ms: self.heartbeat_ms.unwrap_or(file.heartbeat_ms),
             election_ms: self.election_ms.unwrap_or(file.election_ms),
             watch_progress_ms: self.watch_progress_ms.unwrap_or(file.watch_progress_ms),
+            slow_request_ms: self.slow_request_ms.unwrap_or(file.slow_request_ms),
+            slow_apply_ms: self.slow_apply_ms.unwrap_or(file.slow_apply_ms),
             ..file
         }
     }

@@ -78,7 +78,7 @@ fn the_error_for_an_unknown_key_shows_its_line_and_the_valid_keys() {
     assert_eq!(
         load(&text, Overrides::default()).unwrap_err(),
         "node.toml:13: unknown key `elektion_ms`; known keys: `election_ms`, `heartbeat_ms`, \
-         `failover_ms`, `shutdown_ms`, `watch_progress_ms`"
+         `failover_ms`, `shutdown_ms`, `watch_progress_ms`, `slow_request_ms`, `slow_apply_ms`"
     );
     let error = load(&format!("idd = 1\n{GOOD}"), Overrides::default()).unwrap_err();
     assert!(error.starts_with("node.toml:1: unknown key `idd`; known keys: `id`, `data_dir`"), "{error}");

@@ -128,8 +128,10 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
         progress_interval: std::time::Duration::from_millis(config.timeouts.watch_progress_ms),
     };
     let (front_end, auth) = (etcd::restricted_front_end(options, config.http.clone(), metrics), config.auth);
+    let slow = config.timeouts.slow_thresholds();
     server.front_end = Some(Arc::new(move |api| {
         api.set_auth_settings(auth);
+        api.set_slow_thresholds(slow);
         front_end(api)
     }));
     let data_dir = config.data_dir.clone();

@@ -82,7 +82,9 @@ fn flag_in(section: &str, key: &str) -> String {
 /// The value of a flag; empty if it is not set.
 fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
     // In the file, times are numbers of nanoseconds.
-    let unit = if flag.ends_with("watch-progress-notify-interval") { "ns" } else { "" };
+    let times =
+        ["watch-progress-notify-interval", "warning-apply-duration", "warning-unary-request-duration"];
+    let unit = if times.iter().any(|time| flag.ends_with(time)) { "ns" } else { "" };
     match yaml {
         Yaml::Null => Ok(String::new()),
         // A block of text ends with a line break.

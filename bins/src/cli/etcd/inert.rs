@@ -114,16 +114,7 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
             "proxy-write-timeout",
         ],
     ),
-    (
-        "there is no such warning",
-        &[
-            "experimental-warning-apply-duration",
-            "experimental-warning-unary-request-duration",
-            "warning-apply-duration",
-            "warning-unary-request-duration",
-            "warning-watch-progress-duration",
-        ],
-    ),
+    ("there is no such warning", &["warning-watch-progress-duration"]),
     (
         "there is no tracing",
         &[
