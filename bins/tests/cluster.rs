@@ -1,6 +1,8 @@
 //! The client commands against three `raftkv serve` processes with the example configurations.
 
 mod common;
+#[path = "cluster/usage.rs"]
+mod usage;
 
 use common::{Cluster, code, eventually, run, stderr, stdout};
 use kv::client::Writer;

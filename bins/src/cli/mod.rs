@@ -6,6 +6,7 @@ mod member;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod top;
 mod undo;
 mod watch;
 
@@ -39,6 +40,7 @@ pub(crate) use member::{
 pub(crate) use snapshot::{
     RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
 };
+pub(crate) use top::{Sort, TopArgs};
 pub(crate) use undo::{Moment, UndoArgs};
 pub(crate) use watch::WatchArgs;
 
@@ -231,6 +233,8 @@ pub(crate) enum Command {
     Undo(UndoArgs),
     /// Show node status
     Status,
+    /// Show the prefixes and clients that cause the most load
+    Top(TopArgs),
     /// List, add, remove and replace nodes
     Member(MemberArgs),
     /// Transfer the leadership, or turn lease-based reads on and off

@@ -11,6 +11,7 @@ pub(crate) mod member;
 pub(crate) mod recover;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod top;
 pub(crate) mod undo;
 pub(crate) mod upgrade;
 pub(crate) mod wal;

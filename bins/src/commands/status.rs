@@ -236,7 +236,7 @@ fn remarks(leader: &NodeReport) -> Vec<String> {
 }
 
 /// Bytes with a unit.
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let mut value = bytes as f64;
     for unit in ["B", "KiB", "MiB", "GiB"] {
         if value < 1024.0 {

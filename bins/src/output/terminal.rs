@@ -38,6 +38,11 @@ pub(crate) fn key(bytes: &[u8]) -> Cow<'_, [u8]> {
     for_stdout(bytes, &[])
 }
 
+/// A key or name as one cell of a table, wherever that goes.
+pub(crate) fn cell(bytes: &[u8]) -> String {
+    escaped(bytes, &[])
+}
+
 /// An error message, which may quote keys and names.
 pub(crate) fn message(text: &str) -> String {
     escaped(text.as_bytes(), &['\t', '\n'])
