@@ -83,3 +83,42 @@ fn a_wrong_path_to_a_binary_is_reported_at_once() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("cannot start /no/such/raftkv"), "{errors}");
 }
+
+/// Runs `bench kubernetes`, and checks that these figures are above 0. Returns all figures.
+fn kubernetes(args: &str, positive: &[&str]) -> Value {
+    let dir = tempfile::tempdir().unwrap();
+    let output = bench(dir.path(), &format!("kubernetes --json --clients 8 {args}"));
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}{}", String::from_utf8_lossy(&output.stdout));
+    assert!(errors.contains("raftkv: filling"), "there is no progress: {errors}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for name in
+        positive.iter().chain(&["writes_per_second", "write_ms_max", "disk_mib", "first_read_seconds"])
+    {
+        assert!(report["raftkv"][name].as_f64() > Some(0.0), "{name} in {report}");
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the directory is left as it was");
+    report["raftkv"].clone()
+}
+
+#[test]
+fn the_kubernetes_benchmark_lists_watches_restarts_and_adds_a_member() {
+    let figures =
+        kubernetes("--nodes 10 --seconds 2 --puts-per-second 100", &["list_seconds", "new_member_seconds"]);
+    assert!(figures["writes_per_second"].as_f64() <= Some(100.0), "{figures}");
+    assert_eq!(figures["events_missing"].as_f64(), Some(0.0), "{figures}");
+}
+
+#[test]
+fn the_kubernetes_benchmark_fills_and_compacts_a_single_member() {
+    let figures =
+        kubernetes("--objects 2MiB --history 3MiB --seconds 1 --random-values", &["disk_mib_compacted"]);
+    let mib = |name: &str| figures[name].as_f64().unwrap() as u64;
+    assert_eq!((mib("objects_mib"), mib("history_mib")), (2, 3));
+    for (args, expected) in
+        [("--objects 0", "--objects must be between"), ("--history 1GB", "--objects <SIZE>")]
+    {
+        let output = bench(Path::new("."), &format!("kubernetes {args}"));
+        assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{args}: {output:?}");
+    }
+}

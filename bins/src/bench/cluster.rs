@@ -1,10 +1,11 @@
-//! The three nodes of a benchmark, as processes on loopback.
+//! The nodes of a benchmark, as processes on loopback.
 //!
 //! Their data and logs are in a temporary directory. Nodes of raftkv stop when this process ends, because their stdin
 //! is a pipe from it. Nodes of etcd must be killed.
 
 use std::fs::File;
 use std::net::TcpListener;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tokio::process::{Child, Command};
 
 use crate::cli::GlobalArgs;
 use crate::commands::client_with;
+use crate::commands::local::StopSignals;
 use crate::failure::Failure;
 use crate::serve::directory_bytes;
 
@@ -26,8 +28,8 @@ const PORTS_BEGIN: u16 = 10_000;
 const PORTS_END: u16 = 23_000;
 /// How many lines of a node's log are shown after a failure.
 const LAST_LINES: usize = 15;
-/// The largest database that etcd recommends. Its default of 2 GB may be too small for a benchmark.
-const ETCD_QUOTA_BYTES: u64 = 8 << 30;
+/// etcd's default of 2 GB may be too small for a benchmark.
+const ETCD_QUOTA_BYTES: u64 = 128 << 30;
 
 /// Memory of a process, in bytes.
 #[derive(Clone, Copy)]
@@ -42,8 +44,8 @@ impl Memory {
     fn of(process: u32) -> Option<Self> {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{process}/{name}")).ok();
         let (rollup, status) = (read("smaps_rollup")?, read("status")?);
-        let (rss, pss) = (kib_of(&rollup, "Rss:")?, kib_of(&rollup, "Pss:")?);
-        let peak = kib_of(&status, "VmHWM:")?;
+        let (rss, pss) = (number_after(&rollup, "Rss:")?, number_after(&rollup, "Pss:")?);
+        let peak = number_after(&status, "VmHWM:")?;
         Some(Self { rss: rss << 10, pss: pss << 10, peak: peak << 10 })
     }
 
@@ -56,7 +58,7 @@ impl Memory {
 }
 
 /// The number after `name`.
-fn kib_of(text: &str, name: &str) -> Option<u64> {
+fn number_after(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
@@ -115,9 +117,13 @@ impl Program {
 /// The nodes, with ids from 1.
 pub(super) struct Cluster {
     /// Dropped before the directory, which kills the nodes.
-    nodes: [Option<Child>; NODES],
+    nodes: Vec<Option<Child>>,
     /// Client and peer addresses.
     addresses: Vec<(String, String)>,
+    /// The number of nodes that form the cluster. Later ones join it.
+    founders: usize,
+    /// Whether raftkv gets etcd's flags too.
+    has_etcd_flags: bool,
     program: Program,
     dir: Scratch,
 }
@@ -125,13 +131,44 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Three stopped nodes with their data in a new directory below `parent`.
     pub(super) fn new(parent: &Path, name: &str, program: Program) -> Result<Self, Failure> {
+        Self::of(NODES, parent, name, program)
+    }
+
+    /// Like [`new`](Self::new), with any number of nodes. They get etcd's flags, so that one can be [added](Self::add).
+    pub(super) fn like_etcd(
+        nodes: usize,
+        parent: &Path,
+        name: &str,
+        program: Program,
+    ) -> Result<Self, Failure> {
+        Ok(Self { has_etcd_flags: true, ..Self::of(nodes, parent, name, program)? })
+    }
+
+    fn of(founders: usize, parent: &Path, name: &str, program: Program) -> Result<Self, Failure> {
         let dir = parent.join(format!(".raftkv-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&dir).map_err(|e| failure("make a directory", &e))?;
         let dir = Scratch(dir);
-        let ports = free_ports(2 * NODES)?;
-        let address = |port: &u16| format!("127.0.0.1:{port}");
-        let addresses = ports.chunks_exact(2).map(|pair| (address(&pair[0]), address(&pair[1]))).collect();
-        Ok(Self { nodes: [const { None }; NODES], addresses, program, dir })
+        let nodes = std::iter::repeat_with(|| None).take(founders).collect();
+        Ok(Self {
+            nodes,
+            addresses: free_addresses(founders)?,
+            founders,
+            has_etcd_flags: false,
+            program,
+            dir,
+        })
+    }
+
+    /// Adds a stopped node that joins the others, which must be running. Returns its id and its peer URL.
+    pub(super) fn add(&mut self) -> Result<(usize, String), Failure> {
+        self.addresses.extend(free_addresses(1)?);
+        self.nodes.push(None);
+        let id = self.nodes.len();
+        Ok((id, format!("http://{}", self.addresses[id - 1].1)))
+    }
+
+    pub(super) fn ids(&self) -> RangeInclusive<usize> {
+        1..=self.nodes.len()
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -161,7 +198,7 @@ impl Cluster {
     }
 
     pub(super) fn start_all(&mut self) -> Result<(), Failure> {
-        (1..=NODES).try_for_each(|id| self.start(id))
+        self.ids().try_for_each(|id| self.start(id))
     }
 
     pub(super) fn start(&mut self, id: usize) -> Result<(), Failure> {
@@ -182,10 +219,14 @@ impl Cluster {
     fn raftkv(&self, id: usize, binary: Option<PathBuf>, config: Option<&Path>) -> Result<Command, Failure> {
         let binary = binary.map_or_else(std::env::current_exe, Ok);
         let mut command = Command::new(binary.map_err(|e| failure("find this program", &e))?);
-        command.arg("serve").arg("--id").arg(id.to_string()).arg("--stop-with-stdin");
-        command.arg("--data-dir").arg(self.data_dir(id));
-        for (member, (client, peer)) in (1..).zip(&self.addresses) {
-            command.arg("--member").arg(format!("{member}={peer},{client}"));
+        command.arg("serve").arg("--stop-with-stdin");
+        if self.has_etcd_flags {
+            self.add_etcd_flags(id, &mut command);
+        } else {
+            command.arg("--id").arg(id.to_string()).arg("--data-dir").arg(self.data_dir(id));
+            for (member, (client, peer)) in (1..).zip(&self.addresses) {
+                command.arg("--member").arg(format!("{member}={peer},{client}"));
+            }
         }
         if let Some(config) = config {
             command.arg("--config").arg(config);
@@ -195,9 +236,15 @@ impl Cluster {
     }
 
     fn etcd(&self, id: usize, binary: &Path) -> Command {
+        let mut command = Command::new(binary);
+        self.add_etcd_flags(id, &mut command);
+        command.arg("--quota-backend-bytes").arg(ETCD_QUOTA_BYTES.to_string());
+        command
+    }
+
+    fn add_etcd_flags(&self, id: usize, command: &mut Command) {
         let (client, peer) = &self.addresses[id - 1];
         let members = (1..).zip(&self.addresses).map(|(id, (_, peer))| format!("n{id}=http://{peer}"));
-        let mut command = Command::new(binary);
         // It would also take options from the environment.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"ETCD_") {
@@ -214,8 +261,27 @@ impl Cluster {
             }
         }
         command.arg("--initial-cluster").arg(members.collect::<Vec<_>>().join(","));
-        command.arg("--quota-backend-bytes").arg(ETCD_QUOTA_BYTES.to_string());
-        command
+        if id > self.founders {
+            command.arg("--initial-cluster-state=existing");
+        }
+    }
+
+    /// Runs `measure`, and kills the nodes afterwards, or when this process is told to stop.
+    pub(super) async fn run<T>(
+        mut self,
+        signals: &mut StopSignals,
+        measure: impl AsyncFnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let measured = tokio::select! {
+            biased;
+            () = signals.next() => None,
+            measured = Box::pin(measure(&mut self)) => Some(measured),
+        };
+        if let Some(Err(_)) = measured {
+            eprint!("{}", self.last_lines());
+        }
+        self.kill(self.ids()).await?;
+        measured.unwrap_or_else(|| Err(Failure::NotDone("interrupted".to_owned())))
     }
 
     /// Fails if a started node has exited.
@@ -258,29 +324,37 @@ impl Cluster {
 
     /// The resources that the running nodes use. Cheap enough to be called every second.
     pub(super) fn usage(&self) -> Usage {
-        let processes: Vec<u32> = self.nodes.iter().flatten().filter_map(Child::id).collect();
-        let read = |name: &str| {
-            let texts = processes.iter().map(|id| std::fs::read_to_string(format!("/proc/{id}/{name}")).ok());
-            texts.collect::<Option<Vec<String>>>()
-        };
-        let rss = read("status").and_then(|texts| texts.iter().map(|text| kib_of(text, "VmRSS:")).max()?);
+        let read = |name| self.process_files(name);
+        let rss =
+            read("status").and_then(|texts| texts.iter().map(|text| number_after(text, "VmRSS:")).max()?);
         Usage {
             cpu: read("stat").and_then(|texts| texts.iter().map(|text| cpu_time(text)).sum()),
             rss: rss.map(|kib| kib << 10),
-            disk: (1..=NODES).map(|id| directory_bytes(&self.data_dir(id))).max().unwrap_or(0),
+            disk: self.ids().map(|id| directory_bytes(&self.data_dir(id))).max().unwrap_or(0),
         }
+    }
+
+    /// The most bytes that any running node has written to disk since its start, if the system reports that.
+    pub(super) fn written_bytes(&self) -> Option<u64> {
+        self.process_files("io")?.iter().map(|text| number_after(text, "write_bytes:")).max()?
+    }
+
+    /// The file `/proc/PID/NAME` of each running node.
+    fn process_files(&self, name: &str) -> Option<Vec<String>> {
+        let processes = self.nodes.iter().flatten().filter_map(Child::id);
+        processes.map(|id| std::fs::read_to_string(format!("/proc/{id}/{name}")).ok()).collect()
     }
 
     /// Number of lines in the nodes' logs that contain `text`.
     pub(super) fn logged(&self, text: &str) -> usize {
-        let logs = (1..=NODES).filter_map(|id| std::fs::read_to_string(self.log(id)).ok());
+        let logs = self.ids().filter_map(|id| std::fs::read_to_string(self.log(id)).ok());
         logs.map(|log| log.lines().filter(|line| line.contains(text)).count()).sum()
     }
 
     /// The last lines of the nodes' logs.
     pub(super) fn last_lines(&self) -> String {
         let mut shown = String::new();
-        for id in 1..=NODES {
+        for id in self.ids() {
             let log = std::fs::read_to_string(self.log(id)).unwrap_or_default();
             if log.is_empty() {
                 continue;
@@ -298,6 +372,12 @@ async fn wait(nodes: Vec<Child>) -> Result<(), Failure> {
         node.wait().await.map_err(|e| failure("wait for a node", &e))?;
     }
     Ok(())
+}
+
+/// A client and a peer address for each node.
+fn free_addresses(nodes: usize) -> Result<Vec<(String, String)>, Failure> {
+    let address = |port: &u16| format!("127.0.0.1:{port}");
+    Ok(free_ports(2 * nodes)?.chunks_exact(2).map(|pair| (address(&pair[0]), address(&pair[1]))).collect())
 }
 
 fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
@@ -321,8 +401,8 @@ mod tests {
     fn reads_the_memory_of_a_process() {
         let text =
             "55d0-7ffc ---p 00000000 00:00 0 [rollup]\nRss:     1234 kB\nPss:      567 kB\nPss_Anon:  1 kB\n";
-        assert_eq!((kib_of(text, "Rss:"), kib_of(text, "Pss:")), (Some(1234), Some(567)));
-        assert_eq!((kib_of(text, "Swap:"), kib_of("Rss: none", "Rss:")), (None, None));
+        assert_eq!((number_after(text, "Rss:"), number_after(text, "Pss:")), (Some(1234), Some(567)));
+        assert_eq!((number_after(text, "Swap:"), number_after("Rss: none", "Rss:")), (None, None));
         let own = Memory::of(std::process::id()).unwrap();
         // Linux counts the peak less exactly than the rest.
         assert!(own.rss >= own.pss && own.peak >= own.rss / 2, "{} {} {}", own.rss, own.pss, own.peak);

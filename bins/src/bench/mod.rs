@@ -7,7 +7,9 @@
 mod catch_up;
 mod cluster;
 mod fdatasync;
+mod grpc;
 mod histogram;
+mod kubernetes;
 mod start_up;
 mod steady;
 mod watchers;
@@ -101,9 +103,8 @@ async fn load(client: Client, args: Rc<BenchArgs>, number: u64, end: Monotonic, 
     while clock.now() < end {
         let key = key(random.below(args.keys));
         let read = match args.kind {
-            BenchKind::Put | BenchKind::StartUp | BenchKind::CatchUp | BenchKind::Steady => false,
-            BenchKind::Get => true,
             BenchKind::Mixed => random.below(100) < u64::from(args.reads),
+            kind => kind == BenchKind::Get,
         };
         let begun = clock.now();
         let result = if read {
@@ -154,6 +155,14 @@ async fn remove_keys(client: &Client, keys: u64) -> Result<u64, ClientError> {
     Ok(removed)
 }
 
+fn progress_bar(length: u64) -> ProgressBar {
+    let progress = ProgressBar::new(length);
+    if let Ok(style) = ProgressStyle::with_template("{bar:30} {msg}") {
+        progress.set_style(style);
+    }
+    progress
+}
+
 async fn show(progress: &ProgressBar, counts: &RefCell<Counts>, begun: Monotonic, seconds: Duration) {
     loop {
         clock::sleep(&RealClock, SHOW_EVERY).await;
@@ -185,6 +194,7 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
         BenchKind::StartUp => return start_up::run(&args).await.map(|()| ExitCode::SUCCESS),
         BenchKind::CatchUp => return catch_up::run(&args).await.map(|()| ExitCode::SUCCESS),
         BenchKind::Steady => return steady::run(&args).await.map(|()| ExitCode::SUCCESS),
+        BenchKind::Kubernetes => return kubernetes::run(&args).await.map(|()| ExitCode::SUCCESS),
         BenchKind::Put | BenchKind::Get | BenchKind::Mixed => {}
     }
     let connections = args.connections.unwrap_or(args.clients).min(args.clients);
@@ -206,10 +216,7 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
     let sync_error = |e| Failure::NotDone(format!("fdatasync in {}: {e}", args.fdatasync_dir.display()));
     let before = fdatasync::measure(&args.fdatasync_dir, FDATASYNCS).map_err(sync_error)?;
 
-    let progress = ProgressBar::new(args.seconds.as_millis() as u64);
-    if let Ok(style) = ProgressStyle::with_template("{bar:30} {msg}") {
-        progress.set_style(style);
-    }
+    let progress = progress_bar(args.seconds.as_millis() as u64);
     progress.set_message("connecting");
     if args.kind != BenchKind::Put {
         progress.set_message("writing the keys");

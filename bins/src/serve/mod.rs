@@ -211,18 +211,18 @@ pub(crate) fn cpu_us() -> Option<u64> {
     Some(secs * 1_000_000 + nanos / 1_000)
 }
 
-/// Disk usage of a directory. Files that disappear meanwhile do not count.
+/// Disk usage of a directory. A file with several hard links counts once. Files that disappear meanwhile do not count.
 pub(crate) fn directory_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let mut bytes = 0;
+    let (mut bytes, mut seen) = (0, BTreeSet::new());
     let mut open: Vec<PathBuf> = vec![dir.to_owned()];
     while let Some(dir) = open.pop() {
         let Ok(entries) = std::fs::read_dir(&dir) else { continue };
         for entry in entries.flatten() {
             match entry.metadata() {
                 Ok(meta) if meta.is_dir() => open.push(entry.path()),
-                Ok(meta) => bytes += meta.blocks() * 512,
-                Err(_) => {}
+                Ok(meta) if seen.insert((meta.dev(), meta.ino())) => bytes += meta.blocks() * 512,
+                Ok(_) | Err(_) => {}
             }
         }
     }
@@ -354,5 +354,22 @@ fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<ExitCode, Failu
             Ok(ExitCode::SUCCESS)
         }
         StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_two_hard_links_counts_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = std::fs::File::create(dir.path().join("values")).unwrap();
+        std::io::copy(&mut std::fs::File::open("/dev/urandom").unwrap().take(MIB), &mut file).unwrap();
+        file.sync_all().unwrap();
+        std::fs::create_dir(dir.path().join("snapshot")).unwrap();
+        std::fs::hard_link(dir.path().join("values"), dir.path().join("snapshot/values")).unwrap();
+        let bytes = directory_bytes(dir.path());
+        assert!((MIB..2 * MIB).contains(&bytes), "{bytes}");
     }
 }

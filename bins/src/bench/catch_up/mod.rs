@@ -13,7 +13,7 @@ use std::hash::{DefaultHasher, Hasher};
 use std::rc::Rc;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use kv::client::{Client, ClientError, ClientOptions, ClientReason, Consistency, Writer};
 use kv::command::{KeyRange, Range, Revision};
 use kv::wire::NodeReport;
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::cluster::{Cluster, Memory, NODES, Program};
-use super::{BenchArgs, FAILURE_PAUSE, SHOW_EVERY, key};
+use super::{BenchArgs, FAILURE_PAUSE, SHOW_EVERY, key, progress_bar};
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{ask, leader};
 use crate::failure::Failure;
@@ -141,10 +141,7 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
 async fn measure(args: &BenchArgs, cluster: &mut Cluster) -> Result<(), Failure> {
     cluster.start_all()?;
     let watch = cluster.client(&args.global, ClientOptions::default())?;
-    let progress = ProgressBar::new(args.keys);
-    if let Ok(style) = ProgressStyle::with_template("{bar:30} {msg}") {
-        progress.set_style(style);
-    }
+    let progress = progress_bar(args.keys);
     let mut trial = Trial { args, cluster, watch, progress };
     let follower = trial.follower().await?;
     let load = Load::start(args, trial.cluster)?;

@@ -11,14 +11,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use kv::client::{Client, ClientError, ClientOptions, Writer};
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::SplitMix64;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, NODES, Program, failure};
-use super::{BenchArgs, Counts, FAILURE_PAUSE, FDATASYNCS, fdatasync, key, random_bytes};
+use super::cluster::{Cluster, Program, failure};
+use super::{BenchArgs, Counts, FAILURE_PAUSE, FDATASYNCS, fdatasync, key, progress_bar, random_bytes};
 use crate::commands::answers::{ask_all, leader};
 use crate::commands::local::StopSignals;
 use crate::failure::Failure;
@@ -195,23 +195,14 @@ async fn trial<S: Store>(
     program: Program,
     signals: &mut StopSignals,
 ) -> Result<Run, Failure> {
-    let mut cluster = Cluster::new(&args.fdatasync_dir, "steady", program)?;
-    let run = tokio::select! {
-        biased;
-        () = signals.next() => Err(Failure::NotDone("interrupted".to_owned())),
-        run = measure::<S>(args, &mut cluster) => run.inspect_err(|_| eprint!("{}", cluster.last_lines())),
-    };
-    cluster.kill(1..=NODES).await?;
-    run
+    let cluster = Cluster::new(&args.fdatasync_dir, "steady", program)?;
+    cluster.run(signals, async |cluster| measure::<S>(args, cluster).await).await
 }
 
 async fn measure<S: Store>(args: &Rc<BenchArgs>, cluster: &mut Cluster) -> Result<Run, Failure> {
     let name = cluster.name();
     let disk = fdatasync::measure(cluster.dir(), FDATASYNCS).map_err(|e| failure("measure fdatasync", &e))?;
-    let progress = ProgressBar::new(args.seconds.as_secs());
-    if let Ok(style) = ProgressStyle::with_template("{bar:30} {msg}") {
-        progress.set_style(style);
-    }
+    let progress = progress_bar(args.seconds.as_secs());
     progress.set_message(format!("{name}: starting three nodes"));
     cluster.start_all()?;
     let stores = S::connect(cluster, args)?;
