@@ -86,6 +86,8 @@ pub(crate) struct Leases {
     hash: u64,
     /// The term in which this node leads and the deadlines hold.
     term: Term,
+    /// The time of the latest renewal in that term. Renewals on several threads can get here out of order.
+    renewed_ms: u64,
     by_deadline: BTreeSet<(u64, LeaseId)>,
     by_checkpoint: BTreeSet<(u64, LeaseId)>,
     schedule: Schedule,
@@ -251,10 +253,10 @@ impl Leases {
     /// Begins to lead in `term`, unless that was done before. A lease without a checkpoint gets its full time again, because
     /// earlier leaders may have renewed it. The caller must have applied everything that was committed before the term.
     pub(crate) fn lead(&mut self, term: Term, now_ms: u64) {
-        if self.term == term {
+        if self.term >= term {
             return;
         }
-        (self.term, self.schedule) = (term, Schedule::new(now_ms));
+        (self.term, self.renewed_ms, self.schedule) = (term, 0, Schedule::new(now_ms));
         tracing::debug!(target: STORAGE, term = term.0, now_ms, "began to time leases");
         for (id, StoredLease { ttl_ms, checkpoint_ms }) in self.stored() {
             match checkpoint_ms {
@@ -273,6 +275,8 @@ impl Leases {
 
     /// Gives a lease its full time again.
     pub(crate) fn keep_alive(&mut self, id: LeaseId, now_ms: u64) -> Renewed {
+        self.renewed_ms = self.renewed_ms.max(now_ms);
+        let now_ms = self.renewed_ms;
         let Some(lease) = self.open.get(&id) else { return Renewed::NoLease };
         if lease.deadline_ms().is_none_or(|at| at <= now_ms) {
             return Renewed::TooLate;

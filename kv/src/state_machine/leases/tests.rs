@@ -35,6 +35,16 @@ fn a_lease_ends_unless_it_is_renewed_in_time() {
 }
 
 #[test]
+fn a_thread_that_comes_late_shortens_no_lease() {
+    let mut leases = granted();
+    leases.lead(Term(2), 1_000);
+    assert!(matches!(leases.keep_alive(A, 1_050), Renewed::Yes));
+    assert!(matches!(leases.keep_alive(A, 1_010), Renewed::Yes));
+    leases.lead(Term(1), 900);
+    assert_eq!(leases.left_ms(A, 1_050), 100);
+}
+
+#[test]
 fn a_lease_that_could_not_be_revoked_is_returned_again() {
     let mut leases = granted();
     assert_eq!(leases.take_expired(1_150, 9), [A]);
