@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 use crate::address;
 use crate::clock::BoxFuture;
@@ -178,6 +179,12 @@ pub trait Net: Send + Sync + 'static {
     /// # Errors
     /// The address cannot be resolved or is in use.
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
+
+    /// Starts the task that accepts the connections of clients. They are served where that task runs, which by default is the
+    /// current runtime.
+    fn spawn_acceptor(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        tokio::spawn(task)
+    }
 }
 
 /// A shared network.

@@ -20,6 +20,7 @@ use crate::watch::WatchHub;
 use crate::wire::ServerReason;
 
 use super::ServerOptions;
+use super::worker_pool::WorkerPool;
 
 /// How long a request of a front end may take, including retries after a change of leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
@@ -46,8 +47,10 @@ pub(crate) struct Local {
     stopping: watch::Sender<bool>,
     /// Set when a read of the store fails. The node must then stop (rule 2).
     failed: watch::Sender<Option<String>>,
-    /// Runs blocking work: reading ranges and measuring directories.
+    /// Runs short blocking work, such as reading single keys and the history for watches.
     pub(crate) worker: Arc<dyn Worker>,
+    /// Read large ranges, so that the jobs of `worker` do not wait for them.
+    pub(crate) range_workers: WorkerPool,
     /// Runs work that takes long, such as hashing the whole store.
     pub(crate) slow_worker: Arc<dyn Worker>,
     /// How many times this node has seen a new leader.
@@ -81,6 +84,7 @@ impl Local {
             stopping: watch::Sender::new(false),
             failed: watch::Sender::new(None),
             worker: environment.blocking.worker("reads"),
+            range_workers: WorkerPool::new(Arc::clone(&environment.blocking), "ranges"),
             slow_worker: environment.blocking.worker("hashes"),
             leader_changes: AtomicU64::new(0),
         })

@@ -23,6 +23,7 @@ mod node;
 mod options;
 mod service;
 mod tasks;
+mod worker_pool;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -49,6 +50,7 @@ use native::Origin;
 use service::{Limiter, Service};
 use tasks::{announce, cluster_time, compaction, lease_expiry, new_members};
 
+pub use crate::state_machine::pinned_range::EncodedBytes;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
 pub use healing::{Healing, MemberList, ReadMemberList};
 pub use node::{Node, NodeError, NodeSetup};
@@ -56,8 +58,8 @@ pub use node::{Node, NodeError, NodeSetup};
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
-    Api, ConnectionQuota, Counts, MemberChangeError, MemberState, RangePages, RequestPermit, SavedState,
-    Unread, UnreadAnswer, UpgradeError, WatchPermit,
+    Api, ConnectionQuota, Counts, MemberChangeError, MemberState, RangePages, RangeParts, RequestPermit,
+    SavedState, Unread, UnreadAnswer, UpgradeError, WatchPermit,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]
@@ -159,7 +161,7 @@ impl Server {
     /// # Errors
     /// The server cannot listen on the address.
     pub async fn listen(options: ServerOptions, environment: &Environment) -> io::Result<Self> {
-        let net = options.net.as_ref().unwrap_or(&environment.net);
+        let net = Arc::clone(options.net.as_ref().unwrap_or(&environment.net));
         let listener = net.listen(&options.listen).await?;
         let address = listener.local_address();
         let mut listeners = vec![(listener, Port::Clients)];
@@ -171,7 +173,8 @@ impl Server {
         let front_end = front_end.map(|make| make(Api::new(&service)));
         let phase = Arc::new(watch::Sender::new(Phase::Serving));
         let accepting = listeners.into_iter().map(|listener| {
-            tokio::spawn(accept(listener, Arc::clone(&service), front_end.clone(), Arc::clone(&phase)))
+            let task = accept(listener, Arc::clone(&service), front_end.clone(), Arc::clone(&phase));
+            net.spawn_acceptor(Box::pin(task))
         });
         let accepting = accepting.collect();
         Ok(Self { service, address, phase, accepting })

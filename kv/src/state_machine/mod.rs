@@ -39,6 +39,7 @@ pub(crate) mod mark;
 pub(crate) mod meta;
 mod open;
 mod overlap;
+pub(crate) mod pinned_range;
 mod range;
 mod reader;
 pub(crate) mod reading;

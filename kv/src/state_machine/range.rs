@@ -269,12 +269,12 @@ fn needs_values(range: &Range) -> bool {
 }
 
 /// The size of a pair in an answer.
-fn pair_bytes(range: &Range, key: &Bytes, stamp: &Stamp) -> usize {
+pub(super) fn pair_bytes(range: &Range, key: &Bytes, stamp: &Stamp) -> usize {
     let value_bytes = if needs_values(range) { stamp.value_bytes as usize } else { 0 };
     key.len() + value_bytes + PAIR_BYTES
 }
 
-fn limit(range: &Range) -> usize {
+pub(super) fn limit(range: &Range) -> usize {
     if range.limit == 0 { usize::MAX } else { usize::try_from(range.limit).unwrap_or(usize::MAX) }
 }
 

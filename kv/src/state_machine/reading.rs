@@ -7,9 +7,13 @@ use crate::command::{Caller, KeyRange, Range, RangeResult};
 use crate::store::versions::{Staged, Values};
 
 /// The number of keys that a step looks at.
-const KEYS: usize = 16 << 10;
+pub(super) const KEYS: usize = 16 << 10;
 /// The size of the values that a step reads.
 const BYTES: usize = 1 << 20;
+/// The first step shares its worker with reads of single keys. So it looks at fewer keys, and reads only values that are tiny
+/// together.
+const FIRST_KEYS: usize = 1 << 10;
+const FIRST_BYTES: usize = 64 << 10;
 
 /// A range that is being read. All steps see the same revision.
 pub(crate) struct Reading {
@@ -40,20 +44,26 @@ impl KvReader {
         bytes_max: usize,
     ) -> Result<Step, ReadError> {
         let view = self.pin_for(caller, &range)?;
-        Box::new(Reading { view, range, page, bytes_max, found: Found::default(), values: None }).step()
+        let reading = Reading { view, range, page, bytes_max, found: Found::default(), values: None };
+        Box::new(reading).step_up_to(FIRST_KEYS, FIRST_BYTES)
     }
 }
 
 impl Reading {
     /// Runs the next step.
-    pub(crate) fn step(mut self: Box<Self>) -> Result<Step, ReadError> {
+    pub(crate) fn step(self: Box<Self>) -> Result<Step, ReadError> {
+        self.step_up_to(KEYS, usize::MAX)
+    }
+
+    /// Looks at `keys_max` keys. Begins to read values only if all pairs are found, and have at most `found_bytes_max`.
+    fn step_up_to(mut self: Box<Self>, keys_max: usize, found_bytes_max: usize) -> Result<Step, ReadError> {
         let Self { view, range, page, bytes_max, found, values } = &mut *self;
         let values = match values {
             Some(values) => values,
             None => {
                 let state =
                     State { versions: &view.versions, revision: view.floor, staged: &Staged::default() };
-                let is_complete = state.find(range, page, found, KEYS);
+                let is_complete = state.find(range, page, found, keys_max);
                 if found.bytes() > *bytes_max {
                     return Ok(Step::TooLarge);
                 }
@@ -68,7 +78,7 @@ impl Reading {
                 values.insert(Values::of(&stamps))
             }
         };
-        if !view.versions.read_values(values, BYTES)? {
+        if found.bytes() > found_bytes_max || !view.versions.read_values(values, BYTES)? {
             return Ok(Step::Next(self));
         }
         let (values, found) = (std::mem::take(&mut values.read), std::mem::take(found));

@@ -25,7 +25,7 @@ const SLOW_STEP_NS: u64 = 10_000_000;
 /// In how many of 1,000 processes jobs are preempted.
 const PREEMPTED_PER_MILLE: u32 = 300;
 /// The workers that share the state machine's store.
-const OF_STORE: [&str; 4] = ["apply", "checkpoint", "snapshot", "reads"];
+const OF_STORE: [&str; 5] = ["apply", "checkpoint", "snapshot", "reads", "ranges"];
 /// How many jobs can run at one preemption point.
 const JOBS_BETWEEN_MAX: u64 = 4;
 
@@ -114,7 +114,7 @@ impl SimBlocking {
         match name {
             "wal" => self.scenario.wal,
             "apply" => self.scenario.apply,
-            "reads" => self.scenario.reads,
+            "reads" | "ranges" => self.scenario.reads,
             "snapshot" => self.scenario.snapshot,
             _ => self.scenario.checkpoint,
         }

@@ -28,6 +28,7 @@ use super::lease::Lease;
 use super::lock::Lock;
 use super::maintenance::Maintenance;
 use super::peers::Peers;
+use super::range;
 use super::range_stream;
 use super::resources::Resources;
 use super::upgrade::Upgrade;
@@ -106,7 +107,9 @@ where
 {
     let bytes_max = message_bytes_max(&api);
     match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
-        Some("Range") => unary::call(request, resources, bytes_max, |range| Kv(api).range(range)),
+        Some("Range") => Box::pin(async move {
+            range::answer(&api, unary::message(request, bytes_max).await?, &resources).await
+        }),
         Some("RangeStream") => Box::pin(async move {
             let range = unary::message(request, bytes_max).await?;
             range_stream::answer(api, range, resources.sizes.range_page_bytes).await

@@ -23,17 +23,6 @@ impl Kv {
         self.0.operate(operation).await.map_err(|error: ClientError| status(&error))
     }
 
-    pub(crate) async fn range(self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
-        let consistency = convert::consistency(request.serializable);
-        let range = convert::range(request)?;
-        let is_old = range.revision.is_some();
-        let found = self.0.range(range, consistency).await.map_err(|error| status(&error))?;
-        // Clients read, and then watch from the revision in the header on. After a read of the newest state, it must be
-        // exactly the revision that was read. Otherwise they would miss changes.
-        let header = if is_old { header::now(&self.0) } else { header::at(&self.0, found.revision) };
-        Ok(pb::RangeResponse { header: Some(header), ..convert::range_response(found) })
-    }
-
     pub(crate) async fn put(self, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
         let done = self.operate(convert::put(request)?).await?;
         let OperationResult::Put { prev_kv } = done.result else { return Err(unexpected()) };

@@ -25,6 +25,7 @@ pub(crate) mod maintenance;
 mod passwords;
 mod peers;
 pub(crate) mod pool;
+mod range;
 mod range_stream;
 mod resources;
 pub(crate) mod upgrade;

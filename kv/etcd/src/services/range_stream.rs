@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::{self, Either};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -49,9 +49,16 @@ pub(super) async fn answer(
         }
         Ok(Some((frame(response)?, rest.map(Either::Right))))
     });
+    let mut response = unary::response(body_of(guard(messages, &api, false)));
+    response.extensions_mut().insert(Paced);
+    Ok(response)
+}
+
+/// A body with these bytes, and then the status.
+pub(super) fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let mut trailers = HeaderMap::new();
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
-    let frames = guard(messages, &api, false).map_ok(Frame::data);
+    let frames = data.map_ok(Frame::data);
     let frames = frames.chain(stream::once(future::ok(Frame::trailers(trailers)))).or_else(|status| {
         let mut trailers = HeaderMap::new();
         future::ready(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
@@ -61,9 +68,7 @@ pub(super) async fn answer(
         let is_last = !frame.as_ref().is_ok_and(Frame::is_data);
         future::ready((!std::mem::replace(has_ended, is_last)).then_some(frame))
     });
-    let mut response = unary::response(Body::new(StreamBody::new(frames)));
-    response.extensions_mut().insert(Paced);
-    Ok(response)
+    Body::new(StreamBody::new(frames))
 }
 
 async fn next_page(pages: RangePages) -> Result<(RangeResult, Option<RangePages>), Status> {

@@ -60,7 +60,7 @@ pub struct Sizes {
     pub inline_bytes_max: usize,
     /// A backup is sent in messages of about this size.
     pub backup_part_bytes: usize,
-    /// The same for a range stream.
+    /// The same for a range stream, and for the parts of a larger response to a range.
     pub range_page_bytes: usize,
 }
 

@@ -7,6 +7,7 @@ mod gateway;
 mod health;
 mod identities;
 mod kv;
+mod large_ranges;
 mod lease;
 mod limits;
 mod lock;

@@ -113,7 +113,7 @@ impl Service {
         permit
     }
 
-    fn read_failure(&self, error: ReadError) -> ReadFailure {
+    pub(super) fn read_failure(&self, error: ReadError) -> ReadFailure {
         match error {
             ReadError::Refused(refusal) => ReadFailure::Refused(refusal),
             ReadError::Store(error) => self.local.fail(&error).into(),
@@ -166,10 +166,9 @@ impl Api {
         Box::pin(self.scan(reader, range, page)).await
     }
 
-    /// Reads on the worker, so that a large read does not block the connections. Other reads get their turn between two steps.
-    /// The size of the answer is not known before, so the read starts again when it outgrows its permit. A page is bounded anyway.
+    /// Reads on workers, so that a large read does not block the connections. The size of the answer is not known before, so the
+    /// read starts again when it outgrows its permit. A page is bounded anyway.
     async fn scan(&self, reader: &KvReader, range: Range, page: Page) -> Result<RangeResult, ReadFailure> {
-        let worker = &self.service.local.worker;
         let mut size = (!matches!(range.range, KeyRange::Key(_))).then_some(AnswerSize::Small);
         loop {
             let (_permit, bytes_max) = match size {
@@ -177,16 +176,29 @@ impl Api {
                 None => (None, TINY_BYTES_MAX),
             };
             let bytes_max = if page.bytes_max.is_some() { usize::MAX } else { bytes_max };
-            let (reader, caller, part) = (reader.clone(), self.caller.clone(), (range.clone(), page.clone()));
-            let mut step = run_on(worker, move || reader.begin(&caller, part, bytes_max)).await?;
-            loop {
-                match step.map_err(|error| self.service.read_failure(error))? {
-                    Step::Next(reading) => step = run_on(worker, || reading.step()).await?,
-                    Step::Done(result) => return Ok(result),
-                    Step::TooLarge => break,
-                }
+            if let Some(result) = self.scan_up_to(reader, (range.clone(), page.clone()), bytes_max).await? {
+                return Ok(result);
             }
             size = Some(size.map_or(AnswerSize::Small, |_| AnswerSize::Large));
+        }
+    }
+
+    /// Returns `None` if the result would have more than `bytes_max`. The first step is short, and finishes a single key or a tiny
+    /// range. All others run on the workers for ranges, where reads take turns.
+    pub(super) async fn scan_up_to(
+        &self,
+        reader: &KvReader,
+        part: (Range, Page),
+        bytes_max: usize,
+    ) -> Result<Option<RangeResult>, ReadFailure> {
+        let (local, reader, caller) = (&self.service.local, reader.clone(), self.caller.clone());
+        let mut step = run_on(&local.worker, move || reader.begin(&caller, part, bytes_max)).await?;
+        loop {
+            match step.map_err(|error| self.service.read_failure(error))? {
+                Step::Next(reading) => step = local.range_workers.run(|| reading.step()).await?,
+                Step::Done(result) => return Ok(Some(result)),
+                Step::TooLarge => return Ok(None),
+            }
         }
     }
 
@@ -219,7 +231,11 @@ impl Api {
             let (reader, caller, operation) = (reader.clone(), self.caller.clone(), Arc::clone(&operation));
             let bytes_max = TXN_RANGES_BYTES_MAX.min(size.bytes_max() as u64);
             let read = move || reader.execute(&caller, &operation, bytes_max);
-            let done = run_on(&service.local.worker, read).await.map_err(local_error)?;
+            let done = match size {
+                AnswerSize::Small => run_on(&service.local.worker, read).await,
+                AnswerSize::Large => service.local.range_workers.run(read).await,
+            };
+            let done = done.map_err(local_error)?;
             if let Some((revision, result)) = done.map_err(|error| self.read_failed(error))? {
                 return Ok(Done { revision, result });
             }
@@ -246,7 +262,7 @@ impl Api {
         &self.service.unread
     }
 
-    fn read_failed(&self, error: ReadError) -> ClientError {
+    pub(super) fn read_failed(&self, error: ReadError) -> ClientError {
         self.read_error(self.service.read_failure(error))
     }
 

@@ -5,13 +5,14 @@ use std::pin::pin;
 use std::sync::Mutex;
 
 use futures_util::FutureExt;
-use raft::blocking::{Blocking, Job, RealBlocking, Worker};
+use raft::blocking::{Blocking, Job, RealBlocking, SharedBlocking, Worker};
 
 use super::*;
 use crate::client::ClientError;
 use crate::command::RangeResult;
+use crate::watch::WatchRequest;
 
-/// Runs the jobs of the worker that reads the store one by one, when the test says so.
+/// Runs the jobs of the workers that read the store one by one, when the test says so.
 #[derive(Clone, Default)]
 struct Reads(Arc<Mutex<VecDeque<Job>>>);
 
@@ -23,7 +24,7 @@ impl Worker for Reads {
 
 impl Blocking for Reads {
     fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
-        if name == "reads" { Arc::new(self.clone()) } else { RealBlocking.worker(name) }
+        if matches!(name, "reads" | "ranges") { Arc::new(self.clone()) } else { RealBlocking.worker(name) }
     }
 }
 
@@ -51,12 +52,103 @@ impl Reads {
 /// A cluster of one node that writes a checkpoint after every command.
 async fn start(net: &Arc<TestNet>, dir: &Path) -> (Node, Client, Api, Reads) {
     let reads = Reads::default();
+    let (node, client, api) = start_on(net, dir, Arc::new(reads.clone())).await;
+    (node, client, api, reads)
+}
+
+async fn start_on(net: &Arc<TestNet>, dir: &Path, blocking: SharedBlocking) -> (Node, Client, Api) {
     let mut setup = setup(dir, 1, 1);
     setup.raft.checkpoint_bytes = 1;
-    let environment = Environment { blocking: Arc::new(reads.clone()), ..environment(net) };
-    let node = Node::start(setup, environment).await.unwrap();
+    let node = Node::start(setup, Environment { blocking, ..environment(net) }).await.unwrap();
     let api = Api::new(&node.server.service);
-    (node, client(net, &["client1"]), api, reads)
+    (node, client(net, &["client1"]), api)
+}
+
+/// Waits until all values are on disk.
+async fn until_saved(node: &Node) {
+    let saved = async {
+        while node.raft().status().await.is_none_or(|now| now.checkpoint.index < now.core.applied) {
+            clock::sleep(&raft::clock::RealClock, Duration::from_millis(5)).await;
+        }
+    };
+    clock::timeout(&raft::clock::RealClock, PATIENCE, saved).await.unwrap();
+}
+
+/// Holds back only the jobs of the workers for ranges.
+struct HeldRanges(Reads);
+
+impl Blocking for HeldRanges {
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        if name == "ranges" { Arc::new(self.0.clone()) } else { RealBlocking.worker(name) }
+    }
+}
+
+#[test]
+fn lists_delay_neither_single_reads_nor_tiny_ranges_nor_watches() {
+    run(async {
+        let (net, dir, held) = (net(), tempfile::tempdir().unwrap(), Reads::default());
+        let (node, client, api) = start_on(&net, dir.path(), Arc::new(HeldRanges(held.clone()))).await;
+        for key in ["list1", "list2", "list3"] {
+            client.put(key, vec![1; 500_000]).await.unwrap();
+        }
+        let first = client.put("single", vec![2; 400]).await.unwrap();
+        until_saved(&node).await;
+        // More lists than may run at once, of both kinds.
+        let lists = (0..20).map(|number| {
+            let (api, (range, how)) = (api.clone(), of(prefix("list")));
+            tokio::spawn(async move {
+                match number % 2 {
+                    0 => api.range(range, how).await.unwrap().count,
+                    _ => api.range_in_parts(range, how, 1 << 20, |_, bytes| bytes).await.unwrap().0.count,
+                }
+            })
+        });
+        let lists: Vec<_> = lists.collect();
+        let others = async {
+            while held.0.lock().unwrap().len() < 8 {
+                clock::sleep(&raft::clock::RealClock, Duration::from_millis(1)).await;
+            }
+            for (range, how) in [of(KeyRange::Key("single".into())), of(prefix("s"))] {
+                assert_eq!(api.range(range, how).await.unwrap().kvs[0].value, vec![2; 400]);
+            }
+            let past = WatchRequest { from: Some(first), prev_kv: true, ..WatchRequest::new(prefix("s")) };
+            let mut watcher = node.watches().watch(&past);
+            assert_eq!(watcher.next().await.unwrap().parts[0].events()[0].kv.mod_revision, first);
+            client.put("single", "new").await.unwrap();
+            assert_eq!(watcher.next().await.unwrap().parts[0].events()[0].kv.value, "new");
+            assert!(lists.iter().all(|list| !list.is_finished()));
+            while !lists.iter().all(|list| list.is_finished()) {
+                held.run_one();
+                tokio::task::yield_now().await;
+            }
+        };
+        clock::timeout(&raft::clock::RealClock, PATIENCE, others).await.unwrap();
+        for list in lists {
+            assert_eq!(list.await.unwrap(), 3);
+        }
+        node.shutdown().await;
+    });
+}
+
+#[test]
+fn a_range_in_parts_keeps_compacted_history_only_for_a_while() {
+    run(async {
+        let (net, dir) = (net(), tempfile::tempdir().unwrap());
+        let (node, client, api) = start_on(&net, dir.path(), Arc::new(RealBlocking)).await;
+        for key in ["k1", "k2", "k3"] {
+            client.put(key, "old").await.unwrap();
+        }
+        let (range, how) = of(prefix("k"));
+        let mut parts = api.range_in_parts(range, how, 1, |_, bytes| bytes).await.unwrap().1.unwrap();
+        assert_eq!(parts.bytes(), 9);
+        client.compact(client.put("k2", "newer").await.unwrap()).await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(parts.next().await.unwrap().unwrap()[0].value, "old");
+        }
+        parts.pinned_until = raft::clock::Monotonic(0);
+        assert!(parts.next().await.unwrap_err().to_string().contains("compacted"));
+        node.shutdown().await;
+    });
 }
 
 fn of(keys: KeyRange) -> (Range, Consistency) {
@@ -103,12 +195,7 @@ fn a_single_key_is_read_by_the_worker_only_if_it_may_be_on_disk() {
         for key in ["a", "b"] {
             client.put(key, vec![1; 400]).await.unwrap();
         }
-        let saved = async {
-            while node.raft().status().await.is_none_or(|now| now.checkpoint.index < now.core.applied) {
-                clock::sleep(&raft::clock::RealClock, Duration::from_millis(5)).await;
-            }
-        };
-        clock::timeout(&raft::clock::RealClock, PATIENCE, saved).await.unwrap();
+        until_saved(&node).await;
         let get = |key: &'static str| {
             let (range, how) = of(KeyRange::Key(key.into()));
             api.range(range, how)

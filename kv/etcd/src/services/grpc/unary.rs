@@ -135,7 +135,10 @@ fn unzip(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
 }
 
 /// Encodes an answer, on another thread if it is large.
-async fn answer(resources: &Resources, message: impl Message + 'static) -> Result<Response<Body>, Status> {
+pub(in crate::services) async fn answer(
+    resources: &Resources,
+    message: impl Message + 'static,
+) -> Result<Response<Body>, Status> {
     let bytes = message.encoded_len();
     if bytes <= resources.sizes.inline_bytes_max {
         return encode(&message, bytes);
