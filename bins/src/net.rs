@@ -1,6 +1,7 @@
 //! The network of a process: TCP and Unix sockets, and TLS where the operator wants it.
 
 mod optional_tls;
+mod threads;
 mod unix;
 
 use std::future::poll_fn;
@@ -18,6 +19,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 
 use crate::config::{listen_addresses, socket_path};
+pub(crate) use threads::on_threads;
 
 /// A silent stream is probed after this time. Otherwise, nobody would notice that the other computer has vanished.
 const PROBE_AFTER: Duration = Duration::from_secs(30);

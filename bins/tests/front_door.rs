@@ -49,6 +49,38 @@ fn each_address_serves_only_its_protocols() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn clients_are_served_on_threads_of_their_own() {
+    let node = Single::started(&["--client-threads=3"]);
+    let tasks = format!("/proc/{}/task", node.process.as_ref().unwrap().child.id());
+    // The number of these threads, and how often they have slept.
+    let threads = || {
+        let all = std::fs::read_dir(&tasks).unwrap();
+        let all = all.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("status")).ok());
+        let sleeps = all.filter(|status| status.starts_with("Name:\tclients\n")).map(|status| {
+            let sleeps = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+            sleeps.unwrap().trim().parse::<u64>().unwrap()
+        });
+        sleeps.fold((0, 0), |(count, sum), sleeps| (count + 1, sum + sleeps))
+    };
+    run(eventually("all threads have started", || std::future::ready(threads().0 == 3)));
+    let before = threads().1;
+    for _ in 0..50 {
+        assert_eq!(node.post("kv/put", "", KEY).status, 200);
+    }
+    assert!(threads().1 >= before + 25, "the threads were idle");
+    assert_eq!(protocols(&node.client), ["gRPC", "JSON", "WebSocket", "own"]);
+
+    let other = Single::new();
+    let (member, dir) = (format!("--member=1={},{}", other.peer, other.client), other.path("data"));
+    let refused = raftkv(
+        &["serve", "--client-threads=257", "--id=1", &member, "--data-dir", &dir, "--stop-with-stdin"],
+        "",
+    );
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("it must be at most 256"), "{refused:?}");
+}
+
+#[test]
 fn only_listed_hosts_and_origins_are_served() {
     let node = Single::started(&["--host-whitelist=db.example, ::1", "--cors=https://app.example"]);
     for (host, status) in [("DB.example:2379", 200), ("[::1]:1", 200), ("db.example.net", 421), ("", 421)] {

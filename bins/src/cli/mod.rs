@@ -311,6 +311,10 @@ pub(crate) struct ServeArgs {
     /// ones that are not listed
     #[arg(long, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub(crate) self_healing: Option<bool>,
+    /// Threads that serve the connections of clients; with 0, they share the thread of consensus [default: 0 on up to two cores,
+    /// otherwise one less than the cores, up to 8]
+    #[arg(long, env = "RAFTKV_CLIENT_THREADS", value_parser = units::count::<u64>, value_name = "COUNT")]
+    pub(crate) client_threads: Option<u64>,
     /// Shut down when stdin closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) stop_with_stdin: bool,
@@ -325,7 +329,7 @@ pub(crate) struct ServeArgs {
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--self-healing`, `--backup-…` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the
+    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the
     /// format of the log.
     pub(crate) fn with_config_file(
         self,
@@ -350,6 +354,7 @@ impl ServeArgs {
             config: self.config,
             stop_with_stdin: self.stop_with_stdin,
             backups: self.backups,
+            client_threads: self.client_threads.or(args.client_threads),
             ..*args
         };
         Ok((args, cli.global.log_format))
@@ -403,6 +408,7 @@ impl ServeArgs {
             join: self.join,
             self_healing: self.self_healing,
             backups: self.backups.clone(),
+            client_threads: self.client_threads,
             log_format,
             ..Overrides::default()
         };

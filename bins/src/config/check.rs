@@ -56,6 +56,11 @@ impl NodeConfig {
         if let Some(missing) = self.tls.missing() {
             return wrong(missing);
         }
+        if let Some(threads @ 257..) = self.limits.client_threads {
+            return wrong(format!(
+                "limits.client_threads or --client-threads is {threads}; it must be at most 256"
+            ));
+        }
         if self.limits.keep_revisions > 0 && self.limits.keep_revisions_seconds > 0 {
             return wrong("set only one of limits.keep_revisions and limits.keep_revisions_seconds".into());
         }

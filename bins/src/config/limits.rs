@@ -58,6 +58,10 @@ pub(crate) struct Limits {
     /// Client connections. The limit on open files lowers it.
     #[serde(deserialize_with = "count")]
     pub(crate) connections: usize,
+    /// Threads that serve the connections of clients, at most 256. With 0, they share the thread of consensus. By default 0 on up
+    /// to two cores, and otherwise one less than the cores, up to 8.
+    #[serde(deserialize_with = "count")]
+    pub(crate) client_threads: Option<u64>,
     /// Concurrent requests on one connection.
     #[serde(deserialize_with = "count")]
     pub(crate) requests_per_connection: usize,
@@ -131,6 +135,7 @@ impl Default for Limits {
             request_bytes: 3 * MIB / 2,
             txn_operations: 128,
             connections: usize::MAX,
+            client_threads: None,
             requests_per_connection: 1024,
             proposals: 8192,
             proposal_bytes: 64 * MIB,

@@ -170,6 +170,7 @@ pub(crate) struct Overrides {
     pub(crate) watch_progress_ms: Option<u64>,
     pub(crate) request_bytes: Option<u64>,
     pub(crate) txn_operations: Option<usize>,
+    pub(crate) client_threads: Option<u64>,
     pub(crate) snapshot_entries: Option<u64>,
     pub(crate) keep: Option<AutoCompaction>,
     pub(crate) backups: BackupArgs,
@@ -186,6 +187,7 @@ impl Overrides {
         Limits {
             request_bytes: self.request_bytes.unwrap_or(file.request_bytes),
             txn_operations: self.txn_operations.unwrap_or(file.txn_operations),
+            client_threads: self.client_threads.or(file.client_threads),
             snapshot_entries: self.snapshot_entries.or(file.snapshot_entries),
             keep_revisions,
             keep_revisions_seconds,

@@ -32,7 +32,7 @@ use crate::cli::{GlobalArgs, ServeArgs};
 use crate::commands::local::StopSignals;
 use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
 use crate::failure::Failure;
-use crate::net::{NodeNet, PeerNet};
+use crate::net::{NodeNet, PeerNet, on_threads};
 use crate::serve::healing::Starter;
 use crate::serve::observer::Measurements;
 use crate::tls::TlsFiles;
@@ -187,10 +187,10 @@ impl Nets {
             }
             peers => peers?,
         };
-        Ok(Self {
-            peers: Arc::new(PeerNet { net: peers, uses_tls }),
-            clients: Arc::new(net(clients, &config.client_listen, own.map(|own| &own.client))?),
-        })
+        let clients = net(clients, &config.client_listen, own.map(|own| &own.client))?;
+        let clients = on_threads(Arc::new(clients), config.limits.client_threads)
+            .map_err(|error| Failure::NotDone(format!("cannot start the threads for clients: {error}")))?;
+        Ok(Self { peers: Arc::new(PeerNet { net: peers, uses_tls }), clients })
     }
 }
 
