@@ -40,6 +40,7 @@ pub(crate) mod meta;
 mod open;
 mod operation_counts;
 mod overlap;
+pub(crate) mod pinned_range;
 mod range;
 mod reader;
 pub(crate) mod reading;
