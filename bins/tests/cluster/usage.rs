@@ -178,6 +178,27 @@ fn a_slow_request_is_logged_with_what_it_has_waited_for() {
 }
 
 #[test]
+fn a_slow_range_is_logged_with_its_size() {
+    let node = Single::started(&["--warning-unary-request-duration=1ms"]);
+    let range = pb::RangeRequest { key: "big/".into(), range_end: "big0".into(), ..Default::default() };
+    run(async {
+        let mut client = KvClient::new(channel(&node.client, 7));
+        for n in 0..3 {
+            let (key, value) = (format!("big/{n}").into(), vec![b'v'; 1_000_000].into());
+            client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+        }
+        eventually("a range takes a millisecond", || async {
+            assert_eq!(client.clone().range(range.clone()).await.unwrap().into_inner().kvs.len(), 3);
+            let is_it = |line: &str| {
+                line.contains(r#"range="big/*""#) && line.contains("done=true bytes_in=8 bytes_out=3000015")
+            };
+            node.log().lines().any(is_it)
+        })
+        .await;
+    });
+}
+
+#[test]
 fn the_metrics_count_keys_watchers_and_requests_through_the_gateway() {
     let node = Single::started(&[]);
     let metrics = || http(&node.metrics, "GET /metrics", "", "").body;

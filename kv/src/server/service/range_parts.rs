@@ -8,6 +8,7 @@ use super::Api;
 use super::limits::AnswerSize;
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{KeyRange, KeyValue, Range, RangeResult, Refusal, Revision};
+use crate::server::usage::{Meter, Stage};
 use crate::state_machine::pinned_range::{EncodedBytes, PinnedRange};
 use crate::state_machine::{KvReader, Page};
 use crate::store::StoreError;
@@ -29,6 +30,7 @@ pub struct RangeParts {
     /// From then on, a compaction ends the read.
     pub(in crate::server) pinned_until: Monotonic,
     next: Option<BoxFuture<'static, Result<Part, ServerReason>>>,
+    meter: Meter,
     _memory: Box<dyn Send>,
 }
 
@@ -50,17 +52,23 @@ impl Api {
         }
         // Reads of a single key need no space for this.
         Box::pin(async move {
+            let mut meter = Meter::of_range(self.sender(), &range.range);
             let memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
             let reader = self.up_to_date(consistency).await?.reader.clone();
+            meter.enter(Stage::Queue);
             let small = self.service.permit_for_range(AnswerSize::Small).await;
+            meter.enter(Stage::Reading);
             let bytes_max = part_bytes.min(AnswerSize::Small.bytes_max());
             let whole = self.scan_up_to(&reader, (range.clone(), Page::default()), bytes_max).await;
             if let Some(whole) = whole.map_err(|failure| self.read_error(failure))? {
+                meter.found(&whole);
                 return Ok((whole, None));
             }
             drop(small);
             raft::sometimes!("reads/range-in-parts");
+            meter.enter(Stage::Queue);
             let _large = self.service.permit_for_range(AnswerSize::Large).await;
+            meter.enter(Stage::Reading);
             let pinned = reader.pin_range(&self.caller, range).map_err(ClientReason::Refused)?;
             let (result, bytes, pinned) = self.measure(Box::new(pinned), encoded_bytes).await?;
             let mut parts = RangeParts {
@@ -71,6 +79,7 @@ impl Api {
                 part_bytes,
                 pinned_until: self.service.local.clock.now() + PIN_MAX,
                 next: None,
+                meter,
                 _memory: Box::new(memory),
             };
             parts.read_ahead(pinned);
@@ -107,6 +116,7 @@ impl RangeParts {
     /// See [`ClientError`]. The revision has been compacted, and the read has taken more than five minutes.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, ClientError> {
         let Some(next) = &mut self.next else { return Ok(None) };
+        self.meter.enter(Stage::Reading);
         let part = next.await;
         self.next = None;
         let (pairs, range) = part.map_err(|reason| self.api.local_error(reason))?;
@@ -115,12 +125,16 @@ impl RangeParts {
         if requested < oldest && self.api.service.local.clock.now() >= self.pinned_until {
             return Err(ClientReason::Refused(Refusal::RevisionCompacted { requested, oldest }).into());
         }
+        self.meter.add_pairs(&pairs);
         self.read_ahead(range);
         Ok(Some(pairs))
     }
 
     fn read_ahead(&mut self, mut range: Box<PinnedRange>) {
-        if !range.is_read() {
+        if range.is_read() {
+            std::mem::take(&mut self.meter).found(&RangeResult::default());
+        } else {
+            self.meter.enter(Stage::Sending);
             let (workers, part_bytes) = (&self.api.service.local.range_workers, self.part_bytes);
             self.next = Some(Box::pin(workers.run(move || (range.read(part_bytes), range))));
         }

@@ -176,6 +176,11 @@ impl Meter {
         }
     }
 
+    /// These pairs are a part of the answer.
+    pub(crate) fn add_pairs(&mut self, pairs: &[KeyValue]) {
+        self.0.iter_mut().for_each(|request| request.add_pairs(pairs));
+    }
+
     /// The request has read this.
     pub(crate) fn found(&mut self, result: &RangeResult) {
         self.done();
@@ -265,6 +270,7 @@ impl Request {
             quorum_ms = ms(parts.quorum),
             apply_ms = ms(parts.apply),
             reading_ms = ms(parts.reading),
+            sending_ms = ms(parts.sending),
             suppressed,
             "slow request"
         );

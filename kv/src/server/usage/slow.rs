@@ -42,6 +42,8 @@ pub(crate) enum Stage {
     Apply,
     /// It reads the store, or waits for the thread that does.
     Reading,
+    /// It waits until its client has taken a part of a large range.
+    Sending,
 }
 
 /// The stages of one request.
@@ -51,7 +53,7 @@ pub(super) struct Stopwatch {
     since: Monotonic,
     consensus_began: Monotonic,
     /// By stage.
-    spent_ns: [u64; 4],
+    spent_ns: [u64; 5],
 }
 
 /// Where the time of a request went.
@@ -63,11 +65,12 @@ pub(super) struct Breakdown {
     pub(super) quorum: Duration,
     pub(super) apply: Duration,
     pub(super) reading: Duration,
+    pub(super) sending: Duration,
 }
 
 impl Stopwatch {
     pub(super) const fn start(stage: Stage, now: Monotonic) -> Self {
-        Self { began: now, stage, since: now, consensus_began: now, spent_ns: [0; 4] }
+        Self { began: now, stage, since: now, consensus_began: now, spent_ns: [0; 5] }
     }
 
     pub(super) fn enter(&mut self, stage: Stage, now: Monotonic) {
@@ -94,6 +97,7 @@ impl Stopwatch {
             quorum,
             apply: apply + spent(Stage::Apply),
             reading: spent(Stage::Reading),
+            sending: spent(Stage::Sending),
         }
     }
 }

@@ -209,7 +209,7 @@ fn the_time_of_a_write_is_divided_as_the_log_has_waited() {
         disk: ms(30),
         quorum: ms(40),
         apply: ms(50),
-        reading: ms(0),
+        ..Breakdown::default()
     };
     assert_eq!(stopwatch.breakdown(&member.usage.pipeline, true), expected);
 }
