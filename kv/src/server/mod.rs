@@ -56,8 +56,8 @@ pub use node::{Node, NodeError, NodeSetup};
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
-    Api, ConnectionQuota, Counts, MemberChangeError, MemberState, RangePages, RequestPermit, SavedState,
-    Unread, UnreadAnswer, UpgradeError, WatchPermit,
+    Api, BackupState, ConnectionQuota, Counts, MemberChangeError, MemberHealth, MemberState, RangePages,
+    RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError, WatchPermit,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

@@ -145,6 +145,12 @@ impl Node {
         async move { service.finish_upgrade().await }
     }
 
+    /// Tells the node about the backups that its program saves, for [`Api::overview`](super::Api::overview). Only the first call
+    /// counts.
+    pub fn set_backup_state(&self, read: impl Fn() -> super::BackupState + Send + Sync + 'static) {
+        let _ = self.server.service.backup_state.set(Box::new(read));
+    }
+
     /// Gives the node a wall clock, in milliseconds since 1970. With it, revisions get an [approximate time](crate::timeline)
     /// while this node leads. Only the first call counts.
     pub fn set_wall_clock(&self, unix_ms: impl Fn() -> u64 + Send + Sync + 'static) {

@@ -13,11 +13,13 @@ mod lease;
 mod limits;
 mod members;
 mod open_backups;
+mod overview;
 mod quorum_check;
 mod quotas;
 mod range_pages;
 mod read;
 mod status;
+mod survey;
 pub(super) mod tokens;
 pub(super) mod upgrade;
 mod users;
@@ -50,6 +52,7 @@ pub use backup::SavedState;
 pub(crate) use limits::{Limiter, Permit, Reservation};
 pub use limits::{Unread, UnreadAnswer};
 pub(crate) use members::{check_changes, next_id};
+pub use overview::{BackupState, MemberHealth};
 pub use quorum_check::MemberChangeError;
 pub(crate) use quotas::WATCHES_PER_REQUEST;
 pub use quotas::{ConnectionQuota, RequestPermit, WatchPermit};
@@ -79,6 +82,8 @@ pub(crate) struct Service {
     changing: tokio::sync::Mutex<()>,
     /// Held while a new cluster raises its version.
     founding: tokio::sync::Mutex<()>,
+    /// See [`Node::set_backup_state`](super::Node::set_backup_state).
+    pub(crate) backup_state: OnceLock<overview::ReadBackupState>,
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
 }
@@ -143,6 +148,7 @@ impl Service {
                 measurements: Limiter::new(1),
                 changing: tokio::sync::Mutex::new(()),
                 founding: tokio::sync::Mutex::new(()),
+                backup_state: OnceLock::new(),
                 client: OnceLock::new(),
             }
         })

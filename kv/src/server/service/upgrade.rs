@@ -26,7 +26,7 @@ use raft::transport::PeerRequest;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::Service;
+use super::{Service, survey};
 use crate::server::local::{Attached, run_on};
 use crate::version::{ClusterVersion, encode_raise};
 use crate::wire::{Contact, ServerReason};
@@ -110,7 +110,7 @@ impl Service {
             Some(Contact { name, .. }) if !name.is_empty() => format!("member {} ({name})", id.0),
             _ => format!("member {}", id.0),
         };
-        self.survey(node, &members, to, name).await?;
+        self.check_readiness(node, &members, to, name).await?;
         confirmed.map_err(UpgradeError::NotNow)?;
         // Otherwise the configuration before it could come back, with members that are not marked.
         if !membership.committed {
@@ -142,7 +142,7 @@ impl Service {
     }
 
     /// Refuses unless all of `members` support version `to`.
-    async fn survey(
+    async fn check_readiness(
         &self,
         node: &Attached,
         members: &[NodeId],
@@ -255,6 +255,10 @@ pub(crate) async fn answer_calls(
     others: Option<mpsc::Sender<PeerRequest>>,
 ) {
     while let Some(request) = requests.recv().await {
+        if request.request.starts_with(survey::MAGIC) {
+            tokio::spawn(survey::answer(service.clone(), request));
+            continue;
+        }
         let Some(call) = request.request.strip_prefix(MAGIC).map(postcard::from_bytes::<Call>) else {
             if let Some(others) = &others {
                 // If nobody receives them any more, the other member gets no answer.

@@ -1,0 +1,83 @@
+//! The state of all members, as one member can collect it with or without a leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::clock;
+use serde::{Deserialize, Serialize};
+
+use super::{Api, Service, survey};
+use crate::version::ClusterVersion;
+use crate::wire::{Member, NodeReport};
+
+/// Asks a member for its [`MemberHealth`].
+pub(super) const QUESTION: &[u8] = b"health\x01";
+
+/// Returns the state of a member's scheduled backups.
+pub(crate) type ReadBackupState = Box<dyn Fn() -> BackupState + Send + Sync>;
+
+/// The scheduled backups of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BackupState {
+    /// How often a backup is due.
+    pub interval: Duration,
+    /// The age of the newest backup, if there is one.
+    pub age: Option<Duration>,
+}
+
+impl BackupState {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(interval: Duration, age: Option<Duration>) -> Self {
+        Self { interval, age }
+    }
+}
+
+/// What a member says about itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MemberHealth {
+    /// Its status.
+    pub report: NodeReport,
+    /// `None` if it has no schedule.
+    pub backups: Option<BackupState>,
+}
+
+impl Api {
+    /// The members in this member's newest configuration, each with its health or the reason why that is unknown. Needs no
+    /// leader, checks no rights, and takes at most 2 s.
+    pub async fn overview(&self) -> Vec<(Member, Result<MemberHealth, String>)> {
+        let service = &self.service;
+        let answers = service.survey(QUESTION).await;
+        let mut overview = Vec::new();
+        for member in service.members() {
+            let mut health = match answers.iter().find(|(id, _)| *id == member.id) {
+                Some((_, Ok(answer))) => {
+                    postcard::from_bytes(answer).map_err(|_| "its answer cannot be decoded".to_owned())
+                }
+                Some((_, Err(reason))) => Err(reason.clone()),
+                None => Err("it was not asked".to_owned()),
+            };
+            // A leader of 0.1.0 answers no survey, but only it knows the progress of the others.
+            if member.leader && health.is_err() && self.cluster_version() < Some(ClusterVersion::V3) {
+                let status = clock::timeout(&*service.local.clock, survey::TIMEOUT, service.leader_status());
+                if let Ok(Ok(report)) = status.await
+                    && report.id == member.id.0
+                {
+                    health = Ok(MemberHealth { report, backups: None });
+                }
+            }
+            overview.push((member, health));
+        }
+        overview
+    }
+}
+
+impl Service {
+    pub(super) async fn encoded_health(&self) -> Bytes {
+        let backups = self.backup_state.get().map(|read| read());
+        let health = MemberHealth { report: self.report().await, backups };
+        postcard::to_stdvec(&health).unwrap_or_default().into()
+    }
+}

@@ -1,0 +1,74 @@
+//! Asks all members the same question over the peers' port, for operators who want to see the whole cluster.
+//!
+//! A survey needs no leader and changes nothing. A member answers from its own state.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use raft::clock;
+use raft::core::NodeId;
+use raft::transport::PeerRequest;
+
+use super::{Service, overview};
+use crate::server::local::Attached;
+use crate::version::ClusterVersion;
+
+/// The first bytes of a request. The question follows, and its last byte is the format of the answer.
+pub(super) const MAGIC: &[u8] = b"raftkv/survey/";
+
+/// How long a member may take to answer.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
+
+const TOO_OLD: &str = "it runs an older release";
+const UNREACHABLE: &str = "it cannot be reached";
+
+impl Service {
+    /// The answer of each member, this one included, or why there is none. Empty until the node is running.
+    pub(crate) async fn survey(&self, question: &'static [u8]) -> Vec<(NodeId, Result<Bytes, String>)> {
+        let Some(node) = self.local.node() else { return Vec::new() };
+        let mut members = node.membership.borrow().configuration.members();
+        members.insert(self.local.options.id);
+        let ask = |id| async move {
+            let answer =
+                clock::timeout(&*self.local.clock, TIMEOUT, self.ask_member(node, id, question)).await;
+            (id, answer.unwrap_or(Err("it did not answer within 1 s")).map_err(str::to_owned))
+        };
+        join_all(members.into_iter().map(ask)).await
+    }
+
+    async fn ask_member(&self, node: &Attached, id: NodeId, question: &[u8]) -> Result<Bytes, &'static str> {
+        if id == self.local.options.id {
+            return Ok(self.answer_question(question).await);
+        }
+        // 0.1.0 must not get requests that it does not know.
+        if node.reader.cluster_version() < ClusterVersion::V3 {
+            let supports = node.raft.supports_protocol(id, ClusterVersion::V3.peer_protocol()).await;
+            if !supports.map_err(|_| UNREACHABLE)? {
+                return Err(TOO_OLD);
+            }
+        }
+        let answer = node.raft.ask(id, [MAGIC, question].concat().into()).await.map_err(|_| UNREACHABLE)?;
+        if answer.is_empty() { Err(TOO_OLD) } else { Ok(answer) }
+    }
+
+    /// The answer is empty if this release does not know the question.
+    async fn answer_question(&self, question: &[u8]) -> Bytes {
+        match question {
+            overview::QUESTION => self.encoded_health().await,
+            _ => Bytes::new(),
+        }
+    }
+}
+
+/// Answers another member's request, which begins with [`MAGIC`].
+pub(super) async fn answer(service: Weak<Service>, request: PeerRequest) {
+    let Some(service) = service.upgrade() else { return };
+    let question = request.request.strip_prefix(MAGIC).unwrap_or_default();
+    // The other member waits no longer, and requests must not pile up behind a stalled disk.
+    let answer = clock::timeout(&*service.local.clock, TIMEOUT, service.answer_question(question)).await;
+    if let Ok(answer) = answer {
+        request.answer(answer);
+    }
+}
