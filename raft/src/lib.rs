@@ -45,6 +45,7 @@
 //! | [`transport`] | sends messages and snapshots to peers |
 //! | [`formation`] | forms a new cluster, or joins an existing one |
 //! | [`state_machine`] | the trait for state machines with large states |
+//! | [`why`] | records what a member sees, and explains elections and stalls |
 //! | [`node`] | the event loop that feeds the core and carries out its effects |
 //! | [`machine`] | the simple way in: replicates a plain Rust type |
 //!
@@ -101,6 +102,8 @@ pub mod text;
 pub mod transport;
 #[cfg(feature = "node")]
 pub mod wal;
+#[cfg(feature = "node")]
+pub mod why;
 
 #[doc(hidden)]
 #[cfg(madsim)]

@@ -15,6 +15,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         let writes = ready.must_persist();
         for message in ready.messages {
+            self.recorder.sent(&message);
             self.peers.send(message);
         }
         let number = ready.number;

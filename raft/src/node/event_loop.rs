@@ -21,6 +21,7 @@ use crate::snapshot::SnapshotFile;
 use crate::state_machine::StateMachine;
 use crate::transport::{Incoming, IncomingReceiver};
 use crate::wal::WalStats;
+use crate::why::Journal;
 
 use super::divergence::Divergence;
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
@@ -28,6 +29,7 @@ use super::options::NodeOptions;
 use super::peers::Peers;
 use super::pending::changes::Membership;
 use super::pending::{Pending, Reads};
+use super::recorder::Recorder;
 use super::removal::Removal;
 use super::status::NodeStatus;
 use super::storage::{Completion, LoadEnd, Storage};
@@ -57,6 +59,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) peers: Peers,
     pub(super) divergence: Divergence,
     pub(super) removal: Removal,
+    pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
     /// Snapshot files that arrived in this turn. The core may accept one of them.
@@ -71,6 +74,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
 pub(crate) struct Watched {
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) membership: watch::Sender<Membership>,
+    pub(crate) journal: Journal,
 }
 
 impl<S: StateMachine> EventLoop<S> {
@@ -91,6 +95,7 @@ impl<S: StateMachine> EventLoop<S> {
             peers,
             divergence,
             removal: Removal::new(timeout_ticks),
+            recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),
             received: Vec::new(),
             leadership: watched.leadership,
@@ -116,6 +121,9 @@ impl<S: StateMachine> EventLoop<S> {
                 break reason;
             }
         };
+        if let StopReason::Failed(reason) = &reason {
+            self.recorder.journal().note_failure(reason);
+        }
         self.pending.stop();
         self.peers.shutdown().await;
         // Another thread may just be adding a request. In a queue that nobody reads it would stay as long as there is a
@@ -187,7 +195,9 @@ impl<S: StateMachine> EventLoop<S> {
     /// Tells the core the time. Leases and their promises are measured by it, so the clock must be read *after* the
     /// input arrived for which the time is used (rule 13).
     fn observe_time(&mut self) {
-        self.raft.observe_time(self.clock.now().0);
+        let now = self.clock.now();
+        self.raft.observe_time(now.0);
+        self.recorder.observe_time(now);
     }
 
     /// Whether the node was asked to stop or was removed, and nothing is left to wait for.
@@ -202,6 +212,7 @@ impl<S: StateMachine> EventLoop<S> {
 
     fn on_tick(&mut self) {
         self.observe_time();
+        self.recorder.tick(&self.raft, self.unfinished.front().map(|ready| ready.number));
         self.raft.tick();
         if self.pending.tick(self.raft.role() == RoleName::Leader) {
             self.storage.give_up_waiting();
@@ -235,7 +246,10 @@ impl<S: StateMachine> EventLoop<S> {
                 Err(reason) => _ = waiter.send(Err(reason.into())),
             },
             Request::Transfer { to, waiter } => match self.raft.transfer_leader(to) {
-                Ok(to) => self.pending.transfers.wait(to, waiter),
+                Ok(to) => {
+                    self.recorder.transfer_requested();
+                    self.pending.transfers.wait(to, waiter);
+                }
                 Err(reason) => _ = waiter.send(Err(reason.into())),
             },
             Request::Snapshot { at_least, waiter } => self.storage.want_snapshot(at_least, waiter),
@@ -249,7 +263,8 @@ impl<S: StateMachine> EventLoop<S> {
         if self.pending.transfers.is_stopping() {
             return None;
         }
-        match self.raft.transfer_leader(None) {
+        self.recorder.journal().note_shutdown();
+        match self.raft.transfer_leader(None).inspect(|_| self.recorder.transfer_requested()) {
             Ok(_) | Err(Reason::Transferring { .. }) => {
                 self.pending.transfers.stop_when_over();
                 None
@@ -313,6 +328,7 @@ impl<S: StateMachine> EventLoop<S> {
             Incoming::Disconnected(peer) => {
                 tracing::info!(%peer, "disconnected");
                 self.observe_time();
+                self.recorder.disconnected(peer);
                 self.raft.report_disconnected(peer);
             }
             Incoming::Removed { by } => self.on_told_removed(by),
@@ -326,6 +342,7 @@ impl<S: StateMachine> EventLoop<S> {
             observer.received(&message);
         }
         self.observe_time();
+        self.recorder.received(&message);
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%from, kind, %error, "rejected a message");
         }

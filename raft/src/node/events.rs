@@ -14,6 +14,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let Some(observer) = &self.options.observer {
             observer.event(event);
         }
+        self.recorder.event(&self.raft, event);
         let id = self.options.core.id;
         match event {
             Event::RoleChanged { role, term } => {
@@ -28,9 +29,10 @@ impl<S: StateMachine> EventLoop<S> {
                 });
             }
             Event::LeaderChanged { leader, term } => {
+                let reason = self.recorder.reason();
                 match leader {
-                    Some(leader) => tracing::info!(%id, %leader, %term, "leader changed"),
-                    None => tracing::info!(%id, %term, "there is no leader"),
+                    Some(leader) => tracing::info!(%id, %leader, %term, reason, "leader changed"),
+                    None => tracing::info!(%id, %term, reason, "there is no leader"),
                 }
                 self.pending.transfers.leader_changed(*leader);
                 self.peers.follow(&self.raft, false);

@@ -15,6 +15,7 @@ use crate::net::{BoxStream, SharedNet};
 use crate::snapshot::{ChunkReader, SnapshotDir, SnapshotError, SnapshotFile};
 use crate::transport::{self, Caller, PeerOptions, Probe};
 use crate::wal::{LogReader, WalError};
+use crate::why::Journal;
 
 use super::pending::changes::{ChangeWaiter, Membership};
 use super::pending::transfers::TransferWaiter;
@@ -78,6 +79,7 @@ pub(crate) struct HandleContext {
     pub(crate) snapshots: Arc<SnapshotDir>,
     pub(crate) log: Mutex<LogReader>,
     pub(crate) caller: Caller,
+    pub(crate) journal: Journal,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
@@ -119,6 +121,12 @@ impl<R: Send + 'static> RaftHandle<R> {
     #[must_use]
     pub fn cluster(&self) -> Option<u128> {
         self.context.cluster
+    }
+
+    /// What this node has seen of elections and stalls.
+    #[must_use]
+    pub fn journal(&self) -> &Journal {
+        &self.context.journal
     }
 
     /// Replicates and applies `command`. Returns the state machine's response. The command is assumed to make the state

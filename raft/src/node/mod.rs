@@ -10,6 +10,7 @@
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
+//! | `recorder.rs` | writes to the journal what can explain elections and stalls |
 //! | `removal.rs` | stops a node that was removed |
 //! | `handle.rs` | the interface for the rest of the process |
 //!
@@ -26,6 +27,7 @@ mod handle;
 mod options;
 mod peers;
 mod pending;
+mod recorder;
 mod removal;
 mod start;
 mod states;

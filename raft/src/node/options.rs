@@ -149,6 +149,10 @@ impl NodeOptions {
         overriding.map(|(&id, member)| (id, member.address.clone())).collect()
     }
 
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.tick.saturating_mul(self.core.election_timeout_ticks)
+    }
+
     /// Default options for a real node.
     #[must_use]
     pub fn new(

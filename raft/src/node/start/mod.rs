@@ -33,6 +33,7 @@ use crate::snapshot::{Origin, SnapshotDir};
 use crate::state_machine::{StateMachine, StateMachineError};
 use crate::transport::{IncomingReceiver, PeerObserver, PeerOptions, Transport, TransportConfig};
 use crate::wal::WalStats;
+use crate::why::Journal;
 
 use super::divergence::Divergence;
 use super::event_loop::{EventLoop, Inputs, Watched};
@@ -194,8 +195,11 @@ fn run<S: StateMachine>(
 ) -> RaftHandle<S::Response> {
     let Begun { options, environment, mut lock, identity, wal_worker, formed } = begun;
     let Opened { machine, wal, recovered, snapshots } = opened;
+    let cluster = identity.cluster.as_ref().map(|record| record.cluster);
+    let journal = Journal::new(options.core.id, cluster, &environment.clock, options.election_timeout());
     let context = HandleContext {
-        cluster: identity.cluster.as_ref().map(|record| record.cluster),
+        cluster,
+        journal: journal.clone(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
@@ -232,7 +236,7 @@ fn run<S: StateMachine>(
         space,
         extent,
     );
-    let watched = Watched { leadership: leadership_in, membership: membership_in };
+    let watched = Watched { leadership: leadership_in, membership: membership_in, journal };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
     let handle = RaftHandle {
         id: options.core.id,
