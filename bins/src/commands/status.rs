@@ -3,8 +3,9 @@
 use std::process::ExitCode;
 
 use kv::client::{ClientError, ClientReason};
+use kv::dry_run::QuorumState;
 use kv::wire::{NodeReport, PeerReport};
-use raft::core::{NodeId, RoleName, Space};
+use raft::core::{Configuration, NodeId, RoleName, Space};
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
@@ -100,6 +101,7 @@ fn json(answers: &[Answer], releases: &Releases, names: &Names) -> Value {
     };
     json!({
         "leader": leader(answers).map(|r| json_id(r.id)),
+        "may_fail": quorum(answers).and_then(|quorum| quorum.may_fail()),
         "nodes": answers.iter().map(|answer| names.add_to(node(answer), id(answer))).collect::<Value>(),
     })
 }
@@ -181,7 +183,20 @@ fn notes(answers: &[Answer], releases: &Releases) -> String {
         text.push_str(&line);
         text.push('\n');
     }
+    text.extend(quorum(answers).map(|quorum| format!("{quorum}\n")));
     text
+}
+
+/// The leader's voters. One counts as answering unless the leader or this command misses it.
+fn quorum(answers: &[Answer]) -> Option<QuorumState> {
+    let leader = leader(answers).filter(|leader| !leader.voters.is_empty())?;
+    let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+    let (voters, voters_outgoing) = (ids(&leader.voters), ids(&leader.voters_outgoing));
+    let heard = leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id).chain([leader.id]);
+    let reports = |id: &u64| answers.iter().any(|it| it.report.as_ref().is_ok_and(|report| report.id == *id));
+    let is_missed = |id: &u64| !reports(id) && answers.iter().any(|answer| answer.id == Some(*id));
+    let answering = heard.filter(|id| !is_missed(id)).map(NodeId).collect();
+    Some(QuorumState::of(&Configuration { voters, voters_outgoing, ..Configuration::default() }, &answering))
 }
 
 /// The node at an endpoint; 0 if that is not known.
