@@ -75,6 +75,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Compact(args) => keys::compact(args, global).await,
         Command::Undo(args) => undo::undo(args, global).await,
         Command::Status => status::status(global).await,
+        Command::Why(args) => commands::why::why(args, global).await,
         Command::Member(args) => member::member(args, global).await,
         Command::Leader(args) => member::leader(args, global).await,
         Command::Lease(args) => lease::lease(args, global).await,

@@ -1,6 +1,8 @@
 //! The client commands against three `raftkv serve` processes with the example configurations.
 
 mod common;
+#[path = "cluster/why.rs"]
+mod why;
 
 use common::{Cluster, code, eventually, run, stderr, stdout};
 use kv::client::Writer;
@@ -105,7 +107,7 @@ fn the_commands_answer_as_documented() {
     expect(&["get", "piped"], 1, "");
 
     let status = raftkv(&["status"]);
-    assert_eq!((code(&status), stdout(&status).lines().count()), (0, 4), "{}", stdout(&status));
+    assert_eq!((code(&status), stdout(&status).lines().count()), (0, 5), "{}", stdout(&status));
     // One endpoint is enough to find the others.
     let status = json_of(&common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[1]], ""));
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3), "{status}");

@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "election.proto",
         "health.proto",
         "history.proto",
+        "journal.proto",
         "peers.proto",
         "upgrade.proto",
     ])?;

@@ -231,6 +231,8 @@ pub(crate) enum Command {
     Undo(UndoArgs),
     /// Show node status
     Status,
+    /// Explain the recent elections and stalls
+    Why(crate::commands::why::WhyArgs),
     /// List, add, remove and replace nodes
     Member(MemberArgs),
     /// Transfer the leadership, or turn lease-based reads on and off

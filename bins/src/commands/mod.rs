@@ -15,6 +15,7 @@ pub(crate) mod undo;
 pub(crate) mod upgrade;
 pub(crate) mod wal;
 pub(crate) mod watch;
+pub(crate) mod why;
 
 use std::process::ExitCode;
 use std::sync::Arc;

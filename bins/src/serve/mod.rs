@@ -324,6 +324,7 @@ async fn run(
     tokio::spawn(node.raft().search_for_members(config.seeds.clone()));
     tracing::info!(id = node.raft().id().0, "running");
     node.set_wall_clock(|| jiff::Timestamp::now().as_millisecond().max(0).cast_unsigned());
+    let journal = observer::keep_journal(&node, config.data_dir.clone());
     let reason = tokio::select! {
         biased;
         reason = starter.stopped(&node) => {
@@ -339,6 +340,7 @@ async fn run(
             node.shutdown().await
         }
     };
+    journal.flush().await;
     exit_code(&reason, config).map(Some)
 }
 

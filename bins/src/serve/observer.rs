@@ -1,12 +1,25 @@
 //! Measures what a node does: how long it takes until entries are durable in the log, and the traffic with other members.
+//! Keeps its journal on disk.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use kv::server::Node;
+use raft::blocking::{Blocking, RealBlocking};
 use raft::clock::{Clock, Monotonic, RealClock};
 use raft::core::{Entry, Event, HardState, LogId, NodeId, ReadyNumber};
+use raft::disk::RealDisk;
 use raft::node::Observer;
 use raft::transport::PeerEvent;
+use raft::why::Journal;
+
+/// Makes the node's journal survive restarts, and returns it.
+pub(super) fn keep_journal(node: &Node, data_dir: PathBuf) -> Journal {
+    let (journal, unix_ms) = (node.raft().journal(), jiff::Timestamp::now().as_millisecond().max(0));
+    journal.keep_in(Arc::new(RealDisk), data_dir, RealBlocking.worker("journal"), unix_ms.cast_unsigned());
+    journal.clone()
+}
 
 /// Passes what it observes to the metrics.
 pub(crate) struct Measurements {

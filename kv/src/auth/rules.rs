@@ -64,6 +64,7 @@ impl Rule {
             ("grpc.health.v1.Health", "Check" | "Watch" | "List") => Self::Anyone,
 
             ("raftkvpb.History", "RevisionAt") => Self::Root,
+            ("raftkvpb.Journal", "Records") => Self::RootOfMember,
             // Without a leader nobody can log in, and this says why there is none.
             ("raftkvpb.Peers", "List") => Self::Anyone,
 

@@ -204,6 +204,7 @@ impl Node {
             biased;
             reason = self.raft.stopped() => reason,
             reason = self.server.failed() => {
+                self.raft.journal().note_failure(&reason);
                 self.raft.shutdown().await;
                 Arc::new(StopReason::Failed(format!("{reason}; the node stops: check the disk and start it again")))
             }
@@ -213,6 +214,7 @@ impl Node {
     /// Stops the node. It transfers the leadership, refuses new requests, waits for running requests for a bounded
     /// time, and closes the log.
     pub async fn shutdown(self) -> Arc<StopReason> {
+        self.raft.journal().note_shutdown();
         // Transfer first, so that refused clients find a new leader. The node stops even if the transfer fails, or if
         // it is not the leader.
         let _ = self.raft.transfer_leadership(None).await;

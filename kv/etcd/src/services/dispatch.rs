@@ -23,6 +23,7 @@ use super::grpc::txn_size;
 use super::grpc::unary;
 use super::health::Health;
 use super::history::History;
+use super::journal::Journal;
 use super::kv::Kv;
 use super::lease::Lease;
 use super::lock::Lock;
@@ -39,6 +40,7 @@ use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
+use crate::proto::raftkvpb::journal_server::JournalServer;
 use crate::proto::raftkvpb::peers_server::PeersServer;
 use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
@@ -155,6 +157,7 @@ where
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("etcdserverpb.Watch") => watch::call(&api, resources, request).unwrap_or_else(Status::into_http),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
+        Some("raftkvpb.Journal") => call!(JournalServer::new(Journal(api))),
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),

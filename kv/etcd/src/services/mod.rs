@@ -18,6 +18,7 @@ mod election;
 pub(crate) mod grpc;
 mod health;
 mod history;
+mod journal;
 mod kv;
 mod lease;
 mod lock;

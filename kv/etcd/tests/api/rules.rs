@@ -99,6 +99,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Election.Observe", Some("election/observe"), ELECTION, Alice),
     ("Election.Resign", Some("election/resign"), LEADER, Alice),
     ("History.RevisionAt", None, "{}", Root),
+    ("Journal.Records", None, "{}", Root),
     ("Peers.List", None, "{}", Nobody),
     ("Upgrade.Release", None, "{}", Nobody),
     ("Upgrade.Finish", None, "{}", Root),

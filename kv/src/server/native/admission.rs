@@ -49,6 +49,9 @@ impl Service {
         if sender == Caller::Cluster {
             return Ok(None);
         }
+        if let (RequestBody::TransferLeader { .. }, Origin::Client(from)) = (&*body, origin) {
+            self.note_transfer_request(&sender, &format!("at {from}"));
+        }
         Ok(match body {
             RequestBody::Propose(CommandBody::Operate { caller, .. }) => {
                 *caller = sender;

@@ -250,6 +250,7 @@ impl Api {
     /// # Errors
     /// See [`ClientError`]. If the transfer fails, the old leader continues.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
+        self.service.note_transfer_request(self.caller(), "of etcd's API");
         match self.service.forwarder.call(RequestBody::TransferLeader { to }).await? {
             Reply::Leader(leader) => Ok(leader),
             _ => Err(wrong_answer()),

@@ -23,6 +23,7 @@ mod survey;
 pub(super) mod tokens;
 pub(super) mod upgrade;
 mod users;
+mod why;
 mod write;
 
 use std::pin::Pin;

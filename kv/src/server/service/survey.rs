@@ -11,7 +11,7 @@ use raft::clock;
 use raft::core::NodeId;
 use raft::transport::PeerRequest;
 
-use super::{Service, overview};
+use super::{Service, overview, why};
 use crate::server::local::Attached;
 use crate::version::ClusterVersion;
 
@@ -57,6 +57,7 @@ impl Service {
     async fn answer_question(&self, question: &[u8]) -> Bytes {
         match question {
             overview::QUESTION => self.encoded_health().await,
+            why::QUESTION => self.encoded_journal(),
             _ => Bytes::new(),
         }
     }
