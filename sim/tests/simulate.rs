@@ -125,6 +125,7 @@ mod imp {
         let mut parts = vec![
             part("fixed_seeds_on_sled", move || run(&["--seeds", &fixed])),
             part("fixed_seeds_in_memory", move || run(&["--seeds", &in_memory, "--store", "memory"])),
+            part("tools_explanations_name_the_true_cause", move || explanations_name_the_true_cause(seeds)),
             part("a_seed_always_gives_the_same_run", a_seed_always_gives_the_same_run),
             part("tools_finds_stale_reads_if_clocks_drift_too_much", || {
                 RUN_WITH_STALE_READ.clone().map(drop)
@@ -214,6 +215,21 @@ mod imp {
         }
         let errors = String::from_utf8_lossy(&output.stderr);
         Err(format!("raftkv-sim {}: {}, not {code}\n{text}{errors}", arguments.join(" "), output.status))
+    }
+
+    /// At least 95 % of the causes that `raftkv why` names were active, and it names one for four in five elections and stalls.
+    fn explanations_name_the_true_cause(seeds: u64) -> Result<(), String> {
+        let text = exit(&["run", "--seeds", &format!("0..{seeds}"), "--store", "memory", "--json"], 0)?;
+        let [right, wrong, unknown] = ["right", "wrong", "unknown"].map(|grade| {
+            let count = |line| {
+                let run: serde_json::Value = serde_json::from_str(line).ok()?;
+                run["figures"][format!("explanations_{grade}")].as_u64()
+            };
+            text.lines().filter_map(count).sum::<u64>()
+        });
+        let grades = format!("explanations in {seeds} runs: {right} right, {wrong} wrong, {unknown} unknown");
+        println!("{grades}");
+        if right >= 19 * wrong && 4 * unknown < right + wrong { Ok(()) } else { Err(grades) }
     }
 
     /// Scripts rely on the exit codes.

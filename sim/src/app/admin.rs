@@ -4,6 +4,7 @@ use raft::clock::BoxFuture;
 use raft::core::{Change, Configuration, Index, Member, NodeId, Reason, RequestError};
 use raft::node::{Membership, NodeStatus, RaftHandle};
 use raft::snapshot::SnapshotError;
+use raft::why::Journal;
 
 /// The error of an administrative request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +54,11 @@ pub trait Admin: Send + Sync {
 
     /// The status of the node, or `None` if it has stopped.
     fn status(&self) -> BoxFuture<'_, Option<NodeStatus>>;
+
+    /// What the node has seen of elections and stalls.
+    fn journal(&self) -> Option<Journal> {
+        None
+    }
 }
 
 impl<R: Send + 'static> Admin for RaftHandle<R> {
@@ -97,6 +103,10 @@ impl<R: Send + 'static> Admin for RaftHandle<R> {
 
     fn status(&self) -> BoxFuture<'_, Option<NodeStatus>> {
         Box::pin(self.status())
+    }
+
+    fn journal(&self) -> Option<Journal> {
+        Some(self.journal().clone())
     }
 }
 

@@ -14,6 +14,7 @@ use raft::transport::PeerOptions;
 use raft::wal::WalOptions;
 use tokio::sync::{Notify, mpsc};
 
+use super::journal::{JournalDisk, JournalWorker};
 use super::{Ended, Signal, Unsynced, Watch, damage, host, start_seed, storage_log};
 use crate::app::{App, DurableStore, Start};
 use crate::check::invariants::{FoundLog, durability};
@@ -21,6 +22,7 @@ use crate::context::RunContext;
 use crate::env::blocking::SimBlocking;
 use crate::env::clock::SimClock;
 use crate::env::disk::{Call, SimDisk};
+use crate::env::fault_log::{Condition, FaultLog};
 use crate::explain::trace::{Event, Source};
 use crate::plan::{DamagedFile, JobWorker};
 use crate::random::Random;
@@ -53,6 +55,10 @@ pub(crate) struct Machine {
     down_ns: u64,
     state: MachineState,
     process: Option<Process>,
+    /// Whether the process has ended by itself, so that killing it is no crash.
+    pub(super) has_stopped: bool,
+    journal: JournalDisk,
+    faults: FaultLog,
 }
 
 /// A copy of what a machine keeps in a power loss, from which a node can start outside the simulated cluster.
@@ -95,16 +101,21 @@ pub(super) struct Boot {
     signals: mpsc::UnboundedSender<Signal>,
     asked: Arc<Notify>,
     stored: Arc<Mutex<Index>>,
+    journal: JournalWorker,
 }
 
 impl Machine {
     pub(crate) fn new(app: &dyn App, context: &RunContext, node: u8) -> Self {
         let clock = context.scenario.clocks[usize::from(node) - 1];
+        let clock = SimClock::new(context.time.clone(), clock.offset_ns, clock.drift_ppm);
         Self {
             node,
             disk: SimDisk::new(start_seed(context.seed, "disk", node, 0)),
             durable_store: app.durable_store(context, node),
-            clock: SimClock::new(context.time.clone(), clock.offset_ns, clock.drift_ppm),
+            has_stopped: false,
+            journal: JournalDisk::new(clock.clone(), context.time.clone()),
+            faults: context.network.faults().clone(),
+            clock,
             slowness: Arc::new(AtomicU32::new(1)),
             crash_after_jobs: Arc::default(),
             stored: Arc::default(),
@@ -131,6 +142,7 @@ impl Machine {
         self.disk = SimDisk::new(start_seed(context.seed, "disk", self.node, self.starts));
         self.durable_store = app.durable_store(context, self.node);
         self.state = MachineState::Wiped;
+        self.journal.wipe();
         *self.stored.lock() = Index::ZERO;
     }
 
@@ -259,10 +271,12 @@ impl Machine {
 
     /// Sets the free disk space. `None` removes the limit.
     pub(crate) fn fill_disk(&self, free_bytes: Option<u64>) {
+        self.faults.set(Condition::FullDisk(self.node), free_bytes.is_some());
         self.disk.set_free(free_bytes);
     }
 
     pub(crate) fn heal_disk(&self) {
+        self.faults.set(Condition::FullDisk(self.node), false);
         self.disk.heal();
     }
 
@@ -283,8 +297,13 @@ impl Machine {
         &self.clock
     }
 
+    pub(crate) const fn journal(&self) -> &JournalDisk {
+        &self.journal
+    }
+
     /// Makes all storage jobs slower by this factor.
     pub(crate) fn slow_disk(&self, factor: u32) {
+        self.faults.set(Condition::SlowDisk(self.node), factor > 1);
         self.slowness.store(factor.max(1), Ordering::Relaxed);
     }
 
@@ -318,6 +337,7 @@ impl Machine {
             signals: signals.clone(),
             asked: Arc::default(),
             stored: Arc::clone(&self.stored),
+            journal: JournalWorker(self.journal.clone(), self.disk.clone()),
         };
         let asked = Arc::clone(&boot.asked);
         handle.spawn(boot.run());
@@ -327,6 +347,7 @@ impl Machine {
     /// Kills the process. The disk image is drawn first, from a random stream that only this node and start use.
     pub(crate) fn crash(&mut self, unsynced: Unsynced, seed: u64) {
         let Some(process) = self.process.take() else { return };
+        self.faults.process_ended(self.node, !std::mem::take(&mut self.has_stopped));
         let image = match unsynced {
             Unsynced::Lost if raft::mutant!("injector-keeps-unsynced") => self.disk.process_crash_image(),
             Unsynced::Lost => {
@@ -347,6 +368,7 @@ impl Machine {
     /// Asks the process to shut down gracefully.
     pub(crate) fn shut_down(&self) {
         if let Some(process) = &self.process {
+            self.faults.set(Condition::ShutDown(self.node), true);
             process.asked.notify_one();
         }
     }
@@ -355,6 +377,7 @@ impl Machine {
     pub(crate) fn pause(&mut self) -> bool {
         let Some(process) = self.process.as_mut().filter(|process| !process.paused) else { return false };
         process.paused = true;
+        self.faults.set(Condition::Paused(self.node), true);
         Handle::current().pause(process.handle.id());
         true
     }
@@ -362,6 +385,7 @@ impl Machine {
     pub(crate) fn resume(&mut self) {
         let Some(process) = self.process.as_mut().filter(|process| process.paused) else { return };
         process.paused = false;
+        self.faults.set(Condition::Paused(self.node), false);
         Handle::current().resume(process.handle.id());
     }
 
@@ -399,7 +423,7 @@ impl Machine {
             clock: Arc::new(self.clock.clone()),
             net: Arc::new(context.network.of_host(host(node))),
             disk: Arc::new(self.disk.clone()),
-            blocking: Arc::new(blocking),
+            blocking: Arc::new(blocking.noting(self.faults.clone())),
         }
     }
 
@@ -491,7 +515,7 @@ fn peer_options(scenario: &Scenario) -> PeerOptions {
 impl Boot {
     /// Runs the process.
     async fn run(self) {
-        let Self { app, number: start, start: parts, watch, signals, asked, stored } = self;
+        let Self { app, number: start, start: parts, watch, signals, asked, stored, journal } = self;
         let (context, node) = (parts.context.clone(), parts.node);
         let stopped = |ended| {
             // At the end of the run, nothing receives signals any more.
@@ -504,6 +528,10 @@ impl Boot {
         let view = running.view();
         let applied = view.applied().index;
         *stored.lock() = view.stored_at_start();
+        if let Some(own) = view.raft().journal() {
+            journal.keep(&own);
+        }
+        context.network.faults().process_ready(node);
         watch.ready(node, view);
         context.record(Source::Node(node), &Event::Ready { applied: applied.0 });
         let by_itself = tokio::select! {

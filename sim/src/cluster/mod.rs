@@ -7,6 +7,7 @@
 
 mod damage;
 pub mod healed_nodes;
+mod journal;
 mod machine;
 mod observer;
 mod reads;
@@ -32,6 +33,7 @@ use reads::Reads;
 use crate::app::{App, View};
 use crate::check::invariants::durability;
 use crate::context::RunContext;
+use crate::env::fault_log::Condition;
 use crate::explain::trace::{Event, Source, StopKind};
 use crate::plan::{DamagedFile, Fault};
 use crate::random::{Random, derive};
@@ -420,6 +422,8 @@ impl Cluster {
         };
         let event = Event::Stopped { kind: StopKind::ByItself, reason: &reason };
         self.shared.context.record(Source::Node(node), &event);
+        self.machine(node).has_stopped = !off;
+        self.context().network.faults().set(Condition::DiskFailed(node), failed.is_some());
         if off {
             return self.on_signal(Signal::PowerLost { node, start });
         }

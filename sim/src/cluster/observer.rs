@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use super::Signal;
 use crate::app::View;
 use crate::context::RunContext;
+use crate::env::fault_log::Condition;
 use crate::explain::trace::{Event, Source, TracedMessage, TransferStage};
 use crate::plan::{Fault, LeaderTrigger, TriggerEvent};
 
@@ -239,6 +240,7 @@ impl Observer for NodeObserver {
         }
         drop(seen);
         context.record(Source::Node(self.node), &Event::Core { event });
+        context.network.faults().core_event(self.node, event);
         context.invariants.event(NodeId(u64::from(self.node)), event);
         let signal = match event {
             CoreEvent::RoleChanged { role: RoleName::Leader, .. } => {
@@ -347,6 +349,7 @@ impl Observer for NodeObserver {
         to_this.for_each(|(_, transfer)| transfer.begun = 0);
         drop(transfers);
         context.record(Source::Node(self.node), &Event::Applied { last });
+        context.network.faults().set(Condition::Loading(self.node), false);
         context.invariants.applied(NodeId(u64::from(self.node)), last, state);
         self.note_violation();
     }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use raft::blocking::{Blocking, Job, PREEMPT, Worker};
 use tokio::sync::mpsc;
 
+use crate::env::fault_log::{Condition, FaultLog, LATE_NS};
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Source, Trace};
 use crate::random::{Delay, Random};
@@ -41,6 +42,7 @@ pub struct SimBlocking {
     after_job: AfterJob,
     /// `None` if jobs are not preempted.
     preemption: Option<Arc<Mutex<Preemption>>>,
+    faults: Option<FaultLog>,
 }
 
 struct Preemption {
@@ -74,7 +76,12 @@ impl SimBlocking {
         let is_preempted = random.chance(PREEMPTED_PER_MILLE);
         let preemption =
             is_preempted.then(|| Arc::new(Mutex::new(Preemption { random, queues: Vec::new() })));
-        Self { time, trace, node, seed, scenario, slowness, after_job, preemption }
+        Self { time, trace, node, seed, scenario, slowness, after_job, preemption, faults: None }
+    }
+
+    /// Notes slow writes of the log in `faults`.
+    pub(crate) fn noting(self, faults: FaultLog) -> Self {
+        Self { faults: Some(faults), ..self }
     }
 
     fn run(&self, worker: &'static str, (number, job): (u64, Job)) {
@@ -133,7 +140,12 @@ impl Blocking for SimBlocking {
         // The task runs on the node's simulated machine, so that it dies and pauses with it.
         tokio::spawn(async move {
             while let Some(number) = numbers.recv().await {
-                work(&workers.time, &workers.slowness, delay.draw(&mut random)).await;
+                let delay_ns = delay.draw(&mut random);
+                if let Some(faults) = workers.faults.as_ref().filter(|_| name == "wal" && delay_ns >= LATE_NS)
+                {
+                    faults.add(Condition::SlowDisk(workers.node), delay_ns);
+                }
+                work(&workers.time, &workers.slowness, delay_ns).await;
                 // The job may have run already, in the middle of another one.
                 let Some(job) = own.take(number) else { continue };
                 if is_preempted {

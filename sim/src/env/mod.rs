@@ -7,6 +7,8 @@ pub mod blocking;
 pub mod clock;
 pub mod disk;
 #[cfg(madsim)]
+pub(crate) mod fault_log;
+#[cfg(madsim)]
 pub mod network;
 #[cfg(madsim)]
 mod no_sync;

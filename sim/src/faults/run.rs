@@ -8,6 +8,7 @@ use raft::core::NodeId;
 
 use super::requests::Requests;
 use crate::cluster::{Cluster, Unsynced, host};
+use crate::env::fault_log::Condition;
 use crate::explain::trace::{Event, Source};
 use crate::plan::{Cut, DamagedFile, Fault, Lost, ScheduledFault, Target};
 
@@ -285,6 +286,7 @@ impl Nemesis {
             Fault::ClockStep { by_ns, .. } => clock.step(by_ns),
             Fault::ClockDrift { ppm, .. } => clock.set_drift(ppm),
             Fault::ClockFreeze { for_ns, .. } => {
+                self.cluster.context().network.faults().add(Condition::ClockFrozen(node), for_ns);
                 clock.freeze();
                 return Undo::after(for_ns, move |_| clock.thaw());
             }

@@ -55,6 +55,7 @@ mod removal;
 mod settled;
 mod stuck;
 mod upgrade;
+mod why;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLISECOND;
@@ -115,6 +116,7 @@ struct Simulation {
     over: Arc<AtomicBool>,
     /// The elections before the cluster was healed.
     elections_before: AtomicU64,
+    grades: parking_lot::Mutex<why::Grades>,
 }
 
 impl Simulation {
@@ -168,6 +170,7 @@ impl Simulation {
             workload,
             over,
             elections_before: AtomicU64::new(0),
+            grades: Default::default(),
         }
     }
 
@@ -240,6 +243,7 @@ impl Simulation {
         self.phase("check");
         self.check_safety()?;
         self.workload.check()?;
+        self.grade_explanations()?;
         if let Some(disaster) = disaster {
             Box::pin(self.recovery(disaster)).await?;
         }
@@ -429,6 +433,7 @@ impl Simulation {
         let [done, not_done, unknown] = self.workload.counts();
         let (events, hash) = self.context.trace.digest();
         let rules = self.context.invariants.rules();
+        let grades = *self.grades.lock();
         let figures = [
             ("faults", self.nemesis.done().into()),
             ("crashes", self.cluster.crashes().into()),
@@ -436,6 +441,9 @@ impl Simulation {
             ("membership_changes", changes.into()),
             ("leadership_transfers", transfers.into()),
             ("elections", rules.elections),
+            ("explanations_right", grades.right),
+            ("explanations_unknown", grades.unknown),
+            ("explanations_wrong", grades.wrong),
             ("committed_entries", rules.committed.0),
             ("installed_snapshots", rules.installs),
             ("operations_done", done),

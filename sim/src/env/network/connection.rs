@@ -8,6 +8,7 @@ use std::task::Waker;
 use tokio::io::ReadBuf;
 
 use super::{HostId, Shared, State};
+use crate::env::fault_log::{Condition, LATE_NS};
 use crate::env::time::{Alarm, Side, VirtualTime};
 use crate::explain::trace::{Event, Source};
 
@@ -215,6 +216,9 @@ impl State {
             bytes = random.between(1, bytes as u64) as usize;
         }
         let latency = self.latency(here, there) + self.transmission_ns(bytes);
+        if latency >= LATE_NS {
+            shared.faults.add(Condition::Disturbed(super::node(here), super::node(there)), latency);
+        }
         let arrives = self.reaches(here, there);
         let Some(connection) = self.connections.get_mut(&number) else { return Write::Broken };
         let pipe = &mut connection.pipes[end];

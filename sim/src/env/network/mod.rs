@@ -37,6 +37,7 @@ use self::connection::Connection;
 use self::links::Links;
 use self::listener::{Backlog, SimListener};
 use self::stream::SimStream;
+use crate::env::fault_log::{Condition, FaultLog};
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Source, Trace};
 use crate::scenario::NetworkScenario;
@@ -64,6 +65,7 @@ pub struct Network {
 struct Shared {
     time: VirtualTime,
     trace: Trace,
+    faults: FaultLog,
     state: Mutex<State>,
     /// Notified when a link is repaired, a host boots or a listener starts, so that pending connections retry.
     changed: Notify,
@@ -107,7 +109,16 @@ impl Network {
             listeners_made: 0,
             moves: BTreeMap::new(),
         };
-        Self { shared: Arc::new(Shared { time, trace, state: Mutex::new(state), changed: Notify::new() }) }
+        let faults = FaultLog::new(time.clone());
+        Self {
+            shared: Arc::new(Shared {
+                time,
+                trace,
+                faults,
+                state: Mutex::new(state),
+                changed: Notify::new(),
+            }),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -120,6 +131,11 @@ impl Network {
 
     fn record(&self, event: &Event<'_>) {
         self.shared.trace.record(self.now_ns(), Source::Network, event);
+    }
+
+    /// The faults of the run so far, also those of machines.
+    pub(crate) fn faults(&self) -> &FaultLog {
+        &self.shared.faults
     }
 
     /// The network as `host` sees it.
@@ -135,6 +151,7 @@ impl Network {
         let now_ns = self.now_ns();
         let mut state = self.lock();
         if state.links.cut(from, to) {
+            self.faults().set(Condition::Cut(node(from), node(to)), true);
             state.link_cut(now_ns, from, to);
         }
     }
@@ -146,6 +163,7 @@ impl Network {
         }
         let mut state = self.lock();
         if state.links.heal(from, to) {
+            self.faults().set(Condition::Cut(node(from), node(to)), false);
             state.link_healed(&self.shared, from, to);
             drop(state);
             self.shared.changed.notify_waiters();
@@ -188,6 +206,8 @@ impl Network {
     /// Breaks all connections between two hosts. The ends at `notified` learn this, and those at `other` only if
     /// `both`.
     pub fn reset(&self, notified: HostId, other: HostId, both: bool) {
+        self.faults().add(Condition::Disturbed(node(notified), node(other)), 0);
+        self.faults().add(Condition::Disturbed(node(other), node(notified)), 0);
         let mut state = self.lock();
         let now_ns = self.now_ns();
         for (number, connection) in &mut state.connections {
@@ -333,6 +353,11 @@ impl Network {
             changed.await;
         }
     }
+}
+
+/// The number of the node on a host. Clients follow the nodes.
+fn node(host: HostId) -> u8 {
+    u8::try_from(host + 1).unwrap_or(u8::MAX)
 }
 
 enum Arrival {
