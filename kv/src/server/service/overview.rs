@@ -6,12 +6,15 @@ use bytes::Bytes;
 use raft::clock;
 use serde::{Deserialize, Serialize};
 
-use super::{Api, Service, survey};
+use super::{Api, Service};
 use crate::version::ClusterVersion;
 use crate::wire::{Member, NodeReport};
 
 /// Asks a member for its [`MemberHealth`].
 pub(super) const QUESTION: &[u8] = b"health\x01";
+
+/// How long a leader that answers no survey may take to send its status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the state of a member's scheduled backups.
 pub(crate) type ReadBackupState = Box<dyn Fn() -> BackupState + Send + Sync>;
@@ -61,7 +64,7 @@ impl Api {
             };
             // A leader of 0.1.0 answers no survey, but only it knows the progress of the others.
             if member.leader && health.is_err() && self.cluster_version() < Some(ClusterVersion::V3) {
-                let status = clock::timeout(&*service.local.clock, survey::TIMEOUT, service.leader_status());
+                let status = clock::timeout(&*service.local.clock, STATUS_TIMEOUT, service.leader_status());
                 if let Ok(Ok(report)) = status.await
                     && report.id == member.id.0
                 {

@@ -19,7 +19,7 @@ use crate::version::ClusterVersion;
 pub(super) const MAGIC: &[u8] = b"raftkv/survey/";
 
 /// How long a member may take to answer.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 const TOO_OLD: &str = "it runs an older release";
 const UNREACHABLE: &str = "it cannot be reached";
