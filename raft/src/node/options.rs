@@ -13,9 +13,11 @@ use crate::core::{
     self, Entry, Event, HardState, LogId, Member, Message, NodeId, ReadyNumber, SnapshotOutcome, Term,
 };
 use crate::disk::SharedDisk;
+use crate::identity::Identity;
 use crate::net::SharedNet;
 use crate::transport::{PeerEvent, PeerOptions, PeerRequest, PeerStream};
 use crate::wal::WalOptions;
+use crate::why::Journal;
 
 use super::storage::space::SpaceOptions;
 
@@ -149,8 +151,10 @@ impl NodeOptions {
         overriding.map(|(&id, member)| (id, member.address.clone())).collect()
     }
 
-    pub(super) fn election_timeout(&self) -> Duration {
-        self.tick.saturating_mul(self.core.election_timeout_ticks)
+    /// An empty journal for the node.
+    pub(super) fn journal(&self, identity: &Identity, clock: &SharedClock) -> Journal {
+        let cluster = identity.cluster.as_ref().map(|record| record.cluster);
+        Journal::new(self.core.id, cluster, clock, self.tick.saturating_mul(self.core.election_timeout_ticks))
     }
 
     /// Default options for a real node.

@@ -33,7 +33,6 @@ use crate::snapshot::{Origin, SnapshotDir};
 use crate::state_machine::{StateMachine, StateMachineError};
 use crate::transport::{IncomingReceiver, PeerObserver, PeerOptions, Transport, TransportConfig};
 use crate::wal::WalStats;
-use crate::why::Journal;
 
 use super::divergence::Divergence;
 use super::event_loop::{EventLoop, Inputs, Watched};
@@ -195,10 +194,9 @@ fn run<S: StateMachine>(
 ) -> RaftHandle<S::Response> {
     let Begun { options, environment, mut lock, identity, wal_worker, formed } = begun;
     let Opened { machine, wal, recovered, snapshots } = opened;
-    let cluster = identity.cluster.as_ref().map(|record| record.cluster);
-    let journal = Journal::new(options.core.id, cluster, &environment.clock, options.election_timeout());
+    let journal = options.journal(&identity, &environment.clock);
     let context = HandleContext {
-        cluster,
+        cluster: identity.cluster.as_ref().map(|record| record.cluster),
         journal: journal.clone(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
