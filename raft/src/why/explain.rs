@@ -64,11 +64,12 @@ fn explanation(kind: Kind, tenure: &Tenure<'_>, unix_ms: u64, what: &str, findin
 
 /// The oldest election has no known predecessor. That is a start, unless older entries were dropped.
 fn first_election(tenure: &Tenure<'_>, unix_ms: u64) -> Option<Explanation> {
-    let first = tenure.records.get(&tenure.leader)?.entries.first()?;
+    let first = tenure.records.get(&tenure.leader).and_then(|record| record.entries.first());
+    let is_start = tenure.term == Term(1) || first.is_some_and(|first| first.number == 0);
     let finding = Finding::new(Cause::Start, "the members had started".to_owned());
     let elected =
         explanation(Kind::Election, tenure, unix_ms, &format!("{} was elected", tenure.leader), finding);
-    (first.number == 0).then_some(Explanation { previous: None, ..elected })
+    is_start.then_some(Explanation { previous: None, ..elected })
 }
 
 fn election(old: &Tenure<'_>, new: &Tenure<'_>, unix_ms: u64) -> Explanation {
@@ -81,7 +82,12 @@ fn election(old: &Tenure<'_>, new: &Tenure<'_>, unix_ms: u64) -> Explanation {
     let verb = if old.leader == new.leader { "was elected again" } else { "took over" };
     let after = duration_ms.map(|ms| format!(" after {}", Seconds(ms))).unwrap_or_default();
     let what = format!("{} {verb}{after}", new.leader);
-    let elected = explanation(Kind::Election, new, unix_ms, &what, old.end(Some(new)));
+    let mut elected = explanation(Kind::Election, new, unix_ms, &what, old.end(Some(new)));
+    if duration_ms.is_none() && !old.records.contains_key(&new.leader) {
+        elected
+            .evidence
+            .push("it may have been earlier: the members that answer learnt of it afterwards".to_owned());
+    }
     Explanation { previous: Some(old.leader), duration_ms: duration_ms.unwrap_or(0), ..elected }
 }
 

@@ -66,7 +66,7 @@ fn the_direction_of_a_failed_link_comes_from_both_ends() {
 #[test]
 fn silence_alone_proves_nothing() {
     let report = explain(&[successor(50, false)], &[N1, N2].into(), NOW_MS);
-    assert_eq!((&report.explanations[0].cause, &report.silent[..]), (&Cause::Unknown, &[N1][..]));
+    assert_eq!((&report.explanations[1].cause, &report.silent[..]), (&Cause::Unknown, &[N1][..]));
     assert_eq!(last(&[successor(50, true)]).cause, Cause::Crash { member: N1 });
 }
 
