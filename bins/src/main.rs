@@ -76,6 +76,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Undo(args) => undo::undo(args, global).await,
         Command::Status => status::status(global).await,
         Command::Top(args) => commands::top::top(&args, global).await,
+        Command::Why(args) => commands::why::why(args, global).await,
         Command::Member(args) => member::member(args, global).await,
         Command::Leader(args) => member::leader(args, global).await,
         Command::Lease(args) => lease::lease(args, global).await,

@@ -235,6 +235,8 @@ pub(crate) enum Command {
     Status,
     /// Show the prefixes and clients that cause the most load
     Top(TopArgs),
+    /// Explain the recent elections and stalls
+    Why(crate::commands::why::WhyArgs),
     /// List, add, remove and replace nodes
     Member(MemberArgs),
     /// Transfer the leadership, or turn lease-based reads on and off

@@ -25,6 +25,7 @@ pub(super) mod tokens;
 mod top;
 pub(super) mod upgrade;
 mod users;
+mod why;
 mod write;
 
 use std::pin::Pin;

@@ -194,8 +194,10 @@ fn run<S: StateMachine>(
 ) -> RaftHandle<S::Response> {
     let Begun { options, environment, mut lock, identity, wal_worker, formed } = begun;
     let Opened { machine, wal, recovered, snapshots } = opened;
+    let journal = options.journal(&identity, &environment.clock);
     let context = HandleContext {
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
+        journal: journal.clone(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
@@ -232,7 +234,7 @@ fn run<S: StateMachine>(
         space,
         extent,
     );
-    let watched = Watched { leadership: leadership_in, membership: membership_in };
+    let watched = Watched { leadership: leadership_in, membership: membership_in, journal };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
     let handle = RaftHandle {
         id: options.core.id,
