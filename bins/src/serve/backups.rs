@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kv::command::{Response, Revision};
+use kv::server::{BackupState, Node};
 use raft::blocking::{Blocking, RealBlocking, Worker, run_on};
 use raft::clock::{self, RealClock};
 use raft::disk::{Disk, RealDisk, SharedDisk};
@@ -37,7 +38,7 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// The scheduled backups of one member.
 pub(super) struct Backups {
     schedule: BackupSchedule,
-    /// When the newest backup was saved, or this process started if there is none, in ms since the Unix epoch.
+    /// When the newest backup was saved, in ms since the Unix epoch; 0 if there is none.
     newest_ms: Arc<AtomicI64>,
     count_failure: Box<dyn Fn() + Send + Sync>,
     worker: Arc<dyn Worker>,
@@ -51,10 +52,20 @@ fn age(saved_at: Timestamp) -> Duration {
     Timestamp::now().duration_since(saved_at).try_into().unwrap_or_default()
 }
 
+fn newest(newest_ms: &AtomicI64) -> Option<Timestamp> {
+    Some(newest_ms.load(Ordering::Relaxed))
+        .filter(|ms| *ms != 0)
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok())
+}
+
 /// Follows the schedule, if there is one.
-pub(super) async fn run(backups: Option<&Backups>, raft: RaftHandle<Response>) -> Infallible {
-    match backups.zip(raft.cluster()) {
-        Some((backups, cluster)) => backups.run(raft, cluster).await,
+pub(super) async fn run(backups: Option<&Backups>, node: &Node) -> Infallible {
+    match backups.zip(node.raft().cluster()) {
+        Some((backups, cluster)) => {
+            let (interval, newest_ms) = (backups.schedule.interval, Arc::clone(&backups.newest_ms));
+            node.set_backup_state(move || BackupState::new(interval, newest(&newest_ms).map(age)));
+            backups.run(node.raft().clone(), cluster).await
+        }
         None => std::future::pending().await,
     }
 }
@@ -74,11 +85,11 @@ impl Backups {
         {
             return Err(unusable(&error.to_string()));
         }
-        let newest_ms = Arc::new(AtomicI64::new(Timestamp::now().as_millisecond()));
-        let shown = Arc::clone(&newest_ms);
+        let newest_ms = Arc::new(AtomicI64::new(0));
+        let (shown, started) = (Arc::clone(&newest_ms), Timestamp::now());
         let help = "The age of the newest backup of this cluster in the backup directory, or the time since the start.";
         metrics.add_gauge("raftkv_backup_age_seconds", help, move || {
-            (Timestamp::now().as_millisecond() - shown.load(Ordering::Relaxed)).max(0) as f64 / 1000.0
+            age(newest(&shown).unwrap_or(started)).as_secs_f64()
         });
         let help = "The number of scheduled backups that have failed.";
         let count_failure = Box::new(metrics.add_counter("raftkv_backup_failures_total", help));

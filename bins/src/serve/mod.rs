@@ -335,7 +335,7 @@ async fn run(
             }
             reason
         }
-        never = backups::run(backups, node.raft().clone()) => match never {},
+        never = backups::run(backups, &node) => match never {},
         never = systemd::notify_when_ready(&node) => match never {},
         () = stop.wait() => {
             tracing::info!("shutting down");
