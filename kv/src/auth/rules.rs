@@ -74,6 +74,9 @@ impl Rule {
             // It shows keys and users, and must work without a majority.
             ("raftkvpb.Usage", "Top") => Self::RootOfMember,
 
+            // The data of the page at `/ui`, which is plain HTTP.
+            ("ui", "state") => Self::RootOfMember,
+
             // Clients need these to find the leader. Members may send all requests of this protocol.
             ("raftkv", "Status" | "LeaderStatus" | "Members") => Self::Anyone,
             ("raftkv", "Propose" | "Range" | "Lease" | "Watch") => Self::RootOfMember,

@@ -48,6 +48,12 @@ pub struct MemberHealth {
 }
 
 impl Api {
+    /// The members in this member's newest configuration. It asks no other member.
+    #[must_use]
+    pub fn known_members(&self) -> Vec<Member> {
+        self.service.members()
+    }
+
     /// The members in this member's newest configuration, each with its health or the reason why that is unknown. Needs no
     /// leader, checks no rights, and takes at most 2 s.
     pub async fn overview(&self) -> Vec<(Member, Result<MemberHealth, String>)> {
