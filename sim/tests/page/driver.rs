@@ -100,7 +100,12 @@ impl Browser {
 
     /// Opens a file.
     pub(crate) fn open(&self, page: &Path) {
-        self.of_session("/url", &json!({"url": format!("file://{}", page.display())}));
+        self.visit(&format!("file://{}", page.display()));
+    }
+
+    /// Opens a URL.
+    pub(crate) fn visit(&self, url: &str) {
+        self.of_session("/url", &json!({"url": url}));
     }
 
     /// Runs a script and returns its result.
@@ -158,12 +163,16 @@ impl Browser {
 
     /// All errors of the page, and every request for anything but the page itself.
     pub(crate) fn errors(&self, page: &Path) -> Vec<String> {
+        self.errors_at(&format!("file://{}", page.display()))
+    }
+
+    /// The same for the page at the URL `own`.
+    pub(crate) fn errors_at(&self, own: &str) -> Vec<String> {
         let log = |kind: &str| self.of_session("/se/log", &json!({"type": kind}));
         let mut errors = Vec::new();
         for entry in log("browser").as_array().into_iter().flatten() {
             errors.push(entry["message"].to_string());
         }
-        let own = format!("file://{}", page.display());
         for entry in log("performance").as_array().into_iter().flatten() {
             let message: Value =
                 serde_json::from_str(entry["message"].as_str().unwrap_or("{}")).unwrap_or_default();
@@ -171,7 +180,7 @@ impl Browser {
             let (params, method) = (&message["params"], &message["method"]);
             // Ignore requests of the browser's start page.
             let url = params["request"]["url"].as_str().unwrap_or_default();
-            let asked = method == "Network.requestWillBeSent" && params["documentURL"] == own.as_str();
+            let asked = method == "Network.requestWillBeSent" && params["documentURL"] == own;
             if asked && url != own && !url.starts_with("data:") {
                 errors.push(format!("asked the network for {url}"));
             }
