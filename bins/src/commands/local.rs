@@ -221,6 +221,7 @@ impl ClusterMonitor {
                 "READY. For commands in other terminals:\nexport RAFTKV_ENDPOINTS={endpoints}\n\
                  export ETCDCTL_ENDPOINTS={endpoints}"
             );
+            println!("in a browser: http://{}/ui", endpoints.split(',').next().unwrap_or_default());
         }
         self.explain_exits().await;
     }

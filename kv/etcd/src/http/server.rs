@@ -62,7 +62,7 @@ impl Server {
     pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
         let services = Services::new(api, ServiceOptions { options, ..ServiceOptions::default() });
         let gateway = Gateway::new(services.router.clone(), api.clone(), metrics.clone());
-        let probes = Probes::new(api.clone(), metrics.clone());
+        let probes = Probes::new(api.clone(), metrics.clone(), options.client_scheme);
         Self { shared: Arc::new(Shared { api: api.clone(), http, services, gateway, probes, metrics }) }
     }
 
@@ -141,7 +141,7 @@ impl Shared {
         let answer = if client.may_use_gateway { self.gateway.answer(request).await } else { Err(request) };
         let mut response = match answer {
             Ok(response) => response,
-            Err(request) => self.probes.answer(&request.map(drop)).await,
+            Err(request) => self.probes.answer(&request.map(drop), client.may_use_gateway).await,
         };
         self.http.add_cors(origin, response.headers_mut());
         response

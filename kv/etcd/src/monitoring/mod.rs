@@ -1,5 +1,6 @@
-//! What operators and load balancers ask a member over HTTP: its health, its version and its Prometheus metrics.
+//! What operators and load balancers ask a member over HTTP: its health, its version, its Prometheus metrics and the page at `/ui`.
 
 pub(crate) mod metrics;
 mod peers;
 pub(crate) mod probes;
+mod ui;

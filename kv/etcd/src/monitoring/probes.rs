@@ -8,6 +8,7 @@ use serde_json::json;
 use tonic::body::Body;
 
 use super::metrics::{self, Metrics};
+use super::ui::Ui;
 use crate::ETCD_VERSION;
 use crate::gateway::text;
 use crate::services::maintenance;
@@ -16,22 +17,32 @@ use crate::services::maintenance;
 const LIVE: &[&str] = &["serializable_read"];
 const READY: &[&str] = &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
-/// Health, version and metrics endpoints.
+/// Health, version and metrics endpoints, and the page at `/ui`.
 pub(crate) struct Probes {
     api: Api,
     metrics: Metrics,
+    ui: Ui,
 }
 
 impl Probes {
-    pub(crate) fn new(api: Api, metrics: Metrics) -> Self {
+    pub(crate) fn new(api: Api, metrics: Metrics, client_scheme: &'static str) -> Self {
         // Health checks need no user.
-        Self { api: api.for_caller(Caller::Cluster), metrics }
+        Self { api: api.for_caller(Caller::Cluster), metrics, ui: Ui::new(api, client_scheme) }
     }
 
-    pub(crate) async fn answer<B>(&self, request: &Request<B>) -> Response<Body> {
+    /// `/ui` shows keys, so it is served only if `has_gateway`: where the keys can be read as JSON anyway.
+    pub(crate) async fn answer(&self, request: &Request<()>, has_gateway: bool) -> Response<Body> {
         let (method, path) = (request.method(), request.uri().path());
         if method == Method::OPTIONS {
             return text(StatusCode::OK, "");
+        }
+        if Ui::owns(path) {
+            if has_gateway {
+                return self.ui.answer(request).await;
+            }
+            let reason =
+                "/ui is served only at the URLs for clients, and not with --enable-grpc-gateway=false\n";
+            return text(StatusCode::NOT_FOUND, reason);
         }
         let checks = checks(path);
         let is_known = checks.is_some() || matches!(path, "/version" | "/health" | "/metrics");

@@ -1,0 +1,60 @@
+// Judges the state of the cluster: one headline, and one sentence for each problem.
+
+import { count, duration, nameOf, size } from "./text.js";
+
+/** @import { Member, State } from "./state.js" */
+/** @typedef {{tone: "good" | "warn" | "bad" | "plain", headline: string, details: string[]}} Verdict */
+
+/** A member that has more entries to apply is catching up, and not merely busy. */
+export const LAG_MAX = 5000;
+
+/**
+ * The newest backup of the members that report, or null if none of them has a schedule.
+ * @param {State} state
+ */
+export function newestBackup(state) {
+  const schedules = state.members.flatMap(({ name, backups }) => (backups ? [{ name, ...backups }] : []));
+  const [newest] = schedules.sort((a, b) => (a.age_s ?? Number.MAX_VALUE) - (b.age_s ?? Number.MAX_VALUE));
+  return newest ? { ...newest, isOverdue: (newest.age_s ?? 0) > 2 * newest.interval_s } : null;
+}
+
+/**
+ * @param {State} state
+ * @param {Member} member
+ */
+function problemsOf(state, member) {
+  const { name, no_report: reason } = member;
+  const problems = [];
+  if (!member.answers) problems.push(reason ? `${name} is down or cut off: ${reason}.` : `${name} runs, but does not answer the leader.`);
+  else if (reason) problems.push(`${name} answers the leader, but sent no report to ${nameOf(state, state.member)}: ${reason}.`);
+  else if ((member.lag ?? 0) > LAG_MAX) problems.push(`${name} is ${count(member.lag ?? 0, "entry", "entries")} behind.`);
+  if (member.is_short_of_space) problems.push(`${name} is short of disk space: ${size(member.free_bytes)} free.`);
+  if (member.is_damaged) problems.push(`${name} lost entries to disk damage, and cannot lead until it has fetched them again.`);
+  if (member.diverged !== null) problems.push(`${name} found that states differ, first at entry ${member.diverged}.`);
+  return problems;
+}
+
+/**
+ * @param {State} state
+ * @returns {Verdict}
+ */
+export function judge(state) {
+  const { voters, answering, needed, may_fail: mayFail } = state.quorum;
+  const details = state.members.flatMap((member) => problemsOf(state, member));
+  const backup = newestBackup(state);
+  if (backup?.isOverdue) details.push(`The last backup is overdue: one is due every ${duration(backup.interval_s)}.`);
+  if (state.has_alarm) details.push("An alarm is raised; `etcdctl alarm disarm` clears it.");
+  /** @type {(headline: string) => Verdict} */
+  const bad = (headline) => ({ tone: "bad", headline, details });
+
+  if (mayFail === null && voters > 0) {
+    details.unshift(`${answering} of ${count(voters, "voter")} can be reached, and ${needed} must be. Until then, writes and linearizable reads fail.`);
+    return bad(state.leader === null ? "No leader: the majority is lost" : "The leader has lost its majority");
+  }
+  if (state.leader === null) return bad("No leader: requests wait for an election");
+  if (state.members.some((member) => member.diverged !== null)) return bad("The members' states differ");
+  if (state.has_alarm) return bad("Writes are refused");
+  if (details.length === 0) return { tone: "good", headline: voters === 1 ? "Healthy, with a single voter" : "Healthy", details };
+  const headline = mayFail === 0 && answering < voters ? "Serving, but one more failure stops the cluster" : "Serving, with problems";
+  return { tone: "warn", headline, details };
+}
