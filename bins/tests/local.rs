@@ -1,6 +1,8 @@
 //! `raftkv local`: starts three nodes, stops them, and continues with their data after a restart.
 
 mod common;
+#[path = "local/ui.rs"]
+mod ui;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -94,6 +96,7 @@ fn keeps_its_data_and_leaves_no_process_behind() {
     local.line("leader elected: n");
     let endpoints = local.endpoints();
     assert_eq!(endpoints.split(',').count(), 3);
+    assert_eq!(local.line("in a browser"), format!("in a browser: http://127.0.0.1:{}/ui", base + 10));
     put(&endpoints);
     let mut local = local;
     local.process.terminate();
