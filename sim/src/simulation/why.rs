@@ -2,8 +2,8 @@
 //!
 //! In the end of a run, the members that run give their records to the function that the command uses. An explanation is right if
 //! the fault that it names held on that very member or link, in every direction that it names, at some time between three election
-//! timeouts before the old leader's end and the election. The shares are figures of the run. One mistake fails it: to blame a link
-//! or a clock when the leader's pause was the only fault.
+//! timeouts before the old leader's end and the election. The shares are figures of the run. One mistake fails it: to blame a sound
+//! link or clock for an election during the leader's pause.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -58,17 +58,30 @@ impl Simulation {
             let text =
                 format!("term {}, {grade}: {}; active: {active:?}", explanation.term, explanation.summary);
             self.context.record(Source::Simulation, &Event::Note { text: &text });
-            let only_paused =
-                explanation.previous.is_some_and(|old| active == [Condition::Paused(number(old))]);
-            if only_paused
-                && explanation.kind == Kind::Election
-                && matches!(explanation.cause, Cause::Link { .. } | Cause::Clock { .. })
-                && !self.context.has_clock_faults
+            if matches!(explanation.cause, Cause::Link { .. } | Cause::Clock { .. })
+                && self.was_deposed_while_paused(&explanation, &faults)
             {
                 return Err(Failure::new(RULE, text));
             }
         }
         Ok(())
+    }
+
+    /// Whether the old leader was in a pause that it must have noticed, and still led, when its successor was elected.
+    fn was_deposed_while_paused(&self, explanation: &Explanation, faults: &Faults) -> bool {
+        let (Some(old), Some(window)) = (explanation.previous.map(number), self.window(explanation, faults))
+        else {
+            return false;
+        };
+        let timeout_ns = self.context.scenario.raft.election_timeout_ns();
+        let at_election = || faults.iter().filter(|(_, times)| times.contains(window.end()));
+        explanation.kind == Kind::Election
+            && !self.context.has_clock_faults
+            && at_election()
+                .any(|(condition, _)| matches!(condition, Condition::Leads(node, _) if *node == old))
+            && at_election().any(|(condition, times)| {
+                *condition == Condition::Paused(old) && times.end() - times.start() >= timeout_ns
+            })
     }
 
     /// The true times between which the cause must have held.
