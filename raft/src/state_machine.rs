@@ -20,6 +20,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::core::{Configuration, Entry, Index, LogId, SnapshotMeta};
+use crate::snapshot::SnapshotWriter;
 use crate::transport::handshake::Protocols;
 
 /// The state machine cannot continue: the disk failed, or the store contains something unreadable. The node stops
@@ -87,6 +88,11 @@ pub trait Cleanup: Send + Sync {
     /// # Errors
     /// The store failed.
     fn step(&self, spare_bytes: u64) -> Result<Option<u64>, StateMachineError>;
+
+    /// Whether there is new work that must not wait for the next checkpoint. The node asks at each tick, so it must not block.
+    fn is_urgent(&self) -> bool {
+        false
+    }
 }
 
 /// Writes the state as bytes that [`StateMachine::install`] can read. A closure is a job of one step.
@@ -96,6 +102,14 @@ pub trait SnapshotJob: Send {
     /// # Errors
     /// The store or the writer failed.
     fn step(&mut self, out: &mut dyn Write) -> Result<ControlFlow<()>, StateMachineError>;
+
+    /// What the node calls instead of [`step`](Self::step). It can also [link](SnapshotWriter::link) files of the store.
+    ///
+    /// # Errors
+    /// The store or the writer failed.
+    fn step_linking(&mut self, out: &mut SnapshotWriter) -> Result<ControlFlow<()>, StateMachineError> {
+        self.step(out)
+    }
 
     /// Does all steps.
     ///
@@ -189,7 +203,8 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Roughly how many bytes a snapshot would have now. If this is unknown, the node uses the size of the last one.
+    /// Roughly how many bytes a snapshot would have now, without linked files. If this is unknown, the node uses the size of
+    /// the last one.
     fn snapshot_bytes(&self) -> Option<u64> {
         None
     }

@@ -132,6 +132,15 @@ pub trait Disk: Send + Sync + 'static {
     /// As the operating system reports them.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
+    /// Gives a file that does not change any more a second name. Durable only after [`sync_dir`](Self::sync_dir). By default, it
+    /// is copied.
+    ///
+    /// # Errors
+    /// As the operating system reports them.
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        copy(self, from, to)
+    }
+
     /// Removes a file. Durable only after [`sync_dir`](Self::sync_dir).
     ///
     /// # Errors
@@ -176,6 +185,17 @@ pub trait Disk: Send + Sync + 'static {
 
 /// A shared disk.
 pub type SharedDisk = Arc<dyn Disk>;
+
+/// Copies a file, and syncs the content of the copy.
+fn copy(disk: &(impl Disk + ?Sized), from: &Path, to: &Path) -> io::Result<()> {
+    let (from, to) = (disk.open(from, OpenMode::Read)?, disk.open(to, OpenMode::CreateNew)?);
+    let (mut buffer, mut at) = (vec![0; 1 << 20], 0);
+    while let read @ 1.. = from.read_at(&mut buffer, at)? {
+        to.write_at(buffer.get(..read).unwrap_or_default(), at)?;
+        at += read as u64;
+    }
+    to.sync_data()
+}
 
 /// Removes a file, or a directory with everything in it, if it exists. Follows no symbolic link. Not durable, and not
 /// atomic.

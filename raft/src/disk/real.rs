@@ -147,6 +147,15 @@ impl Disk for RealDisk {
         fs::rename(from, to)
     }
 
+    /// Copies the file if the file system has no hard links, or if the names are on different ones.
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        use io::ErrorKind::{CrossesDevices, PermissionDenied, Unsupported};
+        fs::hard_link(from, to).or_else(|error| match error.kind() {
+            CrossesDevices | PermissionDenied | Unsupported => super::copy(self, from, to),
+            _ => Err(error),
+        })
+    }
+
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         fs::remove_file(path)
     }

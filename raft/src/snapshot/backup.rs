@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use super::error::Context;
 use super::format::{FRAME_HEAD_BYTES, Fault, Sequence, peek_cluster};
 use super::reader::{ChunkReader, SnapshotReader};
-use super::{DamageFlag, SnapshotError};
+use super::{DamageFlag, SnapshotError, linked};
 use crate::core::{LogId, SnapshotMeta};
-use crate::disk::{OpenMode, SharedDisk};
+use crate::disk::SharedDisk;
 
 /// The content of a snapshot file's header.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl SnapshotLabel {
 /// # Errors
 /// It is not a snapshot, its header is damaged, or the disk failed.
 pub fn open_backup(disk: &SharedDisk, path: &Path) -> Result<(SnapshotLabel, SnapshotReader), SnapshotError> {
-    let file = disk.open(path, OpenMode::Read).during("open", path)?;
+    let (file, _) = linked::open(disk, path, std::sync::Arc::default())?;
     let bytes = file.len().during("get the length of", path)?;
     let mut head = [0; FRAME_HEAD_BYTES + 64];
     let read = file.read_at(&mut head, 0).during("read", path)?;

@@ -12,6 +12,7 @@
 //! another snapshot, is invalid.
 
 use crc32c::crc32c_append;
+use serde::{Deserialize, Serialize};
 
 use crate::core::SnapshotMeta;
 use crate::mutant;
@@ -50,6 +51,14 @@ pub(super) enum Frame {
     Footer,
 }
 
+/// All that the frames of a state depend on, besides their numbers and payloads.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Totals {
+    salt: u32,
+    pub(super) state_bytes: u64,
+    state_crc: u32,
+}
+
 /// Creates or verifies the frames of one snapshot, in order.
 #[derive(Clone, Debug)]
 pub(super) struct Sequence {
@@ -67,6 +76,21 @@ pub(super) struct Sequence {
 impl Sequence {
     pub(super) const fn new(cluster: u128) -> Self {
         Self { cluster, salt: None, number: 0, state_bytes: 0, state_crc: 0, complete: false, skipped: false }
+    }
+
+    /// A sequence that creates the frame with this number, for a state that is known as a whole.
+    pub(super) const fn resumed(Totals { salt, state_bytes, state_crc }: Totals, number: u64) -> Self {
+        Self { salt: Some(salt), number, state_bytes, state_crc, ..Self::new(0) }
+    }
+
+    pub(super) fn totals(&self) -> Totals {
+        Totals { salt: self.salt.unwrap_or(0), state_bytes: self.state_bytes, state_crc: self.state_crc }
+    }
+
+    /// Counts state that is in no frame.
+    pub(super) fn count_linked(&mut self, bytes: u64, crc: u32) {
+        self.state_bytes += bytes;
+        self.state_crc = crc32c::crc32c_combine(self.state_crc, crc, bytes as usize);
     }
 
     /// Skips this many frames after the header; `complete` if the footer is one of them. The length and checksum of the
@@ -107,8 +131,13 @@ impl Sequence {
 
     /// Turns `frame`, which starts with space for the head, into a data frame.
     pub(super) fn data(&mut self, frame: &mut [u8]) {
-        self.seal(KIND_DATA, frame);
+        self.seal_data(frame);
         self.count(frame.get(FRAME_HEAD_BYTES..).unwrap_or_default());
+    }
+
+    /// Does the same without counting its state.
+    pub(super) fn seal_data(&mut self, frame: &mut [u8]) {
+        self.seal(KIND_DATA, frame);
     }
 
     pub(super) fn footer(&mut self) -> Vec<u8> {

@@ -3,7 +3,8 @@
 //! # Files
 //! A snapshot replaces all entries up to its last one (§5.1 of Ongaro's dissertation). Its file is a sequence of
 //! frames: a header, the state in chunks of up to 1 MiB, and a footer. A transfer to a follower (§5.3) consists of the
-//! same frames, byte for byte. `format` describes them.
+//! same frames, byte for byte. `format` describes them. A snapshot can also share files with the state machine's store
+//! ([`SnapshotWriter::link`]). Readers then get the frames that it would have with copies of them.
 //!
 //! # Rules
 //! - A snapshot exists completely or not at all. It is written under a temporary name, synced and renamed, and the
@@ -28,6 +29,8 @@
 mod backup;
 mod error;
 mod format;
+mod linked;
+mod links;
 mod reader;
 mod stamp;
 #[cfg(test)]
@@ -45,12 +48,14 @@ pub use backup::{FrameCheck, NO_CLUSTER, Origin, SnapshotLabel, open_backup, res
 #[expect(deprecated, reason = "their old paths")]
 pub use backup::{open_loose, verify_loose};
 pub use error::SnapshotError;
+pub use links::links_dir;
 pub use reader::{ChunkReader, SnapshotReader};
 pub use stamp::TimeStamper;
 pub use writer::{SnapshotReceiver, SnapshotWriter};
 
 use error::Context;
 use format::{CHUNK_BYTES_MAX, FOOTER_BYTES, FRAME_HEAD_BYTES, peek_footer};
+use links::{Link, Links};
 use writer::Staged;
 
 /// The maximum length of a frame.
@@ -64,13 +69,14 @@ const STAGED_SUFFIX: &str = ".tmp";
 pub struct SnapshotFile {
     /// Its last entry, and the configuration there.
     pub meta: SnapshotMeta,
-    /// The length of the file, in bytes.
+    /// The length of the file, in bytes. Linked files count.
     pub bytes: u64,
     /// The checksum of the state. Together with `meta` and `bytes` it distinguishes the file from others that contain
     /// the same entries.
     pub checksum: u32,
     /// Shared by all clones. The file is not removed as long as there is one.
     path: Arc<Path>,
+    links: Arc<[Link]>,
     damage: DamageFlag,
 }
 
@@ -124,6 +130,7 @@ struct Folder {
     cluster: u128,
     /// The size of the chunks of new snapshots.
     chunk_bytes: usize,
+    links: Links,
     /// Never locked during a disk call.
     state: Mutex<State>,
     /// Locked during a commit, so that the newer of two concurrent ones wins.
@@ -196,6 +203,7 @@ impl SnapshotDir {
         // removed.
         disk.sync_dir(dir).during("sync directory", dir)?;
         let folder = Folder {
+            links: Links::open(Arc::clone(&disk), dir)?,
             disk,
             dir: dir.to_owned(),
             cluster,
@@ -230,6 +238,10 @@ impl SnapshotDir {
             // Needs no sync: if the name reappears after a crash, it is removed again.
             folder.disk.remove_file(&path).during("remove", &path)?;
         }
+        // The links of a damaged snapshot stay as long as it does.
+        if folder.lock().replaced.is_empty() {
+            folder.links.remove_unused()?;
+        }
         Ok(Self { folder: Arc::new(folder) })
     }
 
@@ -241,7 +253,7 @@ impl SnapshotDir {
 
     /// Whether the newest snapshot is damaged, so that another one should be written.
     pub(crate) fn is_damaged(&self) -> bool {
-        self.folder.lock().newest.as_ref().is_some_and(SnapshotFile::is_damaged)
+        self.folder.is_damaged()
     }
 
     /// The last index of the newest snapshot and the length of its file, or zeros if there is none. This is cheaper than
@@ -325,7 +337,14 @@ impl SnapshotDir {
     /// # Errors
     /// A newer one has replaced it, or the disk failed.
     pub fn chunks(&self, file: &SnapshotFile) -> Result<ChunkReader, SnapshotError> {
-        self.folder.chunks(&file.path, file.damage.clone())
+        let Folder { disk, cluster, .. } = &*self.folder;
+        let (opened, _) =
+            linked::open(disk, &file.path, Arc::clone(&file.links)).inspect_err(|error| match error {
+                // Such errors as too many open files say nothing about this file.
+                SnapshotError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {}
+                _ => file.damage.set(),
+            })?;
+        Ok(ChunkReader::new(opened, Arc::clone(&file.path), *cluster, file.damage.clone()))
     }
 }
 
@@ -335,32 +354,32 @@ impl Folder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn chunks(&self, path: &Arc<Path>, damage: DamageFlag) -> Result<ChunkReader, SnapshotError> {
-        let opened = self.disk.open(path, OpenMode::Read);
-        // Other errors, such as too many open files, say nothing about this file.
-        if opened.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
-            damage.set();
-        }
-        Ok(ChunkReader::new(opened.during("open", path)?, Arc::clone(path), self.cluster, damage))
+    fn is_damaged(&self) -> bool {
+        self.lock().newest.as_ref().is_some_and(SnapshotFile::is_damaged)
     }
 
     /// Verifies the header, footer and length of a snapshot.
     fn inspect(&self, path: PathBuf, last: LogId) -> Result<SnapshotFile, SnapshotError> {
-        let meta = self.chunks(&path.as_path().into(), DamageFlag::default())?.header()?;
+        let (open, damage) = (|| linked::open(&self.disk, &path, Arc::default()), DamageFlag::default());
+        let meta =
+            ChunkReader::new(open()?.0, path.as_path().into(), self.cluster, damage.clone()).header()?;
         let corrupt = |offset, reason: &str| {
             Err(SnapshotError::Corrupt { path: path.clone(), offset, reason: reason.to_owned() })
         };
         if meta.last != last {
             return corrupt(0, "its header does not match its name");
         }
-        let file = self.disk.open(&path, OpenMode::Read).during("open", &path)?;
+        let (file, links) = open()?;
+        let Some(links) = links.into_iter().map(|number| self.links.get(number)).collect() else {
+            return corrupt(0, "a linked file is missing");
+        };
         let bytes = file.len().during("get the length of", &path)?;
         let mut footer = vec![0; FOOTER_BYTES];
         let at = bytes.saturating_sub(FOOTER_BYTES as u64);
         let read = file.read_at(&mut footer, at).during("read", &path)?;
         match footer.get(..read).and_then(peek_footer) {
             Some((state_bytes, checksum)) if state_bytes < bytes => {
-                Ok(SnapshotFile { meta, bytes, checksum, path: path.into(), damage: DamageFlag::default() })
+                Ok(SnapshotFile { meta, bytes, checksum, path: path.into(), links, damage })
             }
             _ => corrupt(at, "it does not end with a footer"),
         }
@@ -378,7 +397,7 @@ impl Folder {
     }
 
     /// Renames a complete temporary file if it is newer than the newest snapshot, and removes older ones.
-    fn commit(mut staged: Staged, checksum: u32) -> Result<SnapshotFile, SnapshotError> {
+    fn commit(mut staged: Staged, bytes: u64, checksum: u32) -> Result<SnapshotFile, SnapshotError> {
         staged.file.sync_data().during("sync", &staged.path)?;
         let folder = Arc::clone(&staged.folder);
         let _committing = folder.committing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -399,8 +418,9 @@ impl Folder {
         folder.disk.rename(&staged.path, &path).during("rename", &staged.path)?;
         staged.committed = true;
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)?;
-        let (meta, bytes) = (staged.meta.clone(), staged.written);
-        let file = SnapshotFile { meta, bytes, checksum, path: path.into(), damage: DamageFlag::default() };
+        let (meta, links) = (staged.meta.clone(), staged.links.as_slice().into());
+        let file =
+            SnapshotFile { meta, bytes, checksum, path: path.into(), links, damage: DamageFlag::default() };
         drop(old);
         for path in folder.replace_newest(file.clone()) {
             // Needs no sync: if the name reappears after a crash, the next start removes it.
@@ -410,6 +430,7 @@ impl Folder {
                 removed => removed.during("remove", &path)?,
             }
         }
+        folder.links.remove_unused()?;
         Ok(file)
     }
 

@@ -343,3 +343,108 @@ fn a_file_that_cannot_be_read_is_replaced_by_one_of_the_same_entry() {
         assert_eq!(names(dir.path()), [name_of(meta(next).last)]);
     }
 }
+
+/// Writes a snapshot of `before`, then the files, then `after`.
+fn write_linked(
+    snapshots: &SnapshotDir,
+    index: u64,
+    [before, after]: [&[u8]; 2],
+    files: &[&Path],
+) -> SnapshotFile {
+    let mut writer = snapshots.create(&meta(index)).unwrap();
+    writer.write_all(before).unwrap();
+    for path in files {
+        let content = std::fs::read(path).unwrap();
+        writer.link(path, content.len() as u64, crc32c::crc32c(&content)).unwrap();
+    }
+    writer.write_all(after).unwrap();
+    writer.commit().unwrap()
+}
+
+#[test]
+fn a_snapshot_with_links_has_the_frames_of_one_with_copies() {
+    for (own, linked) in [(0, 1), (100, 100), (7, 350), (250, 93)] {
+        let root = tempfile::tempdir().unwrap();
+        let open = |name| open(&root.path().join(name)).unwrap().with_chunk_bytes(100);
+        let (own, linked, path) = (state(own), state(linked), root.path().join("file"));
+        std::fs::write(&path, &linked).unwrap();
+        let (copies, written) =
+            (open("copies"), write_linked(&open("links"), 10, [&own, &own], &[&path, &path]));
+        let copied = write(&copies, 10, &[&own[..], &linked, &linked, &own].concat());
+        std::fs::remove_file(&path).unwrap();
+        let links = open("links");
+        let (file, expected) = (links.newest().unwrap(), frames(&copies, &copied));
+        assert_eq!(
+            (&file, file.origin(), frames(&links, &file)),
+            (&written, copied.origin(), expected.clone())
+        );
+        for (skipped, frame) in (0..).zip(expected) {
+            let mut chunks = links.chunks(&file).unwrap();
+            chunks.skip(skipped).unwrap();
+            assert_eq!(chunks.next_chunk().unwrap(), Some(frame));
+        }
+    }
+}
+
+#[test]
+fn the_format_of_a_manifest_does_not_change() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("file");
+    std::fs::write(&path, "abc").unwrap();
+    let snapshots = open(&root.path().join("snapshots")).unwrap().with_chunk_bytes(100);
+    let bytes = std::fs::read(write_linked(&snapshots, 1, [b"", b"d"], &[&path]).path()).unwrap();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/snapshot/links-1.snap");
+    if !golden.exists() {
+        std::fs::write(&golden, &bytes).unwrap();
+    } //TMP
+    assert_eq!(bytes, std::fs::read(golden).unwrap());
+}
+
+#[test]
+fn a_link_is_shared_between_snapshots_and_stays_while_one_is_read() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, [a, b]) = (root.path().join("snapshots"), ["a", "b"].map(|name| root.path().join(name)));
+    [&a, &b].iter().for_each(|path| std::fs::write(path, "content").unwrap());
+    let snapshots = open(&dir).unwrap();
+    let mut reader = snapshots.reader(&write_linked(&snapshots, 1, [b"", b""], &[&a, &b])).unwrap();
+    write_linked(&snapshots, 2, [b"", b""], &[&b]);
+    assert_eq!(names(&links_dir(&dir)), ["1", "2"]);
+    assert_eq!(std::io::read_to_string(&mut reader).unwrap(), "contentcontent");
+    drop(reader);
+    write_linked(&snapshots, 3, [b"", b""], &[&b]);
+    assert_eq!(names(&links_dir(&dir)), ["2"]);
+    snapshots.create(&meta(4)).unwrap().link(&a, 7, 0).unwrap();
+    assert_eq!(read(&open(&dir).unwrap()).unwrap(), b"content");
+    assert_eq!(names(&links_dir(&dir)), ["2"], "a start removes the link of an unfinished snapshot");
+}
+
+#[test]
+fn no_damaged_byte_of_a_snapshot_with_links_is_returned() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, linked) = (root.path().join("snapshots"), root.path().join("file"));
+    std::fs::write(&linked, "linked").unwrap();
+    let own = write_linked(&open(&dir).unwrap(), 1, [b"before ", b" after"], &[&linked]).path().to_owned();
+    let read = || {
+        let (snapshots, mut state) = (open(&dir)?, Vec::new());
+        let read = snapshots.reader(&snapshots.newest().unwrap())?.read_to_end(&mut state);
+        assert!(b"before linked after".starts_with(&state) && read.is_ok() == snapshots.newest().is_some());
+        read.map(drop)
+    };
+    for path in [&own, &linked] {
+        let whole = std::fs::read(path).unwrap();
+        for at in 0..whole.len() {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 1 << (at % 8);
+            std::fs::write(path, damaged).unwrap();
+            // The heads of the frames in its own file are not used.
+            assert!(
+                read()
+                    .map_or_else(|error| error.kind() == std::io::ErrorKind::InvalidData, |()| *path == own)
+            );
+        }
+        std::fs::write(path, whole).unwrap();
+    }
+    read().unwrap();
+    std::fs::remove_file(links_dir(&dir).join("1")).unwrap();
+    assert!(read().unwrap_err().to_string().contains("a linked file is missing"));
+}

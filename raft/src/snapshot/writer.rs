@@ -3,11 +3,13 @@
 //! Both use a temporary file, which is renamed when it is complete and durable.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::error::Context;
 use super::format::{FRAME_HEAD_BYTES, Frame, Sequence};
+use super::linked::{Manifest, Piece};
+use super::links::Link;
 use super::{Folder, SnapshotError, SnapshotFile};
 use crate::core::SnapshotMeta;
 use crate::disk::File;
@@ -22,6 +24,8 @@ pub(super) struct Staged {
     pub(super) file: Box<dyn File>,
     pub(super) meta: SnapshotMeta,
     pub(super) written: u64,
+    /// The links that the file refers to.
+    pub(super) links: Vec<Link>,
     synced: u64,
     pub(super) committed: bool,
     /// A call failed, so the content of the file is unknown.
@@ -30,7 +34,17 @@ pub(super) struct Staged {
 
 impl Staged {
     pub(super) fn new(folder: Arc<Folder>, path: PathBuf, file: Box<dyn File>, meta: SnapshotMeta) -> Self {
-        Self { folder, path, file, meta, written: 0, synced: 0, committed: false, failed: false }
+        Self {
+            folder,
+            path,
+            file,
+            meta,
+            written: 0,
+            links: Vec::new(),
+            synced: 0,
+            committed: false,
+            failed: false,
+        }
     }
 
     fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
@@ -70,20 +84,47 @@ pub struct SnapshotWriter {
     sequence: Sequence,
     /// Space for a frame's head, then the state collected for the frame.
     frame: Vec<u8>,
+    header_bytes: u64,
+    /// The state so far.
+    pieces: Vec<Piece>,
 }
 
 impl SnapshotWriter {
     pub(super) fn new(mut staged: Staged) -> Result<Self, SnapshotError> {
         let mut sequence = Sequence::new(staged.folder.cluster);
         staged.append(&sequence.header(&staged.meta))?;
-        Ok(Self { staged, sequence, frame: vec![0; FRAME_HEAD_BYTES] })
+        let (frame, header_bytes) = (vec![0; FRAME_HEAD_BYTES], staged.written);
+        Ok(Self { staged, sequence, frame, header_bytes, pieces: Vec::new() })
     }
 
     fn end_frame(&mut self) -> Result<(), SnapshotError> {
+        let Some(state @ [_, ..]) = self.frame.get(FRAME_HEAD_BYTES..) else { return Ok(()) };
+        let offset = self.staged.written + FRAME_HEAD_BYTES as u64;
+        self.pieces.push(Piece { link: None, offset, bytes: state.len() as u64, crc: crc32c::crc32c(state) });
         self.sequence.data(&mut self.frame);
         self.staged.append(&self.frame)?;
         self.frame.truncate(FRAME_HEAD_BYTES);
         Ok(())
+    }
+
+    /// Continues the state with the content of a file, through a hard link instead of a copy. The file must be durable, and
+    /// have this length and CRC32C. While the node runs, its path must never name other content.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn link(&mut self, path: &Path, bytes: u64, crc: u32) -> Result<(), SnapshotError> {
+        self.end_frame()?;
+        let link = self.staged.folder.links.add(path).inspect_err(|_| self.staged.failed = true)?;
+        self.pieces.push(Piece { link: Some(*link), offset: 0, bytes, crc });
+        self.sequence.count_linked(bytes, crc);
+        self.staged.links.push(link);
+        Ok(())
+    }
+
+    /// Whether the newest snapshot is damaged. The damage may be in a linked file, which the store then has too.
+    #[must_use]
+    pub fn replaces_damaged(&self) -> bool {
+        self.staged.folder.is_damaged()
     }
 
     /// How many bytes are in the file so far.
@@ -97,12 +138,19 @@ impl SnapshotWriter {
     /// # Errors
     /// The disk failed, now or before. The newest snapshot is then the same as before.
     pub fn commit(mut self) -> Result<SnapshotFile, SnapshotError> {
-        if self.frame.len() > FRAME_HEAD_BYTES {
-            self.end_frame()?;
-        }
-        let footer = self.sequence.footer();
-        self.staged.append(&footer)?;
-        Folder::commit(self.staged, self.sequence.state_crc())
+        self.end_frame()?;
+        let Self { mut staged, mut sequence, header_bytes, pieces, .. } = self;
+        let bytes = if staged.links.is_empty() {
+            staged.append(&sequence.footer())?;
+            staged.written
+        } else {
+            let chunk_bytes = staged.folder.chunk_bytes as u64;
+            let manifest = Manifest { header_bytes, chunk_bytes, totals: sequence.totals(), pieces };
+            staged.append(&manifest.encode())?;
+            staged.folder.links.sync()?;
+            manifest.bytes()
+        };
+        Folder::commit(staged, bytes, sequence.state_crc())
     }
 }
 
@@ -189,6 +237,7 @@ impl SnapshotReceiver {
         if !self.sequence.is_complete() {
             return Err(SnapshotError::Incomplete { meta: self.staged.meta.last });
         }
-        Folder::commit(self.staged, self.sequence.state_crc())
+        let bytes = self.staged.written;
+        Folder::commit(self.staged, bytes, self.sequence.state_crc())
     }
 }

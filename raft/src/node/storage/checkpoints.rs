@@ -141,6 +141,11 @@ impl Checkpoints {
         self.requested = self.running != Some(StoreJob::Checkpoint);
     }
 
+    /// There is something to clean up.
+    pub(crate) fn request_cleanup(&mut self) {
+        self.cleanup.is_needed = true;
+    }
+
     /// A snapshot that ends at `last` was written. The log is kept from the last checkpoint, so a state machine that never has
     /// unsaved bytes needs one now.
     pub(crate) fn snapshot_taken(&mut self, last: LogId) {

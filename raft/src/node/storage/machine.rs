@@ -154,6 +154,10 @@ impl<S: StateMachine> MachineWorker<S> {
         self.cleanup.is_some()
     }
 
+    pub(crate) fn is_cleanup_urgent(&self) -> bool {
+        self.cleanup.as_ref().is_some_and(|cleanup| cleanup.is_urgent())
+    }
+
     /// Runs a step of the state machine's cleanup.
     pub(crate) fn clean_up(&self, spare_bytes: u64) {
         let Some(cleanup) = self.cleanup.clone() else { return };
@@ -329,7 +333,7 @@ impl Taking {
             Some(writer) => writer,
             None => self.snapshots.create(&self.meta).map_err(|e| snapshot_failed(&e))?,
         };
-        let next = match self.job.step(&mut writer) {
+        let next = match self.job.step_linking(&mut writer) {
             Err(error) if error.source.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "a snapshot is given up");
                 // Dropping the writer removes the file.

@@ -164,6 +164,9 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn tick(&mut self, is_quiet: bool) {
         self.space.tick();
         self.checkpoints.tick();
+        if self.machine.is_cleanup_urgent() {
+            self.checkpoints.request_cleanup();
+        }
         if self.snapshots.is_damaged() && self.snapshots.begin(&self.space) {
             self.machine.snapshot();
         }
@@ -452,6 +455,7 @@ impl<S: StateMachine> Storage<S> {
             Ok(()) => {
                 tracing::info!(%last, "loaded a snapshot");
                 self.snapshots.set_loading(!is_newest);
+                self.snapshots.loaded(last.index);
                 self.checkpoints.loaded(last);
                 self.holds(last);
                 Ok(LoadEnd::Done)

@@ -17,6 +17,8 @@ const GROWTH_MAX: u64 = 4;
 /// If the last snapshot is small, the log may grow to this many times `log_bytes_min`. A busy node writes several times as
 /// much between two compactions. A snapshot with all that history would raise its use of the disk by half.
 const SMALL_GROWTH_MAX: u64 = 8;
+/// A file that was loaded is replaced early if that saves this much.
+const SAVED_BYTES_MIN: u64 = 16 << 20;
 
 /// The log when this node started.
 #[derive(Clone, Copy, Default)]
@@ -116,6 +118,8 @@ pub(crate) struct Snapshots {
     unsaved_bytes: u64,
     /// The size that a file would have now, if the state machine knows it.
     next_bytes: Option<u64>,
+    /// The last entry of the last file that was loaded.
+    loaded: Index,
     entries_min: u64,
     log_bytes_min: u64,
 }
@@ -143,6 +147,7 @@ impl Snapshots {
             log_bytes: 0,
             unsaved_bytes: 0,
             next_bytes: None,
+            loaded: Index::ZERO,
             entries_min,
             log_bytes_min,
         }
@@ -232,9 +237,18 @@ impl Snapshots {
         let log_bytes_max =
             file_bytes.saturating_mul(GROWTH_MAX).max(self.log_bytes_min.saturating_mul(SMALL_GROWTH_MAX));
         let next_bytes = self.next_bytes.unwrap_or(file_bytes).min(log_bytes_max);
-        applied.0 >= newest.0 + self.entries_min
-            && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes))
-            && self.begin(space)
+        let is_log_long = applied.0 >= newest.0 + self.entries_min
+            && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes));
+        // A received file has copies of what this node's own would only link.
+        let saves_space = newest == self.loaded
+            && applied > newest
+            && file_bytes > next_bytes.saturating_mul(2).saturating_add(SAVED_BYTES_MIN);
+        (is_log_long || saves_space) && self.begin(space)
+    }
+
+    /// The state machine has loaded the file that ends at `last`.
+    pub(crate) fn loaded(&mut self, last: Index) {
+        self.loaded = last;
     }
 
     /// Whether the state is about to be replaced.
