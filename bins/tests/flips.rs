@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use common::{Cluster, PATIENCE, code, env, raftkv, run, sleep_ms, stderr};
+use common::{Cluster, PATIENCE, code, env, eventually, raftkv, run, sleep_ms, stderr};
 use kv::client::{Client, ClientOptions, Consistency, Writer};
 use kv::command::{KeyRange, Range};
 use raft::core::SplitMix64;
@@ -122,7 +122,6 @@ impl DamageTest {
         let client = cluster.client(1);
         let mut test = Self { cluster, client, acked: BTreeMap::new() };
         test.write(60, 2_000);
-        test.cluster.fill_stores(&test.client);
         test
     }
 
@@ -219,6 +218,7 @@ fn a_damaged_node_repairs_itself_or_says_how_to_repair_it() {
     let count = env("RAFTKV_FLIPS", 1);
     let mut random = SplitMix64::new(env("RAFTKV_FLIPS_SEED", 1));
     let mut test = DamageTest::new();
+    test.cluster.fill_stores(&test.client);
     let mut id = DAMAGED;
     let mut results = BTreeMap::new();
     let begun = common::now();
@@ -248,4 +248,21 @@ fn a_damaged_node_repairs_itself_or_says_how_to_repair_it() {
     for (kind, attempts) in &results {
         assert!(attempts.iter().any(|attempt| attempt.ends_with("repaired")), "{kind}: {attempts:?}");
     }
+}
+
+#[test]
+fn a_damaged_value_is_fetched_from_another_member_while_the_node_runs() {
+    let mut test = DamageTest::new();
+    // A shutdown writes the values to a file.
+    test.cluster.stop(DAMAGED);
+    test.cluster.start(DAMAGED);
+    test.prepare(DAMAGED);
+    let dir = test.cluster.data_dir(DAMAGED);
+    flip(&dir, ("snapshots/links/", "", At::Begin(10)), 0)
+        .expect("the snapshot shares a file with the store");
+    assert_eq!(test.wait_for_outcome(DAMAGED), Outcome::Repaired);
+    let log = || test.cluster.log(DAMAGED);
+    run(eventually("the file is replaced", || async { log().contains("replaced a damaged value file") }));
+    test.cluster.take_snapshot(DAMAGED);
+    assert!(!log().contains("the store is lost"), "{}", log());
 }

@@ -38,7 +38,7 @@ use crate::command::{KeyValue, LeaseId, Revision};
 use crate::limits::KEY_BYTES_MAX;
 use crate::migration::{OldBackup, OldSummary};
 use crate::state_machine::meta::{Chain, Meta};
-use crate::state_machine::snapshot::{Head, StateReader, StateWriter};
+use crate::state_machine::snapshot::{Head, Part, StateReader, StateWriter};
 pub use crate::store::StoreError;
 use crate::store::block::Block;
 use crate::store::index::IndexBuilder;
@@ -258,17 +258,17 @@ pub fn read<R: Read>(from: R) -> Result<(State, Versions<R>), StoreError> {
     Ok((head.into(), versions))
 }
 
-fn versions(block: &Block) -> Vec<Version> {
-    let version = |RowRef { key, stamp, value }: RowRef<'_>| Version {
-        order: stamp.order,
-        kv: KeyValue {
+fn versions(input: &StateReader, block: &Block) -> Result<Vec<Version>, StoreError> {
+    let version = |row @ RowRef { key, stamp, .. }: RowRef<'_>| {
+        let kv = KeyValue {
             key: block.bytes.slice_ref(key),
-            value: block.bytes.slice_ref(value),
+            value: input.value(block, row)?,
             create_revision: stamp.create_revision,
             mod_revision: stamp.revision,
             version: stamp.version,
             lease: stamp.lease,
-        },
+        };
+        Ok(Version { order: stamp.order, kv })
     };
     block.rows().unwrap_or_default().into_iter().map(version).collect()
 }
@@ -288,8 +288,13 @@ impl<R: Read> Iterator for Versions<R> {
             if let Some(version) = self.block.next() {
                 return Some(Ok(version));
             }
-            match self.input.next_block(&mut self.from, |_| {}) {
-                Ok(Some(block)) => self.block = versions(&block).into_iter(),
+            let next = match self.input.next_part(&mut self.from, |_| {}) {
+                Ok(Some(Part::Block(block))) => versions(&self.input, &block).map(Some),
+                Ok(Some(Part::File(_))) => continue,
+                ended => ended.map(|_| None),
+            };
+            match next {
+                Ok(Some(versions)) => self.block = versions.into_iter(),
                 Ok(None) => self.has_ended = true,
                 Err(error) => {
                     self.has_ended = true;

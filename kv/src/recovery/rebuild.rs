@@ -104,6 +104,10 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
     if let Some(why) = machine.lost() {
         return Err(StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why).into());
     }
+    if !reader.value_files().1.is_empty() {
+        progress(format_args!("verifying the values in the store"));
+        reader.audit()?;
+    }
     if let Source::Snapshot(path) = &route.base.source {
         let (label, state) = open_backup(&dir.disk, path)?;
         let (mut job, mut state) = (machine.begin_install(&label.meta), state.take(u64::MAX));

@@ -7,6 +7,7 @@ use raft::disk::{Disk, OpenMode, RealDisk, remove_tree};
 
 use super::{DataDir, Progress, RecoveryError};
 use crate::state_machine::KvOptions;
+use crate::store::values;
 use crate::store::{MemoryDisk, SledOptions, StoreKind};
 
 const NAME: &str = "recovery.tmp";
@@ -54,6 +55,13 @@ impl Scratch {
         for name in ["CURRENT", "CONDEMNED"] {
             if disk.exists(&dir.kv.dir.join(name)).map_err(dir.failed())? {
                 copy(disk, &dir.kv.dir.join(name), &to.join(name), progress).map_err(dir.failed())?;
+            }
+        }
+        let (shared, linked) = (dir.kv.dir.join(values::FOLDER), to.join(values::FOLDER));
+        if disk.exists(&shared).map_err(dir.failed())? {
+            disk.create_dir_all(&linked).map_err(dir.failed())?;
+            for name in disk.list(&shared).map_err(dir.failed())? {
+                disk.link(&shared.join(&name), &linked.join(&name)).map_err(dir.failed())?;
             }
         }
         match &dir.kv.store {

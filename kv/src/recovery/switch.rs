@@ -117,6 +117,7 @@ fn remove_old_files(dir: &DataDir) -> Result<(), RecoveryError> {
     for path in snapshot::files(&dir.disk, &snapshots)? {
         disk.remove_file(&path).map_err(dir.failed())?;
     }
+    remove_tree(disk, &snapshot::links_dir(&snapshots)).map_err(dir.failed())?;
     // Also if there is none: a killed process may have removed it.
     if disk.exists(&snapshots).map_err(dir.failed())? {
         disk.sync_dir(&snapshots).map_err(dir.failed())?;

@@ -199,8 +199,12 @@ impl Local {
         self.reason(reason).into()
     }
 
-    /// The store cannot be read, so the node must stop (rule 2). Returns the reason for the client.
+    /// The store cannot be read, so the node must stop (rule 2). Returns the reason for the client. A damaged value
+    /// only sends the client to another member, until it is repaired.
     pub(crate) fn fail(&self, error: &StoreError) -> ServerReason {
+        if error.is_damaged_value() {
+            return Reason::Stopped.into();
+        }
         self.stop();
         self.failed.send_if_modified(|failed| {
             let first = failed.is_none();

@@ -20,7 +20,7 @@ use crate::watch::WatchHub;
 use crate::wire::Contact;
 
 use super::service::upgrade;
-use super::tasks::time_marks;
+use super::tasks::{time_marks, value_repair};
 use super::{Api, ENCODING_BYTES, Server, ServerOptions, UpgradeError};
 
 /// How many streams of other members may wait to be served.
@@ -106,8 +106,11 @@ impl Node {
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
+        let (id, founders) = (options.core.id, options.members.keys().copied().collect());
+        let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
-            let (machine, reader) = KvStateMachine::open_up_to(supported, disk, kv)?;
+            let (mut machine, reader) = KvStateMachine::open_up_to(supported, disk, kv)?;
+            machine.set_membership(id, founders);
             // The store is opened only once, so the slot is empty.
             let _ = slot.set((reader, machine.lost().map(str::to_owned)));
             Ok(machine)
@@ -129,6 +132,7 @@ impl Node {
             server.serve_members(streams, own);
         }
         tokio::spawn(upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests));
+        tokio::spawn(value_repair::run(Arc::downgrade(&server.service.local), scrub_bytes_per_second));
         if is_founder {
             tokio::spawn(upgrade::begin_at_newest(Arc::clone(&server.service)));
         }

@@ -3,10 +3,11 @@
 //!
 //! The order of writes makes a checkpoint of any size atomic:
 //!
-//! 1. Write the rows as new blocks, and flush. Readers still find them in the frozen table. After a crash, the blocks
-//!    are removed, because their revisions are above the one that the store has committed.
-//! 2. Write the sessions, leases, users and metadata in one small atomic batch, and flush. The batch contains the
-//!    applied position, so it commits the checkpoint.
+//! 1. Write the rows as new blocks and their large values as new files, and make both durable. Readers still find them in the
+//!    frozen table. After a crash, the blocks are removed, because their revisions are above the one that the store has
+//!    committed, and the files because they have no table.
+//! 2. Write the tables of the files, and the sessions, leases, users and metadata in one small atomic batch, and flush. The
+//!    batch contains the applied position, so it commits the checkpoint.
 //! 3. Record the position outside the engine, in the store directory.
 //!
 //! Each of these is at least one [step](CheckpointJob::step). Readers and snapshots can run between two steps.
@@ -29,6 +30,7 @@ use crate::store::blocks::{BlockWriter, Blocks};
 use crate::store::directory::StoreDir;
 use crate::store::recent::Recent;
 use crate::store::row::Position;
+use crate::store::values::ValueFile;
 use crate::store::{RowChange, Store, StoreError, rows, summary};
 
 /// The state at one log entry, to be made durable.
@@ -48,9 +50,9 @@ pub(crate) struct Checkpoint {
 /// The next step.
 pub(crate) enum Stage {
     /// Writes the rows after this position.
-    Rows(BlockWriter, Position),
-    /// Commits the checkpoint.
-    Commit,
+    Rows(Box<BlockWriter>, Position),
+    /// Commits the checkpoint, which has written these files.
+    Commit(Vec<Arc<ValueFile>>),
     /// Records the position.
     Record,
 }
@@ -65,19 +67,20 @@ impl Checkpoint {
     fn next(&mut self) -> Result<ControlFlow<LogId, u64>, StoreError> {
         let engine = self.blocks.engine();
         if raft::mutant!("applied-split") && matches!(self.stage, Stage::Rows(..)) {
-            self.commit().and_then(|()| self.store_dir.advance(engine, self.meta.applied))?;
+            self.commit(&[]).and_then(|()| self.store_dir.advance(engine, self.meta.applied))?;
         }
         match &mut self.stage {
             Stage::Rows(writer, at) => {
                 let written = writer.write_run()?;
                 if !fill(writer, at, &self.frozen) {
                     engine.flush()?;
-                    self.stage = Stage::Commit;
+                    self.stage = Stage::Commit(std::mem::take(&mut writer.files));
                 }
                 Ok(ControlFlow::Continue(written))
             }
-            Stage::Commit => {
-                self.commit()?;
+            Stage::Commit(files) => {
+                let files = std::mem::take(files);
+                self.commit(&files)?;
                 self.stage = Stage::Record;
                 Ok(ControlFlow::Continue(0))
             }
@@ -92,9 +95,10 @@ impl Checkpoint {
     }
 
     /// Commits the checkpoint with one atomic batch, and makes it durable.
-    fn commit(&self) -> Result<(), StoreError> {
+    fn commit(&self, files: &[Arc<ValueFile>]) -> Result<(), StoreError> {
         let engine = self.blocks.engine();
         let mut batch = Vec::new();
+        value_file_rows(engine, &[], files, &mut batch)?;
         for (id, session) in &self.sessions {
             session_rows(engine, *id, session.as_deref(), &mut batch)?;
         }
@@ -139,6 +143,20 @@ pub(crate) fn session_rows(
 ) -> Result<(), StoreError> {
     let encoded = session.map(Session::encode).unwrap_or_default();
     rows_of_parts(engine, &encoded, |part| rows::session_key(id.0, part), batch)
+}
+
+/// Adds the rows of the tables of value files to a batch, and removes those of others.
+pub(crate) fn value_file_rows(
+    engine: &dyn Store,
+    removed: &[Arc<ValueFile>],
+    added: &[Arc<ValueFile>],
+    batch: &mut Vec<RowChange>,
+) -> Result<(), StoreError> {
+    let removed = removed.iter().map(|file| (file.number, Vec::new()));
+    for (number, table) in removed.chain(added.iter().map(|file| (file.number, file.table.encode()))) {
+        rows_of_parts(engine, &table, |part| rows::value_file_key(number, part), batch)?;
+    }
+    Ok(())
 }
 
 /// Adds the rows of all users and roles to a batch, like [`session_rows`].

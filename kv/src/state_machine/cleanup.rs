@@ -2,8 +2,10 @@
 //!
 //! 1. *Trimming* removes from the index the versions that can no longer be read. Their rows are then dead, but still on
 //!    disk.
-//! 2. When at least half of the store is dead, the live rows are *copied* to a new store, which then replaces the old
-//!    one. So the files shrink, and no store is rewritten in place.
+//! 2. Value files are [dropped or rewritten](super::value_cleanup).
+//! 3. When at least half of the store is dead, the live rows are *copied* to a new store, which then replaces the old
+//!    one. So the files shrink, and no store is rewritten in place. A copy also moves large values that were written before
+//!    cluster version 3 into value files.
 //!
 //! While the old store is copied, entries are still applied, and checkpoints are still written to it. The copy
 //! follows the order in which rows were written, so it reaches the new ones at the end. The last step copies the
@@ -14,26 +16,31 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use raft::state_machine::{Cleanup, StateMachineError};
 
-use super::STORAGE;
+use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
+use super::{STORAGE, checkpoint};
 use crate::command::Revision;
 use crate::store::blocks::{BlockWriter, Blocks, Sizes};
 use crate::store::directory::StoreDir;
 use crate::store::engine::ClosedStore;
-use crate::store::index::Limit;
+use crate::store::index::{Dropped, Limit};
 use crate::store::row::Position;
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, rows, summary};
+use crate::version::ClusterVersion;
 
 /// The index is locked this many times in one step of trimming, each time for a short moment.
 const TRIMS_PER_STEP: usize = 16;
 /// For the pace of a copy, this many skipped bytes count as one copied byte, because skipping is less work. A slower copy
 /// would have more new rows to copy, and both stores would take space for longer.
 const SKIPS_PER_COPY: u64 = 4;
+/// The progress of moving values into files is logged after this many bytes.
+const LOGGED_BYTES: u64 = 256 << 20;
 
 /// The cleanup of a state machine.
 pub(crate) struct StoreCleanup {
@@ -53,11 +60,23 @@ struct Progress {
     /// The index has been trimmed up to this revision.
     trimmed: Revision,
     trim: Option<Trim>,
+    values: ValueCleanup,
+    separation: Separation,
     copy: Option<Copying>,
     /// Replaced stores that somebody may still read.
     replaced: Vec<Arc<Blocks>>,
     /// Replaced stores that nobody reads any more.
     closed: Vec<ClosedStore>,
+}
+
+/// Whether large values must be moved from rows into files.
+#[derive(Default)]
+enum Separation {
+    #[default]
+    Unknown,
+    Searching(KeyPass),
+    Due,
+    Done,
 }
 
 /// A pass over the index.
@@ -73,8 +92,10 @@ struct Copying {
     writer: BlockWriter,
     /// The position of the last row that was copied or left out.
     at: Position,
-    /// The size of the rows that have died since the copy began. The copy may already contain them.
-    dead_bytes: u64,
+    /// The versions that have died since the copy began. The copy may already contain them.
+    dropped: Dropped,
+    /// Whether it is the purpose of the copy to move values into files, and how much work is done.
+    moved_bytes: Option<u64>,
     /// Whether the index may have kept deletions for this copy.
     kept_deletions: bool,
     /// Whether the files stay on disk when this is dropped.
@@ -91,7 +112,12 @@ impl Drop for Copying {
 
 impl Cleanup for StoreCleanup {
     fn step(&self, spare_bytes: u64) -> Result<Option<u64>, StateMachineError> {
+        self.store_dir.values.has_repairs.store(false, Ordering::Relaxed);
         Ok(self.next(spare_bytes)?)
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.store_dir.values.has_repairs.load(Ordering::Relaxed)
     }
 }
 
@@ -126,9 +152,9 @@ impl StoreCleanup {
     }
 
     fn next(&self, spare_bytes: u64) -> Result<Option<u64>, StoreError> {
-        let (versions, floor) = {
+        let (versions, floor, version) = {
             let view = self.shared.lock();
-            (view.versions.clone(), view.floor())
+            (view.versions.clone(), view.floor(), view.published.version)
         };
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = &mut *progress;
@@ -142,19 +168,32 @@ impl StoreCleanup {
             let closed = std::mem::take(&mut progress.closed);
             *progress = Progress { blocks, replaced, closed, ..Progress::default() };
         }
+        if self.store_dir.values.remove_unused()? {
+            return Ok(Some(self.step_bytes as u64));
+        }
         if progress.trim.is_some() || progress.trimmed < floor {
             return Ok(Some(progress.trim(&versions, floor)));
+        }
+        if progress.copy.is_none() && version >= ClusterVersion::V3 {
+            let floor =
+                if raft::mutant!("value-unpinned") { self.shared.lock().published.compacted } else { floor };
+            let done = progress.values.step(&versions, floor, (self.step_bytes, spare_bytes))?;
+            if let Some(bytes) = done.or_else(|| progress.search_large(&versions, self.step_bytes)) {
+                return Ok(Some(bytes));
+            }
         }
         let Sizes { live_bytes, dead_bytes } = versions.blocks.sizes();
         let left_bytes =
             live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes()));
         // sled's files are about a fifth larger than their rows. A quarter leaves a margin.
         let fits = left_bytes + left_bytes / 4 <= spare_bytes;
-        let is_due = progress.copy.is_some() || dead_bytes >= live_bytes.max(self.dead_bytes_min);
+        let is_due = progress.copy.is_some()
+            || matches!(progress.separation, Separation::Due)
+            || dead_bytes >= live_bytes.max(self.dead_bytes_min);
         if !fits || !is_due {
             return Ok(progress.give_up_copy("the disk has too little free space"));
         }
-        match self.copy(progress, &versions) {
+        match self.copy(progress, &versions, version) {
             // Something else has used up the space since it was measured.
             Err(error) if error.source.kind() == io::ErrorKind::StorageFull && progress.copy.is_some() => {
                 Ok(progress.give_up_copy(&error.to_string()))
@@ -164,17 +203,38 @@ impl StoreCleanup {
     }
 
     /// Begins to copy the store, or continues. Returns the work done, in copied bytes.
-    fn copy(&self, progress: &mut Progress, versions: &Versions) -> Result<u64, StoreError> {
+    fn copy(
+        &self,
+        progress: &mut Progress,
+        versions: &Versions,
+        version: ClusterVersion,
+    ) -> Result<u64, StoreError> {
         let copy = match &mut progress.copy {
             Some(copy) => copy,
-            None => progress.copy.insert(Copying::begin(&self.store_dir, self.step_bytes)?),
+            None => {
+                let copy = progress.copy.insert(Copying::begin(&self.store_dir, self.step_bytes, version)?);
+                copy.moved_bytes = matches!(progress.separation, Separation::Due).then_some(0);
+                copy
+            }
         };
         let (bytes, is_complete) = copy.step(versions, self.step_bytes as u64)?;
+        if let Some(moved) = &mut copy.moved_bytes {
+            if *moved == 0 || *moved % LOGGED_BYTES + bytes >= LOGGED_BYTES {
+                let (done_mib, total_mib) = (*moved >> 20, versions.blocks.sizes().live_bytes >> 20);
+                tracing::info!(done_mib, total_mib, "moving large values into value files");
+            }
+            *moved += bytes;
+        }
         if is_complete {
             copy.finish(&versions.blocks)?;
         }
         if let Some(copy) = progress.copy.take_if(|_| is_complete) {
             raft::sometimes!("store/copied");
+            if copy.moved_bytes.is_some() {
+                raft::sometimes!("values/moved-into-files");
+                tracing::info!("moved all large values into value files");
+                progress.separation = Separation::Done;
+            }
             progress.trimmed = if copy.kept_deletions { 0 } else { progress.trimmed };
             progress.blocks = Arc::downgrade(&copy.blocks);
             // Otherwise, the installation has already passed the old store to `remove_later`.
@@ -225,19 +285,35 @@ impl Progress {
         Some(0)
     }
 
+    /// Looks for a key whose large value is still in its row, once. Returns the work done, if there was any.
+    fn search_large(&mut self, versions: &Versions, step_bytes: usize) -> Option<u64> {
+        if matches!(self.separation, Separation::Unknown) {
+            self.separation = Separation::Searching(KeyPass::new(versions.saved));
+        }
+        let Separation::Searching(pass) = &mut self.separation else { return None };
+        let (dir, files, mut is_found) = (versions.blocks.value_dir(), versions.blocks.files(), false);
+        let is_complete = pass.step(&versions.index, step_bytes, |stamp| {
+            is_found |= dir.is_large(&stamp) && files.covering(stamp.position(), stamp.position()).is_none();
+        });
+        if is_found || is_complete {
+            self.separation = if is_found { Separation::Due } else { Separation::Done };
+        }
+        Some(step_bytes as u64)
+    }
+
     /// Drops some versions from the index. Returns the size of their rows.
     fn trim(&mut self, versions: &Versions, floor: Revision) -> u64 {
         let keep_deletions = self.copy.is_some() && !raft::mutant!("copy-deletions");
         let trim = self
             .trim
             .get_or_insert_with(|| Trim { limit: Limit { floor, keep_deletions }, from: Some(Vec::new()) });
-        let mut dead_bytes = 0;
+        let mut dropped = Dropped::default();
         for _ in 0..TRIMS_PER_STEP {
-            dead_bytes += versions.index.trim(&mut trim.from, trim.limit).bytes;
+            dropped += versions.index.trim(&mut trim.from, trim.limit);
         }
-        versions.blocks.add_dead(dead_bytes);
+        versions.blocks.add_dead(dropped);
         if let Some(copy) = &mut self.copy {
-            copy.dead_bytes += dead_bytes;
+            copy.dropped += dropped;
             copy.kept_deletions = true;
         }
         if trim.from.is_none() {
@@ -245,19 +321,20 @@ impl Progress {
             self.trimmed = trim.limit.floor;
             self.trim = None;
         }
-        dead_bytes
+        dropped.bytes
     }
 }
 
 impl Copying {
-    fn begin(store_dir: &StoreDir, step_bytes: usize) -> Result<Self, StoreError> {
-        let blocks = Arc::new(Blocks::empty(Arc::new(store_dir.create()?)));
-        let writer = BlockWriter::new(blocks.clone(), step_bytes);
+    fn begin(store_dir: &StoreDir, step_bytes: usize, version: ClusterVersion) -> Result<Self, StoreError> {
+        let blocks = Arc::new(Blocks::empty(Arc::new(store_dir.create()?), store_dir.values.clone()));
+        let writer = BlockWriter::new(blocks.clone(), step_bytes, version);
         Ok(Self {
             blocks,
             writer,
             at: Position::default(),
-            dead_bytes: 0,
+            dropped: Dropped::default(),
+            moved_bytes: None,
             kept_deletions: false,
             is_kept: false,
         })
@@ -265,6 +342,8 @@ impl Copying {
 
     /// Copies live rows, about `bytes_max`. Returns the work done, in copied bytes, and whether that was the rest.
     fn step(&mut self, versions: &Versions, bytes_max: u64) -> Result<(u64, bool), StoreError> {
+        // The two stores share the value files. None is removed while the copy runs.
+        self.blocks.set_files(versions.blocks.files().changed(&[], &self.writer.files));
         let mut bytes = 0;
         while bytes < bytes_max {
             let Some(block) = versions.blocks.after(self.at)? else { return Ok((bytes, true)) };
@@ -297,9 +376,10 @@ impl Copying {
             others.push((key.to_vec(), Some(value.to_vec())));
             ControlFlow::Continue(())
         })?;
+        checkpoint::value_file_rows(self.blocks.engine(), &[], &self.writer.files, &mut others)?;
         summary::add(&self.blocks, &mut others)?;
         self.blocks.engine().load(others)?;
-        self.blocks.add_dead(self.dead_bytes);
+        self.blocks.add_dead(self.dropped);
         self.blocks.engine().seal()
     }
 }

@@ -63,18 +63,28 @@ impl History {
         Some((rows.into_iter().map(|row| pair(row.key, &row.stamp, row.value)).collect(), through))
     }
 
-    /// Passes the changes after a revision to `visit`, in order, until it breaks.
+    /// Passes the changes after a revision to `visit`, in order, until it breaks. [`pair`](Self::pair) reads their values.
     pub(crate) fn visit(
         &self,
         after: Revision,
-        mut visit: impl FnMut(RowRef<'_>) -> ControlFlow<()>,
+        visit: impl FnMut(RowRef<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
         if !self.is_in_memory(after) {
             tracing::trace!(target: STORAGE, after, revision = self.view.versions.saved, "read history from disk");
         }
         let mut at = Position::end_of(after);
-        let visited = self.view.versions.visit_rows(&mut at, self.newest(), |row| Ok(visit(row)));
+        let visited = self.view.versions.visit_rows(&mut at, self.newest(), visit);
         visited.map(|_| ())
+    }
+
+    /// The pair that a change has written.
+    pub(crate) fn pair(&self, row: RowRef<'_>) -> Result<KeyValue, StoreError> {
+        let value = if row.is_separated() {
+            self.view.versions.value(&row.stamp)?
+        } else {
+            Bytes::copy_from_slice(row.value)
+        };
+        Ok(pair(Bytes::copy_from_slice(row.key), &row.stamp, value))
     }
 
     /// The pair that a key had before a revision. `None` if there was none, or if it has been compacted.

@@ -11,7 +11,7 @@ use raft::core::SnapshotMeta;
 use raft::state_machine::{InstallJob, StateMachineError};
 
 use super::open::{Loaded, begin_store};
-use super::snapshot::{Head, StateReader};
+use super::snapshot::{Head, Part, StateReader};
 use super::{KvStateMachine, checkpoint};
 use crate::store::blocks::{BlockWriter, Blocks};
 use crate::store::engine::Engine;
@@ -80,11 +80,11 @@ impl Install {
         // An older release would take the new store for a damaged one.
         machine.mark.set(head.meta.version)?;
         head.meta.configuration = Some(self.meta.configuration.clone());
-        let blocks = Arc::new(Blocks::empty(engine));
+        let blocks = Arc::new(Blocks::empty(engine, machine.store_dir.values.clone()));
         if raft::mutant!("install-crash") {
             begin_store(&machine.store_dir, &blocks, &head.meta)?;
         }
-        let writer = BlockWriter::new(blocks.clone(), self.step_bytes);
+        let writer = BlockWriter::new(blocks.clone(), self.step_bytes, head.meta.version);
         Ok(Filling { head, input, blocks, writer, index: IndexBuilder::default() })
     }
 }
@@ -120,11 +120,19 @@ impl Filling {
     /// Reads and writes more rows. Returns false when all are written.
     fn fill(&mut self, state: &mut dyn Read) -> Result<bool, StoreError> {
         while !self.writer.is_full() {
-            let Some(block) = self.input.next_block(state, |row| self.index.push(row.key, row.stamp))? else {
-                self.writer.write_run()?;
-                return Ok(false);
-            };
-            self.writer.push_block(block);
+            let mut has_large = false;
+            let part = self.input.next_part(state, |row| {
+                has_large |= !row.is_separated() && self.blocks.value_dir().is_large(&row.stamp);
+                self.index.push(row.key, row.stamp);
+            });
+            match part? {
+                Some(Part::Block(block)) => self.writer.push_block(block, has_large),
+                Some(Part::File(content)) => self.writer.write_file(content)?,
+                None => {
+                    self.writer.end();
+                    return self.writer.write_run().map(|_| false);
+                }
+            }
         }
         self.writer.write_run()?;
         Ok(true)
@@ -132,10 +140,11 @@ impl Filling {
 
     /// Completes the store and makes it durable.
     fn seal(self) -> Result<Loaded, StoreError> {
-        let Self { head: Head { meta, sessions, leases, auth }, blocks, index, .. } = self;
+        let Self { head: Head { meta, sessions, leases, auth }, blocks, index, writer, .. } = self;
         let (index, dropped) = index.finish(meta.compacted);
-        blocks.add_dead(dropped.bytes);
+        blocks.add_dead(dropped);
         let mut batch = Vec::new();
+        checkpoint::value_file_rows(blocks.engine(), &[], &writer.files, &mut batch)?;
         checkpoint::meta_rows(blocks.engine(), &meta, &mut batch)?;
         for (id, session) in &sessions {
             checkpoint::session_rows(blocks.engine(), *id, Some(session), &mut batch)?;

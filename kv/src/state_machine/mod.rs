@@ -19,7 +19,8 @@
 //! | `history` | reading changes by revision, for watches |
 //! | `open` | reading the state from its store at the start |
 //! | `checkpoint` | making the state durable |
-//! | `cleanup` | removing compacted history |
+//! | `cleanup`, `value_cleanup` | removing compacted history |
+//! | `repair` | replacing damaged values by those of other members |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
 //! | `install` | replacing the state with that of a snapshot |
 //!
@@ -42,15 +43,18 @@ mod overlap;
 mod range;
 mod reader;
 pub(crate) mod reading;
+mod repair;
 mod sessions;
 pub(crate) mod snapshot;
+mod value_cleanup;
 mod view;
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft::core::{Configuration, Entry, Index, Payload, SnapshotMeta};
+use raft::core::{Configuration, Entry, Index, NodeId, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
 use raft::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -60,6 +64,8 @@ use raft::transport::handshake::Protocols;
 pub(crate) use range::Page;
 pub use range::ReadError;
 pub use reader::{HistoryHash, KvReader, StoreStats};
+pub(crate) use repair::LostValue;
+pub use repair::ValueStats;
 pub use sessions::SessionLimits;
 
 use crate::auth::Auth;
@@ -68,6 +74,7 @@ use crate::limits::TXN_RANGES_BYTES_MAX;
 use crate::store::blocks::BlockWriter;
 use crate::store::directory::StoreDir;
 use crate::store::row::Position;
+use crate::store::values::FileList;
 use crate::store::versions::Versions;
 use crate::store::{StoreError, StoreKind};
 use crate::timeline::Mark;
@@ -113,7 +120,8 @@ pub struct KvOptions {
     pub store: StoreKind,
     /// The limits on sessions. They must be the same on every node of a cluster.
     pub sessions: SessionLimits,
-    /// How much of a checkpoint, a snapshot, an installation or a cleanup is done in one step.
+    /// How much of a checkpoint, a snapshot, an installation or a cleanup is done in one step. A value file has the size
+    /// of eight steps.
     pub step_bytes: usize,
     /// When this much of the store can be removed, and at least half of it, the rest is copied to a new one.
     pub dead_bytes_min: u64,
@@ -159,6 +167,8 @@ pub struct KvStateMachine {
     is_auth_dirty: bool,
     unsaved_bytes: u64,
     lost: Option<String>,
+    /// This member, and the voters until the state has a configuration. `None` without a cluster.
+    membership: Option<(NodeId, BTreeSet<NodeId>)>,
     /// The state hash after each of the last entries.
     hashes: Arc<StateHashes>,
 }
@@ -183,7 +193,7 @@ impl KvStateMachine {
         options: KvOptions,
     ) -> Result<(Self, KvReader), StateMachineError> {
         let open::Opened { store_dir, loaded, lost } =
-            open::open(disk, options.dir, options.store, supported)?;
+            open::open(disk, options.dir, (options.store, options.step_bytes), supported)?;
         let Loaded { meta, sessions, leases, auth, versions } = loaded;
         let (index, revision) = (meta.applied.index.0, meta.revision);
         tracing::debug!(target: STORAGE, index, revision, is_lost = lost.is_some(), "opened the store");
@@ -210,6 +220,7 @@ impl KvStateMachine {
             is_auth_dirty: false,
             unsaved_bytes: 0,
             lost,
+            membership: None,
         };
         Ok((machine, KvReader::new(shared, mark)))
     }
@@ -218,6 +229,29 @@ impl KvStateMachine {
     #[must_use]
     pub fn lost(&self) -> Option<&str> {
         self.lost.as_deref()
+    }
+
+    /// Tells the state machine which member it belongs to, and who formed the cluster.
+    pub(crate) fn set_membership(&mut self, id: NodeId, founders: BTreeSet<NodeId>) {
+        self.membership = Some((id, founders));
+    }
+
+    /// An entry needs a damaged value, so it can never be applied to this store. Has the next start rebuild the store, unless no
+    /// other member may have the state.
+    fn give_up_store(&self, error: StoreError) -> StoreError {
+        let has_peer = self.membership.as_ref().is_some_and(|(id, founders)| {
+            let voters = self.meta.configuration.as_ref().map_or(founders, |it| &it.voters);
+            voters.iter().any(|voter| voter != id)
+        });
+        if !has_peer {
+            tracing::error!("an entry needs a damaged value, and there is no other member; restore a backup");
+            return error;
+        }
+        raft::sometimes!("values/store-given-up");
+        tracing::error!(
+            "an entry needs a damaged value; the next start rebuilds the store from another member"
+        );
+        self.store_dir.condemn(&error.to_string()).err().unwrap_or(error)
     }
 
     /// Applies entries and passes on their responses. One with more than `ranges_bytes_max` in ranges is only
@@ -230,7 +264,10 @@ impl KvStateMachine {
     ) -> Result<(), StoreError> {
         let versions = self.shared.lock().versions.clone();
         for entry in entries {
-            respond(self.apply_entry(&versions, entry, ranges_bytes_max)?);
+            match self.apply_entry(&versions, entry, ranges_bytes_max) {
+                Err(error) if error.is_damaged_value() => return Err(self.give_up_store(error)),
+                response => respond(response?),
+            }
             self.hashes.record(entry.index, self.meta.chain.0);
         }
         let published = self.published();
@@ -510,8 +547,9 @@ impl StateMachine for KvStateMachine {
             (versions.blocks.clone(), frozen)
         };
         self.unsaved_bytes = 0;
+        let writer = BlockWriter::new(blocks.clone(), self.step_bytes, self.meta.version);
         Box::new(Checkpoint {
-            stage: Stage::Rows(BlockWriter::new(blocks.clone(), self.step_bytes), Position::default()),
+            stage: Stage::Rows(Box::new(writer), Position::default()),
             store_dir: self.store_dir.clone(),
             shared: self.shared.clone(),
             blocks,
@@ -536,7 +574,10 @@ impl StateMachine for KvStateMachine {
         let Ok(pinned) = self.shared.pin(|now| Ok::<_, std::convert::Infallible>(now.compacted));
         let (index, revision) = (self.meta.applied.index.0, self.meta.revision);
         tracing::debug!(target: STORAGE, index, revision, compacted = self.meta.compacted, "began a snapshot");
+        // After a crash, the state can be from before the version rose, and its store from after.
+        let may_link = self.meta.version >= ClusterVersion::V3;
         Box::new(SnapshotOfState {
+            files: if may_link { pinned.versions.blocks.files() } else { FileList::default() },
             meta: self.meta.clone(),
             sessions: self.sessions.all(),
             leases: self.shared.leases().stored(),

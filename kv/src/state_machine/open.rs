@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft::core::LogId;
 use raft::disk::SharedDisk;
 
 use super::checkpoint;
@@ -18,6 +17,7 @@ use crate::store::blocks::Blocks;
 use crate::store::directory::{self, Found, StoreDir};
 use crate::store::engine::Engine;
 use crate::store::index::Index;
+use crate::store::values::{FileList, Table, ValueDir};
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, StoreKind, rows, summary};
 use crate::version::ClusterVersion;
@@ -42,19 +42,18 @@ pub(super) struct Opened {
 pub(super) fn open(
     disk: SharedDisk,
     dir: PathBuf,
-    kind: StoreKind,
+    (kind, step_bytes): (StoreKind, usize),
     supported: ClusterVersion,
 ) -> Result<Opened, StoreError> {
     let _on_panic = directory::condemn_on_panic(disk.clone(), dir.clone());
-    let Found { store_dir, engine } = StoreDir::open(disk, dir, kind, supported)?;
+    let Found { store_dir, engine } = StoreDir::open(disk, dir, (kind, step_bytes), supported)?;
     let found = match engine.map(|engine| read_meta(&engine, supported).map(|meta| (engine, meta))) {
         Ok(Err(error)) if !error.is_damage() => return Err(error),
         found => found,
     };
     // Not earlier: a store of an unknown format stays as it is.
     let index = store_dir.take_index()?;
-    let durable = store_dir.current().durable;
-    let loaded = found.map(|found| found.and_then(|(engine, meta)| load(engine, meta, durable, index)));
+    let loaded = found.map(|found| found.and_then(|(engine, meta)| load(&store_dir, engine, meta, index)));
     let (loaded, lost) = match loaded {
         Ok(Ok(loaded)) => (loaded, None),
         Ok(Err(error)) if error.is_damage() => (empty(&store_dir)?, Some(error.to_string())),
@@ -70,7 +69,8 @@ pub(super) fn open(
 
 /// Makes an empty store the current one.
 fn empty(store_dir: &StoreDir) -> Result<Loaded, StoreError> {
-    let (blocks, meta) = (Blocks::empty(Arc::new(store_dir.create()?)), Meta::default());
+    let (blocks, meta) =
+        (Blocks::empty(Arc::new(store_dir.create()?), store_dir.values.clone()), Meta::default());
     begin_store(store_dir, &blocks, &meta)?;
     store_dir.clear_condemned()?;
     let versions = Versions::new(Arc::new(blocks), Index::default(), meta.revision, meta.compacted);
@@ -101,9 +101,15 @@ fn read_meta(engine: &Engine, supported: ClusterVersion) -> Result<Meta, StoreEr
     Meta::decode(&read_parts(engine, rows::META)?, supported, "open the store")
 }
 
-/// Reads the rest of a store. It counts as damaged if it is older than the entry that was recorded as `durable`. `index` is that of the
+/// Reads the rest of a store. It counts as damaged if it is older than the entry that was recorded as durable. `index` is that of the
 /// store at this entry, if it was saved.
-fn load(engine: Engine, meta: Meta, durable: LogId, index: Option<Vec<u8>>) -> Result<Loaded, StoreError> {
+fn load(
+    store_dir: &StoreDir,
+    engine: Engine,
+    meta: Meta,
+    index: Option<Vec<u8>>,
+) -> Result<Loaded, StoreError> {
+    let durable = store_dir.current().durable;
     if meta.applied.index <= durable.index && meta.applied != durable {
         return Err(damaged(format!("its state is at {}, but {durable} was durable", meta.applied)));
     }
@@ -115,7 +121,9 @@ fn load(engine: Engine, meta: Meta, durable: LogId, index: Option<Vec<u8>>) -> R
         encoded => Auth::decode(encoded).map_err(damaged)?,
     };
     let index = index.filter(|_| meta.applied == durable);
-    let (blocks, index) = Blocks::open(Arc::new(engine), meta.revision, meta.compacted, index.as_deref())?;
+    let values = (store_dir.values.clone(), load_value_files(&engine, &store_dir.values)?);
+    let (blocks, index) =
+        Blocks::open(Arc::new(engine), values, meta.revision, meta.compacted, index.as_deref())?;
     if !summary::matches(&blocks)? {
         return Err(damaged("some rows are missing or out of date"));
     }
@@ -123,17 +131,29 @@ fn load(engine: Engine, meta: Meta, durable: LogId, index: Option<Vec<u8>>) -> R
     Ok(Loaded { meta, sessions, leases, auth: Arc::new(auth), versions })
 }
 
+fn load_value_files(engine: &Engine, dir: &Arc<ValueDir>) -> Result<FileList, StoreError> {
+    let file = |(number, table): (u64, Vec<u8>)| Ok(dir.file(Some(number), Table::decode(&table)?));
+    let files =
+        read_numbered(engine, rows::VALUE_FILES)?.into_iter().map(file).collect::<Result<_, StoreError>>()?;
+    FileList::of(files).ok_or_else(|| damaged("two value files overlap"))
+}
+
 fn load_sessions(engine: &Engine) -> Result<BTreeMap<SessionId, Arc<Session>>, StoreError> {
-    let parse = |key: &[u8], part: &[u8]| rows::parse_session_key(key).map(|(id, _)| (id, part.to_vec()));
-    let mut encoded: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-    for (id, part) in read_table(engine, rows::SESSIONS, parse)? {
-        encoded.entry(id).or_default().extend(part);
-    }
     let decode = |(id, bytes): (u64, Vec<u8>)| match Session::decode(&bytes) {
         Ok(session) => Ok((SessionId(id), Arc::new(session))),
         Err(what) => Err(damaged(format!("session {id}: {what}"))),
     };
-    encoded.into_iter().map(decode).collect()
+    read_numbered(engine, rows::SESSIONS)?.into_iter().map(decode).collect()
+}
+
+/// Reads values that take several rows each, by their numbers.
+fn read_numbered(engine: &Engine, table: (&[u8], &[u8])) -> Result<BTreeMap<u64, Vec<u8>>, StoreError> {
+    let parse = |key: &[u8], part: &[u8]| rows::parse_numbered_key(key).map(|(id, _)| (id, part.to_vec()));
+    let mut encoded: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
+    for (id, part) in read_table(engine, table, parse)? {
+        encoded.entry(id).or_default().extend(part);
+    }
+    Ok(encoded)
 }
 
 /// Reads a value that takes several rows.

@@ -222,6 +222,7 @@ impl KvReader {
             (view.versions.clone(), view.published.sessions as u64)
         };
         let engine = versions.blocks.engine();
-        Ok(StoreStats { disk_bytes: engine.disk_bytes()?, sessions, store_number: engine.number() })
+        let disk_bytes = engine.disk_bytes()? + versions.blocks.files().bytes();
+        Ok(StoreStats { disk_bytes, sessions, store_number: engine.number() })
     }
 }

@@ -4,21 +4,28 @@
 //! "rkvS"  format: u32
 //! length: u32  metadata                       applied position, revisions, cluster time, hash
 //! count: u64  { id: u64  length: u32  session }*
-//! count: u64  { id: u64  time to live: u64 }*       leases; in format 6 each with its checkpoint: u64, or 0
+//! count: u64  { id: u64  time to live: u64 }*       leases; from format 6 on each with its checkpoint: u64, or 0
 //! length: u32  users and roles
-//! { 1  first revision: u64  first order: u32  length: u32  block }*
+//! { 1  first revision: u64  first order: u32  length: u32  block
+//! | 2  length: u32  table  value file }*             only in format 7
 //! 0  blocks: u64  crc32c: u32
 //! ```
 //!
 //! Numbers are little-endian. The [blocks](crate::store::block) hold the versions in the order in which they were
 //! written, and only the readable ones: those from the compaction revision on, and the newest one before it of each key
 //! that exists there. So equal states give equal bytes, no matter how much compacted history each store has removed.
+//!
+//! That does not hold for format 7, which a node writes if it has [value files](crate::store::values). It links them, with the
+//! compacted values that they still have. Each comes before the rows that it covers. It has its own checksum, so the one at the
+//! end leaves it out.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
+use bytes::Bytes;
+use raft::snapshot::SnapshotWriter;
 use raft::state_machine::{SnapshotJob, StateMachineError};
 
 use super::leases::StoredLeases;
@@ -29,8 +36,10 @@ use crate::auth::Auth;
 use crate::command::{LeaseId, Revision, SessionId};
 use crate::limits::KEY_BYTES_MAX;
 use crate::store::block::{Block, BlockBuilder};
+use crate::store::blocks::ValueReader;
 use crate::store::row::{Position, RowRef};
 use crate::store::rows::StoredLease;
+use crate::store::values::{Content, FileList, Table, ValueFile};
 use crate::store::versions::Versions;
 use crate::store::{StoreError, rows};
 use crate::version::{ClusterVersion, WrittenEarlier, written_later};
@@ -42,7 +51,10 @@ const FORMAT: u32 = 4;
 const FORMAT_WITH_VERSION: u32 = 5;
 /// The format from cluster version 3 on, while a lease has a checkpoint.
 const FORMAT_WITH_CHECKPOINTS: u32 = 6;
+/// The format from cluster version 3 on, with value files.
+const FORMAT_WITH_FILES: u32 = 7;
 const BLOCK: u8 = 1;
+const FILE: u8 = 2;
 const END: u8 = 0;
 /// The same on every node, whatever the size of the blocks in its store. Such a block fits into one row of sled.
 const BLOCK_BYTES_MAX: usize = (6 << 10) - rows::BLOCK_KEY_BYTES;
@@ -62,9 +74,10 @@ pub(crate) fn hash(versions: &Versions, compacted: Revision, revision: Revision)
     let mut hash = Chain::default();
     hash.word(compacted);
     hash.word(revision);
+    let mut values = ValueReader::new(&versions.blocks);
     let visited = versions.visit_rows(&mut Position::default(), revision, |row| {
         if versions.index.is_readable(row.key, &row.stamp, compacted) {
-            hash.row(row);
+            values.with_value(row, |row| hash.row(row))?;
         }
         Ok(ControlFlow::Continue(()))
     });
@@ -78,6 +91,8 @@ pub(crate) struct SnapshotOfState {
     pub(crate) leases: StoredLeases,
     pub(crate) auth: Arc<Auth>,
     pub(crate) pinned: Pinned,
+    /// The value files to link. The cleanup may replace those of the store meanwhile.
+    pub(crate) files: FileList,
     pub(crate) step_bytes: usize,
     /// The stream, and the position of the last row that was written to it or left out.
     pub(crate) begun: Option<(StateWriter, Position)>,
@@ -85,13 +100,30 @@ pub(crate) struct SnapshotOfState {
 
 impl SnapshotJob for SnapshotOfState {
     fn step(&mut self, out: &mut dyn Write) -> Result<ControlFlow<()>, StateMachineError> {
-        Ok(self.write(out)?)
+        let files = FileList::default();
+        Ok(self.write(out, &files, |_, _| Ok(()))?)
+    }
+
+    fn step_linking(&mut self, out: &mut SnapshotWriter) -> Result<ControlFlow<()>, StateMachineError> {
+        if self.begun.is_none() && out.replaces_damaged() {
+            self.pinned.versions.blocks.value_dir().suspect();
+        }
+        let files = self.files.clone();
+        Ok(self.write(out, &files, |out, file| {
+            let linked = out.link(&file.path(), file.table.bytes(), file.table.crc());
+            linked.map_err(|error| StoreError::io("write a snapshot", error.into()))
+        })?)
     }
 }
 
 impl SnapshotOfState {
-    /// Writes the next part of the state.
-    fn write(&mut self, out: &mut dyn Write) -> Result<ControlFlow<()>, StoreError> {
+    /// Writes the next part of the state. `link` adds one of `files` to it. Other values are written into their rows.
+    fn write<W: Write + ?Sized>(
+        &mut self,
+        mut out: &mut W,
+        files: &FileList,
+        link: impl Fn(&mut W, &ValueFile) -> Result<(), StoreError>,
+    ) -> Result<ControlFlow<()>, StoreError> {
         let (mut stream, mut at) = match self.begun.take() {
             Some(begun) => begun,
             None => {
@@ -100,21 +132,34 @@ impl SnapshotOfState {
                 if raft::mutant!("snap-version") {
                     self.meta.version = ClusterVersion::OLDEST;
                 }
-                let begun = StateWriter::begin(out, &self.meta, sessions, &self.leases, &self.auth)?;
+                let head = (&self.meta, sessions, &self.leases, &*self.auth);
+                let begun = StateWriter::begin_with(&mut out, head, !files.is_empty())?;
                 (begun, Position::default())
             }
         };
         let (versions, compacted) = (&self.pinned.versions, self.meta.compacted);
-        let mut bytes = 0;
+        let (mut bytes, mut values) = (0, ValueReader::new(&versions.blocks));
         let visited = versions.visit_rows(&mut at, self.meta.revision, |row| {
             if versions.index.is_readable(row.key, &row.stamp, compacted) {
-                stream.row(out, row)?;
+                let position = row.stamp.position();
+                let file = files.covering(position, position);
+                if let Some(file) = file.filter(|file| stream.file.replace(file.number) != Some(file.number))
+                {
+                    stream.announce_file(&mut out, &file.table)?;
+                    link(out, file)?;
+                }
+                if file.is_some_and(|file| file.table.find(position).is_some()) {
+                    stream.row(&mut out, RowRef { value: &row.checksum(), ..row })?;
+                } else {
+                    bytes += row.stamp.value_bytes as usize - row.value.len();
+                    values.with_value(row, |row| stream.row(&mut out, row))??;
+                }
             }
             bytes += row.key.len() + row.value.len();
             Ok(if bytes < self.step_bytes { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
         if visited.is_continue() {
-            stream.end(out)?;
+            stream.end(&mut out)?;
             return Ok(ControlFlow::Break(()));
         }
         self.begun = Some((stream, at));
@@ -130,6 +175,8 @@ pub(crate) struct StateWriter {
     crc: u32,
     builder: BlockBuilder,
     blocks: u64,
+    /// The number of the last value file.
+    file: Option<u64>,
 }
 
 impl StateWriter {
@@ -140,12 +187,22 @@ impl StateWriter {
         leases: &StoredLeases,
         auth: &Auth,
     ) -> Result<Self, StoreError> {
-        let buffer = Vec::with_capacity(2 * BUFFER_BYTES);
-        let mut stream = Self { buffer, crc: 0, builder: BlockBuilder::new(BLOCK_BYTES_MAX), blocks: 0 };
+        Self::begin_with(out, (meta, sessions, leases, auth), false)
+    }
+
+    fn begin_with(
+        out: &mut dyn Write,
+        (meta, sessions, leases, auth): (&Meta, &BTreeMap<SessionId, Arc<Session>>, &StoredLeases, &Auth),
+        has_files: bool,
+    ) -> Result<Self, StoreError> {
+        let (buffer, builder) = (Vec::with_capacity(2 * BUFFER_BYTES), BlockBuilder::new(BLOCK_BYTES_MAX));
+        let mut stream = Self { buffer, crc: 0, builder, blocks: 0, file: None };
         stream.put(out, MAGIC)?;
-        let has_checkpoints = leases.values().any(|lease| lease.checkpoint_ms.is_some());
-        let format =
-            if has_checkpoints { FORMAT_WITH_CHECKPOINTS } else { *formats_at(meta.version).start() };
+        let format = match leases.values().any(|lease| lease.checkpoint_ms.is_some()) {
+            _ if has_files => FORMAT_WITH_FILES,
+            true => FORMAT_WITH_CHECKPOINTS,
+            false => *formats_at(meta.version).start(),
+        };
         stream.put(out, &format.to_le_bytes())?;
         // The header of the snapshot file holds the configuration. Leaving it out here makes the states of two nodes
         // equal, whether they got the configuration from an entry, from a snapshot, or when the cluster formed.
@@ -159,7 +216,7 @@ impl StateWriter {
         for (id, lease) in leases {
             stream.put(out, &id.get().to_le_bytes())?;
             stream.put(out, &lease.ttl_ms.to_le_bytes())?;
-            if has_checkpoints {
+            if format >= FORMAT_WITH_CHECKPOINTS {
                 let checkpoint_ms = lease.checkpoint_ms.filter(|_| !raft::mutant!("ttl-snapshot"));
                 stream.put(out, &checkpoint_ms.unwrap_or(0).to_le_bytes())?;
             }
@@ -171,6 +228,16 @@ impl StateWriter {
     /// Writes the next row. Rows must come in order.
     pub(crate) fn row(&mut self, out: &mut dyn Write, row: RowRef<'_>) -> Result<(), StoreError> {
         self.builder.push(row).map_or(Ok(()), |full| self.block(out, &full))
+    }
+
+    /// Writes all that comes before the content of a value file.
+    fn announce_file(&mut self, out: &mut dyn Write, table: &Table) -> Result<(), StoreError> {
+        if let Some(last) = self.builder.finish() {
+            self.block(out, &last)?;
+        }
+        self.put(out, &[FILE])?;
+        self.put_sized(out, &table.encode())?;
+        self.pass_on(out)
     }
 
     fn block(&mut self, out: &mut dyn Write, block: &Block) -> Result<(), StoreError> {
@@ -214,13 +281,23 @@ impl StateWriter {
     }
 }
 
-/// Reads the state from a stream, and verifies it. Call [`open`](Self::open), then [`next_block`](Self::next_block)
+/// Reads the state from a stream, and verifies it. Call [`open`](Self::open), then [`next_part`](Self::next_part)
 /// until it returns `None`, always with the same `from`.
 pub(crate) struct StateReader {
     crc: u32,
     blocks: u64,
     last: Position,
     revision: Revision,
+    has_files: bool,
+    /// The last value file.
+    file: Content,
+}
+
+/// What follows the [`Head`].
+pub(crate) enum Part<'a> {
+    Block(Block),
+    /// It has the separated values of the next blocks.
+    File(&'a Content),
 }
 
 /// The part of the stream before the rows.
@@ -236,11 +313,7 @@ fn damaged(what: impl Into<String>) -> StoreError {
 }
 
 fn formats_at(version: ClusterVersion) -> RangeInclusive<u32> {
-    if version == ClusterVersion::V2 {
-        FORMAT..=FORMAT
-    } else {
-        FORMAT_WITH_VERSION..=FORMAT_WITH_CHECKPOINTS
-    }
+    if version == ClusterVersion::V2 { FORMAT..=FORMAT } else { FORMAT_WITH_VERSION..=FORMAT_WITH_FILES }
 }
 
 /// Reads the start of a state, and returns its format. Refuses one that a release with the version `supported` does not write.
@@ -276,7 +349,8 @@ impl StateReader {
     ) -> Result<(Head, Self), StoreError> {
         let format = read_format(from, supported)?;
         let crc = crc32c::crc32c_append(crc32c::crc32c(MAGIC), &format.to_le_bytes());
-        let mut input = Self { crc, blocks: 0, last: Position::default(), revision: 0 };
+        let (has_files, file) = (format == FORMAT_WITH_FILES, Content::default());
+        let mut input = Self { crc, blocks: 0, last: Position::default(), revision: 0, has_files, file };
         let meta = Meta::decode(&input.sized(from, HEAD_BYTES_MAX)?, supported, "read a snapshot")?;
         if !formats_at(meta.version).contains(&format) {
             return Err(damaged(format!(
@@ -300,7 +374,7 @@ impl StateReader {
                 return Err(damaged("a lease is out of order"));
             };
             let ttl_ms = input.number(from)?;
-            let checkpoint_ms = if format == FORMAT_WITH_CHECKPOINTS { input.number(from)? } else { 0 };
+            let checkpoint_ms = if format >= FORMAT_WITH_CHECKPOINTS { input.number(from)? } else { 0 };
             leases.insert(
                 id,
                 StoredLease { ttl_ms, checkpoint_ms: (checkpoint_ms > 0).then_some(checkpoint_ms) },
@@ -312,18 +386,43 @@ impl StateReader {
         Ok((Head { meta, sessions, leases, auth: Arc::new(auth) }, input))
     }
 
-    /// Returns the next block, and passes its rows to `visit`. Returns `None` at the end of the stream, after verifying its
+    /// Returns the next part, and passes its rows to `visit`. Returns `None` at the end of the stream, after verifying its
     /// length and checksum.
-    pub(crate) fn next_block(
+    pub(crate) fn next_part(
         &mut self,
         from: &mut dyn Read,
         visit: impl FnMut(RowRef<'_>),
-    ) -> Result<Option<Block>, StoreError> {
+    ) -> Result<Option<Part<'_>>, StoreError> {
         match self.array::<1>(from)? {
-            [BLOCK] => self.block(from, visit).map(Some),
+            [BLOCK] => self.block(from, visit).map(|block| Some(Part::Block(block))),
+            [FILE] if self.has_files => self.file(from).map(|file| Some(Part::File(file))),
             [END] => self.end(from).map(|()| None),
             [other] => Err(damaged(format!("an unknown record kind {other} after {} blocks", self.blocks))),
         }
+    }
+
+    /// The value of a row in the last block.
+    pub(crate) fn value(&self, block: &Block, row: RowRef<'_>) -> Result<Bytes, StoreError> {
+        if !row.is_separated() {
+            return Ok(block.bytes.slice_ref(row.value));
+        }
+        let value = self.file.value(row.stamp.position(), row.stamp.value_bytes);
+        value.ok_or_else(|| damaged(format!("the value of revision {} is invalid", row.stamp.revision)))
+    }
+
+    fn file(&mut self, from: &mut dyn Read) -> Result<&Content, StoreError> {
+        let table = Table::decode(&self.sized(from, HEAD_BYTES_MAX)?)?;
+        if table.first() <= self.last.max(self.file.table.last()) || table.last().revision > self.revision {
+            return Err(damaged(format!("the value file after block {} is out of order", self.blocks)));
+        }
+        self.file.records.clear();
+        let read = from.take(table.bytes()).read_to_end(&mut self.file.records);
+        read.map_err(|e| StoreError::io("read a snapshot", e))?;
+        self.file.table = table;
+        if !self.file.is_intact() {
+            return Err(damaged(format!("checksum mismatch in the value file after block {}", self.blocks)));
+        }
+        Ok(&self.file)
     }
 
     fn block(&mut self, from: &mut dyn Read, visit: impl FnMut(RowRef<'_>)) -> Result<Block, StoreError> {
@@ -333,7 +432,9 @@ impl StateReader {
         let invalid = || damaged(format!("block {} is out of order or invalid", self.blocks));
         let is_in_order = |block: &Block| block.first > self.last && block.last.revision <= self.revision;
         let block = Block::parse(first, bytes.into()).filter(is_in_order).ok_or_else(invalid)?;
-        let fits = |row: &RowRef<'_>| (1..=KEY_BYTES_MAX).contains(&row.key.len());
+        let has_value =
+            |row: &RowRef<'_>| !row.is_separated() || self.file.table.find(row.stamp.position()).is_some();
+        let fits = |row: &RowRef<'_>| (1..=KEY_BYTES_MAX).contains(&row.key.len()) && has_value(row);
         let rows = block.rows().filter(|rows| rows.iter().all(fits)).ok_or_else(invalid)?;
         rows.into_iter().for_each(visit);
         self.last = block.last;
@@ -411,7 +512,7 @@ mod tests {
             writer.end(&mut file).unwrap();
             let from = &mut file.as_slice();
             let (_, mut reader) = StateReader::open(from).unwrap();
-            assert_eq!(reader.next_block(from, |_| {}).is_ok(), is_valid, "up to revision {last}");
+            assert_eq!(reader.next_part(from, |_| {}).is_ok(), is_valid, "up to revision {last}");
         }
     }
 }

@@ -6,6 +6,8 @@
 //!   [ revision - create revision, value length, [ lease ], value ] }*
 //! ```
 //!
+//! A row whose value is in a [file](super::values) begins with a 0, and has the value's checksum in place of the value.
+//!
 //! A block covers all positions from its first to its last, even if it does not hold a row for each.
 
 use bytes::Bytes;
@@ -98,8 +100,10 @@ impl BlockBuilder {
         let mut full = None;
         if !self.bytes.is_empty() {
             assert!(self.last < position, "row {position:?} was added to a block after {:?}", self.last);
-            // The longest encoding of the numbers of a row has 43 bytes.
-            if self.bytes.len() + row.key.len() + row.value.len() + 43 > self.bytes_max {
+            // The longest encoding of the numbers of a row has 43 bytes, and one more if its value is separated.
+            if self.bytes.len() + row.key.len() + row.value.len() + 43 + usize::from(row.is_separated())
+                > self.bytes_max
+            {
                 full = self.finish();
             }
         }

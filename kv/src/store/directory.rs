@@ -19,7 +19,7 @@
 //! record, which is safe.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft::core::{Index, LogId, Term};
 use raft::disk::{OpenMode, SharedDisk};
@@ -27,6 +27,7 @@ use raft::disk::{OpenMode, SharedDisk};
 use super::StoreError;
 use super::engine::{Engine, StoreKind};
 use super::panics::OnSledPanic;
+use super::values::ValueDir;
 use crate::version::{ClusterVersion, written_later};
 
 const NAME: &str = "CURRENT";
@@ -58,6 +59,7 @@ pub(crate) struct StoreDir {
     disk: SharedDisk,
     dir: PathBuf,
     kind: StoreKind,
+    pub(crate) values: Arc<ValueDir>,
     /// The lock also serialises writes to the file. Otherwise a checkpoint of the old store, running while an install
     /// replaces it, could make the old store the current one again.
     current: Mutex<Current>,
@@ -78,7 +80,7 @@ impl StoreDir {
     pub(crate) fn open(
         disk: SharedDisk,
         dir: PathBuf,
-        kind: StoreKind,
+        (kind, step_bytes): (StoreKind, usize),
         supported: ClusterVersion,
     ) -> Result<Found, StoreError> {
         let context = |error| StoreError::io(format!("open the store directory {}", dir.display()), error);
@@ -92,7 +94,9 @@ impl StoreDir {
         kind.prepare()?;
         let condemned = disk.exists(&dir.join(CONDEMNED)).map_err(context)?;
         let nothing = Current { number: 0, durable: LogId::ZERO, version: ClusterVersion::OLDEST };
-        let mut store_dir = Self { disk, dir, kind, current: Mutex::new(nothing), created: Mutex::new(0) };
+        let values = ValueDir::open(disk.clone(), &dir, step_bytes)?;
+        let mut store_dir =
+            Self { disk, dir, kind, values, current: Mutex::new(nothing), created: Mutex::new(0) };
         let engine = match found {
             None => Err(None),
             Some(Err(damage)) => Err(Some(damage)),
@@ -183,13 +187,18 @@ impl StoreDir {
         let mut current = self.lock();
         if current.version < version {
             let next = Current { version, ..*current };
-            self.record(next)?;
+            self.replace_file(next)?;
             *current = next;
         }
         Ok(())
     }
 
+    /// If this fails, it is unknown which store is the current one.
     fn record(&self, current: Current) -> Result<(), StoreError> {
+        self.replace_file(current).inspect_err(|_| self.values.freeze())
+    }
+
+    fn replace_file(&self, current: Current) -> Result<(), StoreError> {
         let staged = self.dir.join(STAGED);
         let context = |error| StoreError::io(format!("write {}", staged.display()), error);
         if self.disk.exists(&staged).map_err(context)? {
@@ -248,7 +257,7 @@ impl StoreDir {
         }))
     }
 
-    /// Removes all stores except `keep`: those that a crash left behind, and those that are lost.
+    /// Removes all stores except `keep`: those that a crash left behind, and those that are lost. So too their value files.
     pub(crate) fn remove_leftovers(&self, keep: u64) -> Result<(), StoreError> {
         for number in self.kind.numbers()? {
             if number != keep {
@@ -256,6 +265,7 @@ impl StoreDir {
                 self.kind.remove(number)?;
             }
         }
+        while self.values.remove_unused()? {}
         Ok(())
     }
 }

@@ -9,6 +9,7 @@
 //!   default) and memory ([`memory`], for fast simulation).
 //! - Versions are stored in *blocks* of consecutive revisions, which are written once. When most of a store has been
 //!   compacted, the rest is copied to a new store.
+//! - Large values are in [files](values) beside the engine, compressed.
 //! - The *index* finds the versions of a key. It is in memory, and built from the blocks when a store is opened. Only a
 //!   shutdown saves it for the next start.
 //! - The *cache* keeps values that were read one at a time.
@@ -40,6 +41,7 @@ pub(crate) mod rows;
 #[path = "sled.rs"]
 pub mod sled_engine;
 pub(crate) mod summary;
+pub(crate) mod values;
 mod varint;
 pub(crate) mod versions;
 
@@ -84,6 +86,11 @@ impl StoreError {
 
     pub(crate) fn is_unknown_format(&self) -> bool {
         self.source.kind() == io::ErrorKind::Unsupported
+    }
+
+    /// Whether a single value in a file is damaged. The rest of the store can be used.
+    pub(crate) fn is_damaged_value(&self) -> bool {
+        self.source.get_ref().is_some_and(|cause| cause.is::<values::DamagedValue>())
     }
 
     /// Whether the data is corrupt or cut off. Otherwise the disk has failed, and the data may still be good.

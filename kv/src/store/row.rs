@@ -5,6 +5,17 @@ use bytes::Bytes;
 use super::varint;
 use crate::command::{LeaseId, Revision};
 
+/// Values of this size are [separated](super::values) from their rows. Smaller ones hardly shrink when they are compressed alone.
+pub(crate) const LARGE_VALUE_BYTES: usize = 512;
+/// The size of the checksum that a row has in place of a separated value. Such a value is longer.
+pub(crate) const CHECKSUM_BYTES: usize = 4;
+/// The first byte of a row with a separated value. In other rows it is the length of the key, which is not empty.
+const SEPARATED: u8 = 0;
+
+pub(crate) fn value_checksum(value: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    crc32c::crc32c(value).to_le_bytes()
+}
+
 /// The place of a version in the history. A revision can change many keys, and their order within it counts: clients
 /// that watch keys see the changes in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -102,6 +113,7 @@ pub(crate) struct Row {
 pub(crate) struct RowRef<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) stamp: Stamp,
+    /// Only the value's checksum, if the value [is separated](Self::is_separated).
     pub(crate) value: &'a [u8],
 }
 
@@ -112,7 +124,21 @@ impl<'a> From<&'a Row> for RowRef<'a> {
 }
 
 impl<'a> RowRef<'a> {
+    /// Whether the value is in a [file](super::values).
+    pub(crate) const fn is_separated(&self) -> bool {
+        self.value.len() != self.stamp.value_bytes as usize
+    }
+
+    /// The checksum of the value.
+    pub(crate) fn checksum(&self) -> [u8; CHECKSUM_BYTES] {
+        let stored = self.value.try_into().ok().filter(|_| self.is_separated());
+        stored.unwrap_or_else(|| value_checksum(self.value))
+    }
+
     pub(crate) fn encode(&self, base: Revision, out: &mut Vec<u8>) {
+        if self.is_separated() {
+            out.push(SEPARATED);
+        }
         varint::push_bytes(out, self.key);
         self.stamp.encode(base, out);
         out.extend_from_slice(self.value);
@@ -120,9 +146,15 @@ impl<'a> RowRef<'a> {
 
     /// Removes an encoded row from the front of `bytes`.
     pub(crate) fn decode(base: Revision, bytes: &mut &'a [u8]) -> Option<Self> {
+        let is_separated = bytes.strip_prefix(&[SEPARATED]).map(|rest| *bytes = rest).is_some();
         let key = varint::take_bytes(bytes)?;
         let stamp = Stamp::decode(base, bytes)?;
-        let (value, rest) = bytes.split_at_checked(stamp.value_bytes as usize)?;
+        let stored = match stamp.value_bytes as usize {
+            value_bytes if !is_separated => value_bytes,
+            ..=CHECKSUM_BYTES => return None,
+            _ => CHECKSUM_BYTES,
+        };
+        let (value, rest) = bytes.split_at_checked(stored)?;
         *bytes = rest;
         Some(Self { key, stamp, value })
     }

@@ -8,6 +8,7 @@
 //! | session | `S`, session id, part number | part of an encoded session |
 //! | lease | `L`, lease id | time to live in milliseconds; from cluster version 3 on, then its checkpoint if it has one |
 //! | auth | `A`, part number | part of the encoded users and roles |
+//! | value file | `F`, file number, part number | part of the [table](super::values::Table) of a value file |
 //! | meta | `M`, part number | part of the encoded metadata: applied position, configuration, revisions and others |
 //! | summary | `T` | totals of all other rows ([`summary`](super::summary)) |
 //!
@@ -25,6 +26,7 @@ const BLOCK: u8 = b'V';
 const SESSION: u8 = b'S';
 const LEASE: u8 = b'L';
 const AUTH_ROW: u8 = b'A';
+const VALUE_FILE: u8 = b'F';
 
 /// The key of the summary. Only the blocks come after it.
 pub(crate) const SUMMARY: &[u8] = b"T";
@@ -32,7 +34,8 @@ pub(crate) const SUMMARY: &[u8] = b"T";
 pub(crate) const BLOCKS: (&[u8], &[u8]) = (&[BLOCK], &[BLOCK + 1]);
 /// The bounds of the session table.
 pub(crate) const SESSIONS: (&[u8], &[u8]) = (&[SESSION], &[SESSION + 1]);
-
+/// The bounds of the rows with the tables of value files.
+pub(crate) const VALUE_FILES: (&[u8], &[u8]) = (&[VALUE_FILE], &[VALUE_FILE + 1]);
 /// The bounds of the lease table.
 pub(crate) const LEASES: (&[u8], &[u8]) = (&[LEASE], &[LEASE + 1]);
 /// The bounds of the rows with metadata.
@@ -98,16 +101,25 @@ pub(crate) fn meta_key(part: u32) -> Vec<u8> {
 
 /// The key of the row with one part of a session.
 pub(crate) fn session_key(id: u64, part: u32) -> Vec<u8> {
+    numbered_key(SESSION, id, part)
+}
+
+/// The key of the row with one part of the table of a value file.
+pub(crate) fn value_file_key(number: u64, part: u32) -> Vec<u8> {
+    numbered_key(VALUE_FILE, number, part)
+}
+
+fn numbered_key(table: u8, id: u64, part: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(PART_KEY_BYTES_MAX);
-    out.push(SESSION);
+    out.push(table);
     out.extend_from_slice(&id.to_be_bytes());
     out.extend_from_slice(&part.to_be_bytes());
     out
 }
 
-/// Splits a session row's key into the session id and the part number.
-pub(crate) fn parse_session_key(row: &[u8]) -> Option<(u64, u32)> {
-    let (id, part) = row.strip_prefix(&[SESSION])?.split_first_chunk::<8>()?;
+/// Splits the key of a row of a session or a value file into its number and the part number.
+pub(crate) fn parse_numbered_key(row: &[u8]) -> Option<(u64, u32)> {
+    let (id, part) = row.get(1..)?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*id), u32::from_be_bytes(part.try_into().ok()?)))
 }
 
@@ -133,7 +145,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..24)) {
             let _ = parse_block_key(&bytes);
-            let _ = parse_session_key(&bytes);
+            let _ = parse_numbered_key(&bytes);
             let _ = parse_lease_row(&bytes, &bytes);
         }
     }

@@ -93,7 +93,7 @@ impl Versions {
     }
 
     fn value_from(&self, stamp: &Stamp, blocks: &mut ValueReader<'_>) -> Result<Bytes, StoreError> {
-        self.recent_value(stamp).map_or_else(|| blocks.read(stamp.position()), Ok)
+        self.recent_value(stamp).map_or_else(|| blocks.read(stamp), Ok)
     }
 
     /// The value of one version. `None` if it may have to be read from disk.
@@ -210,8 +210,8 @@ impl Versions {
     }
 
     /// Passes every row after `at`, up to revision `through`, to `visit`, in the order of their positions. Some of them
-    /// may have been compacted already: their space is freed later. If `visit` breaks, a call with the same `at`
-    /// continues there.
+    /// may have been compacted already: their space is freed later. Separated values are not read. If `visit` breaks, a call
+    /// with the same `at` continues there.
     pub(crate) fn visit_rows(
         &self,
         at: &mut Position,
@@ -350,10 +350,13 @@ mod tests {
     use crate::store::blocks::BlockWriter;
     use crate::store::engine::StoreKind;
     use crate::store::memory::MemoryDisk;
+    use crate::store::values::ValueDir;
+    use crate::version::ClusterVersion;
 
     fn empty() -> Versions {
         let engine = StoreKind::Memory(MemoryDisk::default()).create(1).unwrap();
-        Versions::new(Arc::new(Blocks::empty(Arc::new(engine))), Index::default(), 0, 0)
+        let values = ValueDir::open(Arc::new(raft::disk::RealDisk), "unused".as_ref(), 1).unwrap();
+        Versions::new(Arc::new(Blocks::empty(Arc::new(engine), values)), Index::default(), 0, 0)
     }
 
     fn rows(revisions: std::ops::RangeInclusive<Revision>, value_bytes: u32) -> impl Iterator<Item = Row> {
@@ -384,7 +387,7 @@ mod tests {
     fn only_single_values_fill_the_cache_and_it_stays_small() {
         let mut versions = empty();
         let rows: Vec<Row> = rows(1..=100, 100).collect();
-        let mut writer = BlockWriter::new(versions.blocks.clone(), usize::MAX);
+        let mut writer = BlockWriter::new(versions.blocks.clone(), usize::MAX, ClusterVersion::V2);
         rows.iter().for_each(|row| writer.push(row.into()));
         writer.end();
         writer.write_run().unwrap();
@@ -414,7 +417,7 @@ mod tests {
             found
         };
         // The first checkpoint is complete; the second has begun.
-        let mut writer = BlockWriter::new(versions.blocks.clone(), usize::MAX);
+        let mut writer = BlockWriter::new(versions.blocks.clone(), usize::MAX, ClusterVersion::V2);
         rows(1..=20).for_each(|row| writer.push((&row).into()));
         assert!(writer.end());
         writer.write_run().unwrap();

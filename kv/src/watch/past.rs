@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use super::WatchEvent;
@@ -20,7 +19,6 @@ use super::interests::Interest;
 use crate::command::{KeyValue, Revision};
 use crate::state_machine::history::History;
 use crate::store::StoreError;
-use crate::store::row::RowRef;
 
 /// The number of pages that are kept, besides one that is oversized.
 const PAGES_MAX: usize = 16;
@@ -152,14 +150,14 @@ fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page,
         let revision = row.stamp.revision;
         if revision > last && (changes >= CHANGES_MAX || bytes >= BATCH_BYTES_MAX) {
             through = last;
-            return ControlFlow::Break(());
+            return Ok(ControlFlow::Break(()));
         }
         (last, changes) = (revision, changes + 1);
         if interest.includes(row.key, row.stamp.is_deletion()) {
-            bytes += row.key.len() + row.value.len() + size_of::<KeyValue>();
-            found.push(WatchEvent { kv: pair(row), prev_kv: None });
+            bytes += row.key.len() + row.stamp.value_bytes as usize + size_of::<KeyValue>();
+            found.push(WatchEvent { kv: history.pair(row)?, prev_kv: None });
         }
-        ControlFlow::Continue(())
+        Ok(ControlFlow::Continue(()))
     })?;
     if interest.prev_kv {
         through = add_previous(history, &mut found)?.unwrap_or(through);
@@ -182,15 +180,4 @@ fn add_previous(history: &History, events: &mut Vec<WatchEvent>) -> Result<Optio
         (last, bytes) = (revision, bytes + event.bytes());
     }
     Ok(None)
-}
-
-fn pair(row: RowRef<'_>) -> KeyValue {
-    KeyValue {
-        key: Bytes::copy_from_slice(row.key),
-        value: Bytes::copy_from_slice(row.value),
-        create_revision: row.stamp.create_revision,
-        mod_revision: row.stamp.revision,
-        version: row.stamp.version,
-        lease: row.stamp.lease,
-    }
 }

@@ -216,6 +216,16 @@ fn with_all_measures_every_image_opens_with_the_right_state() {
     assert!(tally.images >= images && tally.in_recovery > 0);
 }
 
+#[test]
+fn value_files_survive_every_loss_of_power() {
+    let _alone = alone();
+    let first_seed = script::SEED_WITH_VALUE_FILES + number("RAFTKV_POWER_LOSS_SEED", 0);
+    let tally = Harness::search(Omitted::Nothing, number("RAFTKV_POWER_LOSS_IMAGES", 600), 5, first_seed);
+    assert!(tally.failures.is_empty(), "{} images: {:#?}", tally.images, tally.failures);
+    let (_, _, events) = Run::record(script::SEED_WITH_VALUE_FILES, Omitted::Nothing);
+    assert!(events.iter().any(|event| format!("{event:?}").contains(".values")), "no value file was written");
+}
+
 // The process is killed between a write and its sync. The next one finds the write, and must not lose it any more.
 #[test]
 fn a_state_that_a_start_has_found_is_durable() {

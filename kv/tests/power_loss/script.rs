@@ -20,6 +20,9 @@ use raft::state_machine::StateMachine;
 use crate::disk_model::Random;
 use crate::recorder;
 
+/// From this seed on, a script raises the cluster version, so that large values go to files.
+pub(crate) const SEED_WITH_VALUE_FILES: u64 = 1 << 32;
+
 /// One step of a run.
 #[derive(Debug)]
 enum Step {
@@ -73,6 +76,7 @@ fn sum(snapshot: &[u8]) -> u32 {
     crc32c::crc32c(&snapshot[..snapshot.len() - 4])
 }
 
+/// Panics if a value is damaged.
 fn snapshot_of(machine: &mut KvStateMachine) -> Vec<u8> {
     let mut bytes = Vec::new();
     machine.begin_snapshot().run(&mut bytes).unwrap();
@@ -88,9 +92,13 @@ impl Script {
     pub(crate) fn draw(seed: u64) -> Self {
         let mut random = Random(seed);
         let shape = Shape::draw(&mut random);
+        let raised_at = (seed >= SEED_WITH_VALUE_FILES).then(|| 2 + random.below(30) as u64);
+        let shape = Shape { value_bytes_max: raised_at.map_or(shape.value_bytes_max, |_| 1_500), ..shape };
         let entries: Vec<Entry> = (1..=40 + random.below(shape.entries_max) as u64)
             .map(|index| {
-                let payload = Payload::Command(command(&mut random, index, shape).encode());
+                let command = command(&mut random, index, shape).encode();
+                let raise = Bytes::from_static(&[2, 3, 0, 0, 0]);
+                let payload = Payload::Command(if raised_at == Some(index) { raise } else { command });
                 Entry { term: Term(1), index: Index(index), payload }
             })
             .collect();

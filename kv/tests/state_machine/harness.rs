@@ -15,6 +15,7 @@ use kv::state_machine::{KvOptions, KvReader, KvStateMachine, ReadError, SessionL
 use kv::store::{MemoryDisk, SledOptions, StoreKind};
 use raft::core::{Configuration, Entry, Index, LogId, NodeId, Payload, SnapshotMeta, Term};
 use raft::disk::{DirLock, Disk, File, OpenMode, RealDisk, SharedDisk};
+use raft::snapshot::{SnapshotDir, SnapshotWriter};
 use raft::state_machine::{StateMachine, StateMachineError};
 
 /// The power supply of one node. It fails after a given number of disk calls that change something. From then on such
@@ -327,12 +328,33 @@ impl TestNode {
         }
     }
 
-    pub(crate) fn snapshot(&mut self) -> (SnapshotMeta, Vec<u8>) {
+    fn snapshot_meta(&mut self) -> SnapshotMeta {
         let applied = self.machine().applied();
-        let configuration = applied.configuration.unwrap_or_else(configuration);
-        let meta = SnapshotMeta { last: applied.last, configuration };
+        SnapshotMeta {
+            last: applied.last,
+            configuration: applied.configuration.unwrap_or_else(configuration),
+        }
+    }
+
+    pub(crate) fn snapshot(&mut self) -> (SnapshotMeta, Vec<u8>) {
         let mut bytes = Vec::new();
         self.machine().begin_snapshot().run(&mut bytes).unwrap();
+        (self.snapshot_meta(), bytes)
+    }
+
+    pub(crate) fn begin_snapshot_file(&mut self) -> (SnapshotDir, SnapshotWriter, SnapshotMeta) {
+        let snapshots = SnapshotDir::open(Arc::new(RealDisk), &self.dir.path().join("snapshots"), 1).unwrap();
+        let meta = self.snapshot_meta();
+        let writer = snapshots.create(&meta).unwrap();
+        (snapshots, writer, meta)
+    }
+
+    /// The state in a snapshot that links the value files, as a node writes it.
+    pub(crate) fn linked_snapshot(&mut self) -> (SnapshotMeta, Vec<u8>) {
+        let ((snapshots, mut writer, meta), mut bytes) = (self.begin_snapshot_file(), Vec::new());
+        let mut job = self.machine().begin_snapshot();
+        while job.step_linking(&mut writer).unwrap().is_continue() {}
+        snapshots.reader(&writer.commit().unwrap()).unwrap().read_to_end(&mut bytes).unwrap();
         (meta, bytes)
     }
 

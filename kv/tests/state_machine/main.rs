@@ -12,4 +12,5 @@ mod large;
 mod random;
 mod reference;
 mod sessions;
+mod values;
 mod versions;

@@ -34,6 +34,8 @@ enum Step {
     Restore,
     /// Installs a snapshot on a node that lags behind, and continues with that node.
     HandOver,
+    /// Raises the cluster version, so that large values go to files.
+    Raise,
     Read(Range),
 }
 
@@ -213,6 +215,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => any::<bool>().prop_map(|is_closed| Step::Stop { is_closed }),
         1 => Just(Step::Restore),
         1 => Just(Step::HandOver),
+        2 => Just(Step::Raise),
         8 => range().prop_map(Step::Read),
     ]
 }
@@ -282,7 +285,7 @@ impl Run {
 
     /// Creates another node that has applied `applied` entries, and installs a snapshot of this one there.
     fn restored(&mut self, applied: usize) -> TestNode {
-        let (meta, bytes) = self.node.snapshot();
+        let (meta, bytes) = self.node.linked_snapshot();
         let mut other = TestNode::new(self.kind);
         let behind = self.node.log[..applied].to_vec();
         other.machine().apply(&behind).unwrap();
@@ -297,6 +300,7 @@ impl Run {
         match step {
             Step::Apply(group) => self.apply(group),
             Step::Configure => _ = self.node.apply(vec![Payload::Configuration(configuration())]),
+            Step::Raise => _ = self.node.apply(vec![super::versions::raise(3)]),
             Step::Checkpoint => self.node.save(),
             Step::CleanUp(steps) => _ = self.node.clean_up(*steps).unwrap(),
             Step::Overlapped(group) => {

@@ -10,7 +10,7 @@ use raft::state_machine::StateMachine;
 use super::damage::with_sled;
 use super::harness::{KINDS, Kind, TestNode};
 
-fn raise(to: u8) -> Payload {
+pub(crate) fn raise(to: u8) -> Payload {
     Payload::Command(Bytes::from(vec![2, to, 0, 0, 0]))
 }
 
@@ -67,7 +67,7 @@ fn a_snapshot_of_an_unknown_format_is_not_damage() {
     let mut source = TestNode::new(Kind::Memory);
     source.put("a", "1");
     let (meta, mut bytes) = source.snapshot();
-    for (format, release) in [(1, "fc3e643"), (7, "release newer than")] {
+    for (format, release) in [(1, "fc3e643"), (8, "release newer than")] {
         bytes[4] = format;
         let error = TestNode::new(Kind::Memory).install(&meta, &bytes).unwrap_err();
         assert_eq!(error.source.kind(), ErrorKind::Unsupported);

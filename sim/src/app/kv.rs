@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use kv::client::Writer;
+use kv::command::{Operation as KvOperation, Put};
 use kv::server::{Node, NodeError, NodeSetup, ServerLimits, ServerOptions};
 use kv::state_machine::{KvOptions, SessionLimits};
 use kv::store::StoreKind;
@@ -308,8 +309,9 @@ impl Workload for KvWorkload {
     fn grow(&self, node: u8) -> JoinHandle<()> {
         let client = connect(&self.setup.context, 1, endpoints([node]));
         self.setup.clients.spawn(async move {
-            // The cluster may refuse it.
-            let _ = client.put("filler", vec![b'.'; FILLER_BYTES]).await;
+            // Applying it reads the value before. The cluster may refuse it.
+            let put = Put { prev_kv: true, ..Put::new("filler", vec![b'.'; FILLER_BYTES]) };
+            let _ = client.operate(KvOperation::Put(put)).await;
         })
     }
 

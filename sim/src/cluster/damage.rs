@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::core::Index;
-use raft::disk::SharedDisk;
+use raft::disk::{Disk, SharedDisk};
 
 use crate::env::disk::SimDisk;
 use crate::plan::DamagedFile;
@@ -54,6 +54,20 @@ pub(super) fn damage_snapshot(
         return None;
     }
     damage_region(disk, &newest, random)
+}
+
+/// Damages or removes one value file, or with `is_all` removes all of them.
+pub(super) fn damage_values(disk: &SimDisk, dir: &Path, is_all: bool, random: &mut Random) -> Option<String> {
+    let files = Some(files_in(disk, &dir.join("store/values"))).filter(|files| !files.is_empty())?;
+    if is_all {
+        files.iter().try_for_each(|file| disk.remove_file(&file.path)).ok()?;
+        return Some("all value files are gone".to_owned());
+    }
+    let file = random.pick(&files);
+    if random.chance(200) {
+        return disk.remove_file(&file.path).ok().map(|()| format!("{} is gone", file.path.display()));
+    }
+    damage_region(disk, file, random)
 }
 
 fn damage_region(disk: &SimDisk, region: &Region, random: &mut Random) -> Option<String> {

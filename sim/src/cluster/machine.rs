@@ -9,7 +9,9 @@ use std::time::Duration;
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 use raft::core::{Config, Index, LogId, Member, NodeId};
+use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
+use raft::snapshot::{self, SnapshotError};
 use raft::transport::PeerOptions;
 use raft::wal::WalOptions;
 use tokio::sync::{Notify, mpsc};
@@ -48,6 +50,8 @@ pub(crate) struct Machine {
     before_damage: Vec<(SimDisk, Index)>,
     /// Whether a fault has damaged the store at some time.
     is_store_damaged: bool,
+    /// Whether a fault has damaged a snapshot at some time.
+    is_snapshot_damaged: bool,
     starts: u32,
     /// How long the node stays down after its disk lost power between two calls.
     down_ns: u64,
@@ -110,6 +114,7 @@ impl Machine {
             stored: Arc::default(),
             before_damage: Vec::new(),
             is_store_damaged: false,
+            is_snapshot_damaged: false,
             starts: 0,
             down_ns: 0,
             state: if node <= context.scenario.nodes { MachineState::InUse } else { MachineState::Spare },
@@ -165,7 +170,7 @@ impl Machine {
     /// The number of files in a folder of the data directory.
     pub(crate) fn files_in(&self, folder: &str) -> u64 {
         let folder = PathBuf::from(format!("/n{}/{folder}", self.node));
-        self.disk.files().iter().filter(|(path, _)| path.starts_with(&folder)).count() as u64
+        self.disk.files().iter().filter(|(path, _)| path.parent() == Some(&folder)).count() as u64
     }
 
     /// Whether its log or snapshots were damaged at some time.
@@ -183,6 +188,7 @@ impl Machine {
         if file != DamagedFile::Store || self.is_damaged() {
             self.before_damage.push((before, *self.stored.lock()));
         }
+        self.is_snapshot_damaged |= file == DamagedFile::Snapshot;
         if file == DamagedFile::Store {
             self.is_store_damaged = true;
             *self.stored.lock() = Index::ZERO;
@@ -199,8 +205,24 @@ impl Machine {
     }
 
     /// Damages the newest snapshot while the node runs, if its state contains that snapshot. So it loses nothing.
-    pub(crate) fn damage_snapshot(&self, applied: Index, random: &mut Random) -> Option<String> {
+    pub(crate) fn damage_snapshot(&mut self, applied: Index, random: &mut Random) -> Option<String> {
+        self.is_snapshot_damaged = true;
         damage::damage_snapshot(&self.disk, &PathBuf::from(format!("/n{}", self.node)), applied, random)
+    }
+
+    /// Damages value files while the node runs. It may then give up its store.
+    pub(crate) fn damage_values(&mut self, is_all: bool, random: &mut Random) -> Option<String> {
+        self.before_damage.push((self.disk.durable_image(), std::mem::take(&mut *self.stored.lock())));
+        self.is_store_damaged = true;
+        damage::damage_values(&self.disk, &PathBuf::from(format!("/n{}", self.node)), is_all, random)
+    }
+
+    /// Reads the newest snapshot, unless a fault may have damaged it.
+    pub(crate) fn verify_snapshot(&self) -> Result<(), SnapshotError> {
+        let disk: SharedDisk = Arc::new(self.disk.process_crash_image());
+        let newest = snapshot::files(&disk, &PathBuf::from(format!("/n{}/snapshots", self.node)))?.pop();
+        let newest = newest.filter(|_| !self.is_snapshot_damaged);
+        newest.map_or(Ok(()), |path| snapshot::verify_backup(&disk, &path).map(drop))
     }
 
     pub(crate) const fn starts(&self) -> u32 {

@@ -271,6 +271,12 @@ impl Cluster {
         self.note_damage(node, damaged);
     }
 
+    /// Damages one value file of a running node, or with `is_all` removes all of them.
+    pub fn damage_values(&self, node: u8, is_all: bool, random: &mut Random) {
+        let damaged = self.machine(node).damage_values(is_all, random);
+        self.note_damage(node, damaged);
+    }
+
     fn note_damage(&self, node: u8, damaged: Option<String>) {
         let text = match damaged {
             Some(damaged) => format!("damaged on the disk of n{node}: {damaged}"),

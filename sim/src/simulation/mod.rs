@@ -43,6 +43,7 @@ use crate::workload::etcd_api;
 mod bounded;
 mod catch_up;
 mod damaged_snapshots;
+mod damaged_values;
 mod forwarding;
 mod full_disks;
 mod healing;
@@ -115,6 +116,8 @@ struct Simulation {
     over: Arc<AtomicBool>,
     /// The elections before the cluster was healed.
     elections_before: AtomicU64,
+    /// Whether a fault has damaged a value file.
+    are_values_damaged: AtomicBool,
 }
 
 impl Simulation {
@@ -168,6 +171,7 @@ impl Simulation {
             workload,
             over,
             elections_before: AtomicU64::new(0),
+            are_values_damaged: AtomicBool::new(false),
         }
     }
 
@@ -240,6 +244,7 @@ impl Simulation {
         self.phase("check");
         self.check_safety()?;
         self.workload.check()?;
+        Box::pin(self.damaged_values(&healed)).await?;
         if let Some(disaster) = disaster {
             Box::pin(self.recovery(disaster)).await?;
         }
@@ -273,6 +278,7 @@ impl Simulation {
     }
 
     fn check_safety(&self) -> Result<(), Failure> {
+        self.values_are_intact()?;
         self.workload.collect()?;
         self.context.invariants.broken().map_or(Ok(()), Err)
     }

@@ -28,6 +28,7 @@ use tokio::sync::mpsc;
 
 use super::Service;
 use crate::server::local::{Attached, run_on};
+use crate::server::tasks::value_repair;
 use crate::version::{ClusterVersion, encode_raise};
 use crate::wire::{Contact, ServerReason};
 
@@ -255,6 +256,11 @@ pub(crate) async fn answer_calls(
     others: Option<mpsc::Sender<PeerRequest>>,
 ) {
     while let Some(request) = requests.recv().await {
+        if request.request.starts_with(value_repair::MAGIC) {
+            let Some(service) = service.upgrade() else { return };
+            tokio::spawn(value_repair::answer(Arc::clone(&service.local), request));
+            continue;
+        }
         let Some(call) = request.request.strip_prefix(MAGIC).map(postcard::from_bytes::<Call>) else {
             if let Some(others) = &others {
                 // If nobody receives them any more, the other member gets no answer.

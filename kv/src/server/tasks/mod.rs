@@ -7,3 +7,4 @@ mod lease_checkpoints;
 pub(super) mod lease_expiry;
 pub(super) mod new_members;
 pub(super) mod time_marks;
+pub(super) mod value_repair;

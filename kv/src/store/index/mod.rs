@@ -30,7 +30,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::row::{Position, Stamp};
+use super::row::{LARGE_VALUE_BYTES, Position, Stamp};
 use crate::command::{LeaseId, Revision};
 use page::{Entry, Page, PageBuilder};
 
@@ -62,12 +62,25 @@ pub(crate) struct Dropped {
     pub(crate) versions: usize,
     /// The size of the rows on disk, roughly.
     pub(crate) bytes: u64,
+    /// How much of that is in large values.
+    pub(crate) large_bytes: u64,
+}
+
+impl std::ops::AddAssign for Dropped {
+    fn add_assign(&mut self, other: Self) {
+        self.versions += other.versions;
+        self.bytes += other.bytes;
+        self.large_bytes += other.large_bytes;
+    }
 }
 
 impl Dropped {
     fn add(&mut self, key: &[u8], stamp: &Stamp) {
         self.versions += 1;
         self.bytes += (key.len() + ROW_OVERHEAD_BYTES) as u64 + u64::from(stamp.value_bytes);
+        if stamp.value_bytes as usize >= LARGE_VALUE_BYTES {
+            self.large_bytes += u64::from(stamp.value_bytes);
+        }
     }
 }
 
@@ -181,8 +194,7 @@ impl Pages {
         loop {
             let mut dropped = Dropped::default();
             self.trim(key, &mut entry, limit, &mut dropped);
-            all.versions += dropped.versions;
-            all.bytes += dropped.bytes;
+            *all += dropped;
             if dropped.versions < TRIM_VERSIONS {
                 return entry;
             }

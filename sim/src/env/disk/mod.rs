@@ -56,7 +56,7 @@ pub enum Call {
     Resize,
     /// `File::read_at`.
     Read,
-    /// `Disk::open` of a new file, `create_dir_all`, `rename` and `remove_file`. On failure, nothing changes.
+    /// `Disk::open` of a new file, `create_dir_all`, `rename`, `link` and `remove_file`. On failure, nothing changes.
     Name,
     /// `Disk::sync_dir`. On failure, nothing becomes durable.
     SyncDir,
@@ -354,6 +354,10 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.state.lock().whole_or_not(Call::Name, to, |tree, call| tree.rename(from, to, call))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.state.lock().whole_or_not(Call::Name, to, |tree, call| tree.link(from, to, call))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {

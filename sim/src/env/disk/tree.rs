@@ -1,6 +1,6 @@
 //! The simulated directories: the current names, the durable names, and the changes in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -178,6 +178,15 @@ impl Tree {
         Ok(())
     }
 
+    pub(super) fn link(&mut self, from: &Path, to: &Path, call: u64) -> io::Result<()> {
+        let (file, (dir, name)) = (self.file(from)?, self.place(to)?);
+        if self.dirs[&dir].names.contains_key(name) {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        self.change(call, vec![(dir, name.to_owned(), Some(Node::File(file)))]);
+        Ok(())
+    }
+
     pub(super) fn remove_file(&mut self, path: &Path, call: u64) -> io::Result<()> {
         self.file(path)?;
         let (dir, name) = self.place(path)?;
@@ -256,13 +265,14 @@ impl Tree {
         }
     }
 
-    /// The size of all files together. A file without a name does not count, even if it is open.
+    /// The size of all files together. A file without a name does not count, even if it is open. One with two counts once.
     pub(super) fn bytes(&self) -> u64 {
-        let (mut bytes, mut open) = (0, vec![ROOT]);
+        let (mut bytes, mut open, mut counted) = (0, vec![ROOT], BTreeSet::new());
         while let Some(dir) = open.pop() {
             for node in self.dirs[&dir].names.values() {
                 match node {
-                    Node::File(file) => bytes += file.lock().len(),
+                    Node::File(file) if counted.insert(Arc::as_ptr(file)) => bytes += file.lock().len(),
+                    Node::File(_) => {}
                     Node::Dir(dir) => open.push(*dir),
                 }
             }

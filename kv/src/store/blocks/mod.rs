@@ -4,18 +4,23 @@
 //! *dead*, which means that they cannot be read any more, the [cleanup](crate::state_machine) copies the others to a
 //! new store, which replaces this one. So readers need no lock while they read.
 
+mod writer;
+
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 
-use super::block::{Block, BlockBuilder};
+use super::block::Block;
 use super::engine::{ClosedStore, Engine};
 use super::index::{Dropped, Index, IndexBuilder};
-use super::row::{Position, RowRef};
+use super::row::{Position, RowRef, Stamp};
+use super::values::{FileList, OpenFile, ValueDir};
 use super::{RowChange, Store, StoreError, rows, varint};
 use crate::command::Revision;
+
+pub(crate) use writer::BlockWriter;
 
 /// A block in the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +90,9 @@ pub(crate) struct Blocks {
     /// The maximum size of a block that fits into one row. Larger ones are stored in parts.
     bytes_max: usize,
     directory: RwLock<Directory>,
+    value_dir: Arc<ValueDir>,
+    /// The files with the separated values.
+    files: RwLock<FileList>,
     /// Whether a block or a row could not be read.
     has_failed: AtomicBool,
 }
@@ -95,9 +103,10 @@ fn damaged(what: impl Into<String>) -> StoreError {
 
 impl Blocks {
     /// The blocks of an empty store.
-    pub(crate) fn empty(engine: Arc<Engine>) -> Self {
+    pub(crate) fn empty(engine: Arc<Engine>, value_dir: Arc<ValueDir>) -> Self {
         let bytes_max = engine.row_bytes_max() - rows::BLOCK_KEY_BYTES;
-        Self { engine, bytes_max, directory: RwLock::default(), has_failed: AtomicBool::new(false) }
+        let (directory, files) = Default::default();
+        Self { engine, bytes_max, directory, value_dir, files, has_failed: AtomicBool::new(false) }
     }
 
     /// Opens the blocks of a store, and builds the index of their rows. `committed` is the newest revision that belongs
@@ -107,6 +116,7 @@ impl Blocks {
     /// With what [`save`](Self::save) returned for this checkpoint, only the later blocks are read.
     pub(crate) fn open(
         engine: Arc<Engine>,
+        (value_dir, files): (Arc<ValueDir>, FileList),
         committed: Revision,
         floor: Revision,
         saved: Option<&[u8]>,
@@ -143,8 +153,9 @@ impl Blocks {
             }
             None => scan.index.finish(floor),
         };
-        let blocks = Self { directory: RwLock::new(scan.directory), ..Self::empty(engine) };
-        blocks.add_dead(dropped.bytes);
+        let blocks = Self { directory: RwLock::new(scan.directory), ..Self::empty(engine, value_dir) };
+        blocks.set_files(files);
+        blocks.add_dead(dropped);
         Ok((blocks, index))
     }
 
@@ -153,10 +164,10 @@ impl Blocks {
     pub(crate) fn save(&self, index: &Index, through: Revision, floor: Revision) -> Vec<u8> {
         let mut pages = Vec::new();
         let dropped = index.save(through, floor, &mut pages);
-        let directory = self.read();
+        let (dead_bytes, directory) = (self.row_bytes(dropped), self.read());
         let known = directory.places.partition_point(|place| place.last.revision <= through);
         let mut out = Vec::with_capacity(pages.len() + 16 * (known + 1));
-        varint::push(&mut out, directory.dead_bytes + dropped.bytes);
+        varint::push(&mut out, directory.dead_bytes + dead_bytes);
         varint::push(&mut out, known as u64);
         for Place { first, last, bytes } in directory.places.iter().take(known) {
             for position in [first, last] {
@@ -181,6 +192,19 @@ impl Blocks {
         &self.engine
     }
 
+    pub(crate) const fn value_dir(&self) -> &Arc<ValueDir> {
+        &self.value_dir
+    }
+
+    pub(crate) fn files(&self) -> FileList {
+        self.files.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Only one job at a time changes the files of a store.
+    pub(crate) fn set_files(&self, files: FileList) {
+        *self.files.write().unwrap_or_else(PoisonError::into_inner) = files;
+    }
+
     /// Closes a replaced store, unless somebody still reads it.
     pub(crate) fn close(self) -> Option<ClosedStore> {
         Arc::into_inner(self.engine).map(Engine::close)
@@ -203,9 +227,15 @@ impl Blocks {
         Sizes { live_bytes: directory.bytes - dead_bytes, dead_bytes }
     }
 
-    /// Records that rows of this size are not readable any more.
-    pub(crate) fn add_dead(&self, bytes: u64) {
+    /// Records that these versions are not readable any more.
+    pub(crate) fn add_dead(&self, dropped: Dropped) {
+        let bytes = self.row_bytes(dropped);
         self.write().dead_bytes += bytes;
+    }
+
+    /// The space that these versions take in blocks, roughly.
+    fn row_bytes(&self, dropped: Dropped) -> u64 {
+        if self.files().is_empty() { dropped.bytes } else { dropped.bytes - dropped.large_bytes }
     }
 
     /// The number of rows in which a block is stored.
@@ -236,11 +266,14 @@ impl Blocks {
         damaged(format!("the row at {position:?} is missing"))
     }
 
-    /// The block with the row at `position`, which must be readable.
-    fn place_of(&self, position: Position) -> Result<Place, StoreError> {
+    fn place_of(&self, position: Position) -> Option<Place> {
         let directory = self.read();
-        let place = directory.until(position).checked_sub(1).and_then(|at| directory.places.get(at));
-        place.copied().ok_or_else(|| self.missing(position))
+        directory.places.get(directory.until(position).checked_sub(1)?).copied()
+    }
+
+    /// Reads the last block that begins at `position` or before.
+    pub(crate) fn covering(&self, position: Position) -> Result<Option<Block>, StoreError> {
+        self.place_of(position).map(|place| self.load(place)).transpose()
     }
 
     /// Reads the block that has the next row after `position`, in order. It may also have earlier rows.
@@ -299,97 +332,46 @@ impl Opening {
     }
 }
 
-/// Appends rows to a store, in order and in runs: call [`push`](Self::push) until the run [is full](Self::is_full),
-/// then [`write_run`](Self::write_run). The blocks are durable after a flush.
-pub(crate) struct BlockWriter {
-    blocks: Arc<Blocks>,
-    builder: BlockBuilder,
-    /// Blocks that are not in the engine yet. Readers must not find them in the directory.
-    run: Vec<Place>,
-    run_rows: Vec<RowChange>,
-    /// The size of the rows since the last run.
-    run_bytes: usize,
-    run_bytes_max: usize,
-}
-
-impl BlockWriter {
-    pub(crate) fn new(blocks: Arc<Blocks>, run_bytes_max: usize) -> Self {
-        let builder = BlockBuilder::new(blocks.bytes_max);
-        Self { blocks, builder, run: Vec::new(), run_rows: Vec::new(), run_bytes: 0, run_bytes_max }
-    }
-
-    /// Adds the next row.
-    pub(crate) fn push(&mut self, row: RowRef<'_>) {
-        if let Some(full) = self.builder.push(row) {
-            self.add(full);
-        }
-        self.run_bytes += row.key.len() + row.value.len();
-    }
-
-    /// Adds the next rows as the block that they are in.
-    pub(crate) fn push_block(&mut self, block: Block) {
-        self.end();
-        self.run_bytes += block.bytes.len();
-        self.add(block);
-    }
-
-    fn add(&mut self, block: Block) {
-        if raft::mutant!("block-early") {
-            self.blocks.write().add(Place::of(&block));
-        } else {
-            self.run.push(Place::of(&block));
-        }
-        let row = |part, bytes| (rows::block_key(block.first, part), Some(bytes));
-        if block.bytes.len() <= self.blocks.bytes_max {
-            // This takes over the block's memory.
-            self.run_rows.push(row(0, block.bytes.into()));
-        } else {
-            let parts = (0..).zip(block.bytes.chunks(self.blocks.bytes_max));
-            self.run_rows.extend(parts.map(|(part, bytes)| row(part, bytes.to_vec())));
-        }
-    }
-
-    /// Whether it is time to write the run.
-    pub(crate) fn is_full(&self) -> bool {
-        self.run_bytes >= self.run_bytes_max
-    }
-
-    /// Ends the last block, after all rows. Returns whether there was one. It is written with the next run.
-    pub(crate) fn end(&mut self) -> bool {
-        let last = self.builder.finish();
-        last.map(|last| self.add(last)).is_some()
-    }
-
-    /// Writes the complete blocks. Returns their size.
-    pub(crate) fn write_run(&mut self) -> Result<u64, StoreError> {
-        self.run_bytes = 0;
-        self.blocks.engine.load(std::mem::take(&mut self.run_rows))?;
-        let mut directory = self.blocks.write();
-        let before = directory.bytes;
-        self.run.drain(..).for_each(|place| directory.add(place));
-        Ok(directory.bytes - before)
-    }
-}
-
-/// Reads values, and keeps the last block for the next one.
+/// Reads values, and keeps the last block and the last file for the next one.
 pub(crate) struct ValueReader<'a> {
     blocks: &'a Blocks,
     last: Option<Block>,
+    files: Option<FileList>,
+    open: OpenFile,
 }
 
 impl<'a> ValueReader<'a> {
     pub(crate) const fn new(blocks: &'a Blocks) -> Self {
-        Self { blocks, last: None }
+        Self { blocks, last: None, files: None, open: None }
     }
 
-    /// The value of the row at `position`, which must be readable.
-    pub(crate) fn read(&mut self, position: Position) -> Result<Bytes, StoreError> {
-        if let Some(value) = self.last.as_ref().and_then(|block| block.value(position)) {
-            return Ok(value);
+    /// The value of a version, which must be readable.
+    pub(crate) fn read(&mut self, stamp: &Stamp) -> Result<Bytes, StoreError> {
+        let position = stamp.position();
+        if let Some((file, slot)) = self.files.get_or_insert_with(|| self.blocks.files()).find(position) {
+            return file.value(slot, stamp.value_bytes, &mut self.open);
         }
-        let block = self.blocks.load(self.blocks.place_of(position)?)?;
-        let value = block.value(position).ok_or_else(|| self.blocks.missing(position))?;
-        self.last = Some(block);
-        Ok(value)
+        let mut value = self.last.as_ref().and_then(|block| block.value(position));
+        if value.is_none() {
+            self.last = self.blocks.covering(position)?;
+            value = self.last.as_ref().and_then(|block| block.value(position));
+        }
+        // Otherwise it is only the checksum of a value whose file is gone.
+        value
+            .filter(|value| value.len() == stamp.value_bytes as usize)
+            .ok_or_else(|| self.blocks.missing(position))
+    }
+
+    /// Calls `visit` with a row that has its value.
+    pub(crate) fn with_value<T>(
+        &mut self,
+        row: RowRef<'_>,
+        visit: impl FnOnce(RowRef<'_>) -> T,
+    ) -> Result<T, StoreError> {
+        Ok(if row.is_separated() {
+            visit(RowRef { value: &self.read(&row.stamp)?, ..row })
+        } else {
+            visit(row)
+        })
     }
 }

@@ -1,0 +1,210 @@
+//! Frees the space of compacted values, file by file.
+//!
+//! 1. After a compaction, a pass over the index *marks* the values that can still be read.
+//! 2. A file without any is dropped. Neighbouring files that are half dead, small or repaired are *rewritten* as one. Their
+//!    records are copied as they are.
+//!
+//! One atomic batch replaces the tables of the old files by that of the new one, which is durable by then.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{STORAGE, checkpoint};
+use crate::command::Revision;
+use crate::store::blocks::Blocks;
+use crate::store::index::Index;
+use crate::store::row::Stamp;
+use crate::store::values::{Content, FileList, ValueFile};
+use crate::store::versions::Versions;
+use crate::store::{Store, StoreError, summary};
+
+/// To look at a key takes as long as to copy this many bytes.
+const KEY_BYTES: usize = 64;
+/// The index is locked for this many keys at a time.
+const KEYS_PER_LOCK: usize = 512;
+/// This many small files are worth merging. A file is small if this many fit into one.
+const SMALL_FILES: usize = 8;
+/// The most files that one batch removes.
+const GROUP_FILES_MAX: usize = 64;
+
+/// A pass over the newest versions up to a revision, in steps.
+pub(super) struct KeyPass {
+    ceiling: Revision,
+    /// `None` at the end.
+    from: Option<Bound<Bytes>>,
+}
+
+impl KeyPass {
+    pub(super) const fn new(ceiling: Revision) -> Self {
+        Self { ceiling, from: Some(Bound::Included(Bytes::new())) }
+    }
+
+    /// Visits the next keys. Returns whether these were the last.
+    pub(super) fn step(&mut self, index: &Index, step_bytes: usize, mut visit: impl FnMut(Stamp)) -> bool {
+        let keys = (step_bytes / KEY_BYTES).max(16);
+        for _ in 0..keys.div_ceil(KEYS_PER_LOCK) {
+            let Some(from) = &self.from else { break };
+            let (from, keys) = (from.as_ref().map(Bytes::as_ref), keys.min(KEYS_PER_LOCK));
+            self.from =
+                index.scan(from, None, self.ceiling, keys, |_, stamp| visit(stamp)).map(Bound::Excluded);
+        }
+        self.from.is_none()
+    }
+}
+
+/// The values of a file that cannot be read any more.
+struct Dead {
+    slots: Vec<bool>,
+    bytes: u64,
+}
+
+/// The dead values by the number of their file. A file without an entry has none.
+type Marks = BTreeMap<u64, Dead>;
+
+struct Rewrite {
+    group: Vec<Arc<ValueFile>>,
+    /// The next record: its file in the group, and its slot.
+    next: (usize, usize),
+    content: Content,
+}
+
+#[derive(Default)]
+pub(super) struct ValueCleanup {
+    marks: Marks,
+    /// The floor of the last pass.
+    floor: Revision,
+    marking: Option<(KeyPass, Marks)>,
+    rewrite: Option<Rewrite>,
+}
+
+impl ValueCleanup {
+    /// Does the next step, if there is one, and returns its size. No version below `floor` may be needed.
+    pub(super) fn step(
+        &mut self,
+        versions: &Versions,
+        floor: Revision,
+        (step_bytes, spare_bytes): (usize, u64),
+    ) -> Result<Option<u64>, StoreError> {
+        let (blocks, files) = (&versions.blocks, versions.blocks.files());
+        if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes)) {
+            return match self.rewrite(rewrite, blocks, step_bytes) {
+                // It is chosen again when it is repaired.
+                Err(error) if error.is_damaged_value() => Ok(Some(0)),
+                done => done,
+            };
+        }
+        if self.marking.is_none() && self.floor < floor {
+            // The values are presumed dead until the pass finds them. Later files have none below the floor.
+            let marks: Marks =
+                files.iter().filter_map(|file| Some((file.number, below(file, floor)?))).collect();
+            self.marking = (!marks.is_empty()).then(|| (KeyPass::new(floor), marks));
+            self.floor = floor;
+        }
+        let Some((pass, marks)) = &mut self.marking else { return Ok(None) };
+        let is_complete = pass.step(&versions.index, step_bytes, |stamp| {
+            if let Some((file, slot)) = files.find(stamp.position())
+                && let Some(dead) = marks.get_mut(&file.number)
+                && let Some(is_dead @ true) = dead.slots.get_mut(slot)
+            {
+                *is_dead = false;
+                dead.bytes -= file.table.place(slot).len() as u64;
+            }
+        });
+        if let Some((_, marks)) = self.marking.take_if(|_| is_complete) {
+            self.marks = marks;
+        }
+        Ok(Some(step_bytes as u64))
+    }
+
+    /// Chooses the next files to drop or to rewrite, unless a pass is running.
+    fn choose(&self, blocks: &Blocks, files: &FileList, spare_bytes: u64) -> Option<Rewrite> {
+        if self.marking.is_some() {
+            return None;
+        }
+        let begin = |group: Vec<_>| Rewrite { group, next: (0, 0), content: Content::default() };
+        let live =
+            |file: &ValueFile| file.table.bytes() - self.marks.get(&file.number).map_or(0, |it| it.bytes);
+        let dead: Vec<_> =
+            files.iter().filter(|file| live(file) == 0).take(GROUP_FILES_MAX).cloned().collect();
+        if !dead.is_empty() {
+            return Some(begin(dead));
+        }
+        let file_bytes_max = blocks.value_dir().file_bytes_max;
+        let is_due = |file: &ValueFile| 2 * live(file) <= file.table.bytes() || file.is_damaged();
+        let is_small = |file: &ValueFile| live(file) * (SMALL_FILES as u64) < file_bytes_max;
+        (0..files.len()).find_map(|first| {
+            let mut bytes = 0;
+            let group = files.iter().skip(first).take(GROUP_FILES_MAX).take_while(|file| {
+                let fits = bytes == 0 || bytes + live(file) <= file_bytes_max;
+                bytes += live(file);
+                fits && bytes <= spare_bytes && (is_due(file) || is_small(file)) && file.wanted().is_empty()
+            });
+            let group: Vec<_> = group.cloned().collect();
+            (group.len() >= SMALL_FILES || group.iter().any(|file| is_due(file))).then(|| begin(group))
+        })
+    }
+
+    /// Copies the next live records. After the last one, it replaces the files.
+    fn rewrite(
+        &mut self,
+        mut rewrite: Rewrite,
+        blocks: &Blocks,
+        step_bytes: usize,
+    ) -> Result<Option<u64>, StoreError> {
+        let Rewrite { group, next: (at, slot), content } = &mut rewrite;
+        let (mut bytes, mut open) = (0, None);
+        while let Some(file) = group.get(*at) {
+            if bytes >= step_bytes {
+                self.rewrite = Some(rewrite);
+                return Ok(Some(bytes as u64));
+            }
+            let is_dead =
+                self.marks.get(&file.number).is_some_and(|dead| dead.slots.get(*slot) == Some(&true));
+            if !is_dead && let Some(record) = file.record(*slot, &mut open)? {
+                content.push(file.table.position(*slot), &record);
+                bytes += record.len();
+            }
+            (*at, *slot) = if *slot + 1 < file.table.len() { (*at, *slot + 1) } else { (*at + 1, 0) };
+        }
+        let new = match (!content.is_empty()).then(|| blocks.value_dir().write(content)).transpose() {
+            Err(error) if error.source.kind() == ErrorKind::StorageFull => {
+                tracing::warn!(%error, "stopped rewriting a value file; unused space is freed later");
+                return blocks.value_dir().remove_unused().map(|_| None);
+            }
+            new => new?,
+        };
+        replace(blocks, group, new.as_slice()).inspect_err(|_| blocks.value_dir().freeze())?;
+        group.iter().for_each(|file| _ = self.marks.remove(&file.number));
+        Ok(Some(step_bytes as u64))
+    }
+}
+
+/// The values of a file below `floor`, if there are any.
+fn below(file: &ValueFile, floor: Revision) -> Option<Dead> {
+    let slots = (0..file.table.len()).take_while(|slot| file.table.position(*slot).revision < floor).count();
+    Some(Dead { slots: vec![true; slots], bytes: file.table.place(slots.checked_sub(1)?).end as u64 })
+}
+
+/// Replaces files of a store, atomically and durably.
+fn replace(blocks: &Blocks, old: &[Arc<ValueFile>], new: &[Arc<ValueFile>]) -> Result<(), StoreError> {
+    let (engine, mut batch) = (blocks.engine(), Vec::new());
+    checkpoint::value_file_rows(engine, old, new, &mut batch)?;
+    summary::add(blocks, &mut batch)?;
+    batch.sort_unstable();
+    engine.write(batch)?;
+    if !raft::mutant!("value-freed-early") {
+        engine.flush()?;
+    }
+    blocks.set_files(blocks.files().changed(old, new));
+    raft::sometimes!("values/files-replaced");
+    tracing::debug!(target: STORAGE, old = old.len(), new = new.len(), "replaced value files");
+    if let Some(file) = old.iter().find(|file| file.is_damaged()) {
+        raft::sometimes!("values/repaired");
+        tracing::info!(file = %file.path().display(), "replaced a damaged value file");
+    }
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! Value files: large values beside the engine, compressed, as in WiscKey (Lu et al., FAST 2016).
+//!
+//! The row of a *separated* value holds only the value's checksum. The value is in the file that covers the row's position. A
+//! file is written once and never changes, so snapshots share it through a hard link. Its [table](Table) is in the engine, which
+//! stays the authority: a file counts from the batch that adds its table, and until the batch that removes it. Rows name no file,
+//! so the cleanup can move values without changing a row.
+//!
+//! - A file is durable before its table is written.
+//! - A file is removed when nothing in memory refers to it: no store, reader or snapshot that is being written.
+//! - A record is verified whenever it is read. A damaged one is never returned, and is [repaired](Repair) from another member.
+//!
+//! There are value files from cluster version 3 on. The reasons are in `docs/adr/0025-value-files.md`.
+
+mod file;
+mod list;
+pub(crate) mod record;
+mod table;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use raft::disk::{OpenMode, SharedDisk};
+
+pub(crate) use file::{DamagedValue, OpenFile, Repair, ValueFile};
+pub(crate) use list::FileList;
+pub(crate) use table::{Content, Table};
+pub(crate) use writer::ValueWriter;
+
+use super::StoreError;
+use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Stamp};
+
+/// The folder of the value files, in the store directory.
+pub(crate) const FOLDER: &str = "values";
+/// A file ends after this many steps of a job.
+const STEPS_PER_FILE: u64 = 8;
+/// With small steps, a value counts as large if this many fill a step.
+const LARGE_VALUES_PER_STEP: usize = 12;
+/// A file is synced in parts of this size, because a large sync would delay those of the log.
+const SYNC_BYTES: usize = 2 << 20;
+
+/// The folder with the value files of all stores of a node.
+pub(crate) struct ValueDir {
+    disk: SharedDisk,
+    path: PathBuf,
+    value_bytes_min: usize,
+    pub(crate) file_bytes_max: u64,
+    known: Mutex<Known>,
+    /// Called when damage is found or suspected.
+    pub(crate) alarm: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Whether all files should be verified at once.
+    pub(crate) is_suspected: AtomicBool,
+    /// Whether the cleanup has repaired files to rewrite.
+    pub(crate) has_repairs: AtomicBool,
+    /// The number of damaged values that were found since the start.
+    pub(crate) damaged_total: AtomicU64,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The files on disk, by number.
+    files: BTreeMap<u64, Weak<ValueFile>>,
+    /// Numbers are not used again.
+    last: u64,
+    /// Whether the folder is known to be durable.
+    exists: bool,
+    /// Whether all files must stay.
+    is_frozen: bool,
+}
+
+impl ValueDir {
+    /// Finds the files in a store directory. Their sizes follow `step_bytes`.
+    pub(crate) fn open(
+        disk: SharedDisk,
+        store_dir: &Path,
+        step_bytes: usize,
+    ) -> Result<Arc<Self>, StoreError> {
+        let path = store_dir.join(FOLDER);
+        let names = match disk.list(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            names => names.map_err(|error| StoreError::io(format!("list {}", path.display()), error))?,
+        };
+        let numbers = names.iter().filter_map(|name| name.strip_suffix(".values")?.parse().ok());
+        let files: BTreeMap<u64, _> = numbers.map(|number| (number, Weak::new())).collect();
+        let last = files.keys().next_back().copied().unwrap_or(0);
+        Ok(Arc::new(Self {
+            disk,
+            path,
+            value_bytes_min: (step_bytes / LARGE_VALUES_PER_STEP)
+                .clamp(CHECKSUM_BYTES + 1, LARGE_VALUE_BYTES),
+            file_bytes_max: (step_bytes as u64).saturating_mul(STEPS_PER_FILE).clamp(1, 1 << 30),
+            known: Mutex::new(Known { files, last, ..Known::default() }),
+            alarm: OnceLock::new(),
+            is_suspected: AtomicBool::new(false),
+            has_repairs: AtomicBool::new(false),
+            damaged_total: AtomicU64::new(0),
+        }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path_of(&self, number: u64) -> PathBuf {
+        self.path.join(format!("{number}.values"))
+    }
+
+    /// Whether the value of this version belongs into a file.
+    pub(crate) const fn is_large(&self, stamp: &Stamp) -> bool {
+        stamp.value_bytes as usize >= self.value_bytes_min
+    }
+
+    /// The file that a store has under this number, or a new one.
+    pub(crate) fn file(self: &Arc<Self>, number: Option<u64>, table: Table) -> Arc<ValueFile> {
+        let mut known = self.lock();
+        let number = number.unwrap_or(known.last + 1);
+        let file = Arc::new(ValueFile::new(self.clone(), number, table));
+        known.last = known.last.max(number);
+        known.files.insert(number, Arc::downgrade(&file));
+        file
+    }
+
+    /// Writes a new file, durably.
+    pub(crate) fn write(self: &Arc<Self>, content: &Content) -> Result<Arc<ValueFile>, StoreError> {
+        let file = self.file(None, content.table.clone());
+        let path = file.path();
+        let written = self.write_records(&path, &content.records);
+        written.map(|()| file).map_err(|error| StoreError::io(format!("write {}", path.display()), error))
+    }
+
+    fn write_records(&self, path: &Path, records: &[u8]) -> io::Result<()> {
+        if !self.lock().exists {
+            self.disk.create_dir_all(&self.path)?;
+            self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))?;
+            self.lock().exists = true;
+        }
+        let file = self.disk.open(path, OpenMode::CreateNew)?;
+        file.will_grow_to(records.len() as u64);
+        for (part, offset) in records.chunks(SYNC_BYTES).zip((0..).step_by(SYNC_BYTES)) {
+            file.write_at(part, offset)?;
+            if !raft::mutant!("value-nosync") {
+                file.sync_data()?;
+            }
+        }
+        self.disk.sync_dir(&self.path)
+    }
+
+    /// Keeps all files until the next start, because a failed write has left it unknown which ones the store has.
+    pub(crate) fn freeze(&self) {
+        self.lock().is_frozen = true;
+    }
+
+    /// Has all files verified soon.
+    pub(crate) fn suspect(&self) {
+        self.is_suspected.store(true, Ordering::Relaxed);
+        self.raise_alarm();
+    }
+
+    fn raise_alarm(&self) {
+        if let Some(alarm) = self.alarm.get() {
+            alarm();
+        }
+    }
+
+    /// Removes one file that nothing refers to. Returns whether there was one.
+    pub(crate) fn remove_unused(&self) -> Result<bool, StoreError> {
+        let unused = {
+            let known = &mut *self.lock();
+            known.files.extract_if(.., |_, file| !known.is_frozen && file.strong_count() == 0).next()
+        };
+        let Some((number, _)) = unused else { return Ok(false) };
+        let path = self.path_of(number);
+        // Needs no sync: if the name reappears after a crash, the next start removes it.
+        match self.disk.remove_large_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(StoreError::io(format!("remove {}", path.display()), error))
+            }
+            _ => Ok(true),
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! One value in a value file.
+//!
+//! ```text
+//! crc32c: u32  payload
+//! ```
+//!
+//! The payload is a zstd frame if it is shorter than the value, and otherwise the value itself. The checksum covers the value's
+//! position too, so a record in the wrong place is invalid.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use crc32c::{crc32c, crc32c_append};
+use zstd::bulk::{Compressor, Decompressor};
+
+use crate::store::row::Position;
+
+const CRC_BYTES: usize = 4;
+/// Higher levels save little more on values of some kilobytes, and are slower.
+const LEVEL: i32 = 1;
+
+thread_local! {
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
+fn checksum(position: Position, payload: &[u8]) -> [u8; CRC_BYTES] {
+    let salt = crc32c_append(crc32c(&position.revision.to_le_bytes()), &position.order.to_le_bytes());
+    crc32c_append(salt, payload).to_le_bytes()
+}
+
+/// Makes the record of a value. It is compressed only if that saves an eighth, because each read pays for it.
+pub(crate) fn encode(position: Position, value: &[u8]) -> Vec<u8> {
+    let compressed = COMPRESSOR.with_borrow_mut(|compressor| compressor.as_mut()?.compress(value).ok());
+    let payload =
+        compressed.as_deref().filter(|it| it.len() < value.len() - value.len() / 8).unwrap_or(value);
+    [&checksum(position, payload)[..], payload].concat()
+}
+
+pub(crate) fn is_intact(position: Position, record: &[u8]) -> bool {
+    record.split_first_chunk().is_some_and(|(crc, payload)| *crc == checksum(position, payload))
+}
+
+/// The value in an intact record. `None` if it does not have this length.
+pub(crate) fn decode(record: Bytes, value_bytes: u32) -> Option<Bytes> {
+    let (payload, value_bytes) = (record.get(CRC_BYTES..)?, value_bytes as usize);
+    if payload.len() == value_bytes {
+        return Some(record.slice(CRC_BYTES..));
+    }
+    let value = DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(payload, value_bytes));
+    value.ok().filter(|value| value.len() == value_bytes).map(Bytes::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const AT: Position = Position { revision: 7, order: 1 };
+
+    proptest! {
+        #[test]
+        fn a_value_comes_back_and_grows_by_its_checksum_at_most(part in vec(any::<u8>(), 1..200), times in 1..9_usize) {
+            let value = part.repeat(times);
+            let record = encode(AT, &value);
+            prop_assert!(record.len() <= value.len() + CRC_BYTES && is_intact(AT, &record));
+            let elsewhere = Position { order: 2, ..AT };
+            prop_assert!(!is_intact(elsewhere, &record));
+            prop_assert_eq!(decode(record.into(), value.len() as u32), Some(value.into()));
+        }
+    }
+
+    #[test]
+    fn the_format_does_not_change() {
+        let compressed = [0x28, 0xB5, 0x2F, 0xFD, 0x20, 100, 0x23, 0x03, 0x00, b'x'];
+        let record = |payload: &[u8]| Bytes::from([&[0; CRC_BYTES], payload].concat());
+        assert_eq!(decode(record(&compressed), 100).unwrap(), [b'x'; 100][..]);
+        assert_eq!(decode(record(&compressed), 99), None);
+        let crc = crc32c(b"\x07\0\0\0\0\0\0\0\x01\0\0\0abc").to_le_bytes();
+        assert_eq!(encode(AT, b"abc"), [&crc[..], b"abc"].concat());
+        assert!(encode(AT, &[b'x'; 10_000]).len() < 100);
+    }
+}

@@ -1,0 +1,292 @@
+//! Large values in files beside the engine: their space, crashes, snapshots that link them, and damage.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use kv::command::{Command, CommandBody, KeyRange, Operation};
+use raft::core::{Entry, Index, Payload, Term};
+use raft::state_machine::StateMachine;
+
+use super::commands::all;
+use super::harness::{KINDS, Kind, TestNode, put_of, range};
+use super::versions::raise;
+
+const VALUE_BYTES: usize = 3_000;
+
+/// Hexadecimal digits, which shrink to about half.
+fn value(seed: u32) -> String {
+    (0..VALUE_BYTES as u32 / 8)
+        .map(|at| format!("{:08x}", (seed * 1_000 + at).wrapping_pow(7) ^ at << 19))
+        .collect()
+}
+
+fn raised(kind: Kind) -> TestNode {
+    let mut node = TestNode::new(kind);
+    node.apply(vec![raise(3)]);
+    node
+}
+
+/// Writes a version of each of these keys.
+fn write(node: &mut TestNode, keys: impl IntoIterator<Item = u32>, round: u32) {
+    keys.into_iter().for_each(|key| _ = node.put(&format!("k{key:02}"), &value(100 * round + key)));
+}
+
+fn compact(node: &mut TestNode) {
+    let revision = node.put("last", "1");
+    node.operate(Operation::Compact { revision });
+    node.save();
+}
+
+/// A state in which some files are dead, some half dead, and some live.
+fn half_dead(kind: Kind) -> TestNode {
+    let mut node = raised(kind);
+    write(&mut node, 0..70, 0);
+    node.save();
+    write(&mut node, (0..55).filter(|key| *key < 15 || key % 4 > 0), 1);
+    compact(&mut node);
+    node
+}
+
+fn files_in(dir: &Path) -> BTreeMap<PathBuf, std::fs::Metadata> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().map(Result::unwrap);
+    entries.map(|entry| (entry.path(), entry.metadata().unwrap())).collect()
+}
+
+fn files(node: &TestNode) -> BTreeMap<PathBuf, std::fs::Metadata> {
+    files_in(&node.dir.path().join("node/store/values"))
+}
+
+fn bytes(node: &TestNode) -> u64 {
+    let bytes = files(node).values().map(MetadataExt::size).sum();
+    assert_eq!(node.reader.value_stats().bytes, bytes, "files are left over");
+    bytes
+}
+
+#[test]
+fn large_values_are_compressed_and_their_space_is_freed_after_a_compaction() {
+    for kind in KINDS {
+        let mut node = raised(kind);
+        write(&mut node, 0..40, 0);
+        node.checkpoint();
+        let once = bytes(&node);
+        assert!((1..=40 * VALUE_BYTES as u64 * 2 / 3).contains(&once), "{once} bytes");
+        (1..=4).for_each(|round| write(&mut node, (0..40).filter(|key| key % 8 > 0), round));
+        node.checkpoint();
+        assert!(bytes(&node) > 4 * once, "the history is kept");
+        compact(&mut node);
+        let before = node.fingerprint();
+        node.checkpoint();
+        assert!(bytes(&node) < once * 5 / 4, "{} bytes are left of {once} live ones", bytes(&node));
+        node.crash();
+        assert_eq!(node.get("k08"), Some(value(8)));
+        assert_eq!(node.fingerprint(), before);
+    }
+}
+
+#[test]
+fn the_files_of_many_small_checkpoints_are_merged() {
+    let mut node = raised(Kind::Memory);
+    for key in 0..200 {
+        node.put(&format!("k{key}"), &value(key)[..200]);
+        node.checkpoint();
+    }
+    assert!(files(&node).len() < 30, "{} files", files(&node).len());
+    assert_eq!(node.get("k7").unwrap(), value(7)[..200]);
+}
+
+#[test]
+fn values_move_into_files_only_after_the_cluster_version_has_risen() {
+    for (kind, is_shutdown) in [(Kind::Memory, false), (Kind::Sled, true)] {
+        let mut node = TestNode::new(kind);
+        write(&mut node, 0..30, 0);
+        node.checkpoint();
+        if is_shutdown {
+            node.machine().close();
+        }
+        node.crash();
+        node.checkpoint();
+        assert!(!node.dir.path().join("node/store/values").exists());
+        node.apply(vec![raise(3)]);
+        node.save();
+        // Checkpoints add files while the old values are moved.
+        for key in 30..36 {
+            assert!(node.clean_up(2).unwrap());
+            write(&mut node, [key], 0);
+            node.save();
+        }
+        let before = node.fingerprint();
+        node.checkpoint();
+        assert!(node.machine().snapshot_bytes().unwrap() < VALUE_BYTES as u64, "a value is left in its row");
+        node.crash();
+        node.checkpoint();
+        assert_eq!((node.fingerprint(), node.reader.stats().unwrap().store_number), (before, 2));
+    }
+}
+
+/// Cuts the power after each disk call of `job`. The node then has the same state, and no file that it does not need.
+fn crash_everywhere(prepare: impl Fn(Kind) -> TestNode, job: impl Fn(&mut TestNode) -> bool) {
+    for kind in KINDS {
+        for calls in 0.. {
+            let mut node = prepare(kind);
+            let before = node.fingerprint();
+            node.cut_power_after(calls);
+            let is_done = job(&mut node);
+            node.crash();
+            assert_eq!(node.machine().lost(), None, "{kind:?}, {calls} calls");
+            bytes(&node);
+            node.replay();
+            assert_eq!(node.fingerprint(), before, "{kind:?}, {calls} calls");
+            node.checkpoint();
+            assert_eq!(node.fingerprint(), before, "{kind:?}, {calls} calls");
+            if is_done {
+                assert!(calls > 8, "only {calls} calls");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_crash_at_any_point_of_writing_files_is_safe() {
+    let prepare = |kind| {
+        let mut node = raised(kind);
+        write(&mut node, 0..15, 0);
+        node
+    };
+    crash_everywhere(prepare, |node| node.machine().begin_checkpoint().run().is_ok());
+}
+
+#[test]
+fn a_crash_at_any_point_of_rewriting_files_is_safe() {
+    crash_everywhere(half_dead, |node| node.clean_up(usize::MAX).is_ok());
+}
+
+#[test]
+fn a_crash_at_any_point_of_moving_values_into_files_is_safe() {
+    let prepare = |kind| {
+        let mut node = TestNode::new(kind);
+        write(&mut node, 0..15, 0);
+        node.save();
+        node.apply(vec![raise(3)]);
+        node
+    };
+    crash_everywhere(prepare, |node| node.clean_up(usize::MAX).is_ok());
+}
+
+#[test]
+fn a_crash_at_any_point_of_installing_files_is_safe() {
+    let mut source = half_dead(Kind::Memory);
+    write(&mut source, 0..3, 2);
+    let ((meta, state), expected) = (source.linked_snapshot(), source.fingerprint());
+    for calls in 0.. {
+        let mut node = raised(Kind::Memory);
+        write(&mut node, 80..83, 0);
+        node.checkpoint();
+        let old = node.fingerprint();
+        node.cut_power_after(calls);
+        let is_done = node.install(&meta, &state).is_ok();
+        node.crash();
+        bytes(&node);
+        let is_installed = node.applied() == meta.last;
+        assert_eq!(&node.fingerprint(), if is_installed { &expected } else { &old }, "{calls} calls");
+        if is_done {
+            return assert!(is_installed && calls > 20, "{calls} calls");
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_links_the_files_and_keeps_them_from_the_cleanup() {
+    let mut node = half_dead(Kind::Memory);
+    let expected = node.fingerprint();
+    let (snapshots, mut writer, meta) = node.begin_snapshot_file();
+    let mut job = node.machine().begin_snapshot();
+    assert!(job.step_linking(&mut writer).unwrap().is_continue());
+    let shared = files(&node);
+    write(&mut node, 0..70, 2);
+    compact(&mut node);
+    node.checkpoint();
+    while job.step_linking(&mut writer).unwrap().is_continue() {}
+    let file = writer.commit().unwrap();
+    drop(job);
+    node.checkpoint();
+    assert!(files(&node).keys().all(|path| !shared.contains_key(path)), "the store has dropped them");
+
+    let links = files_in(&node.dir.path().join("snapshots/links"));
+    assert!(links.len() > 3 && links.values().all(|link| shared.values().any(|it| it.ino() == link.ino())));
+    assert!(std::fs::metadata(file.path()).unwrap().len() < file.bytes / 10);
+    let mut other = TestNode::new(Kind::Sled);
+    other.machine().install(&meta, &mut snapshots.reader(&file).unwrap()).unwrap();
+    assert_eq!(other.fingerprint(), expected);
+    let (_, versions) = kv::backup::read(snapshots.reader(&file).unwrap()).unwrap();
+    let values: BTreeMap<_, _> = versions.map(Result::unwrap).map(|it| (it.kv.key, it.kv.value)).collect();
+    assert_eq!(
+        values,
+        other.range(&range(all())).unwrap().kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
+    );
+}
+
+#[test]
+fn a_snapshot_with_files_is_refused_if_any_byte_is_damaged() {
+    let mut source = raised(Kind::Memory);
+    source.put("a", &value(1)[..200]);
+    source.save();
+    let (meta, state) = source.linked_snapshot();
+    assert_eq!(state[4], 7, "the format");
+    let mut node = TestNode::new(Kind::Memory);
+    for at in 0..state.len() {
+        let mut damaged = state.clone();
+        damaged[at] ^= 1 << (at % 8);
+        assert!(
+            node.install(&meta, &damaged).is_err() && node.install(&meta, &state[..at]).is_err(),
+            "byte {at}"
+        );
+    }
+    node.install(&meta, &state).unwrap();
+    node.checkpoint();
+    assert_eq!((node.fingerprint(), bytes(&node)), (source.fingerprint(), bytes(&source)));
+}
+
+#[test]
+fn a_start_reads_no_value_and_a_damaged_one_is_never_returned() {
+    let mut node = raised(Kind::Sled);
+    node.put("a", &value(1)[..300]);
+    node.put("b", &value(2)[..300]);
+    node.checkpoint();
+    let (path, _) = files(&node).pop_first().unwrap();
+    let whole = std::fs::read(&path).unwrap();
+    let read = |node: &TestNode| {
+        ["a", "b"].map(|key| {
+            node.range(&range(KeyRange::Key(key.into()))).map(|found| found.kvs[0].value.clone()).ok()
+        })
+    };
+    let expected = read(&node);
+    for at in 0..whole.len() {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 1 << (at % 8);
+        std::fs::write(&path, damaged).unwrap();
+        let found = read(&node);
+        assert!(found == [None, expected[1].clone()] || found == [expected[0].clone(), None], "byte {at}");
+    }
+    std::fs::remove_file(&path).unwrap();
+    node.crash();
+    assert_eq!(node.machine().lost(), None);
+    assert_eq!(node.reader.value_stats().damaged_values_total, 0);
+    node.reader.verify_values().unwrap();
+    assert_eq!((read(&node), node.reader.value_stats().damaged_values_total), ([None, None], 2));
+
+    // Without another member, the store is all that there is. It is kept even if an entry needs such a value.
+    let body = CommandBody::of(Operation::Put(put_of("a", "new", true)));
+    let payload = Payload::Command(Command { cluster_time_ms: 0, body }.encode());
+    let error = node.machine().apply(&[Entry { term: Term(1), index: Index(4), payload }]).unwrap_err();
+    assert!(error.to_string().contains("the value of revision 2 is damaged"), "{error}");
+    node.crash();
+    assert_eq!(node.machine().lost(), None);
+    // New values and a compaction remove the damage.
+    node.put("a", "new");
+    node.delete("b");
+    compact(&mut node);
+    node.checkpoint();
+    assert_eq!(node.reader.value_stats().files, 0);
+}
