@@ -58,6 +58,7 @@ const FILE: u8 = 2;
 const END: u8 = 0;
 /// The same on every node, whatever the size of the blocks in its store. Such a block fits into one row of sled.
 const BLOCK_BYTES_MAX: usize = (6 << 10) - rows::BLOCK_KEY_BYTES;
+const LINKS_PER_STEP: usize = 4;
 const BUFFER_BYTES: usize = 64 << 10;
 /// The maximum size of the metadata, and of one session. Protects against allocating a damaged length.
 const HEAD_BYTES_MAX: u32 = 64 << 20;
@@ -147,6 +148,7 @@ impl SnapshotOfState {
                 {
                     stream.announce_file(&mut out, &file.table)?;
                     link(out, file)?;
+                    bytes += self.step_bytes / LINKS_PER_STEP;
                 }
                 if file.is_some_and(|file| file.table.find(position).is_some()) {
                     stream.row(&mut out, RowRef { value: &row.checksum(), ..row })?;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kv::command::{Command, CommandBody, KeyRange, Operation};
-use raft::core::{Entry, Index, Payload, Term};
+use raft::core::{Entry, Index, Payload, SplitMix64, Term};
 use raft::state_machine::StateMachine;
 
 use super::commands::all;
@@ -16,9 +16,8 @@ const VALUE_BYTES: usize = 3_000;
 
 /// Hexadecimal digits, which shrink to about half.
 fn value(seed: u32) -> String {
-    (0..VALUE_BYTES as u32 / 8)
-        .map(|at| format!("{:08x}", (seed * 1_000 + at).wrapping_pow(7) ^ at << 19))
-        .collect()
+    let mut random = SplitMix64::new(seed.into());
+    (0..VALUE_BYTES / 8).map(|_| format!("{:08x}", random.next_u64() as u32)).collect()
 }
 
 fn raised(kind: Kind) -> TestNode {
