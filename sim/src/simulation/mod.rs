@@ -43,6 +43,7 @@ use crate::workload::etcd_api;
 mod bounded;
 mod catch_up;
 mod damaged_snapshots;
+mod damaged_values;
 mod forwarding;
 mod full_disks;
 mod healing;
@@ -117,6 +118,8 @@ struct Simulation {
     /// The elections before the cluster was healed.
     elections_before: AtomicU64,
     grades: parking_lot::Mutex<why::Grades>,
+    /// Whether a fault has damaged a value file.
+    are_values_damaged: AtomicBool,
 }
 
 impl Simulation {
@@ -171,6 +174,7 @@ impl Simulation {
             over,
             elections_before: AtomicU64::new(0),
             grades: Default::default(),
+            are_values_damaged: AtomicBool::new(false),
         }
     }
 
@@ -244,6 +248,7 @@ impl Simulation {
         self.check_safety()?;
         self.workload.check()?;
         self.grade_explanations()?;
+        Box::pin(self.damaged_values(&healed)).await?;
         if let Some(disaster) = disaster {
             Box::pin(self.recovery(disaster)).await?;
         }
@@ -277,6 +282,7 @@ impl Simulation {
     }
 
     fn check_safety(&self) -> Result<(), Failure> {
+        self.values_are_intact()?;
         self.workload.collect()?;
         self.context.invariants.broken().map_or(Ok(()), Err)
     }

@@ -28,6 +28,7 @@ use tokio::sync::mpsc;
 
 use super::{Service, survey};
 use crate::server::local::{Attached, run_on};
+use crate::server::tasks::value_repair;
 use crate::version::{ClusterVersion, encode_raise};
 use crate::wire::{Contact, ServerReason};
 
@@ -257,6 +258,11 @@ pub(crate) async fn answer_calls(
     while let Some(request) = requests.recv().await {
         if request.request.starts_with(survey::MAGIC) {
             tokio::spawn(survey::answer(service.clone(), request));
+            continue;
+        }
+        if request.request.starts_with(value_repair::MAGIC) {
+            let Some(service) = service.upgrade() else { return };
+            tokio::spawn(value_repair::answer(Arc::clone(&service.local), request));
             continue;
         }
         let Some(call) = request.request.strip_prefix(MAGIC).map(postcard::from_bytes::<Call>) else {
