@@ -156,6 +156,11 @@ fn of_totals(totals: &Totals) -> impl Iterator<Item = MetricFamily> {
     let gauges = [
         ("etcd_debugging_mvcc_keys_total", "The number of keys.", totals.keys),
         ("etcd_debugging_mvcc_watcher_total", "The number of watchers.", totals.watchers),
+        (
+            "raftkv_damaged_value_files",
+            "The number of value files that are not repaired yet.",
+            totals.damaged_value_files,
+        ),
     ];
     let counters = [
         ("etcd_mvcc_range_total", "The number of ranges that this member has read.", totals.ranges),
@@ -173,6 +178,7 @@ fn of_totals(totals: &Totals) -> impl Iterator<Item = MetricFamily> {
             totals.slow_applies,
         ),
         ("raftkv_slow_requests_total", "The number of slow requests, logged or not.", totals.slow_requests),
+        ("raftkv_damaged_values_total", "The number of damaged values found.", totals.damaged_values),
     ];
     let of = |kind| move |(name, help, value): (&str, &str, u64)| family(name, help, kind, value as f64);
     gauges.map(of(MetricType::GAUGE)).into_iter().chain(counters.map(of(MetricType::COUNTER)))

@@ -31,6 +31,9 @@ impl Api {
         totals.ranges += read(&applied.ranges);
         totals.txns += read(&applied.txns);
         (totals.puts, totals.deletes) = (read(&applied.puts), read(&applied.deletes));
+        let values = reader.value_stats();
+        (totals.damaged_values, totals.damaged_value_files) =
+            (values.damaged_values_total, values.damaged_files as u64);
         let _permit = self.service.measurements.acquire().await;
         totals.keys =
             run_on(&self.service.local.worker, move || reader.key_count()).await.unwrap_or_default();

@@ -69,6 +69,10 @@ pub struct Totals {
     pub slow_requests: u64,
     /// Those of them that were slow to apply or to read.
     pub slow_applies: u64,
+    /// The damaged values that it has found on its disk.
+    pub damaged_values: u64,
+    /// The value files with damage that is not repaired yet.
+    pub damaged_value_files: u64,
 }
 
 impl Usage {
