@@ -14,25 +14,24 @@ use driver::Browser;
 /// It has no slash, so that all of it is in one prefix.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
-/// Waits until the element shows `expected`, and calls `meanwhile` between two looks.
-fn wait_while(browser: &Browser, id: &str, expected: &str, meanwhile: impl Fn()) {
+/// Waits until a condition in JavaScript holds, and calls `meanwhile` between two looks.
+fn wait_until(browser: &Browser, condition: &str, meanwhile: impl Fn()) {
     let deadline = now() + PATIENCE;
-    let script = format!(
-        "const it = document.getElementById('{id}'); return it.checkVisibility() ? it.textContent : ''"
-    );
-    while !browser.run(&script).as_str().unwrap().contains(expected) {
-        assert!(
-            now() < deadline,
-            "#{id} lacks {expected:?}: {}",
-            browser.run("return document.body.innerText")
-        );
+    while browser.run(&format!("return {condition}")) != true {
+        assert!(now() < deadline, "not {condition}: {}", browser.run("return document.body.innerText"));
         meanwhile();
         run(sleep_ms(100));
     }
 }
 
+/// The condition that an element is visible and contains a text.
+fn shows(id: &str, text: &str) -> String {
+    let element = format!("document.getElementById('{id}')");
+    format!("{element}.checkVisibility() && {element}.textContent.includes({})", json!(text))
+}
+
 fn wait(browser: &Browser, id: &str, expected: &str) {
-    wait_while(browser, id, expected, || ());
+    wait_until(browser, &shows(id, expected), || ());
 }
 
 /// Fails if a script has failed, if the page broke its policy, or if it asked anything but `members`.
@@ -62,10 +61,10 @@ fn follows_the_cluster_through_the_death_of_its_own_member() {
     wait(&browser, "tiles", "not scheduled");
     wait(&browser, "members", &format!("leader{}", env!("CARGO_PKG_VERSION")));
     let put = || drop(cluster.json(&["put", &format!("/{MARKUP}/key"), "value"]));
-    wait_while(&browser, "prefixes", MARKUP, put);
-    wait_while(&browser, "clients", "127.0.0.1", put);
-    let has_line = "return document.querySelector('#latency path.writes').getAttribute('d') !== ''";
-    assert_eq!(browser.run(has_line), true);
+    wait_until(&browser, &shows("prefixes", MARKUP), put);
+    wait_until(&browser, &shows("clients", "127.0.0.1"), put);
+    let has_line = "document.querySelector('#latency path.writes').getAttribute('d') !== ''";
+    wait_until(&browser, has_line, put);
 
     cluster.kill(leader);
     wait(&browser, "verdict", &format!("one more failure stops the clustern{leader} is down"));
