@@ -236,8 +236,12 @@ impl<'a> Tenure<'a> {
         }
         // A pause after which the successor still heard the leader is not the cause.
         let successor = self.losses().find(|(id, ..)| Some(*id) == next.map(|next| next.leader));
-        let heard = successor.or_else(|| self.losses().max_by_key(|(_, round, _)| *round));
-        let heard = heard.map(|(_, round, _)| round).or(end.map(|end| end.round)).unwrap_or(u64::MAX);
+        let mut rounds: Vec<u64> = self.losses().map(|(_, round, _)| round).collect();
+        rounds.sort_unstable();
+        // Without its account, the median: a minority may have lost the leader much earlier or later.
+        let median = rounds.get(rounds.len().saturating_sub(1) / 2).copied();
+        let heard =
+            successor.map(|(_, round, _)| round).or(median).or(end.map(|end| end.round)).unwrap_or(u64::MAX);
         let pauses = account.during.iter().filter_map(|entry| match entry.fact {
             Fact::Paused { ms } if entry.round >= heard => Some(ms),
             _ => None,
