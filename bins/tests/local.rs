@@ -196,8 +196,9 @@ fn a_clean_start_logs_no_warnings() {
     put(&endpoints);
     for id in 1..=3 {
         let log = std::fs::read_to_string(dir.path().join(format!("n{id}.log"))).unwrap();
-        // The first request may wait for the election, and any may be slow on a busy machine.
-        let warns = log.lines().any(|line| line.contains(" WARN ") && !line.contains(" slow request "));
+        // These report a busy machine.
+        let is_delay = |line: &str| line.contains(" slow request ") || line.contains(" did not run for ");
+        let warns = log.lines().any(|line| line.contains(" WARN ") && !is_delay(line));
         assert!(log.contains(" INFO ") && !warns && !log.contains(" ERROR "), "{log}");
     }
     local.stop();

@@ -89,7 +89,9 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
         ballast_bytes: disk.ballast_bytes,
         ..SpaceOptions::default()
     };
-    raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max: 1 };
+    // A new segment is written twice, first with zeros. So those that a snapshot frees are kept until the next one.
+    let recycled_max = (disk.snapshot_log_bytes / disk.segment_bytes).clamp(1, 4) as usize;
+    raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max };
     let store = config.data_dir.join("store");
     let StoreChoice::Sled = config.store;
     let sled = SledOptions { cache_bytes: limits.cache_bytes, ..SledOptions::new(&store) };

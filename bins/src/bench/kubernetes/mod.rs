@@ -9,6 +9,8 @@ mod objects;
 mod report;
 
 use std::cell::Cell;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -83,6 +85,8 @@ struct Trial<'a> {
     /// The most that any member has taken so far, in bytes.
     rss_max: Option<u64>,
     disk_max: u64,
+    /// What the disk had written at the beginning.
+    device_before: Option<u64>,
     run: Run,
 }
 
@@ -91,7 +95,18 @@ impl<'a> Trial<'a> {
         let load = Load::new(args, nodes, &cluster.endpoints())?;
         let run = Run { name: cluster.name(), figures: Vec::new(), notes: Vec::new() };
         let (object_bytes, progress) = (nodes * bytes_per_node(args.value_size), progress_bar(100));
-        Ok(Self { args, cluster, load, object_bytes, progress, rss_max: None, disk_max: 0, run })
+        let device_before = device_written_bytes(&args.fdatasync_dir);
+        Ok(Self {
+            args,
+            cluster,
+            load,
+            object_bytes,
+            progress,
+            rss_max: None,
+            disk_max: 0,
+            device_before,
+            run,
+        })
     }
 
     async fn measure(mut self, rate: Option<u32>) -> Result<Run, Failure> {
@@ -217,6 +232,10 @@ impl<'a> Trial<'a> {
             self.cluster.usage().disk,
         );
         self.run.add_mib("written_mib", "written by a member, MiB", self.cluster.written_bytes());
+        let device = device_written_bytes(&self.args.fdatasync_dir).zip(self.device_before);
+        let device =
+            device.map(|(now, before)| now.saturating_sub(before) / self.cluster.endpoints().len() as u64);
+        self.run.add_mib("device_mib", "written by the disk, per member, MiB", device);
         self.run.add_mib("rss_mib", "memory of a member, peak, MiB", self.rss_max.take());
     }
 
@@ -279,6 +298,15 @@ impl<'a> Trial<'a> {
         self.run.add_mib("disk_mib_compacted", "disk at the end, MiB", self.cluster.usage().disk);
         Ok(())
     }
+}
+
+/// The bytes that the block device of `dir` has written, for all processes. Linux charges a process more than that: a whole
+/// folio of the page cache for each small write.
+fn device_written_bytes(dir: &Path) -> Option<u64> {
+    let device = std::fs::metadata(dir).ok()?.dev();
+    let (major, minor) = ((device >> 8) & 0xFFF, (device & 0xFF) | ((device >> 12) & 0xF_FF00));
+    let counts = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+    Some(counts.split_whitespace().nth(6)?.parse::<u64>().ok()? * 512)
 }
 
 fn latency_ms(latencies: &Histogram, share: f64) -> Option<f64> {
