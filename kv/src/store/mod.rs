@@ -9,7 +9,7 @@
 //!   default) and memory ([`memory`], for fast simulation).
 //! - Versions are stored in *blocks* of consecutive revisions, which are written once. When most of a store has been
 //!   compacted, the rest is copied to a new store.
-//! - Large values are in [files](values) beside the engine, compressed.
+//! - Large values are in *value files* beside the engine, compressed.
 //! - The *index* finds the versions of a key. It is in memory, and built from the blocks when a store is opened. Only a
 //!   shutdown saves it for the next start.
 //! - The *cache* keeps values that were read one at a time.
