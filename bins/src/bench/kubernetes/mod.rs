@@ -43,6 +43,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// etcd accepts a new member only when all others have been connected for five seconds.
 const ADD_PATIENCE: Duration = Duration::from_secs(60);
+/// A new member gets the same time, and enough to receive the objects at this rate.
+const NEW_MEMBER_BYTES_PER_SECOND_MIN: u64 = 20 << 20;
 /// The default writes per second during the compaction of a single member.
 const LIGHT_RATE: u32 = 200;
 /// The most nodes that `--objects` may stand for. This process keeps the revision of each object.
@@ -273,7 +275,15 @@ impl<'a> Trial<'a> {
         self.phase("adding a member", |_| None, announce).await?;
         self.cluster.start(id)?;
         let new = first_read(self.cluster.endpoints().swap_remove(id - 1), revision);
+        // After an overload, a new member of etcd may never answer. The other figures are good even so.
+        let patience =
+            ADD_PATIENCE + Duration::from_secs(self.object_bytes / NEW_MEMBER_BYTES_PER_SECOND_MIN);
+        let new = async { clock::timeout(&RealClock, patience, new).await.unwrap_or(Ok(())) };
         let seconds = self.phase("waiting for the new member", |_| None, new).await?;
+        let seconds = Some(seconds).filter(|seconds| *seconds < patience.as_secs_f64());
+        if seconds.is_none() {
+            self.run.notes.push(format!("the new member did not answer within {} s", patience.as_secs()));
+        }
         self.run.add("new_member_seconds", "a new member answers after, s", 2, seconds);
         Ok(())
     }
