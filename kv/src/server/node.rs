@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::snapshot::restore_dir;
@@ -132,8 +133,17 @@ impl Node {
         if let Some(streams) = streams {
             server.serve_members(streams, own);
         }
-        tokio::spawn(upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests));
-        tokio::spawn(value_repair::run(Arc::downgrade(&server.service.local), scrub_bytes_per_second));
+        let answers = upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests);
+        let local = Arc::downgrade(&server.service.local);
+        let repairs = value_repair::run(local, reader.value_files().0, scrub_bytes_per_second);
+        tokio::spawn(async {
+            // Both end with the node, which closes the calls.
+            tokio::select! {
+                biased;
+                () = answers => {}
+                () = repairs.then(|()| std::future::pending()) => {}
+            }
+        });
         if is_founder {
             tokio::spawn(upgrade::begin_at_newest(Arc::clone(&server.service)));
         }

@@ -285,7 +285,7 @@ impl Progress {
         Some(0)
     }
 
-    /// Looks for a key whose large value is still in its row, once. Returns the work done, if there was any.
+    /// Looks for a key whose large value is still in its row, once. Returns the work done, unless that was the last step.
     fn search_large(&mut self, versions: &Versions, step_bytes: usize) -> Option<u64> {
         if matches!(self.separation, Separation::Unknown) {
             self.separation = Separation::Searching(KeyPass::new(versions.saved));
@@ -298,7 +298,7 @@ impl Progress {
         if is_found || is_complete {
             self.separation = if is_found { Separation::Due } else { Separation::Done };
         }
-        Some(step_bytes as u64)
+        (!is_complete).then_some(step_bytes as u64)
     }
 
     /// Drops some versions from the index. Returns the size of their rows.

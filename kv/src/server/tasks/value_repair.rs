@@ -17,7 +17,7 @@ use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::{KvReader, LostValue};
 use crate::store::StoreError;
 use crate::store::row::Position;
-use crate::store::values::ValueFile;
+use crate::store::values::{ValueDir, ValueFile};
 use crate::wire::ServerReason;
 
 /// The first bytes of a request for a value. The last one is its format. The revision, the order and the key follow. The answer
@@ -32,20 +32,23 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const REPAIRED_BYTES_MAX: usize = 64 << 20;
 
 /// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected.
-pub(crate) async fn run(local: Weak<Local>, bytes_per_second: u64) {
+pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
     let mut scrub = Scrub { bytes_per_second, next: Position::default(), had_damage: false };
     let alarm = Arc::new(Notify::new());
+    let notified = Arc::clone(&alarm);
+    dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
+    while !dir.is_used() {
+        alarm.notified().await;
+    }
     while let Some(local) = local.upgrade() {
         let (Ok(node), mut stopping) = (local.ready(), local.stopping()) else { return };
-        let (notified, clock) = (Arc::clone(&alarm), Arc::clone(&local.clock));
-        node.reader.value_files().0.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
         let pause = tokio::select! {
             biased;
             _ = stopping.wait_for(|is_stopping| *is_stopping) => return,
             pause = scrub.round(&local, node) => pause,
         };
+        let (Ok(pause), clock) = (pause, Arc::clone(&local.clock)) else { return };
         drop(local);
-        let Ok(pause) = pause else { return };
         let _ = clock::timeout(&*clock, pause.max(PAUSE_MIN), alarm.notified()).await;
     }
 }

@@ -49,7 +49,7 @@ pub(crate) struct ValueDir {
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
-    /// Called when damage is found or suspected.
+    /// Called when damage is found or suspected, and for the first file.
     pub(crate) alarm: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Whether all files should be verified at once.
     pub(crate) is_suspected: AtomicBool,
@@ -108,6 +108,11 @@ impl ValueDir {
         self.path.join(format!("{number}.values"))
     }
 
+    /// Whether there has been a file since the start.
+    pub(crate) fn is_used(&self) -> bool {
+        self.lock().last > 0
+    }
+
     /// Whether the value of this version belongs into a file.
     pub(crate) const fn is_large(&self, stamp: &Stamp) -> bool {
         stamp.value_bytes as usize >= self.value_bytes_min
@@ -118,6 +123,9 @@ impl ValueDir {
         let mut known = self.lock();
         let number = number.unwrap_or(known.last + 1);
         let file = Arc::new(ValueFile::new(self.clone(), number, table));
+        if known.last == 0 {
+            self.raise_alarm();
+        }
         known.last = known.last.max(number);
         known.files.insert(number, Arc::downgrade(&file));
         file
