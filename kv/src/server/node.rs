@@ -108,11 +108,11 @@ impl Node {
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
-        let (id, founders) = (options.core.id, options.members.keys().copied().collect());
+        let data_dir = options.data_dir.clone();
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
-            let (mut machine, reader) = KvStateMachine::open_up_to(supported, disk, kv)?;
-            machine.set_membership(id, founders);
+            let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
+            machine.belongs_to(disk, data_dir);
             // The store is opened only once, so the slot is empty.
             let _ = slot.set((reader, machine.lost().map(str::to_owned)));
             Ok(machine)

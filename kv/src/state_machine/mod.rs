@@ -52,12 +52,11 @@ mod statistics;
 mod value_cleanup;
 mod view;
 
-use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft::core::{Configuration, Entry, Index, NodeId, Payload, SnapshotMeta};
+use raft::core::{Configuration, Entry, Index, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
 use raft::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -170,8 +169,8 @@ pub struct KvStateMachine {
     is_auth_dirty: bool,
     unsaved_bytes: u64,
     lost: Option<String>,
-    /// This member, and the voters until the state has a configuration. `None` without a cluster.
-    membership: Option<(NodeId, BTreeSet<NodeId>)>,
+    /// The data directory with the member's identity. `None` without a cluster.
+    member: Option<(SharedDisk, PathBuf)>,
     /// The state hash after each of the last entries.
     hashes: Arc<StateHashes>,
 }
@@ -223,7 +222,7 @@ impl KvStateMachine {
             is_auth_dirty: false,
             unsaved_bytes: 0,
             lost,
-            membership: None,
+            member: None,
         };
         Ok((machine, KvReader::new(shared, mark)))
     }
@@ -234,19 +233,23 @@ impl KvStateMachine {
         self.lost.as_deref()
     }
 
-    /// Tells the state machine which member it belongs to, and who formed the cluster.
-    pub(crate) fn set_membership(&mut self, id: NodeId, founders: BTreeSet<NodeId>) {
-        self.membership = Some((id, founders));
+    /// Makes it the state machine of the member with this data directory.
+    pub(crate) fn belongs_to(&mut self, disk: SharedDisk, data_dir: PathBuf) {
+        self.member = Some((disk, data_dir));
+    }
+
+    fn has_other_voter(&self) -> Option<bool> {
+        let (disk, data_dir) = self.member.as_ref()?;
+        let identity = raft::identity::load(&**disk, data_dir).ok()??;
+        let configuration =
+            self.meta.configuration.clone().or_else(|| Some(identity.cluster.as_ref()?.configuration()))?;
+        Some(configuration.voters.iter().any(|voter| *voter != identity.member))
     }
 
     /// An entry needs a damaged value, so it can never be applied to this store. Has the next start rebuild the store, unless no
     /// other member may have the state.
     fn give_up_store(&self, error: StoreError) -> StoreError {
-        let has_peer = self.membership.as_ref().is_some_and(|(id, founders)| {
-            let voters = self.meta.configuration.as_ref().map_or(founders, |it| &it.voters);
-            voters.iter().any(|voter| voter != id)
-        });
-        if !has_peer {
+        if self.has_other_voter() != Some(true) {
             tracing::error!("an entry needs a damaged value, and there is no other member; restore a backup");
             return error;
         }

@@ -9,7 +9,11 @@ use super::reading::KEYS;
 use super::view::Pinned;
 use crate::command::{Caller, KeyValue, Range, RangeResult, Refusal, Revision};
 use crate::store::StoreError;
+use crate::store::row::LARGE_VALUE_BYTES;
 use crate::store::versions::Staged;
+
+/// The blocks of fewer values stay in the engine's cache.
+const SCATTERED_BYTES_MIN: usize = 8 << 20;
 
 /// The size of a pair in an answer. It gets the pair without its value, and the length of the value.
 pub type EncodedBytes = fn(KeyValue, usize) -> usize;
@@ -24,6 +28,8 @@ pub(crate) struct PinnedRange {
     pairs: usize,
     /// The encoded size of all pairs.
     bytes: usize,
+    /// The size of their values alone.
+    value_bytes: usize,
     /// Counts all keys of the range, also those beyond its limit.
     all: Found,
 }
@@ -32,20 +38,28 @@ impl KvReader {
     /// Pins the revision of a range, if `caller` may read it.
     pub(crate) fn pin_range(&self, caller: &Caller, range: Range) -> Result<PinnedRange, Refusal> {
         let view = self.pin_for(caller, &range)?;
-        Ok(PinnedRange { view, range, after: None, pairs: 0, bytes: 0, all: Found::default() })
+        Ok(PinnedRange {
+            view,
+            range,
+            after: None,
+            pairs: 0,
+            bytes: 0,
+            value_bytes: 0,
+            all: Found::default(),
+        })
     }
 }
 
 impl PinnedRange {
     /// Runs a step of the first pass. The last returns the result without its pairs, and their encoded size.
     pub(crate) fn measure(&mut self, encoded_bytes: EncodedBytes) -> Option<(RangeResult, usize)> {
-        let Self { view, range, after, pairs, bytes, all } = self;
+        let Self { view, range, after, pairs, bytes, value_bytes: sum, all } = self;
         let state = State { versions: &view.versions, revision: view.floor, staged: &Staged::default() };
         let (from, before) = (after.clone(), *pairs);
         for (key, stamp) in state.keys(&range.range, from.as_ref()).take(KEYS.min(limit(range) - before)) {
             let value_bytes = if range.keys_only { 0 } else { stamp.value_bytes as usize };
             *bytes += encoded_bytes(pair(key.clone(), &stamp, Bytes::new()), value_bytes);
-            (*pairs, *after) = (*pairs + 1, Some(key));
+            (*pairs, *after, *sum) = (*pairs + 1, Some(key), *sum + value_bytes);
         }
         let count = Range { count_only: true, ..range.clone() };
         if *pairs - before == KEYS || !state.find(&count, &Page::default(), all, KEYS) {
@@ -75,6 +89,12 @@ impl PinnedRange {
             return Ok(found.into_iter().map(|(key, stamp)| pair(key, &stamp, Bytes::new())).collect());
         }
         state.pairs(found)
+    }
+
+    /// Whether the first pass has found many small values. They share blocks in the order of revisions, so each part would read
+    /// most of the blocks again.
+    pub(crate) const fn is_scattered(&self) -> bool {
+        self.value_bytes > SCATTERED_BYTES_MIN && self.value_bytes / self.pairs < LARGE_VALUE_BYTES
     }
 
     /// Whether the second pass has returned all pairs.

@@ -307,12 +307,13 @@ impl SnapshotDir {
         SnapshotWriter::new(Folder::stage(&self.folder, meta)?)
     }
 
-    /// Free bytes on the disk.
+    /// Free bytes on the disk, after removing the links of snapshots that were discarded.
     ///
     /// # Errors
     /// The disk failed.
     pub fn free_bytes(&self) -> Result<u64, SnapshotError> {
         let dir = &self.folder.dir;
+        self.folder.links.remove_unused()?;
         self.folder.disk.free_bytes(dir).during("get the free space of", dir)
     }
 

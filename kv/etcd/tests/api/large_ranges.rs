@@ -108,3 +108,23 @@ fn a_large_range_is_read_as_its_client_reads_and_outlasts_a_compaction() {
         assert!(found.kvs.iter().all(|pair| pair.value.len() == 1 << 20) && found.encode_to_vec() == message);
     });
 }
+
+#[test]
+fn a_range_of_very_many_small_values_is_complete() {
+    run(async {
+        let cluster = Cluster::start_with(1, |setup| setup.server.requests.txn_operations_max = 2_000).await;
+        let mut kv = KvClient::new(cluster.channel(1)).max_decoding_message_size(usize::MAX);
+        for round in 0..9 {
+            let puts = (0..2_000)
+                .map(|number| request_op::Request::RequestPut(put(format!("k{number}/{round}"), 500)));
+            let success = puts.map(|put| pb::RequestOp { request: Some(put) }).collect();
+            kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+        }
+        let found = kv.range(pb::RangeRequest { limit: 17_999, ..all() }).await.unwrap().into_inner();
+        assert_eq!((found.kvs.len(), found.count, found.more), (17_999, 18_000, true));
+        assert!(
+            found.kvs.is_sorted_by_key(|pair| &pair.key)
+                && found.kvs.iter().all(|pair| pair.value.len() == 500)
+        );
+    });
+}

@@ -36,7 +36,7 @@ pub struct RangeParts {
 
 impl Api {
     /// Like [`range`](Self::range). But a range in key order that is larger than `part_bytes` has no pairs in its result: they
-    /// follow in parts of about that size. The caller must count them as [unread](Self::unread), which limits their number.
+    /// follow in parts of about that size, unless they are very many small ones. The caller must count them as [unread](Self::unread), which limits their number.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -69,8 +69,15 @@ impl Api {
             meter.enter(Stage::Queue);
             let _large = self.service.permit_for_range(AnswerSize::Large).await;
             meter.enter(Stage::Reading);
-            let pinned = reader.pin_range(&self.caller, range).map_err(ClientReason::Refused)?;
+            let pinned = reader.pin_range(&self.caller, range.clone()).map_err(ClientReason::Refused)?;
             let (result, bytes, pinned) = self.measure(Box::new(pinned), encoded_bytes).await?;
+            if pinned.is_scattered() {
+                let whole = self.scan_up_to(&reader, (range, Page::default()), usize::MAX).await;
+                if let Some(whole) = whole.map_err(|failure| self.read_error(failure))? {
+                    meter.found(&whole);
+                    return Ok((whole, None));
+                }
+            }
             let mut parts = RangeParts {
                 api: self.clone(),
                 reader,
