@@ -57,6 +57,9 @@ struct Queue {
     jobs: Mutex<VecDeque<(u64, Job)>>,
 }
 
+/// How many jobs a worker may be behind those that have run already.
+const DELAYS_BEHIND_MAX: usize = 256;
+
 /// Called after each job, with the name of its worker.
 pub type AfterJob = Arc<dyn Fn(&'static str) + Send + Sync>;
 
@@ -141,6 +144,10 @@ impl Blocking for SimBlocking {
         tokio::spawn(async move {
             while let Some(number) = numbers.recv().await {
                 let delay_ns = delay.draw(&mut random);
+                // The delays of jobs that have run in the middle of others must not add up to a stall of minutes.
+                if numbers.len() > DELAYS_BEHIND_MAX && own.has_run(number) {
+                    continue;
+                }
                 if let Some(faults) = workers.faults.as_ref().filter(|_| name == "wal" && delay_ns >= LATE_NS)
                 {
                     faults.add(Condition::SlowDisk(workers.node), delay_ns);
@@ -164,6 +171,10 @@ impl Blocking for SimBlocking {
 struct OwnQueue(Arc<Queue>);
 
 impl OwnQueue {
+    fn has_run(&self, number: u64) -> bool {
+        self.0.jobs.lock().front().is_none_or(|(first, _)| *first > number)
+    }
+
     fn take(&self, number: u64) -> Option<(u64, Job)> {
         self.0.jobs.lock().pop_front_if(|(first, _)| *first == number)
     }

@@ -94,10 +94,12 @@ impl Simulation {
             let Some(reader) = self.kv_reader(node).filter(|it| it.applied().index >= applied) else {
                 return false;
             };
+            // Damage to a file that only the snapshot still has is found when that is read.
+            let is_unnoticed = || !is_needed && reader.value_stats().damaged_values_total == 0;
             reader.value_stats().damaged_files == 0
                 && reader.verify_values().is_ok()
                 && reader.value_stats().damaged_files == 0
-                && self.cluster.machine(node).verify_snapshot().is_ok()
+                && (is_unnoticed() || self.cluster.machine(node).verify_snapshot().is_ok())
         };
         self.wait(&format!("n{node} repairs its values and its snapshot"), HEAL_NS_MAX, is_repaired).await?;
         self.convergence(healed).await

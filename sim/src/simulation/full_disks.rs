@@ -1,9 +1,11 @@
 //! Checks what a cluster does when its disks fill up (docs/limits.md).
 //!
-//! A node whose disk is full stops. So the cluster must refuse writes early enough that a majority of its nodes keeps
+//! A node whose disk is full stops. So the cluster must refuse writes early enough that a majority of its voters keeps
 //! running, and accept them again when there is space.
 
 use std::collections::BTreeSet;
+
+use raft::core::NodeId;
 
 use super::{MILLISECOND, SECOND, Simulation, WATCH_NS};
 use crate::cluster::low_space_bytes;
@@ -38,7 +40,10 @@ impl Simulation {
             self.cluster.machine(node).fill_disk(Some(low_bytes + random.below(32 << 10)));
         }
         let starts = |node: &u8| (*node, self.cluster.machine(*node).starts());
-        let before: Vec<(u8, u32)> = healed.iter().map(starts).collect();
+        // Writes do not wait for the space of a learner.
+        let configuration = self.context.invariants.committed_configuration();
+        let votes = |node: &&u8| configuration.as_ref().is_none_or(|it| it.is_voter(NodeId((**node).into())));
+        let before: Vec<(u8, u32)> = healed.iter().filter(votes).map(starts).collect();
         let end_ns = self.context.time.now_ns() + FULL_NS;
         let mut writes: Vec<madsim::task::JoinHandle<()>> = Vec::new();
         while self.context.time.now_ns() < end_ns {

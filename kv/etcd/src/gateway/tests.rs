@@ -44,7 +44,8 @@ fn example(kind: &MessageDescriptor, choice: usize, depth: u32) -> Value {
 
 #[test]
 fn every_message_is_translated_as_the_reflection_library_does_it() {
-    for kind in descriptors().all_messages() {
+    // raftkv's own services have no route.
+    for kind in descriptors().all_messages().filter(|kind| kind.package_name() != "raftkvpb") {
         for choice in 0..5 {
             let json = example(&kind, choice, 5);
             let framed = from_json(&kind, json.to_string().as_bytes()).unwrap();
