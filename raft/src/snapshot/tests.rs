@@ -393,11 +393,7 @@ fn the_format_of_a_manifest_does_not_change() {
     std::fs::write(&path, "abc").unwrap();
     let snapshots = open(&root.path().join("snapshots")).unwrap().with_chunk_bytes(100);
     let bytes = std::fs::read(write_linked(&snapshots, 1, [b"", b"d"], &[&path]).path()).unwrap();
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/snapshot/links-1.snap");
-    if !golden.exists() {
-        std::fs::write(&golden, &bytes).unwrap();
-    } //TMP
-    assert_eq!(bytes, std::fs::read(golden).unwrap());
+    assert_eq!(bytes, include_bytes!("../../testdata/snapshot/links-1.snap"));
 }
 
 #[test]
