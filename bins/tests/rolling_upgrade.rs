@@ -26,6 +26,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
 fn start_previous(cluster: &mut Cluster, id: usize) {
+    // The previous release refuses settings that it does not know.
+    let config = std::fs::read_to_string(cluster.config(id)).unwrap();
+    let known: Vec<&str> = config.split_inclusive('\n').filter(|line| !line.starts_with("slow_")).collect();
+    std::fs::write(cluster.config(id), known.concat()).unwrap();
     let program = std::env::var_os("RAFTKV_PREVIOUS").expect("RAFTKV_PREVIOUS names the previous release");
     cluster.start_with(id, Command::new(program));
 }
