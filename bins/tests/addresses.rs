@@ -1,19 +1,17 @@
 //! Real members move to other addresses and to TLS, as "Change addresses" and "Move to TLS" in docs/operations.md describe it.
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use common::single::{Single, http};
-use common::{
+use crate::common::single::{Single, http};
+use crate::common::{
     Cluster, Process, RAFTKV, code, eventually, free_ports, now, raftkv, run, sleep_ms, stderr, stdout,
 };
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use raft::clock::RealClock;
 use raft::core::NodeId;
 use raft::net::RealNet;

@@ -1,10 +1,8 @@
 //! `raftkv snapshot`: saves a running cluster and restores it as another one.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Cluster, RAFTKV, client, code, eventually, raftkv, run, stderr, stdout};
+use crate::common::{Cluster, RAFTKV, client, code, eventually, raftkv, run, stderr, stdout};
 use etcd::proto::etcdserverpb::SnapshotRequest;
 use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::client::Writer;

@@ -1,13 +1,11 @@
 //! Errors are one line on stderr with exit code 2, and do not affect other nodes.
 
-mod common;
-
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use common::{Cluster, PATIENCE, RAFTKV, code, eventually, now, raftkv, run, stderr, stdout};
+use crate::common::{Cluster, PATIENCE, RAFTKV, code, eventually, now, raftkv, run, stderr, stdout};
 
 /// Runs `raftkv`, which must fail with a last line that contains `expected`.
 fn fails(args: &[&str], expected: &str) {
@@ -52,7 +50,7 @@ fn a_port_that_is_in_use() {
 fn a_data_directory_of_another_node() {
     let mut cluster = Cluster::started();
     let dir = cluster.dir.path().join("1").display().to_string();
-    let ports = common::free_ports(2);
+    let ports = crate::common::free_ports(2);
     let (peer, client) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let config = cluster.config(1).display().to_string();
     let elsewhere = ["--peer-listen", peer.as_str(), "--client-listen", client.as_str()];

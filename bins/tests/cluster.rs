@@ -1,12 +1,9 @@
 //! The client commands against three `raftkv serve` processes with the example configurations.
 
-mod common;
-#[path = "cluster/usage.rs"]
 mod usage;
-#[path = "cluster/why.rs"]
 mod why;
 
-use common::{Cluster, code, eventually, run, stderr, stdout};
+use crate::common::{Cluster, code, eventually, run, stderr, stdout};
 use kv::client::Writer;
 use kv::command::{KeyRange, Range};
 use serde_json::{Value, json};
@@ -59,7 +56,7 @@ fn the_commands_answer_as_documented() {
     run(eventually("all nodes have compacted", || async {
         cluster.endpoints.iter().all(|endpoint| {
             let old = ["get", "greeting", "--revision", "2", "--serializable", "--endpoints", endpoint];
-            code(&common::raftkv(&old, "")) == 2
+            code(&crate::common::raftkv(&old, "")) == 2
         })
     }));
     expect(&["watch", "--from-revision", "2"], 2, "");
@@ -111,7 +108,8 @@ fn the_commands_answer_as_documented() {
     let status = raftkv(&["status"]);
     assert_eq!((code(&status), stdout(&status).lines().count()), (0, 5), "{}", stdout(&status));
     // One endpoint is enough to find the others.
-    let status = json_of(&common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[1]], ""));
+    let status =
+        json_of(&crate::common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[1]], ""));
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3), "{status}");
     for node in status["nodes"].as_array().unwrap() {
         for key in ["id", "role", "term", "commit", "applied", "log_bytes", "disk_bytes"] {
@@ -166,7 +164,7 @@ fn a_restarted_node_catches_up() {
         cluster.start(2);
         let all_keys = Range::of(KeyRange::Prefix("k".into()));
         for endpoint in &cluster.endpoints {
-            let client = common::client(std::slice::from_ref(endpoint), 1);
+            let client = crate::common::client(std::slice::from_ref(endpoint), 1);
             eventually("the node has applied every put", || async {
                 let read = client.range(all_keys.clone(), kv::client::Consistency::Serializable).await;
                 read.is_ok_and(|result| result.count == 100 && result.kvs.iter().all(|kv| kv.version == 1))

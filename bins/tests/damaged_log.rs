@@ -1,13 +1,11 @@
 //! A flipped byte in a stopped node's log: `wal inspect` finds it, and the node starts and fetches the lost entries
 //! from its peers.
 
-mod common;
-
 use std::path::{Path, PathBuf};
 
 use kv::client::Writer;
 
-use common::{Cluster, code, eventually, raftkv, run, stderr, stdout};
+use crate::common::{Cluster, code, eventually, raftkv, run, stderr, stdout};
 use serde_json::Value;
 
 fn inspect(dir: &Path) -> (i32, Value) {

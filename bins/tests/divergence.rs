@@ -1,12 +1,10 @@
 //! A node whose state differs from the others' is detected, stops with an error that names the first differing entry,
 //! and rebuilds its state at the next start.
 
-mod common;
-
 use std::path::Path;
 use std::sync::Arc;
 
-use common::{Cluster, eventually, run};
+use crate::common::{Cluster, eventually, run};
 use kv::client::{Consistency, Writer};
 use kv::command::{Command, CommandBody, KeyRange, Operation, Put, Range};
 use kv::state_machine::{KvOptions, KvStateMachine};
@@ -69,7 +67,7 @@ fn snapshots(dir: &Path) -> Vec<Index> {
 
 /// Whether node `id` has the correct data.
 async fn has_correct_data(cluster: &Cluster, id: usize) -> bool {
-    let own = common::client(&cluster.endpoints[id - 1..id], 5);
+    let own = crate::common::client(&cluster.endpoints[id - 1..id], 5);
     own.range(Range::of(KeyRange::Prefix("k".into())), Consistency::Serializable)
         .await
         .is_ok_and(|found| found.kvs.len() == 40 && found.kvs.iter().all(|kv| kv.value == VALUE))
@@ -90,7 +88,7 @@ fn a_diverged_node_stops_and_rebuilds_its_state() {
         if code.is_some() {
             break;
         }
-        run(common::sleep_ms(20));
+        run(crate::common::sleep_ms(20));
     }
     let log = cluster.log(wrong);
     assert_eq!(code, Some(2), "a node with a wrong state keeps running\n{log}");

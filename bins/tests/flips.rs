@@ -4,13 +4,11 @@
 //!
 //! `RAFTKV_FLIPS` is the number of flipped bytes per kind of file (1 by default), `RAFTKV_FLIPS_SEED` the seed.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use common::{Cluster, PATIENCE, code, env, eventually, raftkv, run, sleep_ms, stderr};
+use crate::common::{Cluster, PATIENCE, code, env, eventually, raftkv, run, sleep_ms, stderr};
 use kv::client::{Client, ClientOptions, Consistency, Writer};
 use kv::command::{KeyRange, Range};
 use raft::core::SplitMix64;
@@ -146,9 +144,9 @@ impl DamageTest {
     fn wait_for_outcome(&mut self, id: usize) -> Outcome {
         // It may exit while it is asked. Then nothing listens at its address.
         let options = ClientOptions { refused_timeout: Duration::ZERO, seed: 3, ..ClientOptions::default() };
-        let own = common::client_with(&self.cluster.endpoints[id - 1..id], options);
-        let begun = common::now();
-        while common::now().since(begun) < 2 * PATIENCE {
+        let own = crate::common::client_with(&self.cluster.endpoints[id - 1..id], options);
+        let begun = crate::common::now();
+        while crate::common::now().since(begun) < 2 * PATIENCE {
             if let Some(status) = self.cluster.ended(id) {
                 assert_eq!(status, 2, "it stops with an error\n{}", self.cluster.log(id));
                 let log = self.cluster.log(id);
@@ -221,7 +219,7 @@ fn a_damaged_node_repairs_itself_or_says_how_to_repair_it() {
     test.cluster.fill_stores(&test.client);
     let mut id = DAMAGED;
     let mut results = BTreeMap::new();
-    let begun = common::now();
+    let begun = crate::common::now();
     for kind in KINDS.into_iter().cycle().take(KINDS.len() * count as usize) {
         test.prepare(id);
         test.cluster.stop(id);
@@ -242,7 +240,7 @@ fn a_damaged_node_repairs_itself_or_says_how_to_repair_it() {
             outcome = test.wait_for_outcome(id);
         }
         attempt.push_str("repaired");
-        println!("{} ms: {kind:?} {attempt}", common::now().since(begun).as_millis());
+        println!("{} ms: {kind:?} {attempt}", crate::common::now().since(begun).as_millis());
         results.entry(format!("{kind:?}")).or_insert_with(Vec::new).push(attempt);
     }
     for (kind, attempts) in &results {

@@ -1,12 +1,10 @@
 //! Which address serves what, and to whom.
 
-mod common;
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use common::single::{Single, http};
-use common::{PATIENCE, code, eventually, patient, raftkv, run};
+use crate::common::single::{Single, http};
+use crate::common::{PATIENCE, code, eventually, patient, raftkv, run};
 use etcd::proto::etcdserverpb::RangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 
@@ -158,10 +156,10 @@ fn under_the_name_etcd_it_is_a_server_that_notifies_an_abstract_socket() {
 
     let mut node = Single::new();
     let etcd = node.path("etcd");
-    std::os::unix::fs::symlink(common::RAFTKV, &etcd).unwrap();
+    std::os::unix::fs::symlink(crate::common::RAFTKV, &etcd).unwrap();
     for flag in ["--version", "-version"] {
         assert!(
-            common::stdout(&Command::new(&etcd).arg(flag).output().unwrap())
+            crate::common::stdout(&Command::new(&etcd).arg(flag).output().unwrap())
                 .starts_with("etcd Version: 3.6.")
         );
     }
@@ -176,7 +174,7 @@ fn under_the_name_etcd_it_is_a_server_that_notifies_an_abstract_socket() {
     notices.recv(&mut notice).unwrap();
     assert_eq!(&notice, b"READY=1");
     let txn = raftkv(&patient(&["txn", "--endpoints", &format!("http://{}", node.client)]), "\u{FEFF}{}");
-    assert_eq!(common::stdout(&txn), "SUCCESS\n");
+    assert_eq!(crate::common::stdout(&txn), "SUCCESS\n");
 }
 
 #[test]

@@ -3,15 +3,13 @@
 //! Mounting needs privileges, so each test runs itself again in a user and mount namespace (`unshare`). Where that is
 //! not allowed, the test says so and passes; with `RAFTKV_NAMESPACES=required` it fails.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::{Cluster, code, eventually, run, sleep_ms, stderr};
+use crate::common::{Cluster, code, eventually, run, sleep_ms, stderr};
 use kv::client::{Client, ClientError, Consistency, Writer};
 use kv::command::{KeyRange, Range};
 use raft::core::Reason;
@@ -53,8 +51,12 @@ fn in_a_namespace(test: &str) -> bool {
         return false;
     }
     let own = std::env::current_exe().unwrap();
-    let status = unshare(&own).args(["--exact", test, "--nocapture"]).env(INSIDE, "1").status().unwrap();
-    assert!(status.success(), "{test}, in a namespace: {status}");
+    let mut inside = unshare(&own);
+    inside.args(["--exact", &format!("full_disk::{test}"), "--nocapture"]).env(INSIDE, "1");
+    let output = inside.stderr(std::process::Stdio::inherit()).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    // With a wrong name, no test would run, and the process would succeed.
+    assert!(output.status.success() && printed.contains(" 1 passed;"), "{test}, in a namespace: {printed}");
     false
 }
 
@@ -146,7 +148,7 @@ async fn all(client: &Client, consistency: Consistency) -> Option<BTreeMap<Strin
 /// Checks that every node has exactly these keys.
 fn expect_on_all(cluster: &Cluster, expected: &BTreeMap<String, usize>) {
     for (at, endpoint) in cluster.endpoints.iter().enumerate() {
-        let client = common::client(std::slice::from_ref(endpoint), 7);
+        let client = crate::common::client(std::slice::from_ref(endpoint), 7);
         run(eventually(&format!("node {} has all keys", at + 1), || async {
             all(&client, Consistency::Serializable).await.as_ref() == Some(expected)
         }));

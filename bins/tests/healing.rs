@@ -1,14 +1,12 @@
 //! Members that lose their data, and clusters that grow and shrink: by themselves with `--self-healing`, and by etcd's procedure.
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common::{
+use crate::common::{
     PATIENCE, Process, RAFTKV, client, code, env, free_ports, now, patient, raftkv, run, sleep_ms, stderr,
     stdout,
 };

@@ -5,14 +5,12 @@
 //! `RAFTKV_KILL_PUTS` is the number of puts that must be acknowledged (300 by default), `RAFTKV_KILL_EVERY_MS` the time
 //! between kills (1,000).
 
-mod common;
-
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use common::{Cluster, env, eventually, now, run, sleep_ms};
+use crate::common::{Cluster, env, eventually, now, run, sleep_ms};
 use kv::client::{Client, ClientError, ClientReason, Consistency, Writer};
 use kv::command::{KeyRange, KeyValue, Range};
 use raft::clock::Monotonic;
@@ -169,7 +167,7 @@ fn acknowledged_puts_survive_kill_9_of_the_leader() {
         let all_data = client.range(all(), Consistency::Linearizable).await.unwrap();
         check(&results, &all_data.kvs);
         for endpoint in &cluster.endpoints {
-            let one = common::client(std::slice::from_ref(endpoint), 1);
+            let one = crate::common::client(std::slice::from_ref(endpoint), 1);
             eventually("all nodes have the same data", || async {
                 one.range(all(), Consistency::Serializable).await.is_ok_and(|result| result.kvs == all_data.kvs)
             })

@@ -1,14 +1,12 @@
 //! Runs raftkv as a replacement for etcd: with its flags, its variables, its certificates, and its way to add a member.
 
-mod common;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use common::{
+use crate::common::{
     PATIENCE, Process, RAFTKV, code, eventually, free_ports, patient, raftkv, run, sleep_ms, stderr, stdout,
 };
 use etcd::proto::etcdserverpb::StatusRequest;

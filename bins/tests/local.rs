@@ -1,13 +1,11 @@
 //! `raftkv local`: starts three nodes, stops them, and continues with their data after a restart.
 
-mod common;
-#[path = "local/ui.rs"]
 mod ui;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
-use common::{PATIENCE, RAFTKV, code, eventually, patient, run, stderr, stdout};
+use crate::common::{PATIENCE, RAFTKV, code, eventually, patient, run, stderr, stdout};
 
 /// Runs a client command with `RAFTKV_ENDPOINTS` set.
 fn with_endpoints(endpoints: &str, args: &[&str]) -> Output {
@@ -27,7 +25,7 @@ fn wait_for_all(endpoints: &str) {
 
 /// A running `raftkv local`, and the lines that it prints.
 struct Local {
-    process: common::Process,
+    process: crate::common::Process,
     lines: std::sync::mpsc::Receiver<String>,
 }
 
@@ -42,7 +40,7 @@ impl Local {
         std::thread::spawn(move || {
             stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Self { process: common::Process { child }, lines }
+        Self { process: crate::common::Process { child }, lines }
     }
 
     /// Waits until the cluster is ready. Returns the value for `RAFTKV_ENDPOINTS`.
@@ -77,7 +75,7 @@ fn free_base_port() -> u16 {
     let _alone = ALONE.lock();
     loop {
         // Reserve enough ports, so that no other test of this process gets any of the six.
-        let base = common::free_ports(40)[0];
+        let base = crate::common::free_ports(40)[0];
         let ports = (1..=3).flat_map(|i| [base + 10 * i, base + 10 * i + 1]);
         let held: Vec<_> = ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port))).collect();
         if held.iter().all(Result::is_ok) {
@@ -108,7 +106,7 @@ fn keeps_its_data_and_leaves_no_process_behind() {
 
     let mut again = Local::start(dir.path(), base);
     assert_eq!(again.endpoints(), endpoints);
-    let output = common::raftkv(&patient(&["--endpoints", &endpoints, "get", "k"]), "");
+    let output = crate::common::raftkv(&patient(&["--endpoints", &endpoints, "get", "k"]), "");
     assert_eq!(stdout(&output), "v\n");
     // A second cluster on the same ports fails with the reason. The first one continues.
     let second = Command::new(RAFTKV)
@@ -150,7 +148,7 @@ fn the_printed_commands_start_killed_nodes_again() {
         let command = format!("exec {} --stop-with-stdin", restart.trim_start_matches(&start));
         let mut shell = Command::new("sh");
         shell.args(["-c", &command]).stdin(Stdio::piped()).stderr(Stdio::null());
-        restarted.push(common::Process { child: shell.spawn().unwrap() });
+        restarted.push(crate::common::Process { child: shell.spawn().unwrap() });
         wait_for_all(&endpoints);
     }
     assert_eq!(local.process.child.try_wait().unwrap(), None, "the cluster still runs");

@@ -1,13 +1,11 @@
 //! Membership changes on real nodes while clients write, and how an operator's mistakes are refused.
 
-mod common;
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use common::{Cluster, PATIENCE, code, eventually, now, patient, run, sleep_ms, stderr, stdout};
+use crate::common::{Cluster, PATIENCE, code, eventually, now, patient, run, sleep_ms, stderr, stdout};
 use kv::client::{Client, Consistency, Writer};
 use kv::command::{KeyRange, Range};
 use serde_json::{Value, json};
@@ -65,9 +63,9 @@ async fn expect_success_async(cluster: &Cluster, args: &[&str]) {
     let args = [&patient(args), &["--endpoints", &endpoints][..]].concat();
     let log = cluster.dir.path().join("command.log");
     let out = std::fs::File::create(&log).unwrap();
-    let mut command = std::process::Command::new(common::RAFTKV);
+    let mut command = std::process::Command::new(crate::common::RAFTKV);
     command.args(&args).stdout(out.try_clone().unwrap()).stderr(out);
-    let mut process = common::Process { child: command.spawn().unwrap() };
+    let mut process = crate::common::Process { child: command.spawn().unwrap() };
     let begun = now();
     while now().since(begun) < 5 * PATIENCE {
         if let Some(status) = process.child.try_wait().unwrap() {
@@ -180,7 +178,7 @@ fn members_are_added_removed_and_replaced_under_writes() {
         assert_eq!(found, acked);
         assert!(whole.kvs.iter().all(|kv| kv.version == 1));
         for member in last["members"].as_array().unwrap() {
-            let one = common::client(&[member["client"].as_str().unwrap().to_owned()], 1);
+            let one = crate::common::client(&[member["client"].as_str().unwrap().to_owned()], 1);
             eventually("all members have the same data", || async {
                 one.range(all(), Consistency::Serializable).await.is_ok_and(|result| result.kvs == whole.kvs)
             })
@@ -201,8 +199,8 @@ fn a_client_finds_the_members_that_replaced_those_it_knew() {
     let (_, client) = fourth.split_once(',').unwrap();
     assert!(!text.contains(client));
     let one = patient(&["put", "k", "v", "--endpoints", &cluster.endpoints[0]]);
-    assert_eq!(code(&common::raftkv(&one, "")), 0, "{}", cluster.logs());
-    let status = common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[0]], "");
+    assert_eq!(code(&crate::common::raftkv(&one, "")), 0, "{}", cluster.logs());
+    let status = crate::common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[0]], "");
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(
         (status["nodes"].as_array().map(Vec::len), &status["leader"]),
@@ -232,12 +230,12 @@ fn a_learner_serves_reads_and_is_promoted_and_demoted() {
     expect_success(&cluster, &["member", "update", &format!("3={peer},127.0.0.1:9")]);
     run(async {
         eventually("the learner answers without the leader's client address", || async {
-            let output = common::raftkv(&["get", "k", "--any", "--endpoints", own], "");
+            let output = crate::common::raftkv(&["get", "k", "--any", "--endpoints", own], "");
             (code(&output), stdout(&output).as_str()) == (0, "fresh\n")
         })
         .await;
     });
-    let output = common::raftkv(&["get", "k", "--timeout", "1", "--endpoints", own], "");
+    let output = crate::common::raftkv(&["get", "k", "--timeout", "1", "--endpoints", own], "");
     assert_eq!(code(&output), 2, "only the leader may answer this: {}", stdout(&output));
     let status = stdout(&cluster.raftkv(&["status"]));
     assert!(status.lines().any(|line| line.starts_with('4') && line.contains("learner")), "{status}");
@@ -274,7 +272,8 @@ fn a_node_with_a_wiped_disk_is_refused_and_can_be_replaced() {
     // With the old id, the node is told that it was removed.
     run(async {
         eventually("the node learns that it was removed", || async {
-            let output = common::raftkv(&["serve", "--config", cluster.config(wiped).to_str().unwrap()], "");
+            let output =
+                crate::common::raftkv(&["serve", "--config", cluster.config(wiped).to_str().unwrap()], "");
             assert_eq!(code(&output), 2, "{}", stderr(&output));
             stderr(&output).lines().last().unwrap_or_default().contains("was removed from the cluster")
         })
@@ -309,7 +308,7 @@ fn leadership_is_transferred_or_stays_if_that_fails() {
     // A leader transfers the leadership when it is told to stop.
     cluster.start(other);
     run(async {
-        let one = common::client(&cluster.endpoints[other - 1..other], 1);
+        let one = crate::common::client(&cluster.endpoints[other - 1..other], 1);
         eventually("the restarted node has the data", || async {
             one.range(all(), Consistency::Serializable).await.is_ok_and(|range| range.count == 1)
         })
@@ -320,7 +319,7 @@ fn leadership_is_transferred_or_stays_if_that_fails() {
     node.terminate();
     assert_eq!(node.child.wait().unwrap().code(), Some(0));
     expect_success(&cluster, &["put", "k", "and served"]);
-    let after = common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[to - 1]], "");
+    let after = crate::common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[to - 1]], "");
     let after: Value = serde_json::from_slice(&after.stdout).unwrap();
     let term = |status: &Value| {
         let nodes = status["nodes"].as_array().unwrap();

@@ -1,13 +1,11 @@
 //! Follows the procedures for a lost majority in docs/operations.md.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::single::{Single, http};
-use common::{Cluster, RAFTKV, client, code, eventually, raftkv, run, stderr, stdout};
+use crate::common::single::{Single, http};
+use crate::common::{Cluster, RAFTKV, client, code, eventually, raftkv, run, stderr, stdout};
 use kv::backup::REVISION_BUMP;
 use kv::client::Writer;
 use serde_json::Value;

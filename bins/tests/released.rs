@@ -3,13 +3,11 @@
 //! `testdata/released/*.commands` holds every command of a release with every flag, also hidden ones, and every named value.
 //! `*.toml` holds every key. The release's own binary accepts both.
 
-mod common;
-
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use common::{Cluster, Process, RAFTKV, code, free_ports, raftkv, stderr, stdout};
+use crate::common::{Cluster, Process, RAFTKV, code, free_ports, raftkv, stderr, stdout};
 
 const RELEASES: [&str; 2] = ["fc3e643", "38be29ae"];
 

@@ -1,12 +1,10 @@
 //! Scheduled backups, and restoring one as docs/operations.md and etcd's runbooks do it.
 
-mod common;
-
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use common::single::{Single, http};
-use common::{Cluster, Process, RAFTKV, code, eventually, free_ports, raftkv, run, stderr, stdout};
+use crate::common::single::{Single, http};
+use crate::common::{Cluster, Process, RAFTKV, code, eventually, free_ports, raftkv, run, stderr, stdout};
 use jiff::Timestamp;
 use kv::client::Writer;
 use serde_json::Value;

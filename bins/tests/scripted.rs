@@ -1,13 +1,11 @@
 //! Client commands against a scripted node: lost answers, slow learners and concurrent operators.
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::process::Output;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use common::{code, now, patient, raftkv, run, stderr, stdout};
+use crate::common::{code, now, patient, raftkv, run, stderr, stdout};
 use kv::wire::{
     Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, LeaseReport, Membership, NodeReport, Outcome,
     PeerReport, Reply, Request, RequestBody, ServerHello, ServerReason,

@@ -4,13 +4,11 @@
 //! `RAFTKV_SOAK_KILLS` is the number of killed processes (40; `just soak` uses 2,000), `RAFTKV_SOAK_SEED` the seed. The
 //! page cache survives a killed process; power loss is tested on simulated disks.
 
-mod common;
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use common::{Cluster, env, eventually, now, run, sleep_ms};
+use crate::common::{Cluster, env, eventually, now, run, sleep_ms};
 use kv::client::{Client, ClientError, ClientReason, Consistency, Writer};
 use kv::command::{KeyRange, KeyValue, Range};
 use raft::core::SplitMix64;
@@ -144,7 +142,7 @@ fn acknowledged_writes_survive_kill_9_of_any_node_at_any_time() {
         }
         let kvs = check_all_data(&cluster, &client, &keys).await;
         for endpoint in &cluster.endpoints {
-            let one = common::client(std::slice::from_ref(endpoint), 1);
+            let one = crate::common::client(std::slice::from_ref(endpoint), 1);
             eventually("all members have the same data", || async {
                 one.range(all(), Consistency::Serializable).await.is_ok_and(|result| result.kvs == kvs)
             })

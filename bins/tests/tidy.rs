@@ -14,7 +14,8 @@ use std::process::Command;
 
 const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 75;
-const CRATES: [&str; 7] = ["raft", "raft/tls", "kv", "kv/client", "kv/etcd", "sim", "bins"];
+const CRATES: [&str; 9] =
+    ["raft", "raft/testkit", "raft/tls", "kv", "kv/client", "kv/etcd", "kv/etcd/proto", "sim", "bins"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("bins has a parent").to_owned()

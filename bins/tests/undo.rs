@@ -1,8 +1,6 @@
 //! The procedure of docs/operations.md for keys that were changed by mistake.
 
-mod common;
-
-use common::{Cluster, code, eventually, run, sleep_ms, stderr, stdout};
+use crate::common::{Cluster, code, eventually, run, sleep_ms, stderr, stdout};
 use kv::client::Writer;
 use kv::command::{KeyRange, Put, Txn, TxnOperation};
 

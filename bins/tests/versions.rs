@@ -1,12 +1,10 @@
 //! Releases and the cluster version, with this release alone. `rolling_upgrade.rs` adds the previous one.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
-use common::{Cluster, code, eventually, raftkv, run, stderr, stdout};
+use crate::common::{Cluster, code, eventually, raftkv, run, stderr, stdout};
 
 /// The first megabyte of each file below `dir`.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -29,10 +29,6 @@ mod renewal;
 pub mod server;
 pub mod state_machine;
 pub mod store;
-#[cfg(test)]
-#[allow(dead_code, reason = "some of it is only for the client's tests")]
-#[path = "../client/src/testing.rs"]
-mod testing;
 pub use raft::text;
 pub mod timeline;
 pub mod version;

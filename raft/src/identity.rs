@@ -444,7 +444,7 @@ mod tests {
 
     #[test]
     fn the_identity_of_a_restored_member_does_not_change() {
-        crate::golden_bytes::check_with("identity-1", |identity| encode(&identity));
+        testkit::golden_bytes::check_with("identity-1", |identity| encode(&identity));
     }
 
     #[test]

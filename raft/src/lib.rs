@@ -57,9 +57,6 @@
 
 pub mod core;
 mod coverage;
-#[cfg(all(test, feature = "node"))]
-#[path = "../tests/common/golden_bytes.rs"]
-mod golden_bytes;
 mod mutants;
 mod renamed;
 

@@ -1,10 +1,11 @@
 //! Planted bugs, which measure how well tests and the simulator find real ones.
 //!
-//! `mutant!("id")` marks a planted bug. It is `true` only in the simulator, in a process started with
-//! `RAFTKV_MUTANT=id`. In all other builds it is the constant `false`, so no server can contain the bug.
+//! `mutant!("id")` marks a planted bug. It is `true` in a process that was started with `RAFTKV_MUTANT=id`, but only
+//! in the simulator and in the debug build of this workspace's tests. In all other builds it is the constant `false`, so
+//! no server that was installed or released can contain the bug.
 
 /// Whether this process has the planted bug `id`.
-#[cfg(madsim)]
+#[cfg(any(madsim, all(feature = "planted-bugs", debug_assertions)))]
 #[must_use]
 pub fn active(id: &str) -> bool {
     let chosen = std::env::var("RAFTKV_MUTANT").unwrap_or_default();
@@ -13,7 +14,7 @@ pub fn active(id: &str) -> bool {
 }
 
 /// Whether this process has the planted bug `id`: never, in this build.
-#[cfg(not(madsim))]
+#[cfg(not(any(madsim, all(feature = "planted-bugs", debug_assertions))))]
 #[inline(always)]
 #[must_use]
 pub const fn active(_id: &str) -> bool {
@@ -21,7 +22,7 @@ pub const fn active(_id: &str) -> bool {
 }
 
 /// Marks a planted bug: `if mutant!("vote-nosync") { .. }`. See `mutants.rs`.
-#[cfg(madsim)]
+#[cfg(any(madsim, all(feature = "planted-bugs", debug_assertions)))]
 #[macro_export]
 macro_rules! mutant {
     ($id:literal) => {{
@@ -31,7 +32,7 @@ macro_rules! mutant {
 }
 
 /// Marks a planted bug, which this build does not contain. See `mutants.rs`.
-#[cfg(not(madsim))]
+#[cfg(not(any(madsim, all(feature = "planted-bugs", debug_assertions))))]
 #[macro_export]
 macro_rules! mutant {
     ($id:literal) => {

@@ -1,16 +1,9 @@
 //! Runs whole nodes in one process, with real sockets and files.
 
-#[path = "cluster/divergence.rs"]
 mod divergence;
-#[path = "cluster/harness.rs"]
 mod harness;
-#[path = "cluster/leadership.rs"]
 mod leadership;
-#[path = "cluster/membership.rs"]
 mod membership;
-#[path = "common/ports.rs"]
-mod ports;
-#[path = "cluster/rebuild.rs"]
 mod rebuild;
 
 use std::path::Path;

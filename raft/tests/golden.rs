@@ -4,10 +4,7 @@
 //! `Script::run` documents the commands. The test fails if the output differs. `RAFTKV_UPDATE=1 cargo test -p
 //! raftkv-raft --test golden` updates the expected output. Review the changes before you commit them.
 
-mod common;
-#[path = "golden/script.rs"]
 mod script;
-#[path = "golden/show.rs"]
 mod show;
 
 use std::fs;

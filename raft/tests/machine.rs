@@ -1,10 +1,6 @@
 //! A replicated type on three real nodes in this process.
 
-#[path = "machine/operations.rs"]
 mod operations;
-#[path = "common/ports.rs"]
-mod ports;
-#[path = "machine/versions.rs"]
 mod versions;
 
 use std::path::Path;
@@ -42,7 +38,7 @@ struct Cluster {
 
 /// Free addresses on this machine.
 fn addresses<const COUNT: usize>() -> [String; COUNT] {
-    [(); COUNT].map(|()| format!("127.0.0.1:{}", ports::free_port()))
+    [(); COUNT].map(|()| format!("127.0.0.1:{}", testkit::ports::free_port()))
 }
 
 impl Cluster {

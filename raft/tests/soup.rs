@@ -7,12 +7,8 @@
 //! Each schedule depends only on its seed. `SOUP_SCHEDULES=20000` runs that many, `SOUP_SEED=7` runs one, and
 //! `SOUP_SEED=7 SOUP_TRACE=1` also prints what happens.
 
-#[path = "soup/checker.rs"]
 mod checker;
-#[path = "soup/cluster.rs"]
 mod cluster;
-mod common;
-#[path = "soup/plan.rs"]
 mod plan;
 
 use cluster::{Cluster, Tally};

@@ -1,9 +1,6 @@
 //! Real `raftkv` processes for tests, on free ports and in temporary directories. They end with the test.
 #![allow(dead_code, reason = "each test uses its own part of it")]
 
-#[path = "../../../raft/tests/common/ports.rs"]
-mod ports;
-
 pub(crate) mod single;
 
 use std::io::Write;
@@ -51,7 +48,7 @@ impl Drop for Process {
 }
 
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    (0..count).map(|_| ports::free_port()).collect()
+    (0..count).map(|_| testkit::ports::free_port()).collect()
 }
 
 pub(crate) fn example(id: usize) -> String {

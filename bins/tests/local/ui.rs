@@ -1,15 +1,11 @@
 //! The page at `/ui`, in a headless browser. Without Chromium and its driver, only the checks over HTTP run.
 //! `RAFTKV_SCREENSHOTS=DIR` saves screenshots.
 
-#[path = "../../../sim/tests/page/driver.rs"]
-#[allow(dead_code, reason = "the simulator's page needs more of it")]
-mod driver;
-
 use serde_json::{Value, json};
 
 use crate::common::single::{Single, http};
 use crate::common::{Cluster, PATIENCE, eventually, now, run, sleep_ms};
-use driver::Browser;
+use testkit::browser::Browser;
 
 /// It has no slash, so that all of it is in one prefix.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";

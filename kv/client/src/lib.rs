@@ -21,8 +21,6 @@ pub mod command;
 pub mod dry_run;
 pub mod limits;
 mod renamed;
-#[cfg(test)]
-mod testing;
 pub mod undo;
 pub mod watch;
 pub mod wire;

@@ -19,7 +19,6 @@
 
 #![cfg_attr(madsim, allow(dead_code, reason = "some items of the services are only for HTTP and JSON"))]
 
-mod codec;
 pub mod database;
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]

@@ -19,12 +19,12 @@ use crate::command::{
 };
 use crate::state_machine::KvOptions;
 use crate::store::{MemoryDisk, StoreKind};
-use crate::testing::{TestNet, net};
 use crate::version::ClusterVersion;
 use crate::wire::{
     Answer, BackupBegun, ClientHello, FRAME_BYTES_MAX, FrameStream, Outcome, ReadMode, Reply, Request,
     RequestBody, ServerHello, ServerReason,
 };
+use testkit::in_memory::{TestNet, net};
 
 mod backup;
 mod forwarding;

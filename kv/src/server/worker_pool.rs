@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn jobs_run_in_parallel_and_a_single_caller_needs_one_worker() {
-        crate::testing::run(async {
+        testkit::in_memory::run(async {
             let pool = WorkerPool::new(Arc::new(RealBlocking), "test");
             for number in 0..10 {
                 assert_eq!(pool.run(move || number).await.unwrap(), number);

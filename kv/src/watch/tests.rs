@@ -15,7 +15,7 @@ use crate::command::{
 };
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
-use crate::testing::{TestClock, run};
+use testkit::in_memory::{TestClock, run};
 
 mod memory;
 

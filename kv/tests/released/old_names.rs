@@ -9,7 +9,7 @@ use raft::driver::{self, RaftHandle, Seams, StopReason};
 use raft::snapshot::{open_loose, verify_loose};
 use raft::transport::handshake::Refusal;
 
-use crate::harness::{alone, released, run, setup};
+use crate::released::harness::{alone, released, run, setup};
 
 #[test]
 fn a_node_runs_under_the_old_names() {
@@ -28,7 +28,7 @@ fn a_node_runs_under_the_old_names() {
 
 #[test]
 fn functions_and_variants_have_their_old_names() {
-    let (disk, file) = (crate::disk(), released("fc3e643/backup.snap"));
+    let (disk, file) = (super::disk(), released("fc3e643/backup.snap"));
     assert_eq!(open_loose(&disk, &file).unwrap().0, verify_loose(&disk, &file).unwrap());
     assert!(matches!(
         (StepError::ComparesStates, Refusal::TooManyUnknown),

@@ -2,7 +2,7 @@
 
 use kv::wire::{Answer, ClientHello, Request, ServerHello};
 
-use crate::golden_bytes::{check, check_text, hex};
+use testkit::golden_bytes::{check, check_text, hex};
 
 #[test]
 fn the_hellos_do_not_change() {

@@ -8,8 +8,8 @@ use raft::node::{self, Environment, RaftHandle};
 use raft::state_machine::{Applied, CheckpointJob, SnapshotJob, StateMachine, StateMachineError};
 use raft::wal::{self, Inspection};
 
-use crate::harness::{run, setup, unpack};
-use crate::{disk, members};
+use crate::released::harness::{run, setup, unpack};
+use crate::released::{disk, members};
 
 /// Accepts all commands and snapshots, and has no store.
 #[derive(Default)]

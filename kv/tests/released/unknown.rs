@@ -8,8 +8,8 @@ use kv::backup;
 use raft::node::{Environment, SpaceOptions};
 use raft::snapshot::{SnapshotDir, verify_backup};
 
-use crate::harness::{files, released, run, setup, unpack};
-use crate::{Node, disk, members};
+use crate::released::harness::{files, released, run, setup, unpack};
+use crate::released::{Node, disk, members};
 
 /// Gives a file another format number and correct checksums.
 type Renumber = fn(&mut [u8], u32);
@@ -98,7 +98,7 @@ fn a_state_of_a_later_format_is_refused_in_a_node_and_in_a_backup() {
         writer.write_all(b"rkvS\x63\0\0\0 what this release cannot know").unwrap();
         let file = writer.commit().unwrap();
         let before = files(&node);
-        let in_node = run(crate::try_start(dir.path(), 1, &members(&[1, 2, 3]))).err().unwrap().to_string();
+        let in_node = run(super::try_start(dir.path(), 1, &members(&[1, 2, 3]))).err().unwrap().to_string();
         assert!(files(&node) == before);
         let data_dir = dir.path().join("restored");
         let inspected = backup::inspect(&disk(), file.path()).unwrap_err();

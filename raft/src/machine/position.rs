@@ -55,7 +55,7 @@ fn encode(last: LogId, incarnation: u64) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::disk::RealDisk;
-    use crate::golden_bytes::{check_text, hex};
+    use testkit::golden_bytes::{check_text, hex};
 
     #[test]
     fn only_an_intact_file_of_this_member_has_a_position() {

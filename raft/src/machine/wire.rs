@@ -126,7 +126,7 @@ pub(super) fn pack(value: &impl Serialize) -> Result<Vec<u8>, Reason> {
 mod tests {
     use super::*;
     use crate::core::RequestError;
-    use crate::golden_bytes::{check, check_with};
+    use testkit::golden_bytes::{check, check_with};
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {

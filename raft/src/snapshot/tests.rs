@@ -313,7 +313,7 @@ fn format_version_1_is_written_and_read() {
 
 #[test]
 fn the_header_of_format_version_1_does_not_change() {
-    crate::golden_bytes::check_with("snapshot-1-header", |meta| format::Sequence::new(0xc1).header(&meta));
+    testkit::golden_bytes::check_with("snapshot-1-header", |meta| format::Sequence::new(0xc1).header(&meta));
 }
 
 #[test]

@@ -568,7 +568,7 @@ fn a_loss_is_remembered_even_if_the_segment_is_full() {
 #[test]
 fn the_records_of_format_version_1_do_not_change() {
     use format::{Attached, Header, LogState, Salt, SyncMarker};
-    crate::golden_bytes::check_with(
+    testkit::golden_bytes::check_with(
         "log-1-records",
         |(entry, hard_state, lost): (Entry, HardState, LogId)| {
             let log_state = LogState { last: entry.log_id(), hard_state, lease_ms: 500, damage: Some(lost) };

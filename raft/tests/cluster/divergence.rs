@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use raft::core::{Index, NodeId};
 
-use crate::harness::{Cluster, ROUNDS, pause};
+use crate::cluster::harness::{Cluster, ROUNDS, pause};
 
 /// The index of the last committed entry.
 async fn index_of_last(cluster: &Cluster) -> Index {

@@ -22,7 +22,7 @@ use raft::state_machine::{
 };
 use tokio::sync::oneshot;
 
-use crate::ports::free_port;
+use testkit::ports::free_port;
 
 /// The content of a node's list.
 #[derive(Clone, Default)]

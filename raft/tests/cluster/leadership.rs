@@ -10,7 +10,7 @@ use raft::clock::{Clock, RealClock};
 use raft::core::{Change, Lease, NodeId, Reason, RequestError};
 use raft::node::NodeStatus;
 
-use crate::harness::{Cluster, NEVER, ROUNDS, leads, pause, within};
+use crate::cluster::harness::{Cluster, NEVER, ROUNDS, leads, pause, within};
 
 /// Starts a cluster in which no election timeout passes.
 async fn without_timeouts(size: u64) -> Cluster {

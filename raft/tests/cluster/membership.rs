@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft::core::{Change, Lease, Member, NodeId, Reason, RequestError};
 use raft::node::StopReason;
 
-use crate::harness::{Cluster, Handle, NEVER, ROUNDS, pause, within};
+use crate::cluster::harness::{Cluster, Handle, NEVER, ROUNDS, pause, within};
 
 async fn running(size: u64) -> Cluster {
     let mut cluster = Cluster::new(size);

@@ -9,7 +9,7 @@ use raft::core::{
 };
 
 use crate::common::{Machine, Node};
-use crate::show;
+use crate::golden::show;
 
 /// A snapshot that is being sent.
 struct Transfer {

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft::core::{Event, LogId, Message, MessageBody, NodeId, Raft, Reason, SnapshotMeta, SnapshotOutcome};
 
-use crate::checker::Checker;
 use crate::common::{Machine, Node, Rng};
-use crate::plan::Plan;
+use crate::soup::checker::Checker;
+use crate::soup::plan::Plan;
 
 macro_rules! trace {
     ($cluster:expr, $($arg:tt)*) => {

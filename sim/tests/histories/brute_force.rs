@@ -6,7 +6,7 @@ use raftkv_sim::checker::{Counterexample, Verdict, check, witness};
 use raftkv_sim::history::{Answer, End, History, Operation, Request, Text};
 use raftkv_sim::random::Random;
 
-use crate::generate::{Fault, Generated, Shape, below};
+use crate::histories::generate::{Fault, Generated, Shape, below};
 
 const STEPS_MAX: u64 = 1_000_000;
 

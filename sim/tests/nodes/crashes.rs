@@ -4,7 +4,7 @@
 
 use raftkv_sim::disk::SimDisk;
 
-use crate::harness::{assert_holds, read_back, run_node};
+use crate::nodes::harness::{assert_holds, read_back, run_node};
 
 const ITEMS: u64 = 20;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use raft::node::StopReason;
 use raftkv_sim::disk::{Call, SimDisk};
 
-use crate::harness::{End, assert_holds, read_back, run_node};
+use crate::nodes::harness::{End, assert_holds, read_back, run_node};
 
 /// Enough items to fill, recycle and remove segments, and to write several checkpoints and snapshots.
 const ITEMS: u64 = 24;

@@ -7,7 +7,7 @@ use raft::core::{Growth, NodeId, Reason, RequestError, Space};
 use raft::node::{NodeOptions, RaftHandle, SpaceOptions};
 use raftkv_sim::disk::SimDisk;
 
-use crate::harness::{
+use crate::nodes::harness::{
     End, assert_holds, options, pause, propose, read_back, run_node, run_node_with, with_node,
 };
 

@@ -12,7 +12,7 @@ use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, SpaceOptions, StartError, StopReason};
 use raftkv_sim::disk::SimDisk;
 
-use crate::list::{ListMachine, item};
+use crate::nodes::list::{ListMachine, item};
 
 /// The timeout of a run.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -5,8 +5,6 @@
 
 #[path = "../tutorial/outside.rs"]
 mod outside;
-#[path = "../../../raft/tests/common/ports.rs"]
-mod ports;
 
 use std::path::Path;
 use std::thread::sleep;
@@ -43,7 +41,7 @@ impl Cluster {
         if has_tls {
             write_certificates(&ledger);
         }
-        let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", ports::free_port())).join(" ");
+        let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", testkit::ports::free_port())).join(" ");
         let mut this = Self { members: Vec::new(), ledger, addresses, done: 0 };
         this.members = (0..3).map(|at| this.spawn(program, at)).collect();
         this.members.iter_mut().for_each(|member| assert_eq!(member.line(), "0"));

@@ -7,7 +7,7 @@ use raft::core::{Configuration, LogId, NodeId, SnapshotMeta};
 use raft::snapshot::{SnapshotDir, SnapshotError};
 use raftkv_sim::disk::{Call, SimDisk};
 
-use crate::model::{new_disk, shared};
+use crate::storage::model::{new_disk, shared};
 
 fn dir() -> PathBuf {
     "/n1/snapshots".into()

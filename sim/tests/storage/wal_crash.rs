@@ -5,7 +5,9 @@ use raft::core::{Entry, LogId, Payload};
 use raft::wal::{Recovered, WalError, WalOptions};
 use raftkv_sim::disk::{Call, SimDisk};
 
-use crate::model::{Model, Op, TINY, any_op, append, create, cut, dir, new_disk, open, shared, vote};
+use crate::storage::model::{
+    Model, Op, TINY, any_op, append, create, cut, dir, new_disk, open, shared, vote,
+};
 
 /// How many random selections are tried for each crash point.
 const POWER_LOSSES: u64 = 16;

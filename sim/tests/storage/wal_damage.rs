@@ -7,7 +7,7 @@ use raft::core::{Entry, LogId};
 use raft::wal::{Fault, Recovered, WalError, WalOptions};
 use raftkv_sim::disk::SimDisk;
 
-use crate::model::{
+use crate::storage::model::{
     Model, Op, TINY, append, closed_log, create, cut, dir, new_disk, newest, open, segments, shared, vote,
 };
 

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use raft::disk::{RealDisk, SharedDisk};
 use raft::wal::WalOptions;
 
-use crate::model::{Model, Op, any_op, create, dir, new_disk, open, shared};
+use crate::storage::model::{Model, Op, any_op, create, dir, new_disk, open, shared};
 
 #[derive(Clone, Debug)]
 enum Step {

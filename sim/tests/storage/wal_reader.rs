@@ -10,7 +10,7 @@ use raft::disk::{DirLock, Disk, File, OpenMode, RealDisk, SharedDisk};
 use raft::wal::{LogReader, WalError, WalOptions, inspect};
 use raftkv_sim::disk::SimDisk;
 
-use crate::model::{Model, Op, TINY, any_op, append, create, cut, dir, new_disk, open, shared};
+use crate::storage::model::{Model, Op, TINY, any_op, append, create, cut, dir, new_disk, open, shared};
 
 /// A read for a follower. It continues where the last one ended, or starts anywhere.
 #[derive(Clone, Debug)]

@@ -5,7 +5,9 @@ use raft::core::{Damage, Entry, HardState, Index, LogId, Payload, Term};
 use raft::wal::{Recovered, Retain, Wal, WalError};
 use raftkv_sim::disk::SimDisk;
 
-use crate::model::{Op, TINY, append, closed_log, create, cut, dir, new_disk, open, segments, shared, vote};
+use crate::storage::model::{
+    Op, TINY, append, closed_log, create, cut, dir, new_disk, open, segments, shared, vote,
+};
 
 const HEADER_BYTES: u64 = 512;
 
@@ -165,9 +167,15 @@ fn an_unrepairable_log_is_not_changed() {
     let (disk, _) = closed_log(&[vote(), append(12, 100)]);
     overwrite(&disk, &segments(&disk)[1], HEADER_BYTES + 10, 1);
     let before: Vec<_> = segments(&disk).iter().map(|path| disk.content(path).unwrap()).collect();
-    let refused =
-        Wal::open_if(shared(&disk), &dir(), crate::model::IDENTITY, TINY, Retain::default(), |_, _| false)
-            .unwrap_err();
+    let refused = Wal::open_if(
+        shared(&disk),
+        &dir(),
+        crate::storage::model::IDENTITY,
+        TINY,
+        Retain::default(),
+        |_, _| false,
+    )
+    .unwrap_err();
     assert!(matches!(refused, WalError::Corrupt { .. }), "{refused}");
     let after: Vec<_> = segments(&disk).iter().map(|path| disk.content(path).unwrap()).collect();
     assert!(before == after, "the log was changed");

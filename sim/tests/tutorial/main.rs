@@ -4,8 +4,6 @@
 #![cfg(not(madsim))]
 
 mod outside;
-#[path = "../../../raft/tests/common/ports.rs"]
-mod ports;
 
 use outside::{Crate, Process};
 
@@ -164,7 +162,7 @@ fn change_the_type(tutorial: &Crate, ports: [u16; 3]) {
 
 #[test]
 fn the_tutorial_works_and_mistakes_are_explained() {
-    let (tutorial, ports) = (counter(), [(); 3].map(|()| ports::free_port()));
+    let (tutorial, ports) = (counter(), [(); 3].map(|()| testkit::ports::free_port()));
     run_three_nodes(&tutorial, ports);
 
     let (passed, text) = tutorial.shell(command("cargo test"));

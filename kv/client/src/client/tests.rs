@@ -5,10 +5,10 @@ use raft::net::Net;
 
 use super::*;
 use crate::command::{Range, RangeResult, Refusal, SessionId, SessionStamp};
-use crate::testing::{TestClock, TestNet, net, run};
 use crate::wire::{
     Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, Outcome, Request, ServerHello, ServerReason,
 };
+use testkit::in_memory::{TestClock, TestNet, net, run};
 
 mod connection;
 mod finding;

@@ -28,13 +28,13 @@ use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
 use crate::monitoring::metrics::Metrics;
-use crate::proto::DESCRIPTORS;
 use crate::services::dispatch::Router;
 use crate::services::grpc::deadline::{self, Deadline};
 use crate::services::grpc::request_budget::RequestBody;
 use crate::services::grpc::response_budget::Paced;
 use crate::services::grpc::unary::{self, PREFIX_BYTES};
 use crate::services::pool::Pool;
+use etcd_proto::DESCRIPTORS;
 pub(crate) use from_json::from_json;
 pub(crate) use to_json::to_json;
 

@@ -32,8 +32,8 @@ use tonic::{Code, Status};
 use super::peers::{Peers, show_ids};
 use crate::ETCD_VERSION;
 use crate::messages::header::member_id;
-use crate::proto::DESCRIPTORS;
 use crate::services::upgrade::commit;
+use etcd_proto::DESCRIPTORS;
 
 /// The paths of all methods. Clients can send others, which must not become labels: each label stays in memory.
 static METHODS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {

@@ -109,8 +109,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
 ];
 
 fn methods() -> Vec<MethodDescriptor> {
-    let pool =
-        DescriptorPool::decode(&include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"))[..]).unwrap();
+    let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS).unwrap();
     pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
 }
 

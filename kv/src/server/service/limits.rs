@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn requests_get_their_permits_in_order() {
-        crate::testing::run(async {
+        testkit::in_memory::run(async {
             let queue = Limiter::new(1);
             let first = queue.try_acquire().unwrap();
             let order = Arc::new(std::sync::Mutex::new(Vec::new()));
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn new_ranges_wait_until_clients_have_read_the_earlier_answers() {
-        crate::testing::run(async {
+        testkit::in_memory::run(async {
             const MIB: usize = 1 << 20;
             for (size, bytes) in [(AnswerSize::Large, 90 * MIB), (AnswerSize::Small, 4 * MIB)] {
                 let unread = Unread::new(100 << 20);

@@ -86,7 +86,7 @@ fn a_restored_cluster_has_everything_acknowledged_before_the_backup() {
         assert_eq!(found.members, [1, 2, 3]);
 
         restore_three(&path, new.path(), 1000);
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         let (nodes, client) = three(&net, new.path()).await;
         assert_eq!(pairs(&client).await, before, "pairs and their revisions are restored");
         let history = Range { range: KeyRange::Key("k00".into()), revision: Some(found.revision), ..all() };
@@ -114,7 +114,7 @@ fn a_restored_cluster_has_everything_acknowledged_before_the_backup() {
         stop(nodes).await;
 
         // Restored nodes can be restarted, and no longer need the files that they were restored from.
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         let (nodes, client) = three(&net, new.path()).await;
         assert_eq!(client.get("new").await.unwrap().unwrap().mod_revision, 1023);
         let left = std::fs::read_dir(raft::snapshot::restore_dir(&new.path().join("n1"))).unwrap().count();
@@ -129,7 +129,7 @@ fn a_member_added_after_a_restore_gets_the_restored_state() {
         let (net, old, new) = (net(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (path, before, ..) = saved(&net, old.path()).await;
         restore_three(&path, new.path(), 0);
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         let (mut nodes, client) = three(&net, new.path()).await;
         let mut four = setup(new.path(), 4, 4);
         four.raft.join = true;
@@ -169,7 +169,7 @@ fn a_restored_node_can_crash_during_its_first_start() {
         backup::restore(&disk(), &path, &dir, 0).unwrap();
         let restored = std::fs::read_dir(raft::snapshot::restore_dir(&dir)).unwrap().next().unwrap().unwrap();
         let (name, bytes) = (restored.path(), std::fs::read(restored.path()).unwrap());
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         let node = Node::start(setup(new.path(), 1, 1), environment(&net)).await.unwrap();
         self::client(&net, &["client1"]).get("x").await.unwrap();
         node.raft().shutdown().await;
@@ -181,14 +181,14 @@ fn a_restored_node_can_crash_during_its_first_start() {
         identity::store(&RealDisk, &dir, &identity).unwrap();
         std::fs::write(&name, bytes).unwrap();
         // The log holds a vote, which is impossible at that point of the first start. So the node must not start.
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         let Err(refused) = Node::start(setup(new.path(), 1, 1), environment(&net)).await else {
             panic!("a log with a vote was discarded")
         };
         assert!(refused.to_string().contains("log"), "{refused}");
         // Without the log, the files are exactly those of such a crash.
         std::fs::remove_dir_all(&log).unwrap();
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         let node = Node::start(setup(new.path(), 1, 1), environment(&net)).await.unwrap();
         let client = client(&net, &["client1"]);
         client.get("x").await.unwrap();
@@ -241,7 +241,7 @@ fn a_member_can_only_be_restored_into_an_empty_directory() {
         backup::restore(&disk(), &path, &dir, REVISION_BUMP).unwrap();
         let twice = backup::restore(&disk(), &path, &dir, REVISION_BUMP);
         assert!(matches!(twice, Err(BackupError::NotEmpty { .. })));
-        let net = crate::testing::net();
+        let net = testkit::in_memory::net();
         // A node that joins a cluster gets its state from there, so a restored one must not join.
         let mut joins = setup(new.path(), 1, 2);
         joins.raft.join = true;

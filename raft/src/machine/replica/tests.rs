@@ -3,10 +3,10 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::core::{Configuration, NodeId, Payload, Term};
-use crate::golden_bytes::{check_text, hex};
 use crate::machine::versions::Versions;
 use crate::machine::wire::{Body, Stamp, pack, pack_entry};
 use crate::machine::{Context, Machine, Previous, encode};
+use testkit::golden_bytes::{check_text, hex};
 
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Sum(i64);

@@ -1,9 +1,9 @@
 //! The bytes of the peer protocol. Its versions 1 and 2 have the same messages.
 
-use crate::golden_bytes::{check, check_with};
 use crate::transport::frame::{Frame, Outgoing, Pong};
 use crate::transport::handshake::{Answer, Hello};
 use crate::transport::transfer;
+use testkit::golden_bytes::{check, check_with};
 
 #[test]
 fn the_handshake_does_not_change() {

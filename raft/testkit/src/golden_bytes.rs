@@ -3,7 +3,6 @@
 //! postcard does not describe itself, so a new field or a moved variant silently changes what old bytes mean. [`check`]
 //! builds samples through the type's `Deserialize` until each variant of each nested enum has occurred. So nobody has to
 //! remember to add one. A file has one line for each sample: its bytes in hexadecimal, and the names and values in it.
-#![allow(dead_code, unreachable_pub, reason = "shared by the tests of several crates")]
 
 use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +36,7 @@ pub fn check_with<T: Deserialize<'static>>(name: &str, encode: impl Fn(T) -> Vec
     }
     assert_eq!(
         sampler.seen.len(),
-        sampler.turns.values().map(|(_, variants)| variants).sum(),
+        sampler.turns.values().map(|(_, variants)| variants).sum::<usize>(),
         "variants are missing"
     );
     check_text(name, &lines);
@@ -49,7 +48,8 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Compares text with the file `testdata/formats/{name}.txt`. Creates a file that does not exist, and fails.
 pub fn check_text(name: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/formats/{name}.txt"));
+    // Cargo runs a test in the directory of its package.
+    let path = Path::new("testdata/formats").join(format!("{name}.txt"));
     let Ok(golden) = std::fs::read_to_string(&path) else {
         std::fs::write(&path, text).unwrap();
         panic!("{} was missing and has been written; review and commit it", path.display());

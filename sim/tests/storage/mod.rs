@@ -1,7 +1,6 @@
 //! Tests of `raft`'s log and snapshot files on the simulated disk and on the real one, and of the simulated disk
 //! itself.
 
-#![cfg(not(madsim))]
 #![allow(unreachable_pub, reason = "a test binary")]
 
 mod conformance;

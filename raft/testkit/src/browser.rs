@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 /// A browser with one window. It is closed on drop.
-pub(crate) struct Browser {
+pub struct Browser {
     driver: Child,
     port: u16,
     session: String,
@@ -17,7 +17,7 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// Starts a browser. Returns `None` and prints a message if this machine has no `chromedriver` or no Chromium.
-    pub(crate) fn start() -> Option<Self> {
+    pub fn start() -> Option<Self> {
         let driver =
             Command::new("chromedriver").arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let Ok(mut driver) = driver else {
@@ -99,22 +99,22 @@ impl Browser {
     }
 
     /// Opens a file.
-    pub(crate) fn open(&self, page: &Path) {
+    pub fn open(&self, page: &Path) {
         self.visit(&format!("file://{}", page.display()));
     }
 
     /// Opens a URL.
-    pub(crate) fn visit(&self, url: &str) {
+    pub fn visit(&self, url: &str) {
         self.of_session("/url", &json!({"url": url}));
     }
 
     /// Runs a script and returns its result.
-    pub(crate) fn run(&self, script: &str) -> Value {
+    pub fn run(&self, script: &str) -> Value {
         self.of_session("/execute/sync", &json!({"script": script, "args": []}))
     }
 
     /// Runs a script that passes its result to `done`.
-    pub(crate) fn run_until_done(&self, script: &str) -> Value {
+    pub fn run_until_done(&self, script: &str) -> Value {
         let script = format!("const done = arguments[arguments.length - 1];\n{script}");
         self.of_session("/execute/async", &json!({"script": script, "args": []}))
     }
@@ -124,7 +124,7 @@ impl Browser {
     }
 
     /// Clicks at a position in the window.
-    pub(crate) fn click(&self, x: f64, y: f64) {
+    pub fn click(&self, x: f64, y: f64) {
         self.act(
             &json!({"type": "pointer", "id": "mouse", "parameters": {"pointerType": "mouse"}, "actions": [
                 {"type": "pointerMove", "duration": 0, "x": x.round() as i64, "y": y.round() as i64},
@@ -134,7 +134,7 @@ impl Browser {
     }
 
     /// Drags the mouse from one position to another.
-    pub(crate) fn drag(&self, from: (f64, f64), to: (f64, f64)) {
+    pub fn drag(&self, from: (f64, f64), to: (f64, f64)) {
         let at = |(x, y): (f64, f64)| (x.round() as i64, y.round() as i64);
         let ((x0, y0), (x1, y1)) = (at(from), at(to));
         self.act(&json!({"type": "pointer", "id": "mouse", "parameters": {"pointerType": "mouse"}, "actions": [
@@ -144,14 +144,14 @@ impl Browser {
     }
 
     /// Turns the mouse wheel at a position.
-    pub(crate) fn wheel(&self, x: f64, y: f64, by: i64) {
+    pub fn wheel(&self, x: f64, y: f64, by: i64) {
         self.act(&json!({"type": "wheel", "id": "wheel", "actions": [
             {"type": "scroll", "duration": 0, "x": x.round() as i64, "y": y.round() as i64, "deltaX": 0, "deltaY": by},
         ]}));
     }
 
     /// Types keys.
-    pub(crate) fn type_keys(&self, keys: &str) {
+    pub fn type_keys(&self, keys: &str) {
         let strokes = keys.chars().flat_map(|key| {
             [
                 json!({"type": "keyDown", "value": key.to_string()}),
@@ -162,12 +162,12 @@ impl Browser {
     }
 
     /// All errors of the page, and every request for anything but the page itself.
-    pub(crate) fn errors(&self, page: &Path) -> Vec<String> {
+    pub fn errors(&self, page: &Path) -> Vec<String> {
         self.errors_at(&format!("file://{}", page.display()))
     }
 
     /// The same for the page at the URL `own`.
-    pub(crate) fn errors_at(&self, own: &str) -> Vec<String> {
+    pub fn errors_at(&self, own: &str) -> Vec<String> {
         let log = |kind: &str| self.of_session("/se/log", &json!({"type": kind}));
         let mut errors = Vec::new();
         for entry in log("browser").as_array().into_iter().flatten() {
@@ -189,7 +189,7 @@ impl Browser {
     }
 
     /// Saves a screenshot to the directory in `RAFTKV_SCREENSHOTS`, if it is set.
-    pub(crate) fn screenshot(&self, name: &str) {
+    pub fn screenshot(&self, name: &str) {
         let Some(directory) = std::env::var_os("RAFTKV_SCREENSHOTS") else { return };
         let answer = self.ask("GET", &format!("/session/{}/screenshot", self.session), &Value::Null);
         let png = from_base64(answer.as_str().expect("a picture"));

@@ -9,7 +9,7 @@ use raft::net::{BoxStream, Listener, Net, Remote};
 use tokio::sync::mpsc;
 
 /// Runs a test in a runtime whose time advances only while all tasks are waiting.
-pub(crate) fn run<F: Future>(future: F) -> F::Output {
+pub fn run<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -19,7 +19,7 @@ pub(crate) fn run<F: Future>(future: F) -> F::Output {
 }
 
 /// A clock that shows the runtime's paused time.
-pub(crate) struct TestClock;
+pub struct TestClock;
 
 #[expect(clippy::disallowed_methods, reason = "the test clock is the runtime's paused one")]
 impl Clock for TestClock {
@@ -43,15 +43,15 @@ impl Clock for TestClock {
 
 /// A network of in-memory streams.
 #[derive(Default)]
-pub(crate) struct TestNet {
+pub struct TestNet {
     listening: Mutex<BTreeMap<String, mpsc::UnboundedSender<BoxStream>>>,
     hanging: Mutex<BTreeSet<String>>,
-    pub(crate) connects: Mutex<Vec<String>>,
+    pub connects: Mutex<Vec<String>>,
 }
 
 impl TestNet {
     /// Makes connections to this address hang forever.
-    pub(crate) fn hang(&self, address: &str) {
+    pub fn hang(&self, address: &str) {
         self.hanging.lock().unwrap().insert(address.to_owned());
     }
 }
@@ -115,6 +115,6 @@ impl Listener for TestListener {
 }
 
 /// Creates a network without listeners.
-pub(crate) fn net() -> Arc<TestNet> {
+pub fn net() -> Arc<TestNet> {
     Arc::new(TestNet::default())
 }

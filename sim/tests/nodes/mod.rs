@@ -3,7 +3,6 @@
 //! Each test runs one node in one thread, and its storage jobs run inline. So the disk calls are in the same order in
 //! every run, except those that wait for a tick. A short script makes the node do everything that uses its disk.
 
-#![cfg(not(madsim))]
 #![allow(unreachable_pub, reason = "a test binary")]
 
 mod crashes;

@@ -5,20 +5,18 @@
 //! with the planted bug `vote-nosync`, the output of `raftkv-sim one 153 --store memory --nodes 3 --print everything`.
 //! `RAFTKV_PAGE_EVENTS=FILE` tests another run, with `RAFTKV_PAGE_SEED=SEED`. `RAFTKV_SCREENSHOTS=DIR` saves
 //! screenshots.
-#![cfg(not(madsim))]
 
-mod driver;
 mod events;
 mod explain;
 mod long_run;
 
 use std::path::{Path, PathBuf};
 
-use driver::Browser;
 use raftkv_sim::explain::Timeline;
 use raftkv_sim::page;
 use raftkv_sim::trace::{Fact, Record, Source};
 use serde_json::Value;
+use testkit::browser::Browser;
 
 /// At 60 frames per second, a frame may take 16.7 ms. The test browser draws without a graphics processor on a shared
 /// machine, so the limit is higher.

@@ -6,7 +6,7 @@ use raft::core::{Configuration, Index, LogId, NodeId, Payload, RoleName, Space, 
 
 use super::Cluster;
 use super::actions::needs_snapshot;
-use crate::checker::is_quorum;
+use crate::soup::checker::is_quorum;
 
 impl Cluster {
     /// The second phase, which checks liveness: a quorum is healed, the rest is cut off, and the cluster must make

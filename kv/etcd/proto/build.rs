@@ -1,10 +1,9 @@
-//! Compiles the definitions in `proto` to Rust. Needs no `protoc`.
+//! Compiles the definitions in this directory to Rust. Needs no `protoc`.
 
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let mut compiler = protox::Compiler::new(["proto"])?;
+    let mut compiler = protox::Compiler::new(["."])?;
     compiler.include_imports(true).open_files([
         "rpc.proto",
         "lock.proto",
@@ -16,6 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "upgrade.proto",
         "usage.proto",
     ])?;
+    compiler.files().for_each(|file| println!("cargo:rerun-if-changed={}", file.name()));
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     // A further method in the generated trait `Kv` would break the programs that implement it.

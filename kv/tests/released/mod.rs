@@ -1,11 +1,7 @@
 //! The data directories and backups that the releases wrote open whole, and files of unknown formats are refused.
 
-#[path = "../../../raft/tests/common/golden_bytes.rs"]
-mod golden_bytes;
 mod harness;
 mod old_names;
-#[path = "../../../raft/tests/common/ports.rs"]
-mod ports;
 mod protocol;
 mod raft_only;
 mod unknown;
@@ -25,7 +21,9 @@ use raft::disk::{RealDisk, SharedDisk};
 use raft::node::Environment;
 
 fn members(ids: &[u64]) -> BTreeMap<NodeId, Member> {
-    ids.iter().map(|id| (NodeId(*id), Member::at(format!("127.0.0.1:{}", ports::free_port())))).collect()
+    ids.iter()
+        .map(|id| (NodeId(*id), Member::at(format!("127.0.0.1:{}", testkit::ports::free_port()))))
+        .collect()
 }
 
 fn disk() -> SharedDisk {

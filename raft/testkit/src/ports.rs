@@ -1,11 +1,11 @@
-//! Free ports for tests. This file is shared by the tests of several crates.
+//! Free ports for tests.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A free port, below those of outgoing connections, which could take the port of a stopped node. No other test of this process
 /// gets the same one.
-pub(crate) fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Concurrent test processes start at different ports.
     let begin = std::process::id().wrapping_mul(101) % 13_000;

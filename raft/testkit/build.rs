@@ -1,0 +1,5 @@
+//! Does nothing. Cargo considers the features of build dependencies only in a package with a build script.
+
+fn main() {
+    println!("cargo:rerun-if-changed=build.rs");
+}

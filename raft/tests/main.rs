@@ -1,0 +1,12 @@
+//! The integration tests of this crate. They share one executable, because each one takes seconds to link.
+
+#[cfg(feature = "node")]
+mod cluster;
+mod common;
+mod core_api;
+mod core_promises;
+mod exhaustive;
+mod golden;
+#[cfg(feature = "node")]
+mod machine;
+mod soup;
