@@ -210,8 +210,10 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
+        // Without a runtime the server has stopped, and the key ends with its lease.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if self.is_waiting && !raft::mutant!("lock-abandoned") {
-            tokio::spawn(remove(self.api.clone(), self.give_up()));
+            runtime.spawn(remove(self.api.clone(), self.give_up()));
         }
     }
 }
