@@ -14,11 +14,11 @@
 //!
 //! A follower that stays connected must learn of its removal from its log, because the leader sends it the removal
 //! until it has it, for an election timeout at least. Otherwise it would not know of it when it starts again. This is
-//! checked if the network and the disks are fast enough for that in any case.
+//! checked if the network and the disks are fast enough for that in any case, and the follower waits for no snapshot.
 
 use std::collections::BTreeSet;
 
-use raft::core::{Change, NodeId};
+use raft::core::{Change, NodeId, ProgressState};
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
 use crate::cluster::{Unsynced, host};
@@ -55,6 +55,8 @@ impl Simulation {
         let how = if is_away { " while it is cut off" } else { "" };
         self.note(&format!("removes n{leaver}{how}"));
         let view = self.cluster.view(leaver);
+        let must_know =
+            leaver == follower && !is_away && self.is_prompt() && !self.lacks_entries(leader, leaver).await;
         if is_away {
             self.set_cut_off(leaver, true);
         }
@@ -74,7 +76,7 @@ impl Simulation {
         self.wait(&format!("n{leaver} learns that it was removed, and stops"), HEAL_NS_MAX, is_gone).await?;
         let id = NodeId(u64::from(leaver));
         let knows = view.is_some_and(|view| view.raft().membership().configuration.removed.contains(&id));
-        if leaver == follower && !is_away && !knows && self.is_prompt() {
+        if must_know && !knows {
             let text = format!("n{leaver} was connected, and yet its log does not contain its removal");
             return Err(Failure::new("removed members learn of it from their logs", text));
         }
@@ -99,6 +101,14 @@ impl Simulation {
         // Otherwise the configuration would still arrive when the links are healed.
         self.cluster.crash(leader, true, Unsynced::Lost);
         self.cluster.start(leader);
+    }
+
+    /// Whether the leader cannot send this follower entries yet, because it needs a snapshot or may need one.
+    async fn lacks_entries(&self, leader: u8, follower: u8) -> bool {
+        let Some(view) = self.cluster.view(leader) else { return false };
+        let Some(status) = self.answer(SECOND, view.raft().status()).await.flatten() else { return false };
+        let peer = status.core.peers.iter().find(|peer| peer.id == NodeId(u64::from(follower)));
+        peer.is_some_and(|peer| peer.state != ProgressState::Replicate && peer.matched < status.core.commit)
     }
 
     /// Whether a message, its result on the disk and the answer always take less than an election timeout.
