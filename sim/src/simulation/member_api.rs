@@ -141,11 +141,12 @@ impl Simulation {
         }
         let Some(member) = self.listed(node, victim.0 as u8).await? else { return Ok(()) };
         self.note(&format!("asks n{node} to remove {victim}, while {silent:?} are silent"));
-        let request = pb::MemberRemoveRequest { id: member.id };
+        let (request, before) =
+            (pb::MemberRemoveRequest { id: member.id }, self.cluster.configurations_in_play());
         let answer = self.ask(node, |mut client| async move { client.member_remove(request).await }).await?;
-        if answer.is_err()
-            && self.cluster.configurations_in_play().iter().all(|it| it.voters.contains(&victim))
-        {
+        // A node that is behind may not know yet that the victim votes, or is a member at all.
+        let is_removed = |it: &Configuration| !it.voters.contains(&victim) && !before.contains(it);
+        if answer.is_err() && !self.cluster.configurations_in_play().iter().any(is_removed) {
             return Ok(());
         }
         let voters = &after.voters;
