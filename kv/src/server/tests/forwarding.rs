@@ -149,16 +149,18 @@ fn impatient_writers_reach_the_successor_of_a_silent_leader() {
 fn a_slow_leader_loses_no_answer_that_is_too_large_for_the_session() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
-        let [leader, follower, _other] = three(dir.path(), 300).await;
+        let [_leader, follower, _other] = three(dir.path(), 100).await;
         let keys = || (0..16).map(|n| format!("k{n}"));
         for key in keys() {
             follower.api.operate(write(&key, vec![7; 100_000])).await.unwrap();
         }
-        leader.net.set_deaf(true);
+        // The newest connection is the one for forwarding. It is silent for two of the six checks that it may miss.
+        let connection = Arc::clone(follower.net.connections.lock().unwrap().last().unwrap());
+        connection.set(true);
         let (results, ()) =
             tokio::join!(join_all(keys().map(|key| follower.api.operate(write(&key, vec![])))), async {
                 clock::sleep(&RealClock, Duration::from_millis(1_300)).await;
-                leader.net.set_deaf(false);
+                connection.set(false);
             });
         for result in results {
             let result = result.unwrap().result;
