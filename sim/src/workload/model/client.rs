@@ -1,5 +1,7 @@
 //! The clients: when they send what, to which member, and as whom.
 
+mod sequences;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -36,6 +38,8 @@ const CALLS_MAX: usize = 4;
 const BEHIND_ENTRIES_MAX: u64 = 10;
 /// The longest time that a watch runs.
 const WATCH_NS_MAX: u64 = 1_000 * MILLISECOND;
+/// How many of 1,000 requests are followed by a sequence, in runs with users.
+const SEQUENCES_PER_MILLE: u32 = 40;
 /// How often the operator looks for something to repair.
 const REPAIR_NS: u64 = 150 * MILLISECOND;
 
@@ -176,6 +180,9 @@ impl Task {
             for key in written.into_iter().take(3) {
                 drop(self.call(self.root(), Request::Range(draw::get(key)), false).await);
             }
+        }
+        if self.clients.profile.has_users && self.random.chance(SEQUENCES_PER_MILLE) {
+            Box::pin(self.sequence()).await;
         }
     }
 
