@@ -3,6 +3,7 @@
 //! A script is a list of blocks. A block consists of comments, commands, a line `---`, and the expected output.
 //! `Script::run` documents the commands. The test fails if the output differs. `RAFTKV_UPDATE=1 cargo test -p
 //! raftkv-raft --test golden` updates the expected output. Review the changes before you commit them.
+//! `RAFTKV_SCRIPT=election/check_quorum.txt` runs only that script.
 
 mod script;
 mod show;
@@ -68,8 +69,13 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 fn the_output_of_each_script_is_as_expected() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let is_update = std::env::var_os("RAFTKV_UPDATE").is_some();
+    let mut scripts = match std::env::var_os("RAFTKV_SCRIPT") {
+        Some(script) => vec![root.join(script)],
+        None => files(&root, "txt"),
+    };
+    scripts.retain(|path| !path.starts_with(root.join("formats")));
     let mut wrong = Vec::new();
-    for path in files(&root, "txt").into_iter().filter(|path| !path.starts_with(root.join("formats"))) {
+    for path in scripts {
         let name = path.strip_prefix(&root).unwrap_or(&path).display().to_string();
         println!("{name}");
         let expected = fs::read_to_string(&path).expect("a script can be read");
@@ -108,38 +114,4 @@ fn cited_scripts_exist() {
         }
     }
     assert!(named > 5, "only {named} scripts are cited");
-}
-
-/// `docs/planted-bugs.md` must have a row for each planted bug, and cite only existing files and tests.
-#[test]
-fn planted_bugs_have_a_row() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let rows = fs::read_to_string(root.join("docs/planted-bugs.md")).expect("the table can be read");
-    let mut planted = 0;
-    for path in ["raft/src", "kv/src"].iter().flat_map(|dir| files(&root.join(dir), "rs")) {
-        // Its documentation shows how to plant a bug.
-        if path.ends_with("raft/src/mutants.rs") {
-            continue;
-        }
-        let source = fs::read_to_string(&path).expect("source can be read");
-        for rest in source.split("mutant!(\"").skip(1) {
-            let id = rest.split('"').next().unwrap_or_default();
-            assert!(rows.contains(&format!("| `{id}`: ")), "{id} has no row in docs/planted-bugs.md");
-            planted += 1;
-        }
-    }
-    assert!(planted > 60, "only {planted} bugs are planted");
-    let cited: Vec<_> = rows.split('`').skip(1).step_by(2).collect();
-    for file in cited.iter().filter(|name| ["raft/", "kv/", "sim/"].iter().any(|dir| name.starts_with(dir))) {
-        assert!(root.join(file).exists(), "docs/planted-bugs.md cites {file}, which does not exist");
-    }
-    for (test, rest) in rows.match_indices("` in `").map(|(at, _)| rows.split_at(at)) {
-        let test = test.rsplit('`').next().unwrap_or_default();
-        let file = rest.split('`').nth(2).unwrap_or_default();
-        let text = fs::read_to_string(root.join(file)).unwrap_or_default();
-        assert!(
-            text.contains(&format!("fn {test}(")),
-            "docs/planted-bugs.md cites {test}, which is not in {file}"
-        );
-    }
 }

@@ -4,7 +4,7 @@
 //! simulator's configuration and passes its arguments on. The second build runs:
 //!
 //! - fixed seeds, on sled and in memory, so that the result depends only on the commit;
-//! - the plans in `regressions/`, each of which once broke a rule (one with a planted bug must fail only with it);
+//! - the plans in `regressions/`, each of which once broke a rule;
 //! - some runs twice, in separate processes, alone and within a sweep: all events must be equal.
 //!
 //! The parts whose names begin with `tools_` test the simulator itself, with hundreds of runs more. The normal build
@@ -143,23 +143,11 @@ mod imp {
         ];
         for plan in regressions() {
             let name = plan.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            parts.push(part(format!("regression_{name}"), move || regression(&plan)));
+            parts.push(part(format!("regression_{name}"), move || {
+                run(&["--plan", &plan.display().to_string()])
+            }));
         }
         parts
-    }
-
-    /// The plan passes. If it names a planted bug, it still fails with that bug; otherwise it would test nothing.
-    fn regression(plan: &Path) -> Result<(), String> {
-        let path = plan.display().to_string();
-        run(&["--plan", &path, "--ignore-mutant"])?;
-        let plan = read_plan(plan)?;
-        let Some(bug) = plan["mutant"].as_str() else { return Ok(()) };
-        exit(&["run", "--plan", &path, "--no-pages"], 1).map(drop).map_err(|error| {
-            format!(
-                "{error}\nthe plan no longer shows its bug; with RAFTKV_MUTANT={bug}, find a failing seed with \
-                 `cargo sim run`, and run `cargo sim shrink SEED -o {path}`"
-            )
-        })
     }
 
     fn read_plan(path: &Path) -> Result<serde_json::Value, String> {
@@ -238,6 +226,10 @@ mod imp {
         exit(&["run", "--seeds", "2..1"], 2)?;
         exit(&["run", "--plan", "no-such-plan.json"], 2)?;
         exit(&["run", "--seeds", "0..2", "--timeout", "0", "--no-pages"], 3)?;
+        // A hang does not find a planted bug.
+        exit(&["mutants", "--only", "dedup-skip", "--saved"], 0)?;
+        exit(&["mutants", "--only", "dedup-skip", "--saved", "--timeout", "0"], 1)?;
+        exit(&["mutants", "--only", "dedup-skip", "--starts", "1", "--seeds", "2", "--timeout", "0"], 1)?;
         Ok(())
     }
 
@@ -302,10 +294,10 @@ mod imp {
     /// Two bugs that once kept followers behind for ever are planted again. The explanations name them.
     fn stuck_snapshots_are_explained() -> Result<(), String> {
         for (bug, cause) in [
-            ("snapshot_given_up", "which gave up sending snapshot"),
-            ("pace_leak", "sends the next chunk of a snapshot only in"),
+            ("snapshot-given-up", "which gave up sending snapshot"),
+            ("pace-leak", "sends the next chunk of a snapshot only in"),
         ] {
-            let plan = format!("{}/regressions/planted_{bug}.json", env!("CARGO_MANIFEST_DIR"));
+            let plan = format!("{}/planted/{bug}.json", env!("CARGO_MANIFEST_DIR"));
             let text = exit(&["replay", &plan, "--why"], 1)?;
             if !text.contains(cause) {
                 return Err(format!("{cause:?} is missing:\n{text}"));

@@ -1,7 +1,9 @@
-//! The planted bugs, and the simulated runs that should find them.
+//! The planted bugs, and the simulated runs that show them.
 //!
-//! `docs/planted-bugs.md` has a row for each bug in the product. `sim/tests/source/planted.rs` compares these rows with
-//! the source: a planted bug without a row would never be measured.
+//! `docs/planted-bugs.md` has a row for each bug, which names its tests and the rules that it breaks. A bug with rules has a
+//! saved plan in `sim/planted`. `sim/tests/source/planted.rs` compares the rows with the source and with those plans.
+
+use std::path::{Path, PathBuf};
 
 use crate::scenario::Leases;
 
@@ -40,16 +42,37 @@ impl Planted {
     pub fn is_of_machine(&self) -> bool {
         self.id.starts_with("machine-")
     }
+
+    /// The rules that its saved plan may break. Empty if only tests show it.
+    pub(crate) fn rules(&self) -> Vec<&'static str> {
+        let row = rows().find(|(id, _)| *id == self.id).map_or("", |(_, rest)| rest);
+        let cell = row.trim_end_matches('|').rsplit('|').next().unwrap_or_default();
+        cell.split(';').map(str::trim).filter(|rule| !rule.is_empty()).collect()
+    }
+}
+
+/// The id of each bug, and the rest of its row.
+fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
+    ROWS.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("`: "))
+}
+
+/// The file of the plan that shows a bug.
+pub(crate) fn saved_plan(id: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("planted/{id}.json"))
 }
 
 /// All planted bugs: first those in the product, sorted by name, then those in the simulator.
 pub fn all() -> Vec<Planted> {
-    let rows = ROWS.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("`: "));
-    let leases = |id| if OF_LEASES.contains(&id) { Leases::Safe } else { Leases::Random };
-    let mut all: Vec<Planted> =
-        rows.map(|(id, _)| Planted { id, with: None, leases: leases(id), found: true }).collect();
-    all.sort_unstable_by_key(|bug| bug.id);
-    let of_simulator = |(id, with, found)| Planted { id, with: Some(with), leases: Leases::Random, found };
-    all.extend(IN_SIMULATOR.map(of_simulator));
+    let planted = |(id, _)| {
+        let in_simulator = IN_SIMULATOR.iter().find(|(other, ..)| *other == id);
+        Planted {
+            id,
+            with: in_simulator.map(|(_, with, _)| *with),
+            leases: if OF_LEASES.contains(&id) { Leases::Safe } else { Leases::Random },
+            found: in_simulator.is_none_or(|(.., found)| *found),
+        }
+    };
+    let mut all: Vec<Planted> = rows().map(planted).collect();
+    all.sort_unstable_by_key(|bug| (bug.with.is_some(), bug.id));
     all
 }

@@ -166,7 +166,7 @@ impl Plan {
         let shown = path.display().to_string();
         let text = serde_json::to_string_pretty(self)
             .map_err(|source| PlanError::Form { path: shown.clone(), source })?;
-        std::fs::write(path, text + "\n").map_err(|source| PlanError::File { path: shown, source })
+        std::fs::write(path, folded(&text) + "\n").map_err(|source| PlanError::File { path: shown, source })
     }
 
     fn check(&self) -> Result<(), String> {
@@ -191,4 +191,15 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// Folds indented JSON below its second level, so that each fault, operation and group of options takes one line.
+fn folded(indented: &str) -> String {
+    let mut text = String::new();
+    for line in indented.lines() {
+        let is_inner = ["      ", "    }", "    ]"].iter().any(|start| line.starts_with(start));
+        text += if is_inner { " " } else { "\n" };
+        text += if is_inner { line.trim_start() } else { line };
+    }
+    text.trim_start().to_owned()
 }

@@ -1,19 +1,20 @@
-//! The simulator measures every planted bug in the source, and no others.
+//! Every planted bug in the source has a row in `docs/planted-bugs.md`, with a test or a saved plan that shows it.
+//!
+//! `cargo xtask planted` runs those tests and plans.
 
 use std::collections::BTreeSet;
 
 use raftkv_sim::planted;
 
-use super::rust_files;
+use super::{root, rust_files};
 
-/// Planted bugs that are not in the list, because they have their own test. This one is found by
-/// `raftkv-sim determinism`.
+/// `raftkv-sim determinism` finds this one.
 const NOT_LISTED: [&str; 1] = ["sim-address"];
 
 #[test]
 fn the_list_of_planted_bugs_matches_the_source() {
     let mut source = BTreeSet::new();
-    for (path, text) in rust_files(&["raft/src", "kv/src", "kv/client/src", "kv/etcd/src", "sim/src"]) {
+    for (path, text) in rust_files(&["raft", "kv", "sim/src", "bins/src"]) {
         if path.ends_with("raft/src/mutants.rs") {
             continue;
         }
@@ -27,8 +28,24 @@ fn the_list_of_planted_bugs_matches_the_source() {
     let missing: Vec<_> = source.difference(&list).filter(|id| !NOT_LISTED.contains(&id.as_str())).collect();
     assert!(missing.is_empty(), "planted, but without a row in docs/planted-bugs.md: {missing:?}");
     let stale: Vec<_> = list.difference(&source).collect();
-    assert!(
-        stale.is_empty(),
-        "in docs/planted-bugs.md or sim/src/cli/planted.rs, but not planted: {stale:?}"
-    );
+    assert!(stale.is_empty(), "in docs/planted-bugs.md, but not planted: {stale:?}");
+}
+
+#[test]
+fn every_bug_has_a_test_or_a_plan_and_every_plan_a_rule() {
+    let page = std::fs::read_to_string(root().join("docs/planted-bugs.md")).unwrap();
+    let mut with_rules = BTreeSet::new();
+    for (id, row) in page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("`: ")) {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        let [_, tests, rules, ""] = cells[..] else { panic!("the row of {id} does not have three cells") };
+        assert!(!tests.is_empty() || !rules.is_empty(), "nothing shows {id}");
+        if !rules.is_empty() {
+            with_rules.insert(format!("{id}.json"));
+        }
+    }
+    let plans = std::fs::read_dir(root().join("sim/planted")).unwrap();
+    let plans: BTreeSet<String> =
+        plans.map(|plan| plan.unwrap().file_name().into_string().unwrap()).collect();
+    let odd: Vec<_> = with_rules.symmetric_difference(&plans).collect();
+    assert!(odd.is_empty(), "a rule without a plan in sim/planted, or a plan without a rule: {odd:?}");
 }

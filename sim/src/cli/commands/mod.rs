@@ -38,7 +38,7 @@ enum Command {
     Replay(replay::Arguments),
     /// Find a smaller run that breaks the same rule.
     Shrink(shrink::Arguments),
-    /// Measure how many runs it takes to find each planted bug.
+    /// Measure how many runs it takes to find each planted bug, or check and renew their saved plans.
     Mutants(mutants::Arguments),
     /// Simulate one run in this process.
     #[cfg(madsim)]

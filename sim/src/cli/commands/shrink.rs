@@ -7,9 +7,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Ended;
-use crate::cli::program;
 use crate::cli::runner::{Processes, Run, child};
 use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink};
+use crate::cli::{planted, program};
 use crate::explain::trace;
 use crate::plan::Plan;
 
@@ -21,7 +21,7 @@ const TIMELINE_LINES_MAX: usize = 120;
 pub struct Arguments {
     #[command(flatten)]
     run: Run,
-    /// Where to write the small plan [default: a new file where `cargo test` finds and runs it].
+    /// Where to write the small plan [default: a file where the tests find and run it].
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -39,8 +39,8 @@ pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, output, processes, runs_max, quiet } = arguments;
     let mut plan = run.plan()?;
     // The small plan must name the planted bug that it needs.
-    let planted = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok());
-    plan.mutant = planted.filter(|_| !run.options.ignore_mutant);
+    let mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok());
+    plan.mutant = mutant.filter(|_| !run.options.ignore_mutant);
     let runner = TrialRunner::new(*processes, *runs_max)?;
     let Some(found) = runner.run(&plan) else {
         println!("{} breaks no rule: nothing to shrink", run.source);
@@ -70,9 +70,10 @@ fn with_progress<T>(quiet: bool, work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -
 
 fn default_path(plan: &Plan) -> PathBuf {
     let rule = plan.violates.as_deref().unwrap_or("failure");
-    let mut name: String = rule.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-    if let Some(mutant) = &plan.mutant {
-        name = format!("planted_{}", mutant.replace('-', "_"));
+    let name: String = rule.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+    // Such a plan is no regression: it fails as long as the bug is planted.
+    if let Some(path) = plan.mutant.as_deref().map(planted::saved_plan).filter(|_| !program::is_test()) {
+        return path;
     }
     let file = format!("{name}_{}.json", plan.seed);
     let directory = program::own_regressions();

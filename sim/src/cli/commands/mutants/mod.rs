@@ -1,23 +1,29 @@
-//! `raftkv-sim mutants`: measures how soon each planted bug is found.
+//! `raftkv-sim mutants`: checks and renews the saved plans of the planted bugs, or measures how soon each one is found.
 //!
-//! For each bug, seeds are run until one fails. This is repeated from several first seeds, and the median counts. A
-//! bug in the simulator itself (such as a fault that is never injected) is planted together with a second bug, which
-//! must then *not* be found.
+//! All three count a run in the same way (`verdict`).
+
+mod verdict;
 
 use std::collections::BTreeSet;
+use std::error::Error;
 
 use clap::Args;
+use parking_lot::Mutex;
 
+use self::verdict::{Miss, failing_mutants, judge};
 use super::Ended;
-use crate::cli::planted::{self, Planted};
+use crate::cli::planted::{self, Planted, saved_plan};
 use crate::cli::program;
-use crate::cli::runner::{Processes, Run, RunOptions, SeedOrPlan, child};
-use crate::explain::trace::Print;
-use crate::report::Failure;
+use crate::cli::runner::Processes;
+use crate::cli::shrink::{TrialRunner, shrink};
+use crate::plan::Plan;
+use crate::random::split_mix;
 use crate::scenario::{Fixed, Leases, StoreKind};
 
 /// The distance between the first seeds.
 const STRIDE: u64 = 1_000_000;
+/// How many other seeds a stale plan gets. It is short and has the right faults, so that is quicker than a new search.
+const RESEEDS: usize = 40;
 
 /// The arguments of `raftkv-sim mutants`.
 #[derive(Args, Debug)]
@@ -25,6 +31,15 @@ pub struct Arguments {
     /// Only these planted bugs.
     #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
     only: Vec<String>,
+    /// Do not measure, but check that each saved plan shows its bug.
+    #[arg(long)]
+    saved: bool,
+    /// Do not measure, but find and shrink a new plan for each bug whose saved plan is stale or missing.
+    #[arg(long, conflicts_with = "saved")]
+    refresh: bool,
+    /// Stop shrinking a new plan after this many runs.
+    #[arg(long, default_value_t = 60, requires = "refresh")]
+    runs_max: u64,
     /// A bug counts as missed after this many runs.
     #[arg(long, default_value_t = 1_000)]
     seeds: usize,
@@ -38,76 +53,134 @@ pub struct Arguments {
     processes: Processes,
 }
 
+/// A plan that shows a bug.
+struct Shown {
+    /// How many plans were tried, including this one.
+    runs: usize,
+    plan: Plan,
+    rule: String,
+}
+
 /// Runs the command.
 pub fn run(arguments: &Arguments) -> Ended {
     let mut bugs = planted::all();
     if let Some(unknown) = arguments.only.iter().find(|id| bugs.iter().all(|bug| bug.id != **id)) {
         return Err(format!("there is no planted bug {unknown:?}; docs/planted-bugs.md lists them").into());
     }
-    println!("| bug | runs (median) | worst | noticed by |\n|---|---|---|---|");
     bugs.retain(|bug| arguments.only.is_empty() || arguments.only.iter().any(|id| id == bug.id));
     bugs.retain(|bug| !arguments.only.is_empty() || bug.is_of_machine() == program::is_test());
-    let unexpected = bugs.iter().filter(|bug| !measure(bug, arguments)).count();
-    Ok((unexpected > 0).into())
+    if !arguments.saved && !arguments.refresh {
+        println!("| bug | runs (median) | worst | noticed by |\n|---|---|---|---|");
+        return Ok((bugs.iter().filter(|bug| !arguments.measure(bug)).count() > 0).into());
+    }
+    if let Some(id) =
+        arguments.only.iter().find(|id| bugs.iter().any(|bug| bug.id == **id && bug.rules().is_empty()))
+    {
+        let measure = program::typed(&["mutants --starts 1 --only".to_owned(), id.clone()]);
+        return Err(format!(
+            "{id} has no rule in docs/planted-bugs.md; `{measure}` prints one that it breaks"
+        )
+        .into());
+    }
+    bugs.retain(|bug| !bug.rules().is_empty());
+    let mut failed = 0;
+    for bug in arguments.stale(&bugs) {
+        failed += usize::from(!(arguments.refresh && arguments.renew(bug)?));
+    }
+    if failed > 0 && arguments.saved {
+        println!("`{}` finds new plans", program::typed(&["mutants --refresh".to_owned()]));
+    }
+    println!("plans: {} passed, {failed} failed", bugs.len() - failed);
+    Ok((failed > 0).into())
 }
 
-/// Prints how many runs it takes to find a bug. Returns whether that is the expected result.
-fn measure(bug: &Planted, arguments: &Arguments) -> bool {
-    let fixed = Fixed { nodes: None, store: arguments.store, leases: bug.leases };
-    let options = RunOptions { fixed, ignore_mutant: false };
-    let search = |start| find(bug, options, start * STRIDE, arguments);
-    let found: Vec<Option<(usize, String)>> = (0..arguments.starts).map(search).collect();
-    let mut runs: Vec<usize> =
-        found.iter().map(|found| found.as_ref().map_or(usize::MAX, |(at, _)| at + 1)).collect();
-    runs.sort_unstable();
-    let shown = |runs: usize| if runs == usize::MAX { "missed".to_owned() } else { runs.to_string() };
-    let as_expected = found.iter().all(|found| found.is_some() == bug.found);
-    let noticed_by: BTreeSet<&str> = found.iter().flatten().map(|(_, rule)| rule.as_str()).collect();
-    println!(
-        "| `{}`{}{}{} | {} | {} | {} |",
-        bug.id,
-        bug.with.map_or_else(String::new, |with| format!(" with `{with}`")),
-        if bug.leases == Leases::Safe { " (`--leases safe`)" } else { "" },
-        if as_expected { "" } else { " **(not as expected)**" },
-        shown(runs[runs.len() / 2]),
-        shown(runs[runs.len() - 1]),
-        Vec::from_iter(noticed_by).join("; ")
-    );
-    as_expected
-}
+impl Arguments {
+    /// Runs the saved plans. Prints and returns the bugs that are not shown.
+    fn stale<'a>(&self, bugs: &'a [Planted]) -> Vec<&'a Planted> {
+        let stale = Mutex::new(BTreeSet::new());
+        self.processes.find_first(bugs.len(), |at| {
+            let (bug, path) = (&bugs[at], saved_plan(bugs[at].id));
+            let plan = Plan::load(&path).map_err(|error| Miss::NoResult(error.to_string()));
+            if let Err(miss) = plan.and_then(|plan| judge(bug, &plan, self.processes.timeout)) {
+                println!("the plan of {} is stale: {miss}", bug.id);
+                stale.lock().insert(at);
+            }
+            None::<()>
+        });
+        stale.into_inner().into_iter().map(|at| &bugs[at]).collect()
+    }
 
-/// Finds the first seed from `first_seed` on whose run fails. Returns how many seeds passed before, and what noticed
-/// the bug.
-fn find(
-    bug: &Planted,
-    options: RunOptions,
-    first_seed: u64,
-    arguments: &Arguments,
-) -> Option<(usize, String)> {
-    let planted = bug.with.map_or_else(|| bug.id.to_owned(), |with| format!("{},{with}", bug.id));
-    arguments.processes.find_first(arguments.seeds, |at| {
-        let run = Run { source: SeedOrPlan::Seed(first_seed + at as u64), options };
-        let mut command = child::command(&run, Print::Nothing);
-        command.env("RAFTKV_MUTANT", &planted);
-        let end = child::run(command, arguments.processes.timeout, Print::Nothing);
-        end.failure.as_ref().map(noticed_by)
-    })
-}
+    /// Finds, shrinks and saves a plan that shows the bug. Returns whether there is one.
+    fn renew(&self, bug: &Planted) -> Result<bool, Box<dyn Error>> {
+        let path = saved_plan(bug.id);
+        let reseeded = Plan::load(&path).ok().and_then(|stale| {
+            let seed = |at: usize| split_mix(stale.seed.wrapping_add(at as u64)) >> 20;
+            self.find(bug, RESEEDS, |at| Plan { seed: seed(at), ..stale.clone() })
+        });
+        let is_small = reseeded.is_some();
+        let Some(Shown { runs, mut plan, rule }) =
+            reseeded.or_else(|| self.first_seeds().find_map(|first| self.search(bug, first)))
+        else {
+            println!("{}: no plan shows it, in {} searches of {} seeds", bug.id, self.starts, self.seeds);
+            return Ok(false);
+        };
+        (plan.mutant, plan.violates) = (Some(failing_mutants(bug)), Some(rule.clone()));
+        let runner = TrialRunner::new(self.processes, self.runs_max)?;
+        if !is_small && let Some(found) = runner.run(&plan) {
+            let (small, _) = shrink(&runner, plan.clone(), found, &mut |_| {});
+            // Shrinking does not run a plan without its bug.
+            if judge(bug, &small, self.processes.timeout).is_ok() {
+                plan = small;
+            }
+        }
+        plan.save(&path)?;
+        println!("{}: run {runs} breaks \"{rule}\"; saved as {}", bug.id, path.display());
+        Ok(true)
+    }
 
-/// The broken rule or, for a panic, the file of the assertion that failed.
-fn noticed_by(failure: &Failure) -> String {
-    let place = failure.detail.split_once("panicked at ").and_then(|(_, rest)| rest.split(':').next());
-    place.map_or_else(|| failure.rule.clone(), |file| format!("an assertion in {file}"))
-}
+    /// Prints how many runs it takes to find a bug. Returns whether every search has found it.
+    fn measure(&self, bug: &Planted) -> bool {
+        let found: Vec<Option<Shown>> = self.first_seeds().map(|first| self.search(bug, first)).collect();
+        let mut runs: Vec<usize> =
+            found.iter().map(|shown| shown.as_ref().map_or(usize::MAX, |it| it.runs)).collect();
+        runs.sort_unstable();
+        let text = |runs: usize| if runs == usize::MAX { "missed".to_owned() } else { runs.to_string() };
+        let is_found = found.iter().all(Option::is_some);
+        let noticed_by: BTreeSet<&str> = found.iter().flatten().map(|shown| shown.rule.as_str()).collect();
+        println!(
+            "| `{}`{}{}{} | {} | {} | {} |",
+            bug.id,
+            bug.with.map_or_else(String::new, |with| format!(" with `{with}`")),
+            if bug.leases == Leases::Safe { " (`--leases safe`)" } else { "" },
+            if is_found { "" } else { " **(not as expected)**" },
+            text(runs[runs.len() / 2]),
+            text(runs[runs.len() - 1]),
+            Vec::from_iter(noticed_by).join("; ")
+        );
+        is_found
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    fn first_seeds(&self) -> impl Iterator<Item = u64> {
+        (0..self.starts).map(|start| start * STRIDE)
+    }
 
-    #[test]
-    fn a_panic_is_named_by_its_source_file() {
-        let panic = "exit status: 101: thread 'x' (1) panicked at raft/src/core/shared.rs:145:9:\n    no";
-        assert_eq!(noticed_by(&Failure::new("panic", panic)), "an assertion in raft/src/core/shared.rs");
-        assert_eq!(noticed_by(&Failure::new("election safety", "n1 and n2")), "election safety");
+    /// The first seed from `first_seed` on whose plan shows the bug.
+    fn search(&self, bug: &Planted, first_seed: u64) -> Option<Shown> {
+        let fixed = Fixed { nodes: None, store: self.store, leases: bug.leases };
+        self.find(bug, self.seeds, |at| Plan::draw(first_seed + at as u64, fixed))
+    }
+
+    /// The first of `count` plans that shows the bug. Reports the failures that do not count.
+    fn find(&self, bug: &Planted, count: usize, plan: impl Fn(usize) -> Plan + Sync) -> Option<Shown> {
+        let found = self.processes.find_first(count, |at| {
+            let plan = plan(at);
+            match judge(bug, &plan, self.processes.timeout) {
+                Ok(rule) => return Some(Shown { runs: at + 1, plan, rule }),
+                Err(Miss::Passes) => {}
+                Err(miss) => eprintln!("{}: seed {} does not count: {miss}", bug.id, plan.seed),
+            }
+            None
+        });
+        found.map(|(_, shown)| shown)
     }
 }
