@@ -12,6 +12,7 @@ mod net;
 mod output;
 mod serve;
 mod tls;
+mod version;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -148,7 +149,7 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
-    etcd::set_commit(upgrade::COMMIT);
+    etcd::set_commit(version::COMMIT);
     serve::allocator::keep_memory_small();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

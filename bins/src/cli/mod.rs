@@ -20,13 +20,12 @@ use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use kv::command::LeaseId;
 use raft::core::NodeId;
 
-use crate::commands::manual::ManualArgs;
-use crate::commands::upgrade::{UpgradeArgs, VERSION};
 use crate::config::units;
 use crate::config::{
     BackupArgs, ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text,
     socket_path, split_url,
 };
+use crate::version::VERSION;
 
 use etcd::EtcdArgs;
 pub(crate) use etcd::as_for_etcd;
@@ -208,6 +207,31 @@ pub(crate) fn serve_command() -> clap::Command {
     cli.find_subcommand("serve").cloned().unwrap_or(cli)
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct WhyArgs {
+    /// Show only this many of the newest elections and stalls
+    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub(crate) last: u16,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeArgs {
+    #[command(subcommand)]
+    pub(crate) command: UpgradeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Raise the cluster version, once all members run the new release; there is no way back afterwards
+    Finish,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ManualArgs {
+    /// The directory that gets `man/` and `completions/`
+    pub(crate) dir: PathBuf,
+}
+
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -236,7 +260,7 @@ pub(crate) enum Command {
     /// Show the prefixes and clients that cause the most load
     Top(TopArgs),
     /// Explain the recent elections and stalls
-    Why(crate::commands::why::WhyArgs),
+    Why(WhyArgs),
     /// List, add, remove and replace nodes
     Member(MemberArgs),
     /// Transfer the leadership, or turn lease-based reads on and off

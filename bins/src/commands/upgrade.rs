@@ -2,18 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::sync::LazyLock;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
 use etcd::proto::raftkvpb::upgrade_client::UpgradeClient;
 use etcd::proto::raftkvpb::{FinishRequest, ReleaseRequest, ReleaseResponse};
 use kv::client::{ClientError, ClientReason};
-use kv::version::{ClusterVersion, RELEASE};
+use kv::version::ClusterVersion;
 use serde_json::json;
 use tonic::Code;
 
-use crate::cli::GlobalArgs;
+use crate::cli::{GlobalArgs, UpgradeArgs, UpgradeCommand};
 use crate::commands::answers::{Answer, ask_all};
 use crate::commands::diagnosis::nobody_answers;
 use crate::commands::login::{channel, with_token};
@@ -21,32 +19,11 @@ use crate::commands::{client, process_seed};
 use crate::failure::Failure;
 use crate::output::{print, print_json};
 
-/// The commit that this program was built from.
-pub(crate) const COMMIT: &str = env!("RAFTKV_COMMIT");
-
-/// What `--version` prints after the program's name.
-pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let (oldest, newest) = (ClusterVersion::OLDEST, ClusterVersion::NEWEST);
-    format!("{RELEASE} (commit {COMMIT}, cluster versions {oldest} to {newest})")
-});
-
 /// The only release without the service that reports releases.
 const SILENT_RELEASE: &str = "0.1.0";
 
 /// How much longer than other commands `finish` waits. The server takes that long to find out that a member is silent.
 const SURVEY_TIME: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Args)]
-pub(crate) struct UpgradeArgs {
-    #[command(subcommand)]
-    command: UpgradeCommand,
-}
-
-#[derive(Debug, Subcommand)]
-enum UpgradeCommand {
-    /// Raise the cluster version, once all members run the new release; there is no way back afterwards
-    Finish,
-}
 
 /// The release of each node that has answered, by its id.
 pub(crate) type Releases = BTreeMap<u64, ReleaseResponse>;

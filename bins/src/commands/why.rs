@@ -8,7 +8,6 @@ use std::fmt::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Args;
 use etcd::proto::raftkvpb::RecordsRequest;
 use etcd::proto::raftkvpb::journal_client::JournalClient;
 use kv::wire::Member;
@@ -18,7 +17,7 @@ use raft::why::{Record, Report, explain};
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::cli::GlobalArgs;
+use crate::cli::{GlobalArgs, WhyArgs};
 use crate::commands::diagnosis::nobody_answers;
 use crate::commands::login::{channel, with_token};
 use crate::commands::{client, process_seed};
@@ -29,13 +28,6 @@ use crate::output::{print, print_json, terminal, time};
 /// How much longer the command waits for members when one has answered. A paused one never does. One that is cut off first
 /// tries for 3 s to learn the newest users.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(4);
-
-#[derive(Debug, Args)]
-pub(crate) struct WhyArgs {
-    /// Show only this many of the newest elections and stalls
-    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=256))]
-    last: u16,
-}
 
 pub(crate) async fn why(args: WhyArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let members = client(global, process_seed())?.members().await.unwrap_or_default();

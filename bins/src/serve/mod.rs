@@ -262,11 +262,8 @@ async fn stdin_ends() {
 pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     if args.version {
         // Scripts look for etcd's first line.
-        let versions = format!(
-            "etcd Version: {}\nraftkv Version: {}",
-            etcd::ETCD_VERSION,
-            *crate::commands::upgrade::VERSION
-        );
+        let versions =
+            format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, *crate::version::VERSION);
         return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
     }
     let (args, log_format) = args.with_config_file(global.log_format)?;
@@ -300,7 +297,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         peers = %config.peer_listen,
         data_dir = %config.data_dir.display(),
         version = env!("CARGO_PKG_VERSION"),
-        commit = crate::commands::upgrade::COMMIT,
+        commit = crate::version::COMMIT,
         "starting"
     );
     loop {

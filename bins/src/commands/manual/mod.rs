@@ -1,20 +1,14 @@
 //! `raftkv manual`: man pages and shell completions, made from the definition of the command line.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory};
+use clap::CommandFactory;
 use clap_complete::Shell;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, ManualArgs};
 use crate::failure::Failure;
-
-#[derive(Debug, Args)]
-pub(crate) struct ManualArgs {
-    /// The directory that gets `man/` and `completions/`
-    dir: PathBuf,
-}
 
 pub(crate) fn manual(ManualArgs { dir }: &ManualArgs) -> Result<ExitCode, Failure> {
     write(dir).map_err(|error| Failure::NotDone(format!("cannot write to {}: {error}", dir.display())))?;
