@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use crate::common::{Cluster, Process, RAFTKV, code, free_ports, raftkv, stderr, stdout};
 
-const RELEASES: [&str; 2] = ["fc3e643", "38be29ae"];
+const RELEASES: [&str; 3] = ["fc3e643", "38be29ae", "3d5380fa"];
 
 fn released(name: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/released").join(name))

@@ -1,14 +1,16 @@
-//! Upgrades a real cluster from the previous release under writes, a watch and a lease: forward, back, forward, finish.
+//! Upgrades a real cluster from earlier releases under writes, a watch and a lease: forward, back, forward, finish.
 //!
-//! `RAFTKV_PREVIOUS` is the path of that release's program. `.ci/upgrade` builds it and runs this test; `cargo test` does not.
+//! `RAFTKV_RELEASES` is the directory with their programs. `cargo xtask upgrade` builds them and runs this test; `cargo test` does not.
 
 mod common;
 
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,13 +27,31 @@ use tonic::transport::Endpoint;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
-fn start_previous(cluster: &mut Cluster, id: usize) {
-    // The previous release refuses settings that it does not know.
-    let config = std::fs::read_to_string(cluster.config(id)).unwrap();
-    let known: Vec<&str> = config.split_inclusive('\n').filter(|line| !line.starts_with("slow_")).collect();
-    std::fs::write(cluster.config(id), known.concat()).unwrap();
-    let program = std::env::var_os("RAFTKV_PREVIOUS").expect("RAFTKV_PREVIOUS names the previous release");
-    cluster.start_with(id, Command::new(program));
+struct Release {
+    version: &'static str,
+    commit: &'static str,
+    /// The starts of the settings that it does not know, and would refuse.
+    unknown_settings: &'static [&'static str],
+}
+
+/// It knows only cluster version 2.
+const V0_1: Release = Release { version: "0.1.0", commit: "38be29ae", unknown_settings: &["slow_"] };
+const V0_2: Release = Release { version: "0.2.0", commit: "3d5380fa", unknown_settings: &[] };
+
+impl Release {
+    fn start(&self, cluster: &mut Cluster, id: usize) {
+        let config = std::fs::read_to_string(cluster.config(id)).unwrap();
+        let is_known = |line: &&str| !self.unknown_settings.iter().any(|start| line.starts_with(start));
+        std::fs::write(cluster.config(id), config.split_inclusive('\n').filter(is_known).collect::<String>())
+            .unwrap();
+        let dir = std::env::var_os("RAFTKV_RELEASES").expect("RAFTKV_RELEASES names the releases' programs");
+        cluster.start_with(id, Command::new(Path::new(&dir).join(format!("raftkv-{}", self.commit))));
+    }
+}
+
+/// The value of a key. Those of some keys are large enough for value files.
+fn value(key: &Bytes) -> Bytes {
+    key.repeat(if key.ends_with(b"7") { 100 } else { 1 }).into()
 }
 
 /// What the clients have seen.
@@ -45,6 +65,23 @@ struct Load {
 }
 
 impl Load {
+    #[expect(clippy::disallowed_methods, reason = "the clients go on while the test waits for processes")]
+    fn start(cluster: &Cluster) -> (Arc<Self>, JoinHandle<()>) {
+        let (load, endpoints) = (Arc::new(Self::default()), cluster.endpoints.clone());
+        (Arc::clone(&load), std::thread::spawn(move || run(load.run(&endpoints))))
+    }
+
+    /// Ends the load, and checks what the clients have seen and that the members agree.
+    fn finish(&self, clients: JoinHandle<()>, cluster: &Cluster) {
+        self.is_over.store(true, Ordering::Relaxed);
+        assert!(clients.join().is_ok(), "{}", cluster.logs());
+        for id in 1..=3 {
+            let status = cluster.node_status(id).unwrap();
+            assert!(status["cluster_version"] == 3 && status["diverged"].is_null(), "{status}");
+        }
+        assert!(!cluster.logs().contains("the store is lost"), "{}", cluster.logs());
+    }
+
     fn acknowledge(&self, writer: usize, revision: u64, key: Bytes) {
         assert_eq!(self.acknowledged.lock().unwrap().insert(revision, key), None, "revision {revision}");
         self.times[writer].lock().unwrap().push(now());
@@ -61,7 +98,7 @@ impl Load {
         while self.goes_on().await {
             number += 1;
             let key = Bytes::from(format!("native/{number}"));
-            self.acknowledge(0, session.put(key.clone(), key.clone()).await.unwrap(), key);
+            self.acknowledge(0, session.put(key.clone(), value(&key)).await.unwrap(), key);
         }
     }
 
@@ -73,7 +110,7 @@ impl Load {
         while self.goes_on().await {
             number += 1;
             let key = Bytes::from(format!("etcd/{number}"));
-            let put = PutRequest { key: key.clone(), value: key.clone(), ..PutRequest::default() };
+            let put = PutRequest { key: key.clone(), value: value(&key), ..PutRequest::default() };
             // Like a real client, it does not wait for a member that is still starting.
             let put = clients[number % endpoints.len()].put(put);
             if let Ok(Ok(done)) = raft::clock::timeout(&raft::clock::RealClock, PAUSE_MAX / 4, put).await {
@@ -124,7 +161,7 @@ impl Load {
         for (revision, key) in self.acknowledged.lock().unwrap().iter() {
             assert_eq!(
                 (stored.get(revision), seen.get(revision)),
-                (Some(key), Some(key)),
+                (Some(&value(key)), Some(key)),
                 "revision {revision}"
             );
         }
@@ -152,10 +189,10 @@ fn forward(cluster: &mut Cluster, id: usize) {
     wait_for(cluster, id, env!("CARGO_PKG_VERSION"));
 }
 
-fn back(cluster: &mut Cluster, id: usize) {
+fn back(cluster: &mut Cluster, id: usize, release: &Release) {
     cluster.stop(id);
-    start_previous(cluster, id);
-    wait_for(cluster, id, "0.1.0");
+    release.start(cluster, id);
+    wait_for(cluster, id, release.version);
 }
 
 fn expect_refusal(cluster: &Cluster, cause: &str) {
@@ -170,16 +207,11 @@ fn lead(cluster: &Cluster, id: usize) {
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the clients go on while the test waits for processes")]
-fn a_cluster_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
+fn a_cluster_of_0_1_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
     let mut cluster = Cluster::configured();
-    (1..=3).for_each(|id| start_previous(&mut cluster, id));
+    (1..=3).for_each(|id| V0_1.start(&mut cluster, id));
     cluster.wait_for_leader();
-    let (load, endpoints) = (Arc::new(Load::default()), cluster.endpoints.clone());
-    let clients = std::thread::spawn({
-        let load = Arc::clone(&load);
-        move || run(load.run(&endpoints))
-    });
+    let (load, clients) = Load::start(&cluster);
     expect_refusal(&cluster, "member 1 runs an older release");
     forward(&mut cluster, 2);
     lead(&cluster, 2);
@@ -195,45 +227,84 @@ fn a_cluster_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finish
     cluster.stop(3);
     expect_refusal(&cluster, "member 3 does not answer");
     std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
-    [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id));
+    [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id, &V0_1));
     [1, 3, 2].into_iter().for_each(|id| forward(&mut cluster, id));
     assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 2);
     let output = cluster.raftkv(&["upgrade", "finish"]);
     assert_eq!(stdout(&output), "the cluster version is 3\n", "{}", stderr(&output));
 
     cluster.stop(2);
-    start_previous(&mut cluster, 2);
+    V0_1.start(&mut cluster, 2);
     run(eventually("the previous release refuses to start", || ready(cluster.ended(2) == Some(2))));
     assert!(cluster.log(2).contains("use a newer raftkv"), "{}", cluster.log(2));
     cluster.start(2);
     wait_for(&cluster, 2, env!("CARGO_PKG_VERSION"));
-    load.is_over.store(true, Ordering::Relaxed);
-    assert!(clients.join().is_ok(), "{}", cluster.logs());
-    for id in 1..=3 {
-        let status = cluster.node_status(id).unwrap();
-        assert!(status["cluster_version"] == 3 && status["diverged"].is_null(), "{status}");
-    }
-    assert!(!cluster.logs().contains("the store is lost"), "{}", cluster.logs());
+    load.finish(clients, &cluster);
 
     let spare = cluster.spare(4);
-    start_previous(&mut cluster, 4);
+    V0_1.start(&mut cluster, 4);
     let is_refused =
         || stderr(&cluster.raftkv(&["member", "add", &spare])).contains("too old for this cluster");
     run(eventually("a new member of the previous release is refused", || async { is_refused() }));
 }
 
 #[test]
-fn both_releases_form_a_cluster_of_the_older_version() {
+fn a_founder_of_0_1_keeps_a_new_cluster_at_the_older_version() {
     let mut cluster = Cluster::configured();
     cluster.start(1);
-    start_previous(&mut cluster, 2);
+    V0_1.start(&mut cluster, 2);
     cluster.start(3);
     cluster.wait_for_leader();
     let gave_up = |id| cluster.log(id).contains("member 2 runs an older release");
     run(eventually("the founders leave the version as it is", || async { gave_up(1) && gave_up(3) }));
     cluster.stop(1);
-    start_previous(&mut cluster, 1);
+    V0_1.start(&mut cluster, 1);
     cluster.json(&["put", "--exactly-once", "a", "1"]);
     let has_it = || cluster.node_status(1).is_some_and(|status| status["revision"] == 2);
     run(eventually("a founder can go back", || async { has_it() }));
+}
+
+fn wait_for_version_3(cluster: &Cluster) {
+    let has_it = |id| cluster.node_status(id).is_some_and(|status| status["cluster_version"] == 3);
+    run(eventually("all members have cluster version 3", || async { (1..=3).all(has_it) }));
+}
+
+#[test]
+fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_always_go_back() {
+    let mut cluster = Cluster::configured();
+    (1..=3).for_each(|id| V0_2.start(&mut cluster, id));
+    wait_for_version_3(&cluster);
+    let (load, clients) = Load::start(&cluster);
+    forward(&mut cluster, 2);
+    lead(&cluster, 2);
+    forward(&mut cluster, 1);
+    lead(&cluster, 3);
+    let status = stdout(&cluster.raftkv(&["status"]));
+    assert!(status.contains("0.2.0+3d5380fa"), "{status}");
+    forward(&mut cluster, 3);
+    let output = cluster.raftkv(&["upgrade", "finish"]);
+    assert_eq!(code(&output), 0, "{}", stderr(&output));
+    // Without its store, the release must read a snapshot of this one.
+    (1..=3).for_each(|id| cluster.take_snapshot(id));
+    lead(&cluster, 1);
+    cluster.stop(3);
+    std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
+    [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id, &V0_2));
+    [1, 3, 2].into_iter().for_each(|id| forward(&mut cluster, id));
+    load.finish(clients, &cluster);
+
+    let spare = cluster.spare(4);
+    V0_2.start(&mut cluster, 4);
+    let peer = spare.split(['=', ',']).nth(1).unwrap();
+    run(eventually("the new member listens", || async { std::net::TcpStream::connect(peer).is_ok() }));
+    cluster.json(&["member", "add", &spare]);
+}
+
+#[test]
+fn a_founder_of_0_2_lets_a_new_cluster_have_version_3() {
+    let mut cluster = Cluster::configured();
+    cluster.start(1);
+    V0_2.start(&mut cluster, 2);
+    cluster.start(3);
+    wait_for_version_3(&cluster);
 }

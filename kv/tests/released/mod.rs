@@ -207,7 +207,9 @@ fn a_member_alone_changes_no_old_file_and_notices_if_the_old_release_runs_again(
 
 #[test]
 fn clusters_of_formats_2_and_3_keep_their_history_leases_users_and_version() {
-    for (release, version) in [("38be29ae", ClusterVersion::V2), ("0.2.0", ClusterVersion::V3)] {
+    for (release, version) in
+        [("38be29ae", ClusterVersion::V2), ("0.2.0", ClusterVersion::V3), ("3d5380fa", ClusterVersion::V3)]
+    {
         let dir = unpack(&format!("{release}/cluster"));
         run(async {
             let nodes = start(dir.path(), &[1, 2, 3], &members(&[1, 2, 3])).await;
@@ -231,7 +233,7 @@ fn assert_lease_and_user(node: &Node) {
 
 #[test]
 fn the_backups_of_all_releases_are_inspected_and_restored() {
-    for release in ["fc3e643", "38be29ae", "0.2.0"] {
+    for release in ["fc3e643", "38be29ae", "0.2.0", "3d5380fa"] {
         let (file, dir) = (released(&format!("{release}/backup.snap")), tempfile::tempdir().unwrap());
         let found = backup::inspect(&disk(), &file).unwrap();
         let status = std::fs::read_to_string(file.with_extension("status")).unwrap();
