@@ -17,6 +17,7 @@ mod kill_leader;
 mod like_etcd;
 mod local;
 mod membership;
+mod metrics;
 mod recovery;
 mod released;
 mod restore;
