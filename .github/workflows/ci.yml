@@ -19,11 +19,21 @@ jobs:
           # The earlier releases are built from the history.
           fetch-depth: 0
       - run: rustup toolchain install 1.95.0 --component clippy,rustfmt && rustup default 1.95.0
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache-dependency-path: bins/tests/**/go.sum
+      # `cargo xtask` installs the linters, helm and kube-apiserver with it. The runner has a browser.
+      - uses: mamba-org/setup-micromamba@v2
+      # The tests of full disks mount file systems in a user namespace.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - uses: actions/cache@v4
         with:
-          path: target/released
-          key: released-${{ hashFiles('.ci/upgrade') }}
-      - run: bash .ci/run
+          path: |
+            target/released/raftkv-*
+            target/released/api-*
+          key: released-${{ hashFiles('bins/xtask/src/releases.rs') }}
+      - run: .ci/run
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')

@@ -1,7 +1,7 @@
 //! Full disks: each node runs on its own small `tmpfs`.
 //!
 //! Mounting needs privileges, so each test runs itself again in a user and mount namespace (`unshare`). Where that is
-//! not allowed, the test says so and passes; with `RAFTKV_NAMESPACES=required` it fails.
+//! not allowed, the test is skipped.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,9 +45,7 @@ fn in_a_namespace(test: &str) -> bool {
     let mut probe = unshare(Path::new("mount"));
     let probed = probe.args(["-t", "tmpfs", "tmpfs"]).arg(place.path()).output();
     if !probed.as_ref().is_ok_and(|output| output.status.success()) {
-        let reason = format!("{test} is SKIPPED: no file system can be mounted here ({probed:?})");
-        assert!(std::env::var("RAFTKV_NAMESPACES").as_deref() != Ok("required"), "{reason}");
-        eprintln!("{reason}");
+        testkit::skip(&format!("{test} cannot mount a file system here ({probed:?})"));
         return false;
     }
     let own = std::env::current_exe().unwrap();

@@ -1,4 +1,4 @@
-//! The Helm chart: a real `kube-apiserver` takes it, and its pods run as local processes. `.ci/helm` installs the programs.
+//! The Helm chart: a real `kube-apiserver` takes it, and its pods run as local processes. `cargo xtask helm` installs the programs.
 
 mod common;
 

@@ -1,7 +1,7 @@
 //! Kills one, two or all three members with `kill -9` at random moments. Acknowledged writes must survive, and nothing
 //! else may appear.
 //!
-//! `RAFTKV_SOAK_KILLS` is the number of killed processes (40; `just soak` uses 2,000), `RAFTKV_SOAK_SEED` the seed. The
+//! `RAFTKV_SOAK_KILLS` is the number of killed processes (40; `cargo xtask soak` uses 2,000), `RAFTKV_SOAK_SEED` the seed. The
 //! page cache survives a killed process; power loss is tested on simulated disks.
 
 use std::cell::{Cell, RefCell};

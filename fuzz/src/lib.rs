@@ -17,7 +17,7 @@
 //! The targets `json`, `http2` and `etcd_backups` are in `kv/etcd/src/fuzz.rs`, beside the private parsers that they
 //! call. The tests of that crate run their corpus.
 //!
-//! `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test fuzz_corpus` writes the seeds of the corpus.
+//! `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test parts fuzz_corpus::` writes the seeds of the corpus.
 
 mod commands;
 mod core;

@@ -2,7 +2,7 @@
 //!
 //! A script is a list of blocks. A block consists of comments, commands, a line `---`, and the expected output.
 //! `Script::run` documents the commands. The test fails if the output differs. `RAFTKV_UPDATE=1 cargo test -p
-//! raftkv-raft --test golden` updates the expected output. Review the changes before you commit them.
+//! raftkv-raft --test consensus golden::` updates the expected output. Review the changes before you commit them.
 
 mod script;
 mod show;

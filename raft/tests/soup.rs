@@ -22,7 +22,7 @@ impl Drop for SeedOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!(
-                "failing seed: {0}; run it again: SOUP_SEED={0} SOUP_TRACE=1 cargo test -p raftkv-raft --test soup",
+                "failing seed: {0}; run it again: SOUP_SEED={0} SOUP_TRACE=1 cargo test -p raftkv-raft --test consensus soup::",
                 self.0
             );
         }

@@ -32,7 +32,7 @@ fn the_corpus_and_the_regressions_pass() {
     }
 }
 
-/// If an encoding changes, write new seeds: `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test fuzz_corpus`.
+/// If an encoding changes, write new seeds: `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test parts fuzz_corpus::`.
 #[test]
 fn the_corpus_contains_valid_seeds() {
     for (name, target) in TARGETS {

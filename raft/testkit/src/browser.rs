@@ -16,14 +16,12 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser. Returns `None` and prints a message if this machine has no `chromedriver` or no Chromium.
+    /// Starts a browser. Calls [`skip`](crate::skip) and returns `None` if this machine has no `chromedriver` or no Chromium.
     pub fn start() -> Option<Self> {
         let driver =
             Command::new("chromedriver").arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let Ok(mut driver) = driver else {
-            eprintln!(
-                "SKIPPED: no chromedriver on this machine (Debian: apt-get install chromium chromium-driver)"
-            );
+            crate::skip("no chromedriver on this machine (Debian: apt-get install chromium chromium-driver)");
             return None;
         };
         let stdout = driver.stdout.take().expect("its output");
@@ -39,6 +37,8 @@ impl Browser {
             "--no-sandbox".to_owned(),
             "--disable-gpu".to_owned(),
             "--disable-dev-shm-usage".to_owned(),
+            "--disable-background-networking".to_owned(),
+            "--disable-component-update".to_owned(),
             "--window-size=1600,1000".to_owned(),
             "--force-device-scale-factor=1".to_owned(),
             format!("--user-data-dir={}", profile.path().display()),
@@ -57,7 +57,7 @@ impl Browser {
         let Some(session) = answer["sessionId"].as_str() else {
             let why = answer["message"].as_str().unwrap_or_default();
             assert!(why.contains("cannot find Chrome binary"), "no session: {answer}");
-            eprintln!("SKIPPED: chromedriver finds no Chromium on this machine");
+            crate::skip("chromedriver finds no Chromium on this machine");
             return None;
         };
         browser.session = session.to_owned();

@@ -9,3 +9,6 @@ pub mod browser;
 pub mod golden_bytes;
 pub mod in_memory;
 pub mod ports;
+mod skip;
+
+pub use skip::skip;

@@ -1,7 +1,7 @@
 //! Small histories, each named after the behaviour that it shows, and the verdicts of `raftkv-sim check`.
 //!
 //! The files in `testdata/histories/not_linearizable` are next to their expected counterexamples. After an intended
-//! change, update those with `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test histories`.
+//! change, update those with `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test parts histories::`.
 
 mod brute_force;
 mod format;

@@ -1,5 +1,5 @@
 //! A service outside of this repository (`crate/`) changes its type, in the simulator and on real processes, and runs for long.
-//! `.ci/service` runs this, because it needs builds of its own and the source of release 0.1.0.
+//! `cargo xtask service` runs this, because it needs builds of its own and the source of release 0.1.0.
 #![cfg(not(madsim))]
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 

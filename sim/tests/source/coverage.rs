@@ -1,7 +1,7 @@
 //! `sim/coverage.txt` lists all coverage points in the source, so that the simulator can report those that no run has
 //! hit.
 //!
-//! `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test source` updates the list.
+//! `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test parts source::` updates the list.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,0 +1,119 @@
+//! Tests with etcd's own code: its clients (`bins/tests/clients`) and its robustness suite (`bins/tests/robustness`).
+//!
+//! `RAFTKV` names another program to test than the checkout's.
+
+use std::path::PathBuf;
+
+use crate::shell::{self, Result, Run, fresh_dir, program, root};
+use crate::tools::go;
+
+/// These rounds have each fault at least once, and both kinds of cluster with and without TLS and users.
+const ROUNDS_IN_CI: usize = 4;
+/// How often a round is tried while it stays undecided.
+const ATTEMPTS_MAX: usize = 3;
+
+// The exit codes of the harness.
+const PASSED: i32 = 0;
+const FAILED: i32 = 1;
+const UNDECIDED: i32 = 3;
+
+/// Ways to spoil a history, and the failures that they must cause.
+const DOCTORS: [(&str, &str); 3] =
+    [("read", "FAIL: linearization"), ("event", "FAIL: watch"), ("expiry", " early, at revision ")];
+
+fn raftkv() -> Result<PathBuf> {
+    std::env::var_os("RAFTKV").map_or_else(shell::raftkv, |path| Ok(std::fs::canonicalize(path)?))
+}
+
+pub(crate) fn lint() -> Result {
+    let unformatted = go("gofmt -l bins/tests")?.read()?;
+    if !unformatted.is_empty() {
+        return Err(format!("run `gofmt -w` on:\n{unformatted}").into());
+    }
+    go("go -C bins/tests/clients/go vet ./... go.etcd.io/etcd/server/v3/embed")?.run()?;
+    go("go -C bins/tests/robustness vet .")?.run()
+}
+
+pub(crate) fn suites(names: &[String]) -> Result {
+    let mut suites = go("bash bins/tests/clients/run")?;
+    suites.args(names).args(names.is_empty().then_some("go")).env("RAFTKV", raftkv()?).run()
+}
+
+/// The flags of a round. The lists have different lengths, so that their values meet in ever new combinations.
+fn round(number: usize) -> String {
+    let pick = |values: &[&'static str]| values[number % values.len()];
+    let faults = pick(&[
+        "kill,partition,replace,transfer",
+        "wipe,killall,freeze,storm",
+        "term,replace,partition,killall",
+        "wipestorm,kill,transfer,freeze",
+    ]);
+    format!(
+        "-faults={faults} -secure={} -traffic={} -values={} -threads={} -compact={}",
+        pick(&["false", "true", "true", "false", "true", "false", "false", "true"]),
+        pick(&["leases", "kubernetes", "put", "churn", "delete"]),
+        pick(&["mixed", "large", "small"]),
+        pick(&["4", "4", "0", "4", "4", "4", "0", "4", "4", "0", "4"]),
+        pick(&["200ms", "2s", "200ms", "200ms", "0", "2s", "200ms"]),
+    )
+}
+
+/// Without arguments, runs the rounds of CI, and shows that the checks can fail. `PORT` is the first of 30 ports.
+pub(crate) fn robustness(arguments: &[String]) -> Result {
+    let rounds =
+        arguments.first().map_or(Ok(ROUNDS_IN_CI), |it| it.parse()).map_err(|_| "ROUNDS come first")?;
+    let (dir, raftkv) = (fresh_dir("target/robustness")?, raftkv()?);
+    let harness = root().join("target/robustness-harness");
+    go("go -C bins/tests/robustness build -o")?.arg(&harness).run()?;
+    let port = std::env::var("PORT").unwrap_or("21000".to_owned());
+    let play = |flags: &str| {
+        let mut harness = program(&harness);
+        harness.args(["-port", &port, "-raftkv"]).arg(&raftkv).env("TMPDIR", &dir);
+        harness.args(flags.split(' ')).args(arguments.iter().skip(1));
+        decide(|| harness.attempt())
+    };
+    for number in 0..rounds {
+        if play(&round(number))?.0 != Some(PASSED) {
+            return Err(format!("round {number} has failed").into());
+        }
+    }
+    if arguments.is_empty() {
+        for (doctor, failure) in DOCTORS {
+            let (code, verdict) = play(&format!("-faults=transfer -doctor={doctor}"))?;
+            if code != Some(FAILED) || !verdict.contains(failure) {
+                return Err(format!("`-doctor={doctor}` must fail with {failure:?}").into());
+            }
+            println!("this round had to fail");
+        }
+    }
+    Ok(std::fs::remove_dir_all(dir)?)
+}
+
+/// Repeats a round until it has a verdict. An undecided round proves nothing either way.
+fn decide(mut play: impl FnMut() -> Result<(Option<i32>, String)>) -> Result<(Option<i32>, String)> {
+    for _ in 0..ATTEMPTS_MAX {
+        let (code, verdict) = play()?;
+        print!("{verdict}");
+        if code != Some(UNDECIDED) {
+            return Ok((code, verdict));
+        }
+    }
+    Err(format!("a round was undecided {ATTEMPTS_MAX} times").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decided(codes: &[i32]) -> Option<i32> {
+        let mut codes = codes.iter();
+        decide(|| Ok((codes.next().copied(), String::new()))).ok()?.0
+    }
+
+    #[test]
+    fn only_an_undecided_round_is_repeated_and_it_is_never_a_pass() {
+        assert_eq!(decided(&[UNDECIDED, UNDECIDED, PASSED]), Some(PASSED));
+        assert_eq!(decided(&[UNDECIDED, FAILED, PASSED]), Some(FAILED));
+        assert_eq!(decided(&[UNDECIDED, UNDECIDED, UNDECIDED, PASSED]), None);
+    }
+}

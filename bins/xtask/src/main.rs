@@ -1,0 +1,143 @@
+//! The checks and chores of this repository. `cargo xtask` lists them.
+//!
+//! A task never skips anything: it installs the tool that it needs, or fails.
+
+mod ci;
+mod clients;
+mod features;
+mod lints;
+mod planted;
+mod releases;
+mod shell;
+mod simulator;
+mod smoke;
+mod suites;
+mod tidy;
+mod tools;
+
+use std::process::ExitCode;
+
+use shell::Result;
+
+/// A command of `cargo xtask`.
+struct Task {
+    name: &'static str,
+    about: &'static str,
+    run: Action,
+}
+
+enum Action {
+    Plain(fn() -> Result),
+    WithArguments(fn(&[String]) -> Result),
+}
+
+const fn task(name: &'static str, run: fn() -> Result, about: &'static str) -> Task {
+    Task { name, about, run: Action::Plain(run) }
+}
+
+const fn task_with(name: &'static str, run: fn(&[String]) -> Result, about: &'static str) -> Task {
+    Task { name, about, run: Action::WithArguments(run) }
+}
+
+/// What `cargo xtask ci` runs: the stages one after the other, and the lanes of a stage side by side.
+const CI: &[&[&[Task]]] = &[&[QUICK], &[NORMAL_BUILD, SIMULATOR_BUILD, OTHER_LANGUAGES], &[REAL_TIME]];
+
+const QUICK: &[Task] = &[
+    task("format", lints::format, "rustfmt has nothing to change"),
+    task("tidy", tidy::run, "the rules that neither the compiler nor clippy knows"),
+];
+
+// These three lanes only compute, and have separate build directories. So each uses the cores that the others leave idle.
+const NORMAL_BUILD: &[Task] = &[
+    task("features", features::run, "`cargo test -p CRATE` compiles no dependency again"),
+    task("lint", lints::clippy, "clippy, and the core of Raft compiles alone"),
+    task("docs", lints::docs, "rustdoc has no warnings"),
+    task("api", releases::api, "the public Rust items of the releases are intact"),
+    task("releases", releases::build, "build the releases' programs from the git history"),
+];
+
+const SIMULATOR_BUILD: &[Task] = &[
+    task("sim-tests", simulator::tests, "the tests of the simulator itself"),
+    task("sim-lint", simulator::clippy, "clippy on the simulator's build"),
+    task("determinism", simulator::determinism, "a seed gives the same run in two processes"),
+    task("modes", simulator::modes, "fixed seeds pass in the modes that `cargo test` leaves out"),
+];
+
+const OTHER_LANGUAGES: &[Task] = &[
+    task("tools", tools::install_all, "install the programs that the steps need"),
+    task("scripts", lints::scripts, "lint shell, Python and JavaScript"),
+    task("go", clients::lint, "gofmt and go vet"),
+];
+
+/// These have real timeouts, so they get the machine for themselves.
+const REAL_TIME: &[Task] = &[
+    task_with("test", suites::test, "[ARGUMENT..]: `cargo test`, where a skip is a failure"),
+    task("smoke", smoke::run, "the README's cluster, commands and client"),
+    task("page", simulator::page, "the page of a failing run, in a browser"),
+    task("planted", planted::run, "every planted bug is found"),
+    task("library", suites::library, "the tutorial word for word, the job queue, the upgrade of a type"),
+    task_with("upgrade", releases::upgrade, "[FILTER]: rolling upgrades from the releases"),
+    task_with("helm", suites::helm, "[FILTER]: the Helm chart, on a real kube-apiserver"),
+    task_with("clients", clients::suites, "[go|python|java|kubernetes ..]: etcd's clients; CI runs go"),
+    task_with("robustness", clients::robustness, "[ROUNDS [FLAG..]]: etcd's robustness suite"),
+];
+
+const NOT_IN_CI: &[Task] = &[
+    task("fix", lints::fix, "format, and apply clippy's suggestions"),
+    task("golden", suites::golden, "rewrite the expected output of the core's scripted tests"),
+    task_with("service", releases::service, "[FILTER]: upgrade a service outside the workspace"),
+    task("macos", lints::macos, "raftkv-raft compiles for macOS"),
+    task_with("soak", suites::soak, "[SEEDS]: new seeds and the long forms of the random tests, for hours"),
+    task_with("fuzz", suites::fuzz, "[SECONDS [TARGET..]]: fuzz each target; needs nightly Rust"),
+];
+
+fn steps() -> impl Iterator<Item = &'static Task> {
+    CI.iter().copied().flatten().copied().flatten()
+}
+
+fn find(name: &str) -> Result<&'static Task> {
+    let found = steps().chain(NOT_IN_CI).find(|task| task.name == name);
+    Ok(found.ok_or_else(|| format!("there is no task `{name}`; `cargo xtask` lists them"))?)
+}
+
+fn usage() {
+    let show = |task: &Task| println!("  {:<12} {}", task.name, task.about);
+    println!("cargo xtask ci [TASK..]     runs all steps of CI, or these tasks, and prints their times");
+    println!("cargo xtask TASK\n\nThe steps of CI:");
+    steps().for_each(show);
+    println!("\nOther tasks:");
+    NOT_IN_CI.iter().for_each(show);
+}
+
+fn dispatch(name: &str, arguments: &[String]) -> Result {
+    std::env::set_current_dir(shell::root())?;
+    if name == "ci" {
+        let names = |lane: &&[Task]| lane.iter().map(|task| task.name).collect();
+        let stages: Vec<ci::Stage> = match arguments {
+            [] => CI.iter().map(|stage| stage.iter().map(names).collect()).collect(),
+            _ => vec![vec![arguments.iter().map(|name| Ok(find(name)?.name)).collect::<Result<_>>()?]],
+        };
+        return ci::run(&stages);
+    }
+    match find(name)?.run {
+        Action::Plain(run) if arguments.is_empty() => run(),
+        Action::Plain(_) => Err("it takes no arguments; `cargo xtask ci A B` runs several tasks".into()),
+        Action::WithArguments(run) => run(arguments),
+    }
+}
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let is_task = |(name, _): &(&String, _)| !["help", "--help", "-h"].contains(&name.as_str());
+    let Some((name, arguments)) = arguments.split_first().filter(is_task) else {
+        usage();
+        return ExitCode::SUCCESS;
+    };
+    match dispatch(name, arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("xtask {name}: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}

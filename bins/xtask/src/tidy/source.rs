@@ -1,0 +1,169 @@
+//! The rules about a single Rust file. Each takes its path and text, and returns the violations.
+
+use std::collections::BTreeSet;
+
+pub(super) const FILE_LINES_MAX: usize = 800;
+pub(super) const FUNCTION_LINES_MAX: usize = 75;
+
+pub(super) fn is_test_code(name: &str) -> bool {
+    name.contains("/tests/")
+        || name.ends_with("/tests.rs")
+        || name.contains("/examples/")
+        || name.contains("/benches/")
+}
+
+/// The text with empty lines in place of its test modules, so that line numbers stay the same.
+pub(super) fn without_tests(text: &str) -> String {
+    let is_for_tests = |line| ["#[cfg(test)]", "#[cfg(all(test, not(madsim)))]"].contains(&line);
+    let (mut kept, mut previous, mut is_inside) = (String::new(), "", false);
+    for line in text.lines() {
+        // `mod tests;` only names a file, and what follows it is not a test.
+        is_inside |=
+            is_for_tests(previous) && line.ends_with('{') && line.split(' ').any(|word| word == "mod");
+        kept += if is_inside || is_for_tests(line) { "" } else { line };
+        kept.push('\n');
+        is_inside &= line != "}";
+        previous = line;
+    }
+    kept
+}
+
+pub(super) fn files_are_short(name: &str, text: &str) -> Vec<String> {
+    let lines = text.lines().count();
+    if lines > FILE_LINES_MAX {
+        vec![format!("{name}: {lines} lines; at most {FILE_LINES_MAX}: split it")]
+    } else {
+        Vec::new()
+    }
+}
+
+pub(super) fn functions_are_short(name: &str, text: &str) -> Vec<String> {
+    let text = if is_test_code(name) { String::new() } else { without_tests(text) };
+    let mut violations = Vec::new();
+    let mut open: Option<(usize, usize, String)> = None;
+    for (number, line) in text.lines().enumerate() {
+        let indent = line.len() - line.trim_start().len();
+        if let Some((start, depth, signature)) = &open {
+            if indent == *depth && line.trim_start().starts_with('}') {
+                let length = number - start + 1;
+                if length > FUNCTION_LINES_MAX {
+                    violations.push(format!("{name}:{}: {length} lines in `{signature}`", start + 1));
+                }
+                open = None;
+            }
+            continue;
+        }
+        let code = line.trim_start();
+        let is_qualifier =
+            |word: &&str| word.starts_with("pub") || ["const", "async", "unsafe"].contains(word);
+        let is_function = code.split(' ').find(|word| !is_qualifier(word)) == Some("fn");
+        if is_function && !code.ends_with(';') && !code.ends_with('}') {
+            open = Some((number, indent, code.to_owned()));
+        }
+    }
+    violations
+}
+
+/// `tokio::select!` without `biased;` chooses a branch with a random number that the simulator does not control.
+pub(super) fn selects_are_biased(name: &str, text: &str) -> Vec<String> {
+    let mut violations = Vec::new();
+    let lines: Vec<&str> = text.lines().collect();
+    for (number, line) in lines.iter().enumerate() {
+        let code = line.trim_start();
+        let is_select = !code.starts_with("//") && code.contains(concat!("select!", " {"));
+        if is_select && lines.get(number + 1).is_none_or(|next| next.trim() != "biased;") {
+            violations.push(format!("{name}:{}: a select! without `biased;`", number + 1));
+        }
+    }
+    violations
+}
+
+/// Checks that modules use only what their layer allows.
+pub(super) fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> {
+    let text = without_tests(text);
+    let banned: &[&str] = if is_test_code(name) {
+        &[]
+    } else if name.starts_with("raft/src/core/") {
+        &[
+            "tokio",
+            "crate::wal",
+            "crate::node",
+            "crate::transport",
+            "crate::disk",
+            "crate::net",
+            "crate::clock",
+            "crate::snapshot",
+            "crate::codec",
+            "std::thread",
+            "std::time",
+            "std::fs",
+            "std::net",
+            "tracing::",
+            "postcard",
+        ]
+    } else if name.starts_with("raft/src/wal/") {
+        &["crate::transport", "crate::node", "tokio", "kv::", "raftkv_sim"]
+    } else if name.starts_with("raft/src/transport/") {
+        &["crate::wal", "crate::node", "kv::", "raftkv_sim"]
+    } else if ["raft/src/coverage.rs", "raft/src/mutants.rs", "raft/src/preemption.rs", "raft/src/lib.rs"]
+        .contains(&name)
+    {
+        // Only the simulator's build contains what these mark.
+        &["kv::", "raftkv_sim", "tokio", "sled"]
+    } else if name.starts_with("raft/src/") {
+        &["kv::", "raftkv_sim", "madsim", "sled"]
+    } else if name.starts_with("kv/src/state_machine/") {
+        &["tokio", "raft::node", "raftkv_sim", "madsim", "sled::", "tonic"]
+    } else if name.starts_with("kv/src/store/") {
+        // `sled` is not forbidden here: only the store may use it.
+        &["raftkv_sim", "madsim", "tokio"]
+    } else if name.starts_with("kv/src/") || name.starts_with("kv/client/src/") {
+        &["raftkv_sim", "madsim", "sled::"]
+    } else if name == "kv/etcd/src/lib.rs" {
+        // It leaves HTTP out of the simulator's build.
+        &["raftkv_sim"]
+    } else if name.starts_with("kv/etcd/src/") {
+        // It only translates, so it needs no access to consensus and storage.
+        &["raftkv_sim", "madsim", "sled", "raft::node", "kv::state_machine", "kv::store"]
+    } else {
+        &[]
+    };
+    let mut violations = Vec::new();
+    for (number, line) in text.lines().enumerate() {
+        let code = line.split("//").next().unwrap_or_default();
+        for word in banned {
+            if code.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':')).any(|token| {
+                token == word.trim_end_matches(':')
+                    || token.starts_with(&format!("{}::", word.trim_end_matches(':')))
+            }) {
+                violations.push(format!("{name}:{}: this module may not use `{word}`", number + 1));
+            }
+        }
+    }
+    violations
+}
+
+pub(super) fn leftovers(name: &str, text: &str) -> Vec<String> {
+    let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("#[ig", "nore")];
+    let mut violations = Vec::new();
+    for (number, line) in text.lines().enumerate() {
+        for word in words {
+            if line.contains(word) {
+                violations.push(format!("{name}:{}: `{word}`", number + 1));
+            }
+        }
+    }
+    violations
+}
+
+/// The sections that a text cites, such as `3.6.2` for `§3.6.2`.
+pub(super) fn sections(text: &str) -> BTreeSet<String> {
+    text.split('§')
+        .skip(1)
+        .map(|rest| {
+            let end = rest.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(rest.len());
+            rest[..end].trim_end_matches('.').to_owned()
+        })
+        .filter(|section| !section.is_empty())
+        .collect()
+}

@@ -1,0 +1,84 @@
+//! Finds or installs the programs that the steps need. Those from conda-forge go to `target/tools`.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::shell::{Result, Run, command, root};
+
+pub(crate) fn install_all() -> Result {
+    let results = [browser(), python(), linters().map(drop), kubernetes().map(drop), go("go").map(drop)];
+    let errors: Vec<_> = results.into_iter().filter_map(|it| Some(it.err()?.to_string())).collect();
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n").into()) }
+}
+
+pub(crate) fn browser() -> Result {
+    debian("chromedriver", "chromium chromium-driver")
+}
+
+pub(crate) fn python() -> Result {
+    debian("python3", "python3")
+}
+
+/// The directory with the linters for shell, Python and JavaScript.
+pub(crate) fn linters() -> Result<PathBuf> {
+    conda("linters", "shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0 nodejs=24.16.0 eslint=9.39.2 typescript=5.9.3")
+}
+
+/// The directory with `helm` and `kube-apiserver`.
+pub(crate) fn kubernetes() -> Result<PathBuf> {
+    match (find("helm"), find("kube-apiserver")) {
+        (Some(dir), Some(_)) => Ok(dir),
+        _ => conda("kubernetes", "kubernetes-helm=4.2.0 kubernetes-server=1.34.3"),
+    }
+}
+
+/// A command that finds `go` and `gofmt`. Go downloads the modules by itself.
+pub(crate) fn go(line: &str) -> Result<Command> {
+    let dir = find("go").map_or_else(|| conda("go", "go-nocgo=1.26.3"), Ok)?;
+    let mut command = command(line);
+    command.path_from(&dir).env("CGO_ENABLED", "0");
+    Ok(command)
+}
+
+/// The directory in `PATH` that has this program.
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH")?).find(|dir| dir.join(program).is_file())
+}
+
+/// Steps that run side by side install one at a time.
+fn lock() -> Result<File> {
+    fs::create_dir_all("target/tools")?;
+    let file = File::create("target/tools/lock")?;
+    file.lock()?;
+    Ok(file)
+}
+
+fn debian(program: &str, packages: &str) -> Result {
+    if find(program).is_some() {
+        return Ok(());
+    }
+    let (_lock, install) = (lock()?, format!("apt-get install --yes --no-install-recommends {packages}"));
+    if find("apt-get").is_none() || command("id -u").read()?.trim() != "0" {
+        return Err(format!("{program} is missing; on Debian, run as root: {install}").into());
+    }
+    command("apt-get update").read()?;
+    command(&install).env("DEBIAN_FRONTEND", "noninteractive").read().map(drop)
+}
+
+/// Installs these packages unless they are there, and returns the directory with their programs.
+pub(crate) fn conda(name: &str, packages: &str) -> Result<PathBuf> {
+    let (_lock, prefix) = (lock()?, root().join("target/tools").join(name));
+    let installed = prefix.join("installed");
+    if fs::read_to_string(&installed).ok().as_deref() != Some(packages) {
+        find("micromamba").ok_or_else(|| format!("install micromamba, which is needed for {packages}"))?;
+        if prefix.exists() {
+            fs::remove_dir_all(&prefix)?;
+        }
+        let create =
+            format!("micromamba create --yes --quiet --override-channels --channel conda-forge {packages}");
+        command(&create).arg("--prefix").arg(&prefix).run()?;
+        fs::write(installed, packages)?;
+    }
+    Ok(prefix.join("bin"))
+}
