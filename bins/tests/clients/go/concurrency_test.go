@@ -103,9 +103,11 @@ func TestSoftwareTransactionsLoseNoUpdate(t *testing.T) {
 	}
 	var workers errgroup.Group
 	workers.SetLimit(4)
-	for range 40 {
+	for i := range 40 {
+		// STM's later reads are serializable, at the revision of its first. Another member may not have that yet, also in etcd.
+		client := f.through(f.cluster.Nodes[i%len(f.cluster.Nodes)])
 		workers.Go(func() error {
-			_, err := concurrency.NewSTM(f.Client, transfer, concurrency.WithAbortContext(ctx))
+			_, err := concurrency.NewSTM(client, transfer, concurrency.WithAbortContext(ctx))
 			return err
 		})
 	}
