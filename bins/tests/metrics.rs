@@ -32,7 +32,7 @@ fn the_reference_lists_every_metric() {
     cluster.start_all();
     cluster.wait_for_leader();
     let ask = |request, body| http(&cluster.endpoints[0], request, "", body);
-    run(eventually("a request and a backup have ended, and a peer was used", || async {
+    run(eventually("the metrics of requests, peers and backups appear", || async {
         let is_put = ask("POST /v3/kv/put", r#"{"key": "YQ=="}"#).status == 200;
         let served = ask("GET /metrics", "").body;
         let late = ["grpc_server_handling", "etcd_network_peer_round_trip", "raftkv_backup_age"];
