@@ -6,7 +6,8 @@ use crate::tools;
 pub(crate) fn tests() -> Result {
     command("cargo sim-test --locked --test parts").run()?;
     // The unit tests compile the whole crate once more. Optimising it would take longer than they run.
-    command("cargo sim-test --locked --lib --config profile.sim.package.raftkv-sim.opt-level=0").run()?;
+    let cargo = "cargo --config .cargo/madsim.toml --config profile.sim.package.raftkv-sim.opt-level=0";
+    command(&format!("{cargo} test --locked --profile sim -p raftkv-sim --lib")).run()?;
     command("cargo sim-test --locked --test simulate tools_").run()
 }
 

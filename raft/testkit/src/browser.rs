@@ -16,7 +16,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser. Calls [`skip`](crate::skip) and returns `None` if this machine has no `chromedriver` or no Chromium.
+    /// Starts a browser. Calls [`skip`](crate::skip()) and returns `None` if this machine has no `chromedriver` or no Chromium.
     pub fn start() -> Option<Self> {
         let driver =
             Command::new("chromedriver").arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
