@@ -185,13 +185,7 @@ impl DamageTest {
             return self.replace(id);
         }
         self.cluster.kill(id);
-        if message.contains("; remove it, ") {
-            std::fs::remove_file(damaged).unwrap();
-        } else if message.contains("remove store/") {
-            std::fs::remove_dir_all(dir.join("store")).unwrap();
-        } else {
-            assert!(message.contains("start it again"), "{message:?} does not say what to do");
-        }
+        assert!(message.contains("start it again"), "{message:?} does not say what to do");
         self.cluster.start(id);
         id
     }

@@ -106,7 +106,9 @@ pub trait SnapshotJob: Send {
     /// What the node calls instead of [`step`](Self::step). It can also [link](SnapshotWriter::link) files of the store.
     ///
     /// # Errors
-    /// The store or the writer failed.
+    /// The store or the writer failed. If the writer refuses a damaged link, or the error is
+    /// [`WouldBlock`](std::io::ErrorKind::WouldBlock) because the store waits for a repair, the node keeps its last snapshot and
+    /// its log, and tries again later.
     fn step_linking(&mut self, out: &mut SnapshotWriter) -> Result<ControlFlow<()>, StateMachineError> {
         self.step(out)
     }

@@ -1,9 +1,11 @@
 //! Finds out which versions the damaged records of a value file belong to, and puts other members' values in their place.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use raft::disk::OpenMode;
 
 use super::reader::KvReader;
 use crate::store::StoreError;
@@ -30,6 +32,7 @@ pub(crate) struct LostValue {
     slot: usize,
     pub(crate) key: Bytes,
     pub(crate) position: Position,
+    value_bytes: u32,
     checksum: [u8; CHECKSUM_BYTES],
 }
 
@@ -80,12 +83,31 @@ impl KvReader {
             match row.filter(|row| versions.index.is_readable(row.key, &row.stamp, floor)) {
                 Some(row) => {
                     let (key, checksum) = (Bytes::copy_from_slice(row.key), row.checksum());
-                    lost.push(LostValue { file: file.clone(), slot, key, position, checksum });
+                    let value_bytes = row.stamp.value_bytes;
+                    lost.push(LostValue { file: file.clone(), slot, key, position, value_bytes, checksum });
                 }
                 None => file.repair(slot, Repair::Unneeded),
             }
         }
         Ok(lost)
+    }
+
+    /// Takes the lost values of one file from the snapshots' `links`, and returns the others. A link has them if the store has
+    /// lost only its name of the file, or if the link is a copy.
+    pub(crate) fn restore_from_links(&self, mut lost: Vec<LostValue>, links: &Path) -> Vec<LostValue> {
+        let (dir, _) = self.value_files();
+        for name in dir.disk.list(links).unwrap_or_default() {
+            let Some(bytes) = lost.first().map(|value| value.file.table.bytes()) else { break };
+            let link = dir.disk.open(&links.join(name), OpenMode::Read).ok();
+            let Some(link) = link.filter(|link| link.len().is_ok_and(|length| length == bytes)) else {
+                continue;
+            };
+            lost.retain(|lost| {
+                let value = lost.file.value_in(&*link, lost.slot, lost.value_bytes);
+                !value.is_some_and(|value| self.restore(lost, &value))
+            });
+        }
+        lost
     }
 
     /// Takes another member's value, if it has the checksum in the row. Returns whether it has.

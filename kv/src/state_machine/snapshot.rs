@@ -20,7 +20,7 @@
 //! end leaves it out.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
@@ -106,15 +106,35 @@ impl SnapshotJob for SnapshotOfState {
     }
 
     fn step_linking(&mut self, out: &mut SnapshotWriter) -> Result<ControlFlow<()>, StateMachineError> {
-        if self.begun.is_none() && out.replaces_damaged() {
-            self.pinned.versions.blocks.value_dir().suspect();
-        }
         let files = self.files.clone();
-        Ok(self.write(out, &files, |out, file| {
-            let linked = out.link(&file.path(), file.table.bytes(), file.table.crc());
-            linked.map_err(|error| StoreError::io("write a snapshot", error.into()))
-        })?)
+        if self.begun.is_none() {
+            expect_no_damage(&files)?;
+        }
+        let next = self.write(out, &files, |out, file| {
+            let Err(error) = out.link(&file.path(), file.table.bytes(), file.table.crc()) else {
+                return Ok(());
+            };
+            if error.is_damage() {
+                file.verify()?;
+                file.suspect_others();
+            }
+            Err(StoreError::io("write a snapshot", error.into()))
+        })?;
+        // A file may have been damaged since it was linked. Its repair makes a new file, which this snapshot does not have.
+        if next.is_break() {
+            expect_no_damage(&files)?;
+        }
+        Ok(next)
     }
+}
+
+/// Makes the node try again later if one of the files is known to be damaged.
+fn expect_no_damage(files: &FileList) -> Result<(), StoreError> {
+    let is_damaged = |file: &&Arc<ValueFile>| file.is_damaged() && !raft::mutant!("snap-before-repair");
+    let Some(file) = files.iter().find(is_damaged) else { return Ok(()) };
+    let cause =
+        io::Error::new(ErrorKind::WouldBlock, format!("{} has a damaged value", file.path().display()));
+    Err(StoreError::io("write a snapshot", cause))
 }
 
 impl SnapshotOfState {

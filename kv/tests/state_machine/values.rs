@@ -289,3 +289,18 @@ fn a_start_reads_no_value_and_a_damaged_one_is_never_returned() {
     node.checkpoint();
     assert_eq!(node.reader.value_stats().files, 0);
 }
+
+#[test]
+fn a_snapshot_is_given_up_if_a_file_is_damaged_after_it_was_linked() {
+    let mut node = half_dead(Kind::Memory);
+    let (_snapshots, mut writer, _) = node.begin_snapshot_file();
+    let (mut job, links) = (node.machine().begin_snapshot(), node.dir.path().join("snapshots/links"));
+    while files_in(&links).is_empty() {
+        assert!(job.step_linking(&mut writer).unwrap().is_continue());
+    }
+    std::fs::write(files_in(&links).pop_first().unwrap().0, "damaged").unwrap();
+    node.reader.verify_values().unwrap();
+    let mut steps = std::iter::repeat_with(|| job.step_linking(&mut writer));
+    let end = steps.find(|step| !step.as_ref().is_ok_and(|next| next.is_continue())).unwrap();
+    assert_eq!(end.unwrap_err().source.kind(), std::io::ErrorKind::WouldBlock);
+}

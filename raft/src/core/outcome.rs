@@ -78,7 +78,7 @@ pub enum Reason {
     /// The command was sent several times, and applied at most once. Its response is not known any more.
     #[error("the response is lost; read the state to see whether the command was applied")]
     ResponseLost,
-    /// A command or response cannot be encoded.
+    /// A command or response cannot be encoded, or a damaged state cannot be written to a snapshot.
     #[error("{0}")]
     Encoding(String),
     /// A queue is full, or too much is waiting to be committed or applied.

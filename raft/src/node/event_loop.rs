@@ -378,6 +378,7 @@ impl<S: StateMachine> EventLoop<S> {
             }
             Completion::CleanedUp { bytes } => self.storage.cleaned_up(bytes),
             Completion::SnapshotTaken { file: None } => self.storage.snapshot_given_up(),
+            Completion::SnapshotDamaged { why } => self.storage.snapshot_damaged(&why),
             Completion::SnapshotTaken { file: Some(file) } => {
                 for peer in self.storage.snapshot_taken(&file) {
                     self.send_snapshot_file(peer, file.clone());

@@ -183,7 +183,7 @@ impl<R: Send + 'static> RaftHandle<R> {
     /// majority.
     ///
     /// # Errors
-    /// The node has stopped or is busy, or its disk has too little free space.
+    /// The node has stopped or is busy, its disk has too little free space, or its store has damage that is not repaired.
     pub async fn snapshot_from(&self, at_least: Index) -> Result<SnapshotFile, Reason> {
         let (waiter, answer) = oneshot::channel();
         self.request(Request::Snapshot { at_least, waiter })?;

@@ -21,7 +21,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The file is truncated or damaged. It is never installed.
-    #[error("{} is damaged at offset {offset}: {reason}; remove it, other members have the state", .path.display())]
+    #[error("{} is damaged at offset {offset}: {reason}; check the disk", .path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,

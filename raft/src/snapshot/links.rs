@@ -2,6 +2,9 @@
 //!
 //! They are numbered, in the folder `links`. Consecutive snapshots use the same link for the same file, so a snapshot costs
 //! only as many links as there are new files. A link is removed when no snapshot holds it any more.
+//!
+//! The content of a new link is verified. For one that is used again, a check of its length is enough: the snapshot before has
+//! the same file, so replacing that snapshot loses no intact copy.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -10,7 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::SnapshotError;
 use super::error::Context;
-use crate::disk::SharedDisk;
+use crate::disk::{OpenMode, SharedDisk};
+
+/// A linked file is verified in parts of this size.
+const READ_BYTES: u64 = 1 << 20;
 
 /// The number of a link. The link stays as long as there is a clone.
 pub(super) type Link = Arc<u64>;
@@ -58,26 +64,79 @@ impl Links {
         self.lock().links.get(&number).cloned()
     }
 
-    /// Links a file, unless that was done before. Not durable until [`sync`](Self::sync).
-    pub(super) fn add(&self, source: &Path) -> Result<Link, SnapshotError> {
+    /// Links a file with this length and checksum, unless its earlier link is still good. `is_suspected`: the content of that
+    /// link is verified too. Not durable until [`sync`](Self::sync).
+    pub(super) fn add(
+        &self,
+        source: &Path,
+        bytes: u64,
+        crc: u32,
+        is_suspected: bool,
+    ) -> Result<Link, SnapshotError> {
+        let earlier = {
+            let known = self.lock();
+            known.sources.get(source).and_then(|number| known.links.get(number)).cloned()
+        };
+        if let Some(link) = earlier
+            && self.fault(*link, bytes, is_suspected.then_some(crc))?.is_none()
+        {
+            return Ok(link);
+        }
         let link = {
             let mut known = self.lock();
-            if let Some(link) = known.sources.get(source).and_then(|number| known.links.get(number)) {
-                return Ok(Arc::clone(link));
-            }
             known.last += 1;
             let link = Arc::new(known.last);
             known.links.insert(*link, Arc::clone(&link));
             link
         };
         self.disk.create_dir_all(&self.dir).during("create directory", &self.dir)?;
-        match self.disk.link(source, &self.dir.join(link.to_string())) {
-            Ok(()) => _ = self.lock().sources.insert(source.to_owned(), *link),
-            // The store has lost the file. The snapshot is then damaged like the store, which its readers find.
+        match self.disk.link(source, &self.path_of(*link)) {
+            // The check below finds that.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            failed => failed.during("link", source)?,
+            linked => linked.during("link", source)?,
         }
+        if let Some(reason) = self.fault(*link, bytes, Some(crc))? {
+            return Err(corrupt(source.to_owned(), reason));
+        }
+        self.lock().sources.insert(source.to_owned(), *link);
         Ok(link)
+    }
+
+    /// Fails unless a link exists and has this many bytes.
+    pub(super) fn check(&self, number: u64, bytes: u64) -> Result<(), SnapshotError> {
+        self.fault(number, bytes, None)?.map_or(Ok(()), |reason| Err(corrupt(self.path_of(number), reason)))
+    }
+
+    /// What is wrong with a link, if anything. Reads its content only if `crc` is given.
+    fn fault(
+        &self,
+        number: u64,
+        bytes: u64,
+        crc: Option<u32>,
+    ) -> Result<Option<&'static str>, SnapshotError> {
+        if crate::mutant!("link-unchecked") {
+            return Ok(None);
+        }
+        let path = self.path_of(number);
+        let file = match self.disk.open(&path, OpenMode::Read) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some("it is missing")),
+            file => file.during("open", &path)?,
+        };
+        if file.len().during("get the length of", &path)? < bytes {
+            return Ok(Some("it is truncated"));
+        }
+        let Some(expected) = crc else { return Ok(None) };
+        let (mut part, mut found) = (Vec::new(), 0);
+        for at in (0..bytes).step_by(READ_BYTES as usize) {
+            part.resize(READ_BYTES.min(bytes - at) as usize, 0);
+            let read = file.read_at(&mut part, at).during("read", &path)?;
+            found = crc32c::crc32c_append(found, part.get(..read).unwrap_or_default());
+        }
+        Ok((found != expected).then_some("its checksum is wrong"))
+    }
+
+    fn path_of(&self, number: u64) -> PathBuf {
+        self.dir.join(number.to_string())
     }
 
     /// Makes all links durable.
@@ -97,7 +156,7 @@ impl Links {
             unused
         };
         for (number, _) in unused {
-            let path = self.dir.join(number.to_string());
+            let path = self.path_of(number);
             // Needs no sync: if the name reappears after a crash, the next start removes it.
             match self.disk.remove_large_file(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -106,4 +165,8 @@ impl Links {
         }
         Ok(())
     }
+}
+
+fn corrupt(path: PathBuf, reason: &str) -> SnapshotError {
+    SnapshotError::Corrupt { path, offset: 0, reason: reason.to_owned() }
 }

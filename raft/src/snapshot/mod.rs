@@ -10,6 +10,7 @@
 //! - A snapshot exists completely or not at all. It is written under a temporary name, synced and renamed, and the
 //!   directory is synced. Only then are older ones removed. Temporary files that remain after a crash are removed at
 //!   the next start.
+//! - A snapshot is not committed if a file that it links is missing, or was damaged when it was linked.
 //! - Committing a snapshot that is not newer than the newest one changes nothing, unless that one is damaged.
 //! - A file that any reader fails to read is *damaged*. It no longer counts as the newest, and the next commit replaces
 //!   it.

@@ -409,7 +409,7 @@ fn a_link_is_shared_between_snapshots_and_stays_while_one_is_read() {
     drop(reader);
     write_linked(&snapshots, 3, [b"", b""], &[&b]);
     assert_eq!(names(&links_dir(&dir)), ["2"]);
-    snapshots.create(&meta(4)).unwrap().link(&a, 7, 0).unwrap();
+    snapshots.create(&meta(4)).unwrap().link(&a, 7, crc32c::crc32c(b"content")).unwrap();
     assert_eq!(read(&open(&dir).unwrap()).unwrap(), b"content");
     assert_eq!(names(&links_dir(&dir)), ["2"], "a start removes the link of an unfinished snapshot");
 }
@@ -443,4 +443,52 @@ fn no_damaged_byte_of_a_snapshot_with_links_is_returned() {
     read().unwrap();
     std::fs::remove_file(links_dir(&dir).join("1")).unwrap();
     assert!(read().unwrap_err().to_string().contains("a linked file is missing"));
+}
+
+/// A directory whose snapshot 1 links the returned file.
+fn with_link(root: &Path) -> (SnapshotDir, PathBuf) {
+    let (snapshots, path) = (open(&root.join("snapshots")).unwrap(), root.join("file"));
+    std::fs::write(&path, "content").unwrap();
+    write_linked(&snapshots, 1, [b"", b""], &[&path]);
+    (snapshots, path)
+}
+
+#[test]
+fn a_snapshot_with_a_missing_or_damaged_file_does_not_replace_a_good_one() {
+    for content in [None, Some("conten"), Some("contenT")] {
+        let root = tempfile::tempdir().unwrap();
+        let ((snapshots, _), other) = (with_link(root.path()), root.path().join("other"));
+        content.inspect(|content| std::fs::write(&other, content).unwrap());
+        let mut writer = snapshots.create(&meta(2)).unwrap();
+        assert!(writer.link(&other, 7, crc32c::crc32c(b"content")).unwrap_err().is_damage());
+        writer.commit().unwrap_err();
+        assert_eq!(read(&snapshots).unwrap(), b"content");
+    }
+}
+
+#[test]
+fn a_snapshot_that_loses_a_link_while_it_is_written_is_not_committed() {
+    let root = tempfile::tempdir().unwrap();
+    let ((snapshots, _), other) = (with_link(root.path()), root.path().join("other"));
+    std::fs::write(&other, "other").unwrap();
+    let mut writer = snapshots.create(&meta(2)).unwrap();
+    writer.link(&other, 5, crc32c::crc32c(b"other")).unwrap();
+    std::fs::remove_file(root.path().join("snapshots/links/2")).unwrap();
+    assert!(writer.commit().unwrap_err().is_damage());
+    assert_eq!(read(&snapshots).unwrap(), b"content");
+}
+
+#[test]
+fn a_link_that_is_lost_or_is_a_damaged_copy_is_made_again() {
+    for is_copy in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let ((snapshots, path), link) = (with_link(root.path()), root.path().join("snapshots/links/1"));
+        std::fs::remove_file(&link).unwrap();
+        if is_copy {
+            std::fs::write(&link, "contenT").unwrap();
+            read(&snapshots).unwrap_err();
+        }
+        write_linked(&snapshots, 2, [b"", b""], &[&path]);
+        assert_eq!(read(&snapshots).unwrap(), b"content");
+    }
 }

@@ -111,10 +111,11 @@ impl SnapshotWriter {
     /// have this length and CRC32C. While the node runs, its path must never name other content.
     ///
     /// # Errors
-    /// The disk failed.
+    /// The file is missing or [damaged](SnapshotError::is_damage), or the disk failed. The snapshot cannot be committed then.
     pub fn link(&mut self, path: &Path, bytes: u64, crc: u32) -> Result<(), SnapshotError> {
         self.end_frame()?;
-        let link = self.staged.folder.links.add(path).inspect_err(|_| self.staged.failed = true)?;
+        let link = self.staged.folder.links.add(path, bytes, crc, self.replaces_damaged());
+        let link = link.inspect_err(|_| self.staged.failed = true)?;
         self.pieces.push(Piece { link: Some(*link), offset: 0, bytes, crc });
         self.sequence.count_linked(bytes, crc);
         self.staged.links.push(link);
@@ -136,7 +137,7 @@ impl SnapshotWriter {
     /// a newer one was committed meanwhile.
     ///
     /// # Errors
-    /// The disk failed, now or before. The newest snapshot is then the same as before.
+    /// A linked file is missing, or the disk failed, now or before. The newest snapshot is then the same as before.
     pub fn commit(mut self) -> Result<SnapshotFile, SnapshotError> {
         self.end_frame()?;
         let Self { mut staged, mut sequence, header_bytes, pieces, .. } = self;
@@ -148,6 +149,9 @@ impl SnapshotWriter {
             let manifest = Manifest { header_bytes, chunk_bytes, totals: sequence.totals(), pieces };
             staged.append(&manifest.encode())?;
             staged.folder.links.sync()?;
+            for piece in &manifest.pieces {
+                piece.link.map_or(Ok(()), |number| staged.folder.links.check(number, piece.bytes))?;
+            }
             manifest.bytes()
         };
         Folder::commit(staged, bytes, sequence.state_crc())

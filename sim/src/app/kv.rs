@@ -242,6 +242,8 @@ enum LastStep {
     Watch {
         revision: u64,
     },
+    /// No client waits for anything.
+    Ended,
 }
 
 impl KvWorkload {
@@ -346,12 +348,13 @@ impl Workload for KvWorkload {
             watcher::finish(&context, &client, written).await;
             *last_step.lock() = LastStep::OutliveLeases;
             crate::workload::changing_leaders::check(&setup, &client).await;
+            *last_step.lock() = LastStep::Ended;
         })
     }
 
     fn waits_for(&self) -> Option<(&'static str, String)> {
         match *self.last_step.lock() {
-            LastStep::NotBegun => None,
+            LastStep::NotBegun | LastStep::Ended => None,
             LastStep::Read => Some(("reads get no answer", "a client cannot read all keys".to_owned())),
             LastStep::Group(index) => self.groups[index].waits_for(),
             LastStep::OutliveLeases => {

@@ -1,8 +1,10 @@
-//! Verifies the value files in the background, and fetches damaged values from the other members.
+//! Verifies the value files in the background, and fetches damaged values from the snapshot's links or the other members.
 //!
 //! Any member that has a version can send it, without a quorum: the value at a position never changes, and the row has its
 //! checksum.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,43 +33,87 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// No further file is repaired while this much waits in memory to be written.
 const REPAIRED_BYTES_MAX: usize = 64 << 20;
 
-/// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected.
-pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
-    let mut scrub = Scrub { bytes_per_second, next: Position::default(), had_damage: false };
-    let alarm = Arc::new(Notify::new());
-    let notified = Arc::clone(&alarm);
-    dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
-    while !dir.is_used() {
-        alarm.notified().await;
-    }
-    while let Some(local) = local.upgrade() {
-        let (Ok(node), mut stopping) = (local.ready(), local.stopping()) else { return };
-        let pause = tokio::select! {
-            biased;
-            _ = stopping.wait_for(|is_stopping| *is_stopping) => return,
-            pause = scrub.round(&local, node) => pause,
-        };
-        let (Ok(pause), clock) = (pause, Arc::clone(&local.clock)) else { return };
-        drop(local);
-        let _ = clock::timeout(&*clock, pause.max(PAUSE_MIN), alarm.notified()).await;
+/// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected. `links` is the folder in
+/// which the snapshots link value files.
+pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, links: PathBuf, bytes_per_second: u64) {
+    let repaired = Notify::new();
+    let scrub = Scrub {
+        bytes_per_second,
+        links,
+        next: Position::default(),
+        repaired_total: 0,
+        reported: BTreeSet::new(),
+        repaired: &repaired,
+    };
+    // A snapshot may have to wait for a repair, so the repairs must not wait for a snapshot.
+    tokio::select! {
+        biased;
+        () = scrub.run(&local, &dir) => {}
+        () = renew_snapshots(&local, &repaired) => {}
     }
 }
 
-struct Scrub {
+/// After each repair, has the newest snapshot replaced if it links a damaged file.
+async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
+    loop {
+        repaired.notified().await;
+        let node = |local: Arc<Local>| Some((local.node()?.raft.clone(), Arc::clone(&local.clock)));
+        let Some((raft, clock)) = local.upgrade().and_then(node) else { return };
+        // A request verifies the newest snapshot. But it can be answered with one that was committed in the meantime, and that
+        // began before the repair. The second request verifies that one.
+        if raft.snapshot_from(Index::ZERO).await.is_err() || raft.snapshot_from(Index::ZERO).await.is_err() {
+            clock.sleep_until(clock.now() + PAUSE_MIN).await;
+            repaired.notify_one();
+        }
+    }
+}
+
+struct Scrub<'a> {
     bytes_per_second: u64,
+    links: PathBuf,
     /// The file that reaches this position is verified next.
     next: Position,
-    had_damage: bool,
+    /// The number of damaged values that had been found when the store last had no damage.
+    repaired_total: u64,
+    /// The numbers of the files whose missing values were logged.
+    reported: BTreeSet<u64>,
+    /// Notified when the last damaged file is gone.
+    repaired: &'a Notify,
 }
 
-impl Scrub {
+impl Scrub<'_> {
+    async fn run(mut self, local: &Weak<Local>, dir: &ValueDir) {
+        let alarm = Arc::new(Notify::new());
+        let notified = Arc::clone(&alarm);
+        dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
+        while !dir.is_used() {
+            alarm.notified().await;
+        }
+        while let Some(local) = local.upgrade() {
+            let (Ok(node), mut stopping) = (local.ready(), local.stopping()) else { return };
+            let pause = tokio::select! {
+                biased;
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => return,
+                pause = self.round(&local, node) => pause,
+            };
+            let (Ok(pause), clock) = (pause, Arc::clone(&local.clock)) else { return };
+            drop(local);
+            let _ = clock::timeout(&*clock, pause.max(PAUSE_MIN), alarm.notified()).await;
+        }
+    }
+
     /// Verifies the next file, repairs what is known to be damaged, and returns the pause until the next round.
     async fn round(&mut self, local: &Local, node: &Attached) -> Result<Duration, ServerReason> {
         let (dir, files) = node.reader.value_files();
         if dir.is_suspected.swap(false, Ordering::Relaxed) {
+            let mut total = 0;
             for file in files.iter() {
                 let file = Arc::clone(file);
                 read(local, node, move |_| file.verify()).await?;
+                // What has been found does not wait for the rest.
+                if std::mem::replace(&mut total, dir.damaged_total.load(Ordering::Relaxed)) != total {
+                    self.repair_all(local, node).await?;
+                }
             }
         }
         let mut pause = Duration::ZERO;
@@ -78,20 +124,44 @@ impl Scrub {
             let file = Arc::clone(file);
             read(local, node, move |_| file.verify()).await?;
         }
-        let damaged: Vec<_> = files.iter().filter(|file| file.is_damaged()).cloned().collect();
         drop(files);
+        let total = dir.damaged_total.load(Ordering::Relaxed);
+        if self.repair_all(local, node).await? {
+            return Ok(Duration::ZERO);
+        }
+        if std::mem::replace(&mut self.repaired_total, total) != total {
+            self.reported.clear();
+            self.repaired.notify_one();
+        }
+        Ok(pause)
+    }
+
+    /// Tries once to repair each damaged file. Returns whether there is one.
+    async fn repair_all(&mut self, local: &Local, node: &Attached) -> Result<bool, ServerReason> {
+        let damaged: Vec<_> =
+            node.reader.value_files().1.iter().filter(|file| file.is_damaged()).cloned().collect();
         for file in &damaged {
             let waiting_bytes: usize = damaged.iter().map(|file| file.repaired_bytes()).sum();
-            if !file.wanted().is_empty() && waiting_bytes < REPAIRED_BYTES_MAX {
-                repair(local, node, Arc::clone(file)).await?;
+            if file.wanted().is_empty() || waiting_bytes >= REPAIRED_BYTES_MAX {
+                continue;
+            }
+            let (links, wanted) = (self.links.clone(), Arc::clone(file));
+            let from_links =
+                move |reader: &KvReader| Ok(reader.restore_from_links(reader.lost_values(&wanted)?, &links));
+            let lost = fetch(local, node, read(local, node, from_links).await?).await;
+            if !lost.is_empty() && self.reported.insert(file.number) {
+                lost.iter().for_each(report);
             }
         }
-        if std::mem::replace(&mut self.had_damage, !damaged.is_empty()) && damaged.is_empty() {
-            // This verifies the newest snapshot, and replaces it if it links a damaged file.
-            let _ = node.raft.snapshot_from(Index::ZERO).await;
-        }
-        Ok(if damaged.is_empty() { pause } else { Duration::ZERO })
+        Ok(!damaged.is_empty())
     }
+}
+
+fn report(value: &LostValue) {
+    tracing::error!(
+        key = %value.key.escape_ascii(), revision = value.position.revision,
+        "no member has sent this damaged value; the node keeps asking"
+    );
 }
 
 /// Runs a job that reads the store.
@@ -104,9 +174,8 @@ async fn read<T: Send + 'static>(
     run_on(&local.slow_worker, move || job(&reader)).await?.map_err(|error| local.fail(&error))
 }
 
-/// Asks one member after the other for the damaged values of a file.
-async fn repair(local: &Local, node: &Attached, file: Arc<ValueFile>) -> Result<(), ServerReason> {
-    let mut lost = read(local, node, move |reader| reader.lost_values(&file)).await?;
+/// Asks one member after the other for damaged values. Returns those that none has sent.
+async fn fetch(local: &Local, node: &Attached, mut lost: Vec<LostValue>) -> Vec<LostValue> {
     let members = node.membership.borrow().configuration.members();
     for member in members.into_iter().filter(|member| *member != local.options.id) {
         let (mut left, mut answers) = (Vec::new(), true);
@@ -119,7 +188,7 @@ async fn repair(local: &Local, node: &Attached, file: Arc<ValueFile>) -> Result<
         }
         lost = left;
     }
-    Ok(())
+    lost
 }
 
 async fn ask(local: &Local, node: &Attached, member: NodeId, value: &LostValue) -> Option<Bytes> {

@@ -132,6 +132,21 @@ impl ValueFile {
         Ok(())
     }
 
+    /// Has all files verified soon. A snapshot ends at its first damaged file, so it would find only one at a time.
+    pub(crate) fn suspect_others(&self) {
+        self.dir.is_suspected.store(true, Ordering::Relaxed);
+        self.dir.raise_alarm();
+    }
+
+    /// A value from another file that may have the same content, if its record is intact there.
+    pub(crate) fn value_in(&self, other: &dyn File, slot: usize, value_bytes: u32) -> Option<Bytes> {
+        let place = self.table.place(slot);
+        let mut record = vec![0; place.len()];
+        other.read_at(&mut record, place.start as u64).ok()?;
+        let is_intact = record::is_intact(self.table.position(slot), &record);
+        is_intact.then(|| record::decode(record.into(), value_bytes))?
+    }
+
     pub(crate) fn is_damaged(&self) -> bool {
         !self.damage().is_empty()
     }

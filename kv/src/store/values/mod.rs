@@ -20,7 +20,7 @@ mod writer;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use raft::disk::{OpenMode, SharedDisk};
@@ -44,7 +44,7 @@ const SYNC_BYTES: usize = 2 << 20;
 
 /// The folder with the value files of all stores of a node.
 pub(crate) struct ValueDir {
-    disk: SharedDisk,
+    pub(crate) disk: SharedDisk,
     path: PathBuf,
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
@@ -159,12 +159,6 @@ impl ValueDir {
     /// Keeps all files until the next start, because a failed write has left it unknown which ones the store has.
     pub(crate) fn freeze(&self) {
         self.lock().is_frozen = true;
-    }
-
-    /// Has all files verified soon.
-    pub(crate) fn suspect(&self) {
-        self.is_suspected.store(true, Ordering::Relaxed);
-        self.raise_alarm();
     }
 
     fn raise_alarm(&self) {

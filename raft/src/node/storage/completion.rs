@@ -29,6 +29,8 @@ pub(crate) enum Completion {
     CleanedUp { bytes: Option<u64> },
     /// A snapshot file was written; `None` if it was given up.
     SnapshotTaken { file: Option<SnapshotFile> },
+    /// A snapshot was given up, because it would have been damaged.
+    SnapshotDamaged { why: String },
     /// The snapshot file for this client was read to its end, or is now known to be damaged.
     SnapshotVerified { at_least: Index, waiter: SnapshotWaiter },
     /// The state machine has loaded a snapshot, or failed to.

@@ -183,10 +183,8 @@ impl<S: StateMachine> MachineWorker<S> {
             let meta = snapshot_meta(machine.applied(), &formed);
             let mut taking = Taking { snapshots, meta, job, writer: None, written };
             drop(machine);
-            in_steps(worker, completions, move || match taking.step() {
-                Ok(ControlFlow::Continue(())) => None,
-                Ok(ControlFlow::Break(file)) => Some(Completion::SnapshotTaken { file }),
-                Err(error) => Some(Completion::Failed(error)),
+            in_steps(worker, completions, move || {
+                taking.step().unwrap_or_else(|error| Some(Completion::Failed(error)))
             });
         }));
     }
@@ -326,9 +324,9 @@ struct Taking {
 }
 
 impl Taking {
-    /// Writes the next part. Returns the file when it is complete, or `None` if it was given up: its state turned out to
-    /// be wrong, or something else has used up the disk space.
-    fn step(&mut self) -> Result<ControlFlow<Option<SnapshotFile>>, String> {
+    /// Writes the next part. Returns the result when the file is complete or given up: its state turned out to be wrong or
+    /// damaged, or something else has used up the disk space.
+    fn step(&mut self) -> Result<Option<Completion>, String> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
             None => self.snapshots.create(&self.meta).map_err(|e| snapshot_failed(&e))?,
@@ -337,21 +335,31 @@ impl Taking {
             Err(error) if error.source.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "a snapshot is given up");
                 // Dropping the writer removes the file.
-                return Ok(ControlFlow::Break(None));
+                return Ok(Some(Completion::SnapshotTaken { file: None }));
+            }
+            Err(error) if needs_repair(&error.source) => {
+                return Ok(Some(Completion::SnapshotDamaged { why: error.to_string() }));
             }
             next => next.map_err(|error| machine_failed(&error))?,
         };
         if next.is_continue() {
             self.written.store(writer.written(), Ordering::Relaxed);
             self.writer = Some(writer);
-            return Ok(ControlFlow::Continue(()));
+            return Ok(None);
         }
-        match writer.commit() {
-            Ok(file) => Ok(ControlFlow::Break(Some(file))),
-            Err(SnapshotError::WrongState { .. }) => Ok(ControlFlow::Break(None)),
-            Err(error) => Err(snapshot_failed(&error)),
-        }
+        Ok(Some(match writer.commit() {
+            Ok(file) => Completion::SnapshotTaken { file: Some(file) },
+            Err(SnapshotError::WrongState { .. }) => Completion::SnapshotTaken { file: None },
+            Err(error) if error.is_damage() => Completion::SnapshotDamaged { why: error.to_string() },
+            Err(error) => return Err(snapshot_failed(&error)),
+        }))
     }
+}
+
+/// Whether a snapshot job has failed for damage that the state machine may repair: see [`SnapshotJob::step_linking`].
+fn needs_repair(error: &std::io::Error) -> bool {
+    let of_writer = error.get_ref().and_then(|cause| cause.downcast_ref());
+    error.kind() == ErrorKind::WouldBlock || of_writer.is_some_and(SnapshotError::is_damage)
 }
 
 /// A load that has begun: the state machine's job, and the state that it reads.

@@ -167,7 +167,7 @@ impl<S: StateMachine> Storage<S> {
         if self.machine.is_cleanup_urgent() {
             self.checkpoints.request_cleanup();
         }
-        if self.snapshots.is_damaged() && self.snapshots.begin(&self.space) {
+        if self.snapshots.tick() && self.snapshots.begin(&self.space) {
             self.machine.snapshot();
         }
         self.write_store();
@@ -360,6 +360,11 @@ impl<S: StateMachine> Storage<S> {
     /// The snapshot that was being written will not be completed.
     pub(crate) fn snapshot_given_up(&mut self) {
         self.snapshots.given_up();
+    }
+
+    /// The snapshot that was being written would have been damaged.
+    pub(crate) fn snapshot_damaged(&mut self, why: &str) {
+        self.snapshots.would_be_damaged(why);
     }
 
     /// Sends a snapshot that reaches at least to `at_least` to `waiter`, as soon as there is one. Refuses if it would not

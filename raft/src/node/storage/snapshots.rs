@@ -19,6 +19,8 @@ const GROWTH_MAX: u64 = 4;
 const SMALL_GROWTH_MAX: u64 = 8;
 /// A file that was loaded is replaced early if that saves this much.
 const SAVED_BYTES_MIN: u64 = 16 << 20;
+/// The pause after a snapshot that would have been damaged, in which the state machine can repair its store.
+const REPAIR_TICKS: u32 = 100;
 
 /// The log when this node started.
 #[derive(Clone, Copy, Default)]
@@ -112,6 +114,8 @@ pub(crate) struct Snapshots {
     frees_space: bool,
     /// The last snapshot was given up, or the log does not reach back to it. Another one has not begun yet.
     is_missing: bool,
+    /// If the last snapshot would have been damaged: the ticks until the next one may begin.
+    repair_ticks: Option<u32>,
     /// Bytes of log applied since the newest snapshot was started. Larger at first, if [`staggered`](Self::staggered).
     log_bytes: u64,
     /// Bytes of log that the newest snapshot does not contain.
@@ -144,6 +148,7 @@ impl Snapshots {
             wanted: Vec::new(),
             frees_space: false,
             is_missing: false,
+            repair_ticks: None,
             log_bytes: 0,
             unsaved_bytes: 0,
             next_bytes: None,
@@ -269,13 +274,14 @@ impl Snapshots {
     }
 
     /// Marks a snapshot as started. Returns false if one is already being written, the state is about to be replaced,
-    /// or it would not fit on the disk.
+    /// the store is being repaired, or it would not fit on the disk.
     pub(crate) fn begin(&mut self, space: &SpaceWatch) -> bool {
         let bytes = self.next_file_bytes();
-        if self.taking.is_some() || self.loading || !space.fits(bytes) {
+        let is_paused = self.repair_ticks.is_some_and(|ticks| ticks > 0);
+        if self.taking.is_some() || self.loading || is_paused || !space.fits(bytes) {
             return false;
         }
-        if self.is_damaged() {
+        if self.is_damaged() && self.repair_ticks.is_none() {
             crate::sometimes!("snapshot/damaged-file-replaced");
             tracing::error!("the newest snapshot file cannot be read: writing a new one; check the disk");
         }
@@ -316,6 +322,12 @@ impl Snapshots {
         self.frees_space = is_low;
     }
 
+    /// Counts a tick. Returns whether damage calls for another snapshot.
+    pub(crate) fn tick(&mut self) -> bool {
+        self.repair_ticks = self.repair_ticks.map(|ticks| ticks.saturating_sub(1));
+        self.repair_ticks.is_some() || self.is_damaged()
+    }
+
     /// Whether a reader has found that the newest file is damaged.
     pub(crate) fn is_damaged(&self) -> bool {
         self.dir.is_damaged()
@@ -331,7 +343,7 @@ impl Snapshots {
 
     /// The snapshot was written. Returns the followers that wait for it.
     pub(crate) fn taken(&mut self, file: &SnapshotFile) -> BTreeSet<NodeId> {
-        self.taking = None;
+        (self.taking, self.repair_ticks) = (None, None);
         let waiting = std::mem::take(&mut self.waiting);
         let log_bytes = self.recent_log.bytes;
         for peer in &waiting {
@@ -344,8 +356,25 @@ impl Snapshots {
     /// that.
     pub(crate) fn given_up(&mut self) {
         self.refuse_clients(self.taking_bytes());
-        self.taking = None;
+        (self.taking, self.repair_ticks) = (None, None);
         self.is_missing = true;
+    }
+
+    /// The snapshot was given up, because it would have been damaged. Another one begins after a pause. Clients wait for one
+    /// more attempt, because the damage may last.
+    pub(crate) fn would_be_damaged(&mut self, why: &str) {
+        crate::sometimes!("snapshot/damaged-not-committed");
+        self.taking = None;
+        if self.repair_ticks.replace(REPAIR_TICKS).is_none() {
+            return tracing::error!(
+                why,
+                "no snapshot is written until the store is repaired; the log is kept"
+            );
+        }
+        for (_, waiter) in self.wanted.drain(..) {
+            let _ = waiter
+                .send(Err(Reason::Encoding(format!("the store is damaged and not repaired yet: {why}"))));
+        }
     }
 
     /// A client wants a file that reaches at least to `at_least`, which is applied here. Returns whether a snapshot

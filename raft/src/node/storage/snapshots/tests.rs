@@ -336,3 +336,17 @@ fn a_follower_that_needs_a_newer_file_waits_for_the_next() {
     let left: Vec<_> = std::fs::read_dir(at.path().join("snapshots")).unwrap().collect();
     assert_eq!(left.len(), 1, "old files are removed when they are not in use: {left:?}");
 }
+
+#[test]
+fn a_snapshot_that_would_be_damaged_is_repeated_after_a_pause() {
+    let at = tempfile::tempdir().unwrap();
+    let (mut snapshots, space) = (Snapshots::new(dir(&at), 10, 100, 0), SpaceWatch::having(Some(1 << 30), 0));
+    let (waiter, mut answer) = oneshot::channel();
+    assert!(snapshots.wanted(Index(1), waiter, &space));
+    snapshots.would_be_damaged("a bit");
+    let pause = (1..=1_000).find(|_| snapshots.tick() && snapshots.begin(&space));
+    assert_eq!(pause, Some(REPAIR_TICKS));
+    assert!(answer.try_recv().is_err(), "the client waits for the second attempt");
+    snapshots.would_be_damaged("a bit");
+    assert!(answer.try_recv().unwrap().unwrap_err().to_string().contains("a bit"));
+}
