@@ -19,7 +19,7 @@ use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::{KvReader, LostValue};
 use crate::store::StoreError;
 use crate::store::row::Position;
-use crate::store::values::{ValueDir, ValueFile};
+use crate::store::values::{FileList, ValueDir, ValueFile};
 use crate::wire::ServerReason;
 
 /// The first bytes of a request for a value. The last one is its format. The revision, the order and the key follow. The answer
@@ -40,7 +40,7 @@ pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, links: PathBuf, 
     let scrub = Scrub {
         bytes_per_second,
         links,
-        next: Position::default(),
+        pass: Pass::default(),
         repaired_total: 0,
         reported: BTreeSet::new(),
         repaired: &repaired,
@@ -68,11 +68,36 @@ async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
     }
 }
 
+/// One pass over the files that a store had when the pass began. If it took in later ones, it would never end while clients write
+/// faster than it reads.
+#[derive(Default)]
+struct Pass {
+    /// The file that reaches this position is verified next.
+    from: Position,
+    /// The last position of the pass.
+    end: Position,
+}
+
+impl Pass {
+    /// The next file to verify. After the last one, another pass begins.
+    fn next<'a>(&mut self, files: &'a FileList) -> Option<&'a Arc<ValueFile>> {
+        let file = match files.reaching(self.from).filter(|file| file.table.first() <= self.end) {
+            Some(file) => file,
+            None => {
+                self.end = files.last()?.table.last();
+                files.first()?
+            }
+        };
+        let Position { revision, order } = file.table.last();
+        self.from = Position { revision, order: order.saturating_add(1) };
+        Some(file)
+    }
+}
+
 struct Scrub<'a> {
     bytes_per_second: u64,
     links: PathBuf,
-    /// The file that reaches this position is verified next.
-    next: Position,
+    pass: Pass,
     /// The number of damaged values that had been found when the store last had no damage.
     repaired_total: u64,
     /// The numbers of the files whose missing values were logged.
@@ -117,9 +142,7 @@ impl Scrub<'_> {
             }
         }
         let mut pause = Duration::ZERO;
-        if let Some(file) = files.reaching(self.next).or(files.first()).filter(|_| self.bytes_per_second > 0)
-        {
-            self.next = Position::end_of(file.table.last().revision);
+        if let Some(file) = self.pass.next(&files).filter(|_| self.bytes_per_second > 0) {
             pause = Duration::from_millis(file.table.bytes() * 1_000 / self.bytes_per_second);
             let file = Arc::clone(file);
             read(local, node, move |_| file.verify()).await?;
@@ -209,4 +232,30 @@ pub(crate) async fn answer(local: Arc<Local>, request: PeerRequest) {
     };
     let value = value.await;
     request.answer(value.unwrap_or_default());
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::disk::RealDisk;
+
+    use super::*;
+    use crate::store::values::Content;
+
+    #[test]
+    fn the_check_returns_to_old_files_while_new_ones_come_faster() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = ValueDir::open(Arc::new(RealDisk), root.path(), 1_000).unwrap();
+        // One revision can fill several files.
+        let file = |order| {
+            let mut content = Content::default();
+            content.push(Position { revision: 1, order }, b"record");
+            dir.file(None, content.table)
+        };
+        let (all, mut pass): (Vec<_>, _) = ((0..20).map(file).collect(), Pass::default());
+        let verified = (1..=6).map(|round| {
+            let files = FileList::of(all[..2 * round].to_vec()).unwrap();
+            pass.next(&files).unwrap().number
+        });
+        assert_eq!(verified.collect::<Vec<_>>(), [1, 2, 1, 2, 3, 4]);
+    }
 }
