@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::common::{Cluster, PATIENCE, code, env, eventually, raftkv, run, sleep_ms, stderr};
 use kv::client::{Client, ClientOptions, Consistency, Writer};
-use kv::command::{KeyRange, Range};
+use kv::command::{DeleteRange, KeyRange, Operation, OperationResult, Range};
 use raft::core::SplitMix64;
 
 /// A position in a file: counted from its beginning or end, or random.
@@ -257,4 +257,80 @@ fn a_damaged_value_is_fetched_from_another_member_while_the_node_runs() {
     run(eventually("the file is replaced", || async { log().contains("replaced a damaged value file") }));
     test.cluster.take_snapshot(DAMAGED);
     assert!(!log().contains("the store is lost"), "{}", log());
+}
+
+/// Three members with a value of its own for each, in files that their snapshots share. Nothing verifies them in the background.
+fn with_a_value_for_each_member() -> (Cluster, Vec<Vec<u8>>) {
+    let mut cluster = Cluster::configured();
+    (1..=3).for_each(|id| cluster.limit(id, &[("scrub_bytes_per_second", 0)]));
+    cluster.start_all();
+    cluster.wait_for_leader();
+    let (client, mut random) = (cluster.client(1), SplitMix64::new(1));
+    run(eventually("the cluster has value files", || async {
+        code(&cluster.raftkv(&["upgrade", "finish"])) == 0
+    }));
+    let mut value = || (0..2_000).map(|_| random.next_u64() as u8).collect::<Vec<_>>();
+    let values: Vec<_> = (1..=3).map(|_| value()).collect();
+    for (id, value) in (1..).zip(&values) {
+        run(client.put(format!("old/{id}"), value.clone())).unwrap();
+    }
+    for id in 1..=3 {
+        // A shutdown writes the values to a file.
+        cluster.take_snapshot(id);
+        cluster.stop(id);
+        cluster.start(id);
+        cluster.wait_for_leader();
+        run(client.put("kept", "1")).unwrap();
+        cluster.take_snapshot(id);
+    }
+    (cluster, values)
+}
+
+fn flip_value(cluster: &Cluster, id: usize, value: &[u8]) {
+    let is_flipped = files(&cluster.data_dir(id).join("store/values")).into_iter().any(|path| {
+        let mut bytes = std::fs::read(&path).unwrap();
+        let Some(at) = bytes.windows(value.len()).position(|part| part == value) else { return false };
+        bytes[at] ^= 1;
+        std::fs::write(path, bytes).is_ok()
+    });
+    assert!(is_flipped, "node {id} has the value in no file");
+}
+
+/// Waits until each member has deleted the old keys, and checks that none has stopped or lost its store.
+fn expect_all_deleted(cluster: &mut Cluster) {
+    for id in 1..=3 {
+        let own = crate::common::client(&cluster.endpoints[id - 1..id], 5);
+        run(eventually("the member has applied the deletion", || async {
+            let found = own.range(Range::of(KeyRange::Prefix("".into())), Consistency::Serializable).await;
+            found.is_ok_and(|found| found.kvs.iter().map(|kv| &kv.key).eq(["kept"]))
+        }));
+        cluster.take_snapshot(id);
+        assert_eq!(cluster.ended(id), None);
+        assert!(!cluster.log(id).contains("the store is lost"), "{}", cluster.log(id));
+    }
+}
+
+#[test]
+fn a_write_that_needs_a_different_damaged_value_on_each_member_waits_for_their_repair() {
+    let (mut cluster, values) = with_a_value_for_each_member();
+    (1..).zip(&values).for_each(|(id, value)| flip_value(&cluster, id, value));
+    let delete = DeleteRange { range: KeyRange::Prefix("old/".into()), prev_kv: true };
+    let done = run(cluster.client(2).operate(Operation::DeleteRange(delete))).unwrap();
+    let OperationResult::Deleted { prev_kvs, .. } = done.result else { panic!("{done:?}") };
+    assert!(prev_kvs.iter().map(|kv| &kv.value).eq(&values));
+    expect_all_deleted(&mut cluster);
+}
+
+#[test]
+fn a_member_gets_a_snapshot_if_the_others_have_compacted_the_value_that_it_needs() {
+    let (mut cluster, values) = with_a_value_for_each_member();
+    cluster.stop(DAMAGED);
+    flip_value(&cluster, DAMAGED, &values[0]);
+    cluster.wait_for_leader();
+    let client = cluster.client(2);
+    run(client.delete(KeyRange::Prefix("old/".into()), true)).unwrap();
+    run(client.compact(run(client.put("kept", "2")).unwrap())).unwrap();
+    cluster.start(DAMAGED);
+    expect_all_deleted(&mut cluster);
+    assert!(cluster.log(DAMAGED).contains("loaded a snapshot"), "{}", cluster.log(DAMAGED));
 }

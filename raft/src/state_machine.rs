@@ -193,6 +193,15 @@ pub trait StateMachine: Send + 'static {
         self.apply(entries).map(drop)
     }
 
+    /// Whether the last call to apply entries ended early, before an entry that needs a damaged part of the store. That call
+    /// returns only the responses of the entries before it.
+    ///
+    /// The node then goes on replicating and voting, but serves no clients. It passes the remaining entries again from time to
+    /// time, while the program repairs the store. If that takes long, it installs another member's snapshot instead.
+    fn is_blocked(&self) -> bool {
+        false
+    }
+
     /// Roughly how many bytes a checkpoint would write now. The node begins one when this exceeds its limit. If it
     /// is always 0, the node begins one after each snapshot.
     fn unsaved_bytes(&self) -> u64;

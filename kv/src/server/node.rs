@@ -108,12 +108,11 @@ impl Node {
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
-        let data_dir = options.data_dir.clone();
-        let links = raft::snapshot::links_dir(&data_dir.join("snapshots"));
+        let links = raft::snapshot::links_dir(&options.data_dir.join("snapshots"));
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
-            let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
-            machine.belongs_to(disk, data_dir);
+            let (mut machine, reader) = KvStateMachine::open_up_to(supported, disk, kv)?;
+            machine.expect_repairs();
             // The store is opened only once, so the slot is empty.
             let _ = slot.set((reader, machine.lost().map(str::to_owned)));
             Ok(machine)

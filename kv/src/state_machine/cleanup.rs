@@ -159,6 +159,7 @@ impl StoreCleanup {
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = &mut *progress;
         progress.replaced.append(&mut self.retired.lock().unwrap_or_else(PoisonError::into_inner));
+        progress.closed.append(&mut self.store_dir.release_lost()?);
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }

@@ -169,8 +169,10 @@ pub struct KvStateMachine {
     is_auth_dirty: bool,
     unsaved_bytes: u64,
     lost: Option<String>,
-    /// The data directory with the member's identity. `None` without a cluster.
-    member: Option<(SharedDisk, PathBuf)>,
+    /// Whether a server repairs damaged values, so that an entry can wait for one.
+    expects_repairs: bool,
+    /// See [`StateMachine::is_blocked`].
+    is_blocked: bool,
     /// The state hash after each of the last entries.
     hashes: Arc<StateHashes>,
 }
@@ -178,9 +180,9 @@ pub struct KvStateMachine {
 impl KvStateMachine {
     /// Opens the state in a store directory. An empty directory gives an empty state.
     ///
-    /// If the store is missing, damaged, or older than what was recorded as durable, it is *lost*. It is then
-    /// discarded, the state starts empty at index 0, and [`lost`](Self::lost) returns the reason. The caller must
-    /// restore the state from a snapshot and the log, or from a peer.
+    /// If the store is missing, damaged, or older than what was recorded as durable, it is *lost*. The state then
+    /// starts empty at index 0, and [`lost`](Self::lost) returns the reason. The caller must restore the state from a
+    /// snapshot and the log, or from a peer. The files of the lost store stay until that state is durable.
     ///
     /// # Errors
     /// The disk failed, or another release wrote the files in a format that this one does not know.
@@ -222,7 +224,8 @@ impl KvStateMachine {
             is_auth_dirty: false,
             unsaved_bytes: 0,
             lost,
-            member: None,
+            expects_repairs: false,
+            is_blocked: false,
         };
         Ok((machine, KvReader::new(shared, mark)))
     }
@@ -233,31 +236,9 @@ impl KvStateMachine {
         self.lost.as_deref()
     }
 
-    /// Makes it the state machine of the member with this data directory.
-    pub(crate) fn belongs_to(&mut self, disk: SharedDisk, data_dir: PathBuf) {
-        self.member = Some((disk, data_dir));
-    }
-
-    fn has_other_voter(&self) -> Option<bool> {
-        let (disk, data_dir) = self.member.as_ref()?;
-        let identity = raft::identity::load(&**disk, data_dir).ok()??;
-        let configuration =
-            self.meta.configuration.clone().or_else(|| Some(identity.cluster.as_ref()?.configuration()))?;
-        Some(configuration.voters.iter().any(|voter| *voter != identity.member))
-    }
-
-    /// An entry needs a damaged value, so it can never be applied to this store. Has the next start rebuild the store, unless no
-    /// other member may have the state.
-    fn give_up_store(&self, error: StoreError) -> StoreError {
-        if self.has_other_voter() != Some(true) {
-            tracing::error!("an entry needs a damaged value, and there is no other member; restore a backup");
-            return error;
-        }
-        raft::sometimes!("values/store-given-up");
-        tracing::error!(
-            "an entry needs a damaged value; the next start rebuilds the store from another member"
-        );
-        self.store_dir.condemn(&error.to_string()).err().unwrap_or(error)
+    /// From now on, an entry that needs a damaged value [waits](StateMachine::is_blocked) for its repair. Otherwise it fails.
+    pub(crate) fn expect_repairs(&mut self) {
+        self.expects_repairs = true;
     }
 
     /// Applies entries and passes on their responses. One with more than `ranges_bytes_max` in ranges is only
@@ -269,9 +250,23 @@ impl KvStateMachine {
         mut respond: impl FnMut(Response),
     ) -> Result<(), StoreError> {
         let versions = self.shared.lock().versions.clone();
+        self.is_blocked = false;
         for entry in entries {
+            let before = (self.meta.chain, self.meta.cluster_time_ms);
             match self.apply_entry(&versions, entry, ranges_bytes_max) {
-                Err(error) if error.is_damaged_value() => return Err(self.give_up_store(error)),
+                Err(error) if error.is_damaged_value() && self.expects_repairs => {
+                    if raft::mutant!("blocked-condemns") {
+                        return self.store_dir.condemn(&error.to_string()).and(Err(error));
+                    }
+                    // An operation reads all values before it changes anything. Before it, the entry has only advanced the time,
+                    // expired sessions and renewed its own. What it did to the sessions is idempotent, and any state that is
+                    // saved now continues with this entry.
+                    if !raft::mutant!("blocked-hashed") {
+                        (self.meta.chain, self.meta.cluster_time_ms) = before;
+                    }
+                    self.is_blocked = true;
+                    break;
+                }
                 response => respond(response?),
             }
             self.hashes.record(entry.index, self.meta.chain.0);
@@ -538,6 +533,10 @@ impl StateMachine for KvStateMachine {
         // Sessions keep only smaller ones. They must keep the same as on the member that answers.
         let kept_bytes_max = self.limits.response_bytes_max.max(SMALL_RESPONSE_BYTES);
         Ok(self.apply_all(entries, kept_bytes_max.min(TXN_RANGES_BYTES_MAX), drop)?)
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.is_blocked
     }
 
     fn unsaved_bytes(&self) -> u64 {

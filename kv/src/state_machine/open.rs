@@ -1,4 +1,5 @@
-//! Reads the state from its store at the start. An empty store replaces one that is missing, damaged or too old.
+//! Reads the state from its store at the start. An empty store takes the place of one that is missing, damaged or too old,
+//! whose files are [kept](crate::store::lost).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -61,7 +62,10 @@ pub(super) fn open(
         Err(lost) => (empty(&store_dir)?, lost),
     };
     if let Some(why) = &lost {
-        tracing::error!(why, "the store is lost; it is rebuilt from a snapshot and the log");
+        tracing::error!(
+            why,
+            "the store is lost; its files stay until it is rebuilt from a snapshot and the log"
+        );
     }
     store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
     Ok(Opened { store_dir, loaded, lost })
@@ -69,6 +73,7 @@ pub(super) fn open(
 
 /// Makes an empty store the current one.
 fn empty(store_dir: &StoreDir) -> Result<Loaded, StoreError> {
+    store_dir.keep_as_lost()?;
     let (blocks, meta) =
         (Blocks::empty(Arc::new(store_dir.create()?), store_dir.values.clone()), Meta::default());
     begin_store(store_dir, &blocks, &meta)?;

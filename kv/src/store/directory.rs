@@ -25,7 +25,8 @@ use raft::core::{Index, LogId, Term};
 use raft::disk::{OpenMode, SharedDisk};
 
 use super::StoreError;
-use super::engine::{Engine, StoreKind};
+use super::engine::{ClosedStore, Engine, StoreKind};
+use super::lost::Lost;
 use super::panics::OnSledPanic;
 use super::values::ValueDir;
 use crate::version::{ClusterVersion, written_later};
@@ -66,6 +67,8 @@ pub(crate) struct StoreDir {
     /// The number of the last store that was created. Numbers are not used again, because a thread may still be
     /// removing the files of an abandoned store.
     created: Mutex<u64>,
+    /// The files of lost stores, while they must stay.
+    lost: Mutex<Option<Lost>>,
 }
 
 /// The result of opening a store directory.
@@ -95,8 +98,8 @@ impl StoreDir {
         let condemned = disk.exists(&dir.join(CONDEMNED)).map_err(context)?;
         let nothing = Current { number: 0, durable: LogId::ZERO, version: ClusterVersion::OLDEST };
         let values = ValueDir::open(disk.clone(), &dir, step_bytes)?;
-        let mut store_dir =
-            Self { disk, dir, kind, values, current: Mutex::new(nothing), created: Mutex::new(0) };
+        let (created, lost) = Default::default();
+        let mut store_dir = Self { disk, dir, kind, values, current: Mutex::new(nothing), created, lost };
         let engine = match found {
             None => Err(None),
             Some(Err(damage)) => Err(Some(damage)),
@@ -110,7 +113,57 @@ impl StoreDir {
                 store_dir.kind.open(current.number)?.ok_or_else(|| Some(name()))
             }
         };
+        let Current { number, durable, .. } = store_dir.current();
+        let everything = Lost {
+            last_store: number.saturating_sub(1),
+            last_value_file: store_dir.values.last(),
+            until: durable.index.next(),
+        };
+        let lost = Lost::read(&*store_dir.disk, &store_dir.dir, everything);
+        store_dir.set_lost(lost.map_err(|error| store_dir.lost_failed(error))?);
         Ok(Found { store_dir, engine })
+    }
+
+    fn lost(&self) -> Option<Lost> {
+        *self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_lost(&self, lost: Option<Lost>) {
+        *self.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
+        self.values.keep_through(lost.map_or(0, |lost| lost.last_value_file));
+    }
+
+    fn lost_failed(&self, error: std::io::Error) -> StoreError {
+        StoreError::io(format!("access the record of lost stores in {}", self.dir.display()), error)
+    }
+
+    /// Keeps all stores and value files, until a new store has durably reached the current one. If it is unknown how far that was,
+    /// the new one must have any entry: it then comes from a snapshot or from entries that the log continues.
+    pub(crate) fn keep_as_lost(&self) -> Result<(), StoreError> {
+        let last_store = self.kind.numbers()?.into_iter().max().unwrap_or(0);
+        let last_value_file = self.values.last();
+        if (last_store, last_value_file) == (0, 0) || raft::mutant!("lost-store-removed") {
+            return Ok(());
+        }
+        let until = self.current().durable.index.max(self.lost().map_or(Index(1), |earlier| earlier.until));
+        let lost = Lost { last_store, last_value_file, until };
+        lost.write(&*self.disk, &self.dir).map_err(|error| self.lost_failed(error))?;
+        self.set_lost(Some(lost));
+        Ok(())
+    }
+
+    /// Once the lost stores are replaced, returns them to be removed, and lets their value files be removed.
+    pub(crate) fn release_lost(&self) -> Result<Vec<ClosedStore>, StoreError> {
+        let Some(lost) = self.lost().filter(|lost| self.current().durable.index >= lost.until) else {
+            return Ok(Vec::new());
+        };
+        raft::sometimes!("store/lost-store-replaced");
+        tracing::info!("the store is rebuilt; removing the files of the lost one");
+        Lost::remove(&*self.disk, &self.dir).map_err(|error| self.lost_failed(error))?;
+        self.set_lost(None);
+        // Release 0.2.0 may have used the numbers again.
+        let is_lost = |number: &u64| *number <= lost.last_store && *number < self.current().number;
+        Ok(self.kind.numbers()?.into_iter().filter(is_lost).map(|number| self.kind.closed(number)).collect())
     }
 
     fn lock(&self) -> MutexGuard<'_, Current> {
@@ -257,10 +310,11 @@ impl StoreDir {
         }))
     }
 
-    /// Removes all stores except `keep`: those that a crash left behind, and those that are lost. So too their value files.
+    /// Removes the stores and value files that a crash left behind: all except `keep` and those that are lost.
     pub(crate) fn remove_leftovers(&self, keep: u64) -> Result<(), StoreError> {
+        let last_lost = self.lost().map_or(0, |lost| lost.last_store);
         for number in self.kind.numbers()? {
-            if number != keep {
+            if number != keep && number > last_lost {
                 tracing::info!(store = number, "removing a leftover store");
                 self.kind.remove(number)?;
             }
@@ -322,7 +376,7 @@ pub(crate) fn condemn_on_panic(disk: SharedDisk, dir: PathBuf) -> OnSledPanic {
             dir.display()
         ),
         Err(error) => {
-            tracing::error!(%error, "{} is damaged; remove it, and start the node again", dir.display())
+            tracing::error!(%error, "{} is damaged, and cannot be marked; check the disk, and start the node again", dir.display())
         }
     })
 }

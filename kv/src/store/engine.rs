@@ -57,6 +57,11 @@ impl StoreKind {
         Ok(Engine::new(self.clone(), number, opened))
     }
 
+    /// A store that is not open, to be removed in steps.
+    pub(crate) fn closed(&self, number: u64) -> ClosedStore {
+        ClosedStore { kind: self.clone(), number }
+    }
+
     /// Removes a store that is not open.
     pub(crate) fn remove(&self, number: u64) -> Result<(), StoreError> {
         match self {
@@ -118,7 +123,7 @@ impl Engine {
     pub(crate) fn close(mut self) -> ClosedStore {
         self.opened = None;
         self.retired.store(false, Ordering::Release);
-        ClosedStore { kind: self.kind.clone(), number: self.number }
+        self.kind.closed(self.number)
     }
 
     fn store(&self) -> &dyn Store {

@@ -32,6 +32,7 @@ mod cache;
 pub(crate) mod directory;
 pub mod engine;
 pub(crate) mod index;
+pub(crate) mod lost;
 pub mod memory;
 mod panics;
 pub mod power_safe;

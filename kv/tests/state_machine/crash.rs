@@ -206,14 +206,16 @@ fn a_lost_store_is_detected_and_rebuilt() {
         let before = node.fingerprint();
         node.close();
         damage(&store_dirs(&node)[0], &image);
+        let was_left = !store_dirs(&node).is_empty();
         node.crash();
         assert!(node.machine().lost().is_some(), "{name}");
         assert_eq!(node.applied(), LogId::ZERO);
         assert_eq!(node.get("a"), None);
-        assert_eq!(store_dirs(&node).len(), 1, "{name}: the lost store is removed");
+        assert_eq!(store_dirs(&node).len(), 1 + usize::from(was_left), "{name}: the lost store stays");
         node.replay();
         assert_eq!(node.fingerprint(), before);
         node.checkpoint();
+        assert_eq!(store_dirs(&node).len(), 1, "{name}: the lost store is removed");
         node.crash();
         assert_eq!(node.machine().lost(), None);
         assert_eq!(node.fingerprint(), before);

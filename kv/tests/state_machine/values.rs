@@ -275,7 +275,7 @@ fn a_start_reads_no_value_and_a_damaged_one_is_never_returned() {
     node.reader.verify_values().unwrap();
     assert_eq!((read(&node), node.reader.value_stats().damaged_values_total), ([None, None], 2));
 
-    // Without another member, the store is all that there is. It is kept even if an entry needs such a value.
+    // Without a server, nothing repairs the value, and an entry that needs it fails. The store is kept.
     let body = CommandBody::of(Operation::Put(put_of("a", "new", true)));
     let payload = Payload::Command(Command { cluster_time_ms: 0, body }.encode());
     let error = node.machine().apply(&[Entry { term: Term(1), index: Index(4), payload }]).unwrap_err();
@@ -303,4 +303,36 @@ fn a_snapshot_is_given_up_if_a_file_is_damaged_after_it_was_linked() {
     let mut steps = std::iter::repeat_with(|| job.step_linking(&mut writer));
     let end = steps.find(|step| !step.as_ref().is_ok_and(|next| next.is_continue())).unwrap();
     assert_eq!(end.unwrap_err().source.kind(), std::io::ErrorKind::WouldBlock);
+}
+
+#[test]
+fn the_files_of_a_lost_store_stay_until_the_new_one_is_as_far() {
+    for (kind, calls) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 3)]) {
+        let mut node = raised(kind);
+        write(&mut node, 0..20, 0);
+        node.checkpoint();
+        let (expected, old) = (node.fingerprint(), files(&node));
+        let kept = |node: &TestNode| old.keys().filter(|path| files(node).contains_key(*path)).count();
+        node.machine().condemn("it is wrong").unwrap();
+        node.crash();
+        // A part of the state is no replacement, also after further starts, and after another loss.
+        for is_lost_again in [true, false] {
+            let first = node.log[..10].to_vec();
+            node.machine().apply(&first).unwrap();
+            node.checkpoint();
+            if is_lost_again {
+                node.machine().condemn("it is wrong").unwrap();
+            }
+            node.crash();
+            assert_eq!(kept(&node), old.len());
+        }
+        node.replay();
+        node.save();
+        node.cut_power_after(calls);
+        node.clean_up(usize::MAX).unwrap_err();
+        node.crash();
+        node.checkpoint();
+        assert_eq!((kept(&node), node.fingerprint()), (0, expected));
+        bytes(&node);
+    }
 }

@@ -10,7 +10,10 @@
 //! If the state machine's position is before the start of the log, it needs a snapshot first. The cause does not
 //! matter: the log restarted after a received snapshot, the node crashed while it loaded one, or the store was lost.
 //!
-//! While the state machine is that far behind or needs a snapshot, the node cannot serve clients. It can still be
+//! The state machine can also be *blocked*: an entry waits for a repair of the store. No further entries are handed out then, so
+//! that another member's snapshot can overtake them.
+//!
+//! While the state machine is that far behind, blocked or needs a snapshot, the node cannot serve clients. It can still be
 //! elected, because it may have the only complete log. As leader, it accepts no proposals and transfers the leadership
 //! (`transfer`).
 //!
@@ -26,7 +29,7 @@ impl Shared {
     /// entries that the log loses in a crash.
     fn last_appliable(&self) -> Index {
         let through = self.commit.min(self.log.durable());
-        if self.machine != MachineState::Current || through <= self.applying {
+        if self.machine != MachineState::Current || self.is_blocked || through <= self.applying {
             return self.applying;
         }
         self.log.within(self.applied, self.config.unapplied_bytes_max).min(through).max(self.applying)
@@ -86,10 +89,10 @@ impl Shared {
         self.read_back = ReadBack::default();
     }
 
-    /// Whether the state machine is too far behind to serve clients: it loads or needs a snapshot, or has not applied
-    /// entries that have left memory.
+    /// Whether the state machine is too far behind to serve clients: it loads or needs a snapshot, is blocked, or has not
+    /// applied entries that have left memory.
     pub(super) fn is_state_behind(&self) -> bool {
-        self.machine != MachineState::Current || self.applied < self.log.released()
+        self.machine != MachineState::Current || self.is_blocked || self.applied < self.log.released()
     }
 }
 
@@ -100,8 +103,8 @@ impl Raft {
         self.shared.machine
     }
 
-    /// Whether the state machine is too far behind to serve clients: it loads or needs a snapshot, or has not applied
-    /// entries that have left memory.
+    /// Whether the state machine is too far behind to serve clients: it loads or needs a snapshot, is blocked, or has not
+    /// applied entries that have left memory.
     #[must_use]
     pub fn is_state_behind(&self) -> bool {
         self.shared.is_state_behind()
@@ -125,14 +128,26 @@ impl Raft {
         });
     }
 
-    /// The state machine could not read its snapshot. It needs another one, which must reach at least to the start of
-    /// the log.
+    /// Sets whether the next entry waits for a repair of the store.
+    #[cfg(feature = "node")]
+    pub(crate) fn set_blocked(&mut self, is_blocked: bool) {
+        self.shared.is_blocked = is_blocked;
+    }
+
+    /// The entry that a snapshot must reach at least, to help a state machine that is blocked or needs one.
+    #[cfg(feature = "node")]
+    pub(crate) fn snapshot_wanted_from(&self) -> Index {
+        self.shared.applying.max(self.shared.applied.next())
+    }
+
+    /// The state machine could not read its snapshot. It needs another one, which must be newer than its state, and reach at
+    /// least to the start of the log.
     pub fn snapshot_unusable(&mut self) {
         self.input(|raft| {
             let shared = &mut raft.shared;
             assert!(shared.machine != MachineState::Current, "no snapshot is being loaded");
             shared.machine = MachineState::NeedsSnapshot;
-            shared.applying = shared.log.prev().index;
+            shared.applying = shared.log.prev().index.max(shared.applied);
             shared.forget_committed();
         });
     }

@@ -37,7 +37,7 @@ impl Raft {
         let shared = &mut self.shared;
         let last = meta.last;
         let is_held = shared.log.matches(last);
-        if shared.machine == MachineState::NeedsSnapshot && is_held {
+        if shared.machine == MachineState::NeedsSnapshot && is_held && last.index > shared.applied {
             crate::sometimes!("snapshot/restores-state");
             shared.commit_to(last.index);
             self.load(meta, false);
@@ -50,6 +50,23 @@ impl Raft {
             crate::sometimes!("snapshot/replaces-log");
             self.restart_log(meta);
         }
+    }
+
+    /// Has a blocked state machine load a snapshot, if that contains all entries that were handed out. Returns whether it does.
+    /// The state machine must not be trying to apply them: it could reach the snapshot's last entry by itself.
+    #[cfg(feature = "node")]
+    pub(crate) fn skip_blocked(&mut self, meta: &SnapshotMeta) -> bool {
+        let is_usable = self.shared.is_blocked
+            && meta.last.index >= self.snapshot_wanted_from()
+            && self.shared.log.matches(meta.last);
+        if is_usable {
+            crate::sometimes!("snapshot/skips-blocked-entry");
+            self.input(|raft| {
+                raft.shared.commit_to(meta.last.index);
+                raft.load(meta.clone(), false);
+            });
+        }
+        is_usable
     }
 
     fn restart_log(&mut self, meta: SnapshotMeta) {
@@ -80,6 +97,7 @@ impl Raft {
         let shared = &mut self.shared;
         shared.applying = meta.last.index;
         shared.machine = MachineState::Loading { through: meta.last.index };
+        shared.is_blocked = false;
         shared.forget_committed();
         shared.tell(Event::SnapshotAccepted { meta: meta.clone(), restarts_log });
         shared.outbox.snapshot = Some(SnapshotLoad { meta, restarts_log });
@@ -97,5 +115,49 @@ impl Raft {
             }
         };
         progress.snapshot_ended(delivered);
+    }
+}
+
+#[cfg(all(test, feature = "node"))]
+mod tests {
+    use super::*;
+    use crate::core::{Boot, Config, Configuration, Entry, HardState, LogId, Payload, Term};
+
+    fn snapshot(index: u64) -> SnapshotMeta {
+        let configuration = Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]);
+        SnapshotMeta { last: LogId::new(1, index), configuration }
+    }
+
+    /// Commits the log up to `index`, and returns how many entries are handed out.
+    fn commit(raft: &mut Raft, index: u64) -> usize {
+        raft.offer_snapshot(snapshot(index));
+        raft.ready().committed.len()
+    }
+
+    #[test]
+    fn a_blocked_state_is_replaced_only_by_a_newer_snapshot_also_after_a_damaged_one() {
+        let entry = |index| Entry { term: Term(1), index: Index(index), payload: Payload::Noop };
+        let boot = Boot {
+            hard_state: HardState { term: Term(1), voted_for: None },
+            entries: (1..=9).map(entry).collect(),
+            applied: LogId::new(1, 3),
+            ..Boot::new(snapshot(0).configuration)
+        };
+        let mut raft = Raft::new(Config::new(NodeId(1)), boot).unwrap();
+        assert_eq!(commit(&mut raft, 5), 2);
+        assert!(!raft.skip_blocked(&snapshot(5)), "it is not blocked");
+        raft.set_blocked(true);
+        assert_eq!((commit(&mut raft, 7), raft.is_state_behind()), (0, true));
+        assert!(!raft.skip_blocked(&snapshot(4)), "entry 5 was handed out");
+        assert!(raft.skip_blocked(&snapshot(5)));
+        assert!(!raft.ready().snapshot.unwrap().restarts_log);
+
+        raft.snapshot_unusable();
+        assert_eq!(raft.snapshot_wanted_from(), Index(4));
+        raft.offer_snapshot(snapshot(3));
+        assert_eq!(raft.machine(), MachineState::NeedsSnapshot);
+        raft.offer_snapshot(snapshot(4));
+        raft.applied(Index(4));
+        assert_eq!((raft.ready().committed.len(), raft.is_state_behind()), (3, false));
     }
 }

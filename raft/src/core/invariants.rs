@@ -62,7 +62,7 @@ fn check_positions(shared: &Shared) {
             assert!(through == applying, "applying {applying} while loading up to {through}")
         }
         MachineState::NeedsSnapshot => {
-            assert!(applying == prev, "applying {applying} without a state to apply it to")
+            assert!(applying == prev.max(applied), "applying {applying} without a state to apply it to")
         }
     }
 }

@@ -221,6 +221,7 @@ impl Raft {
             damage: None,
             configurations,
             machine: if is_current { MachineState::Current } else { MachineState::NeedsSnapshot },
+            is_blocked: false,
             commit,
             applying: commit,
             applied,

@@ -28,6 +28,8 @@ pub(super) struct Shared {
     pub(super) damage: Option<LogId>,
     pub(super) configurations: Configurations,
     pub(super) machine: MachineState,
+    /// Whether the state machine waits for a repair before it can apply the next entry.
+    pub(super) is_blocked: bool,
     /// Invariant: `applied <= applying <= commit <= last`. Only `last` can decrease, and `applying` if a snapshot turns
     /// out to be unusable.
     pub(super) commit: Index,

@@ -12,7 +12,7 @@
 //!   everything after it. The leader keeps asking about the entries in between until it finds the first entry at which
 //!   the states differ, or until no hashes remain in between.
 //! - If a quorum of voters has the same hash at that entry, their state is right, and any other is wrong, even the
-//!   leader's. A node with a wrong state *condemns* it: it durably discards its store and all snapshots that contain
+//!   leader's. A node with a wrong state *condemns* it: it durably disables its store and all snapshots that contain
 //!   the wrong state, and stops. At its next start it rebuilds the state from an older snapshot or from another member.
 //! - Without such a quorum (a cluster of two, or too few answers), nobody can tell which state is wrong. Then the
 //!   leader reports the difference in its log and status, and the nodes keep running.

@@ -32,7 +32,7 @@ use super::pending::{Pending, Reads};
 use super::recorder::Recorder;
 use super::removal::Removal;
 use super::status::NodeStatus;
-use super::storage::{Completion, LoadEnd, Storage};
+use super::storage::{AbortFlag, Completion, LoadEnd, LoadFault, Storage};
 
 /// How many inputs of each kind one turn takes at most, so that no kind starves the others.
 const TURN_MAX: usize = 1024;
@@ -366,10 +366,19 @@ impl<S: StateMachine> EventLoop<S> {
                 }
                 self.raft.log_read(&read, entries);
             }
-            Completion::Applied { last, sizes, answers } => {
+            Completion::Applied { last, is_blocked, sizes, answers } => {
                 answers();
-                self.storage.has_applied(last, sizes);
-                self.on_applied(last);
+                let has_advanced = !is_blocked || last != self.storage.applied();
+                // If a snapshot is being loaded, that replaces the entry.
+                self.raft.set_blocked(is_blocked && self.raft.machine() == MachineState::Current);
+                if is_blocked {
+                    self.storage.is_blocked_after(last);
+                } else {
+                    self.storage.has_applied(last, sizes);
+                }
+                if has_advanced {
+                    self.on_applied(last);
+                }
             }
             Completion::CheckpointWritten { bytes } => self.storage.checkpoint_written(bytes),
             Completion::Checkpointed { last } => {
@@ -389,19 +398,38 @@ impl<S: StateMachine> EventLoop<S> {
                 self.storage.hand_out_snapshot(at_least, waiter)
             }
             Completion::Loaded { file, abort, result } => {
-                let last = file.meta.last;
-                let is_awaited = self.raft.machine() == MachineState::Loading { through: last.index };
-                match self.storage.loaded(file, &abort, result, is_awaited) {
-                    Ok(LoadEnd::Done) => self.on_applied(last),
-                    Ok(LoadEnd::Waits) => {}
-                    Ok(LoadEnd::Unusable) => self.raft.snapshot_unusable(),
-                    Err(reason) => return Some(StopReason::Failed(reason)),
-                }
+                return self.on_loaded(file, &abort, result).err().map(StopReason::Failed);
             }
             Completion::SpaceMeasured { free_bytes } => self.on_space_measured(free_bytes),
             Completion::Failed(reason) => return Some(StopReason::Failed(reason)),
         }
         None
+    }
+
+    /// A load has ended. The error says why the node must stop.
+    fn on_loaded(
+        &mut self,
+        file: SnapshotFile,
+        abort: &AbortFlag,
+        result: Result<(), LoadFault>,
+    ) -> Result<(), String> {
+        let (last, path) = (file.meta.last, file.path().to_owned());
+        let is_awaited = self.raft.machine() == MachineState::Loading { through: last.index };
+        let is_alone =
+            self.raft.configuration().members().iter().all(|member| *member == self.options.core.id);
+        match self.storage.loaded(file, abort, result, is_awaited)? {
+            LoadEnd::Done => self.on_applied(last),
+            LoadEnd::Waits => {}
+            LoadEnd::Unusable if is_alone => {
+                return Err(format!(
+                    "the state is lost, {} is damaged, and there is no other member; keep the data directory, and restore a \
+                     backup into another one",
+                    path.display()
+                ));
+            }
+            LoadEnd::Unusable => self.raft.snapshot_unusable(),
+        }
+        Ok(())
     }
 
     fn on_applied(&mut self, last: LogId) {
@@ -448,17 +476,34 @@ impl<S: StateMachine> EventLoop<S> {
     /// On each tick, continues to load a snapshot, or asks another member for one if the state machine needs it.
     fn tick_loading(&mut self) {
         match self.raft.machine() {
-            MachineState::Current => {}
+            MachineState::Current => self.tick_blocked(),
             MachineState::Loading { .. } => self.storage.continue_loading(),
-            MachineState::NeedsSnapshot => {
-                let id = self.options.core.id;
-                let Some(to) = self.storage.tick_search(id, self.raft.configuration()) else { return };
-                let at_least = self.raft.first_index().prev();
-                tracing::warn!(%to, %at_least, "the state is lost or too old: asking a member for a snapshot");
-                let (term, body) = (self.raft.hard_state().term, MessageBody::SnapshotWanted { at_least });
-                self.peers.send(Message { from: id, to, term, body });
+            MachineState::NeedsSnapshot => self.tick_search(),
+        }
+    }
+
+    /// If an entry waits for a repair, tries it again, or replaces it by another member's snapshot.
+    fn tick_blocked(&mut self) {
+        let due = self.storage.tick_blocked();
+        if due.may_retry {
+            let newest = self.storage.newest_snapshot().filter(|_| due.wants_snapshot);
+            match newest.filter(|file| self.raft.skip_blocked(&file.meta)) {
+                Some(file) => return self.received.push(file),
+                None => self.storage.retry(),
             }
         }
+        if due.wants_snapshot {
+            self.tick_search();
+        }
+    }
+
+    fn tick_search(&mut self) {
+        let id = self.options.core.id;
+        let Some(to) = self.storage.tick_search(id, self.raft.configuration()) else { return };
+        let at_least = self.raft.snapshot_wanted_from();
+        tracing::warn!(%to, %at_least, "the state is lost, damaged or too old: asking a member for a snapshot");
+        let (term, body) = (self.raft.hard_state().term, MessageBody::SnapshotWanted { at_least });
+        self.peers.send(Message { from: id, to, term, body });
     }
 
     fn status(&self) -> NodeStatus {

@@ -64,6 +64,10 @@ impl Links {
         self.lock().links.get(&number).cloned()
     }
 
+    pub(super) fn all(&self) -> Vec<Link> {
+        self.lock().links.values().cloned().collect()
+    }
+
     /// Links a file with this length and checksum, unless its earlier link is still good. `is_suspected`: the content of that
     /// link is verified too. Not durable until [`sync`](Self::sync).
     pub(super) fn add(

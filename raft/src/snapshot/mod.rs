@@ -13,7 +13,7 @@
 //! - A snapshot is not committed if a file that it links is missing, or was damaged when it was linked.
 //! - Committing a snapshot that is not newer than the newest one changes nothing, unless that one is damaged.
 //! - A file that any reader fails to read is *damaged*. It no longer counts as the newest, and the next commit replaces
-//!   it.
+//!   it. Until then it stays on disk with its links, and so does a snapshot of a wrong state.
 //! - A file is kept as long as anyone holds its [`SnapshotFile`] or reads it. If it is not the newest any more, the
 //!   next commit after that removes it.
 //! - A chunk is used only after its checksum has been verified. A reader reports the end of the state only after the
@@ -64,6 +64,8 @@ pub const FRAME_BYTES_MAX: usize = FRAME_HEAD_BYTES + CHUNK_BYTES_MAX;
 
 const SUFFIX: &str = ".snap";
 const STAGED_SUFFIX: &str = ".tmp";
+/// A snapshot of a wrong state. It is never read.
+const WRONG_SUFFIX: &str = ".wrong";
 
 /// A complete and durable snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,6 +145,8 @@ struct State {
     newest: Option<SnapshotFile>,
     /// Older files that may still be in use.
     replaced: Vec<Arc<Path>>,
+    /// The links that damaged or wrong files may have. They stay until the next commit.
+    kept_links: Vec<Link>,
     /// The number of the last temporary file.
     staged: u64,
     /// The first entry with which the state is wrong.
@@ -219,6 +223,8 @@ impl SnapshotDir {
                 found.push((last.index, last, path));
             } else if name.ends_with(STAGED_SUFFIX) {
                 unneeded.push(path);
+            } else if name.ends_with(WRONG_SUFFIX) {
+                folder.lock().replaced.push(path.into());
             }
         }
         found.sort_unstable();
@@ -239,10 +245,10 @@ impl SnapshotDir {
             // Needs no sync: if the name reappears after a crash, it is removed again.
             folder.disk.remove_file(&path).during("remove", &path)?;
         }
-        // The links of a damaged snapshot stay as long as it does.
-        if folder.lock().replaced.is_empty() {
-            folder.links.remove_unused()?;
+        if !folder.lock().replaced.is_empty() {
+            folder.keep_links();
         }
+        folder.links.remove_unused()?;
         Ok(Self { folder: Arc::new(folder) })
     }
 
@@ -263,7 +269,8 @@ impl SnapshotDir {
         self.folder.lock().newest.as_ref().map_or((Index::ZERO, 0), |file| (file.meta.last.index, file.bytes))
     }
 
-    /// Removes a snapshot whose file is damaged, durably, if it is still the newest.
+    /// Removes a snapshot whose file is damaged, durably, if it is still the newest. A node does not call this: it keeps the file
+    /// until the next one is committed.
     ///
     /// # Errors
     /// The disk failed.
@@ -278,23 +285,26 @@ impl SnapshotDir {
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)
     }
 
-    /// Removes all snapshots that contain the entry at `from`, durably, because the state is wrong there. Those that are
-    /// being written can no longer be committed.
+    /// Renames all snapshots that contain the entry at `from`, durably, because the state is wrong there. They are never read
+    /// again, and the next commit removes them. Those that are being written can no longer be committed.
     ///
     /// # Errors
     /// The disk failed.
     pub fn condemn(&self, from: Index) -> Result<(), SnapshotError> {
         let folder = &self.folder;
         let _committing = folder.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        folder.keep_links();
         {
             let mut state = folder.lock();
             state.wrong_from = Some(from);
             state.newest.take_if(|file| file.meta.last.index >= from);
         }
         for name in folder.disk.list(&folder.dir).during("list", &folder.dir)? {
-            if named(&name).is_some_and(|last| last.index >= from) {
-                let path = folder.dir.join(name);
-                folder.disk.remove_file(&path).during("remove", &path)?;
+            if let Some(last) = named(&name).filter(|last| last.index >= from) {
+                let (path, wrong) = (folder.dir.join(name), format!("{:016x}{WRONG_SUFFIX}", last.index.0));
+                let wrong = folder.dir.join(wrong);
+                folder.disk.rename(&path, &wrong).during("rename", &path)?;
+                folder.lock().replaced.push(wrong.into());
             }
         }
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)
@@ -358,6 +368,12 @@ impl Folder {
 
     fn is_damaged(&self) -> bool {
         self.lock().newest.as_ref().is_some_and(SnapshotFile::is_damaged)
+    }
+
+    /// Keeps all links until the next commit.
+    fn keep_links(&self) {
+        let links = self.links.all();
+        self.lock().kept_links = links;
     }
 
     /// Verifies the header, footer and length of a snapshot.
@@ -440,6 +456,7 @@ impl Folder {
     fn replace_newest(&self, file: SnapshotFile) -> Vec<Arc<Path>> {
         let mut state = self.lock();
         let name = Arc::clone(&file.path);
+        state.kept_links.clear();
         if let Some(old) = state.newest.replace(file) {
             state.replaced.push(old.path);
         }

@@ -89,7 +89,7 @@ fn a_large_snapshot_stays_whole_while_it_is_read() {
 }
 
 #[test]
-fn no_snapshot_of_a_wrong_state_remains() {
+fn a_snapshot_of_a_wrong_state_is_never_used_and_stays_until_the_next() {
     let root = tempfile::tempdir().unwrap();
     let snapshots = open(root.path()).unwrap();
     let right = write(&snapshots, 10, b"ten");
@@ -98,9 +98,11 @@ fn no_snapshot_of_a_wrong_state_remains() {
     let unfinished = snapshots.create(&meta(40)).unwrap();
     snapshots.condemn(Index(20)).unwrap();
     assert!(matches!(unfinished.commit(), Err(SnapshotError::WrongState { .. })));
-    assert_eq!(names(root.path()).len(), 1);
     drop((in_use, snapshots));
-    assert_eq!(open(root.path()).unwrap().newest(), Some(right));
+    let snapshots = open(root.path()).unwrap();
+    assert_eq!((snapshots.newest(), names(root.path()).len()), (Some(right), 3));
+    write(&snapshots, 20, b"right");
+    assert_eq!(names(root.path()), [name_of(meta(20).last)]);
 }
 
 #[test]
@@ -491,4 +493,17 @@ fn a_link_that_is_lost_or_is_a_damaged_copy_is_made_again() {
         write_linked(&snapshots, 2, [b"", b""], &[&path]);
         assert_eq!(read(&snapshots).unwrap(), b"content");
     }
+}
+
+#[test]
+fn the_links_of_a_damaged_snapshot_stay_until_the_next_one_is_committed() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, (snapshots, _)) = (root.path().join("snapshots"), with_link(root.path()));
+    std::fs::write(snapshots.newest().unwrap().path(), "damaged").unwrap();
+    let snapshots = SnapshotDir::open_despite_damage(Arc::new(RealDisk), &dir, CLUSTER).unwrap();
+    // As before each transfer.
+    snapshots.free_bytes().unwrap();
+    assert_eq!(names(&links_dir(&dir)), ["1"]);
+    write(&snapshots, 2, b"two");
+    assert!(names(&links_dir(&dir)).is_empty());
 }

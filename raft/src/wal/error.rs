@@ -43,7 +43,7 @@ pub enum WalError {
         dir: PathBuf,
     },
     /// A new log was requested where one with content exists.
-    #[error("{} already holds a log; use another data directory, or remove this one", .dir.display())]
+    #[error("{} already holds a log; use another data directory", .dir.display())]
     AlreadyExists {
         /// The log's directory.
         dir: PathBuf,

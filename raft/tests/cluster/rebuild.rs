@@ -102,6 +102,22 @@ async fn a_node_with_a_damaged_snapshot_asks_another_member() {
 }
 
 #[tokio::test]
+async fn a_single_member_keeps_its_damaged_snapshot_and_stops() {
+    let mut cluster = with_short_logs(1).await;
+    let id = NodeId(1);
+    lose_state(&mut cluster, id);
+    let file = std::fs::read_dir(snapshots(&cluster, id)).unwrap().next().unwrap().unwrap().path();
+    let mut bytes = std::fs::read(&file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(&file, &bytes).unwrap();
+    cluster.start(&[1]).await;
+    let reason = cluster.stopped(id).await;
+    assert!(reason.contains("keep the data directory"), "{reason}");
+    assert!(std::fs::read(&file).unwrap() == bytes);
+}
+
+#[tokio::test]
 async fn a_node_that_waits_for_a_state_stops_if_it_was_removed() {
     let mut cluster = with_short_logs(3).await;
     let lost = NodeId(2);

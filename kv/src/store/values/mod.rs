@@ -69,6 +69,8 @@ struct Known {
     exists: bool,
     /// Whether all files must stay.
     is_frozen: bool,
+    /// The files up to this number may belong to a [lost](super::lost) store, and must stay.
+    kept: u64,
 }
 
 impl ValueDir {
@@ -111,6 +113,16 @@ impl ValueDir {
     /// Whether there has been a file since the start.
     pub(crate) fn is_used(&self) -> bool {
         self.lock().last > 0
+    }
+
+    /// The highest number of a file.
+    pub(crate) fn last(&self) -> u64 {
+        self.lock().last
+    }
+
+    /// Keeps the files up to this number, even if nothing refers to them.
+    pub(crate) fn keep_through(&self, number: u64) {
+        self.lock().kept = number;
     }
 
     /// Whether the value of this version belongs into a file.
@@ -171,7 +183,10 @@ impl ValueDir {
     pub(crate) fn remove_unused(&self) -> Result<bool, StoreError> {
         let unused = {
             let known = &mut *self.lock();
-            known.files.extract_if(.., |_, file| !known.is_frozen && file.strong_count() == 0).next()
+            known
+                .files
+                .extract_if(known.kept + 1.., |_, file| !known.is_frozen && file.strong_count() == 0)
+                .next()
         };
         let Some((number, _)) = unused else { return Ok(false) };
         let path = self.path_of(number);

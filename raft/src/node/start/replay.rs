@@ -38,7 +38,7 @@ pub(super) fn rebuild<S: StateMachine>(
         }
     }
     let (mut reader, mut applied) = (wal.reader(), machine.applied().last.index);
-    while is_held(through) && applied < through.index {
+    while is_held(through) && applied < through.index && !machine.is_blocked() {
         let Some(entries) = reader.read(applied, through.index, BATCH_BYTES)? else { break };
         machine.apply_unread(&entries)?;
         applied = machine.applied().last.index;

@@ -133,6 +133,9 @@ impl Checkpoints {
     pub(crate) fn loaded(&mut self, last: LogId) {
         self.last = self.last.max(last);
         (self.unsaved_bytes, self.reported_bytes) = (0, 0);
+        // The snapshot has replaced the groups of a blocked state machine.
+        self.given.clear();
+        (self.given_bytes, self.before_cut) = (0, 0);
         self.cleanup.is_needed = self.has_cleanup;
     }
 

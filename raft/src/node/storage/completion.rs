@@ -19,8 +19,9 @@ pub(crate) enum Completion {
     Compacted { stats: WalStats },
     /// A part of the log was read from disk; `None` if the log does not contain it any more.
     LogRead { read: LogRead, entries: Option<Vec<Entry>> },
-    /// Entries up to `last` are applied. `answers` answers the clients that wait for them.
-    Applied { last: LogId, sizes: StateSizes, answers: Box<dyn FnOnce() + Send> },
+    /// Entries up to `last` are applied. `answers` answers the clients that wait for them. `is_blocked`: the rest of the group
+    /// waits for a repair.
+    Applied { last: LogId, is_blocked: bool, sizes: StateSizes, answers: Box<dyn FnOnce() + Send> },
     /// A checkpoint has written this much more.
     CheckpointWritten { bytes: u64 },
     /// The store durably contains everything up to `last`.

@@ -7,6 +7,7 @@
 //! worker can run in between. A load begins after all entries that were passed on before it are applied. The core hands
 //! out no more until it has ended.
 
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::mpsc;
 
 use crate::blocking::{SharedBlocking, Worker};
-use crate::core::{Configuration, Entry, Index, LogId, SnapshotMeta};
+use crate::core::{Configuration, Entry, Index, LogId, Reason, RequestError, SnapshotMeta};
 use crate::snapshot::{SnapshotDir, SnapshotError, SnapshotFile, SnapshotReader, SnapshotWriter};
 use crate::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateMachine, StateMachineError,
@@ -28,12 +29,17 @@ use crate::node::handle::ProposalWaiter;
 /// The client that waits for a committed entry, if the entry was proposed here.
 pub(crate) type Waiter<R> = Option<ProposalWaiter<R>>;
 
+/// Entries that are applied together, and the waiter for each.
+pub(super) type Group<R> = (Vec<Entry>, Vec<Waiter<R>>);
+
 /// Passes work to the state machine.
 pub(crate) struct MachineWorker<S: StateMachine> {
     apply: Arc<dyn Worker>,
     checkpoint: Arc<dyn Worker>,
     snapshot: Arc<dyn Worker>,
     machine: Arc<Mutex<S>>,
+    /// The groups that have reached the worker and are not applied. Empty between jobs, unless the state machine is blocked.
+    backlog: Arc<Mutex<VecDeque<Group<S::Response>>>>,
     /// Why applying or a checkpoint has failed. Work that waits behind it must not be done (rule 2).
     failure: Arc<OnceLock<String>>,
     /// The checkpoint that is being written.
@@ -61,6 +67,7 @@ impl<S: StateMachine> MachineWorker<S> {
             snapshot: blocking.worker("snapshot"),
             cleanup: machine.cleanup(),
             machine: Arc::new(Mutex::new(machine)),
+            backlog: Arc::default(),
             failure: Arc::default(),
             unfinished: Arc::default(),
             snapshots,
@@ -78,40 +85,53 @@ impl<S: StateMachine> MachineWorker<S> {
     /// Applies `entries`. The completion answers their waiters; there is one place for each entry.
     pub(crate) fn apply(&self, entries: Vec<Entry>, waiters: Vec<Waiter<S::Response>>) {
         assert_eq!(entries.len(), waiters.len(), "one place for a waiter per entry");
+        self.work_off(Some((entries, waiters)));
+    }
+
+    /// Tries again to apply the entries of a blocked state machine.
+    pub(crate) fn retry(&self) {
+        self.work_off(None);
+    }
+
+    /// Applies the backlog until the state machine is blocked. A new group only joins a backlog that is already there.
+    fn work_off(&self, new: Option<Group<S::Response>>) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
-        let failure = Arc::clone(&self.failure);
+        let (backlog, failure) = (Arc::clone(&self.backlog), Arc::clone(&self.failure));
         self.apply.submit(Box::new(move || {
             if failure.get().is_some() {
                 return;
             }
-            let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
-            let applied = if waiters.iter().any(Option::is_some) {
-                machine.apply(&entries).inspect(|responses| {
-                    assert_eq!(responses.len(), entries.len(), "one response per entry");
-                })
-            } else {
-                machine.apply_unread(&entries).map(|()| Vec::new())
-            };
-            let completion = match applied {
-                Ok(responses) => {
-                    let last = machine.applied().last;
-                    let sizes = StateSizes {
-                        unsaved_bytes: machine.unsaved_bytes(),
-                        snapshot_bytes: machine.snapshot_bytes(),
-                    };
-                    drop(machine);
-                    // Sent from the event loop's thread, because waking its tasks from here would take a system call
-                    // each.
-                    let answers = Box::new(move || answer(waiters, responses));
-                    Completion::Applied { last, sizes, answers }
+            let mut backlog = backlog.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut must_wait = new.is_some() && !backlog.is_empty();
+            backlog.extend(new);
+            while !must_wait && let Some(group) = backlog.pop_front() {
+                let applied =
+                    apply_group(&mut *machine.lock().unwrap_or_else(PoisonError::into_inner), group);
+                match applied {
+                    Ok((completion, rest)) => {
+                        must_wait = rest.is_some();
+                        rest.into_iter().for_each(|rest| backlog.push_front(rest));
+                        let _ = completions.send(completion);
+                    }
+                    // The waiters are dropped, which tells them that the outcome is unknown.
+                    Err(error) => {
+                        backlog.clear();
+                        failure.get_or_init(|| machine_failed(&error));
+                        let _ = completions.send(failed(&error));
+                    }
                 }
-                // The waiters are dropped, which tells them that the outcome is unknown.
-                Err(error) => {
-                    failure.get_or_init(|| machine_failed(&error));
-                    failed(&error)
-                }
-            };
-            let _ = completions.send(completion);
+            }
+        }));
+    }
+
+    /// Drops the entries of a blocked state machine, because a snapshot replaces them. Their outcome is unknown.
+    pub(crate) fn drop_backlog(&self) {
+        let backlog = Arc::clone(&self.backlog);
+        self.apply.submit(Box::new(move || {
+            let groups = std::mem::take(&mut *backlog.lock().unwrap_or_else(PoisonError::into_inner));
+            for waiter in groups.into_iter().flat_map(|(_, waiters)| waiters).flatten() {
+                let _ = waiter.send(Err(RequestError::Unknown(Reason::LeadershipLost)));
+            }
         }));
     }
 
@@ -200,7 +220,7 @@ impl<S: StateMachine> MachineWorker<S> {
         });
     }
 
-    /// Durably discards the state, and all snapshots that contain the entry at `from`. Then reports a failure, which
+    /// Durably condemns the state, and all snapshots that contain the entry at `from`. Then reports a failure, which
     /// stops the node.
     pub(crate) fn condemn(&self, from: Index, why: String) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
@@ -265,6 +285,30 @@ impl<S: StateMachine> MachineWorker<S> {
             });
         }));
     }
+}
+
+/// Applies a group. If the state machine is blocked, also returns the rest of it.
+fn apply_group<S: StateMachine>(
+    machine: &mut S,
+    (mut entries, mut waiters): Group<S::Response>,
+) -> Result<(Completion, Option<Group<S::Response>>), StateMachineError> {
+    let is_awaited = waiters.iter().any(Option::is_some);
+    let responses = if is_awaited {
+        machine.apply(&entries)?
+    } else {
+        machine.apply_unread(&entries).map(|()| Vec::new())?
+    };
+    let (last, is_blocked) = (machine.applied().last, machine.is_blocked());
+    let rest = is_blocked.then(|| {
+        let applied = entries.partition_point(|entry| entry.index <= last.index);
+        (entries.split_off(applied), waiters.split_off(applied))
+    });
+    assert!(!is_awaited || responses.len() == entries.len(), "one response per entry");
+    let sizes =
+        StateSizes { unsaved_bytes: machine.unsaved_bytes(), snapshot_bytes: machine.snapshot_bytes() };
+    // Sent from the event loop's thread, because waking its tasks from here would take a system call each.
+    let answers = Box::new(move || answer(waiters, responses));
+    Ok((Completion::Applied { last, is_blocked, sizes, answers }, rest))
 }
 
 /// Finishes the checkpoint that has begun, and writes another one for the entries after it.
@@ -398,10 +442,11 @@ fn load_fault(error: &StateMachineError, snapshots: &SnapshotDir, file: &Snapsho
     if !is_damaged(snapshots, file) {
         return LoadFault::Failed(machine_failed(error));
     }
-    match snapshots.discard(file) {
-        Ok(()) => LoadFault::Damaged(error.to_string()),
-        Err(error) => LoadFault::Failed(snapshot_failed(&error)),
+    if crate::mutant!("damaged-snapshot-removed") {
+        let _ = snapshots.discard(file);
     }
+    // The file stays until the next one is committed. Its intact parts may be the last copy.
+    LoadFault::Damaged(error.to_string())
 }
 
 fn is_damaged(snapshots: &SnapshotDir, file: &SnapshotFile) -> bool {

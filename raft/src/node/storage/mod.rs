@@ -7,11 +7,13 @@
 //! |---|---|
 //! | `log.rs` | writes the log with group commit, and reads back entries that have left memory |
 //! | `machine.rs` | runs the state machine: apply, checkpoints, cleanup, snapshots, loading |
+//! | `blocked.rs` | decides what to do while an entry waits for a repair of the store |
 //! | `checkpoints.rs` | decides when a checkpoint or a cleanup is due, and when applying must wait |
 //! | `loading.rs` | decides which snapshot the state machine loads, and when |
 //! | `snapshots.rs` | decides when a snapshot is due, which followers get one, and how much log they need |
 //! | `space.rs` | measures the free disk space and reserves some of it |
 
+mod blocked;
 mod checkpoints;
 mod completion;
 mod loading;
@@ -39,9 +41,11 @@ pub(crate) use snapshots::{LogExtent, Snapshots};
 pub(crate) use space::SpaceWatch;
 
 use super::options::NodeOptions;
+use blocked::{Blocked, Unblocking};
 use checkpoints::{Checkpoints, StoreJob};
 use loading::Loading;
 use log::LogWork;
+use machine::Group;
 
 /// The log is verified in pieces of at least this size.
 const SCRUB_BYTES_MIN: u64 = 64 << 10;
@@ -49,9 +53,6 @@ const SCRUB_BYTES_MIN: u64 = 64 << 10;
 const SCRUB_BYTES_MAX: u64 = 256 << 10;
 /// If a group adds this much more to the state than to the log, that counts toward the next measurement of free space.
 const BEYOND_LOG_BYTES_MIN: u64 = 16 << 10;
-
-/// Entries that are applied together, and the waiter for each.
-type Group<R> = (Vec<Entry>, Vec<Waiter<R>>);
 
 /// The storage workers, and the progress of each.
 pub(crate) struct Storage<S: StateMachine> {
@@ -66,6 +67,7 @@ pub(crate) struct Storage<S: StateMachine> {
     applied: LogId,
     /// Committed groups that were not passed to the state machine yet.
     held_back: VecDeque<Group<S::Response>>,
+    blocked: Option<Blocked>,
     checkpoints: Checkpoints,
     wal: WalStats,
     /// Whether entries were appended since the log last recorded how far it is durable.
@@ -126,6 +128,7 @@ impl<S: StateMachine> Storage<S> {
             limits,
             applied,
             held_back: VecDeque::new(),
+            blocked: None,
             checkpoints,
             wal,
             unmarked: false,
@@ -270,8 +273,34 @@ impl<S: StateMachine> Storage<S> {
             self.space.written(beyond_log_bytes);
         }
         self.snapshots.set_next_bytes(sizes.snapshot_bytes);
+        if self.blocked.take().is_some() {
+            tracing::info!("the store is repaired; entries are applied again");
+            // A checkpoint that began in the meantime was expected to contain this group.
+            self.checkpoints.request();
+        }
         self.holds(last);
         self.continue_applying();
+    }
+
+    /// The state machine has applied a group only up to `last`. The next entry waits for a repair.
+    pub(crate) fn is_blocked_after(&mut self, last: LogId) {
+        if std::mem::replace(&mut self.applied, last) != last || self.blocked.is_none() {
+            crate::sometimes!("apply/blocked");
+            let entry = last.index.next();
+            tracing::error!(%entry, "an entry needs damaged data; this member serves no clients until that is repaired");
+            self.blocked = Some(Blocked::default());
+        }
+        self.blocked.iter_mut().for_each(Blocked::tried);
+    }
+
+    /// Counts a tick. If an attempt is due, the caller must [`retry`](Self::retry) or have a snapshot loaded.
+    pub(crate) fn tick_blocked(&mut self) -> Unblocking {
+        self.blocked.as_mut().map(Blocked::tick).unwrap_or_default()
+    }
+
+    /// Tries again to apply the entry that waits for a repair.
+    pub(crate) fn retry(&self) {
+        self.machine.retry();
     }
 
     fn holds(&mut self, last: LogId) {
@@ -339,7 +368,7 @@ impl<S: StateMachine> Storage<S> {
         self.machine.close(failed);
     }
 
-    /// The state is wrong from the entry at `from` on. Discards it, and stops the node.
+    /// The state is wrong from the entry at `from` on. Condemns it, and stops the node.
     pub(crate) fn condemn(&self, from: Index, why: String) {
         self.machine.condemn(from, why);
     }
@@ -423,6 +452,7 @@ impl<S: StateMachine> Storage<S> {
         // The snapshot contains the effects of these entries, but not their results.
         self.give_up_waiting();
         self.held_back.clear();
+        self.machine.drop_backlog();
         self.snapshots.set_loading(true);
         self.loading.accept(file, Some(after));
         self.continue_loading();
@@ -461,6 +491,7 @@ impl<S: StateMachine> Storage<S> {
                 tracing::info!(%last, "loaded a snapshot");
                 self.snapshots.set_loading(!is_newest);
                 self.snapshots.loaded(last.index);
+                self.blocked = None;
                 self.checkpoints.loaded(last);
                 self.holds(last);
                 Ok(LoadEnd::Done)
