@@ -70,6 +70,22 @@ pub(super) fn damage_values(disk: &SimDisk, dir: &Path, is_all: bool, random: &m
     damage_region(disk, file, random)
 }
 
+/// The value files that have these bytes, each with their offset.
+pub(super) fn find_value(disk: &SimDisk, dir: &Path, value: &[u8]) -> Vec<(PathBuf, u64)> {
+    let find = |file: Region| {
+        let at = disk.content(&file.path).ok()?.windows(value.len()).position(|part| part == value)?;
+        Some((file.path, at as u64))
+    };
+    files_in(disk, &dir.join("store/values")).into_iter().filter_map(find).collect()
+}
+
+/// Flips a bit of a value that is stored as it is.
+pub(super) fn flip_value(disk: &SimDisk, dir: &Path, value: &[u8]) -> Option<String> {
+    let found = find_value(disk, dir, value);
+    found.iter().try_for_each(|(path, at)| disk.damage(path, *at, &[value[0] ^ 1])).ok()?;
+    found.last().map(|(path, at)| format!("a bit at {at} of {}", path.display()))
+}
+
 fn damage_region(disk: &SimDisk, region: &Region, random: &mut Random) -> Option<String> {
     let from = random.between(region.from, region.to - 1);
     let length = random.between(1, BYTES_MAX).min(region.to - from);

@@ -222,11 +222,28 @@ impl Machine {
         damage::damage_snapshot(&self.disk, &PathBuf::from(format!("/n{}", self.node)), applied, random)
     }
 
-    /// Damages value files while the node runs. It may then give up its store.
-    pub(crate) fn damage_values(&mut self, is_all: bool, random: &mut Random) -> Option<String> {
-        self.before_damage.push((self.disk.durable_image(), std::mem::take(&mut *self.stored.lock())));
-        self.is_store_damaged = true;
+    /// Damages value files while the node runs. That is no reason for it to stop, or to give up its store.
+    pub(crate) fn damage_values(&self, is_all: bool, random: &mut Random) -> Option<String> {
         damage::damage_values(&self.disk, &PathBuf::from(format!("/n{}", self.node)), is_all, random)
+    }
+
+    /// Flips a bit of one value while the node runs.
+    pub(crate) fn damage_value(&self, value: &[u8]) -> Option<String> {
+        damage::flip_value(&self.disk, &PathBuf::from(format!("/n{}", self.node)), value)
+    }
+
+    /// Whether a value file has these bytes.
+    pub(crate) fn has_value(&self, value: &[u8]) -> bool {
+        !damage::find_value(&self.disk, &PathBuf::from(format!("/n{}", self.node)), value).is_empty()
+    }
+
+    /// Whether there is a snapshot file, intact or not.
+    pub(crate) fn has_snapshot(&self) -> bool {
+        let dir = PathBuf::from(format!("/n{}/snapshots", self.node));
+        self.disk
+            .files()
+            .iter()
+            .any(|(path, _)| path.starts_with(&dir) && path.extension() == Some("snap".as_ref()))
     }
 
     /// Reads the newest snapshot, unless a fault may have damaged it.

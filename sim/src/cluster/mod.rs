@@ -279,6 +279,12 @@ impl Cluster {
         self.note_damage(node, damaged);
     }
 
+    /// Flips a bit of one value in the files of a running node.
+    pub(crate) fn damage_value(&self, node: u8, value: &[u8]) {
+        let damaged = self.machine(node).damage_value(value);
+        self.note_damage(node, damaged);
+    }
+
     fn note_damage(&self, node: u8, damaged: Option<String>) {
         let text = match damaged {
             Some(damaged) => format!("damaged on the disk of n{node}: {damaged}"),

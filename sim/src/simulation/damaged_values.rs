@@ -19,12 +19,12 @@ const CHECKED_PER_MILLE: u32 = 400;
 const NEEDED_PER_MILLE: u32 = 300;
 
 impl Simulation {
-    fn kv_reader(&self, node: u8) -> Option<KvReader> {
+    pub(super) fn kv_reader(&self, node: u8) -> Option<KvReader> {
         Some(self.cluster.view(node)?.as_any().downcast_ref::<KvView>()?.reader.clone())
     }
 
     /// Waits until the store of a node has this entry.
-    async fn checkpoint_of(&self, node: u8, index: Index) {
+    pub(super) async fn checkpoint_of(&self, node: u8, index: Index) {
         while let Some(view) = self.cluster.view(node)
             && view.raft().status().await.is_some_and(|status| status.checkpoint.index < index)
         {
@@ -106,6 +106,6 @@ impl Simulation {
     }
 }
 
-fn failure(rule: &'static str, node: u8, what: impl std::fmt::Display) -> Failure {
+pub(super) fn failure(rule: &'static str, node: u8, what: impl std::fmt::Display) -> Failure {
     Failure::new(rule, format!("n{node}: {what}")).seen_in([Witness::Node { node }])
 }

@@ -42,6 +42,7 @@ use crate::workload::etcd_api;
 
 mod bounded;
 mod catch_up;
+mod damaged_everywhere;
 mod damaged_snapshots;
 mod damaged_values;
 mod forwarding;
@@ -249,6 +250,7 @@ impl Simulation {
         self.workload.check()?;
         self.grade_explanations()?;
         Box::pin(self.damaged_values(&healed)).await?;
+        Box::pin(self.damaged_everywhere(&healed)).await?;
         if let Some(disaster) = disaster {
             Box::pin(self.recovery(disaster)).await?;
         }

@@ -115,7 +115,7 @@ impl Simulation {
     }
 
     /// Disconnects a node from all other machines, or reconnects it.
-    fn set_cut_off(&self, node: u8, cut: bool) {
+    pub(super) fn set_cut_off(&self, node: u8, cut: bool) {
         let network = &self.context.network;
         for other in (0..usize::from(self.context.scenario.machines())).filter(|other| *other != host(node)) {
             for (from, to) in [(host(node), other), (other, host(node))] {
