@@ -106,7 +106,9 @@ pub trait SnapshotJob: Send {
     /// What the node calls instead of [`step`](Self::step). It can also [link](SnapshotWriter::link) files of the store.
     ///
     /// # Errors
-    /// The store or the writer failed.
+    /// The store or the writer failed. If the writer refuses a damaged link, or the error is
+    /// [`WouldBlock`](std::io::ErrorKind::WouldBlock) because the store waits for a repair, the node keeps its last snapshot and
+    /// its log, and tries again later.
     fn step_linking(&mut self, out: &mut SnapshotWriter) -> Result<ControlFlow<()>, StateMachineError> {
         self.step(out)
     }
@@ -189,6 +191,15 @@ pub trait StateMachine: Send + 'static {
     /// The store failed.
     fn apply_unread(&mut self, entries: &[Entry]) -> Result<(), StateMachineError> {
         self.apply(entries).map(drop)
+    }
+
+    /// Whether the last call to apply entries ended early, before an entry that needs a damaged part of the store. That call
+    /// returns only the responses of the entries before it.
+    ///
+    /// The node then goes on replicating and voting, but serves no clients. It passes the remaining entries again from time to
+    /// time, while the program repairs the store. If that takes long, it installs another member's snapshot instead.
+    fn is_blocked(&self) -> bool {
+        false
     }
 
     /// Roughly how many bytes a checkpoint would write now. The node begins one when this exceeds its limit. If it

@@ -19,8 +19,9 @@ pub(crate) enum Completion {
     Compacted { stats: WalStats },
     /// A part of the log was read from disk; `None` if the log does not contain it any more.
     LogRead { read: LogRead, entries: Option<Vec<Entry>> },
-    /// Entries up to `last` are applied. `answers` answers the clients that wait for them.
-    Applied { last: LogId, sizes: StateSizes, answers: Box<dyn FnOnce() + Send> },
+    /// Entries up to `last` are applied. `answers` answers the clients that wait for them. `is_blocked`: the rest of the group
+    /// waits for a repair.
+    Applied { last: LogId, is_blocked: bool, sizes: StateSizes, answers: Box<dyn FnOnce() + Send> },
     /// A checkpoint has written this much more.
     CheckpointWritten { bytes: u64 },
     /// The store durably contains everything up to `last`.
@@ -29,6 +30,8 @@ pub(crate) enum Completion {
     CleanedUp { bytes: Option<u64> },
     /// A snapshot file was written; `None` if it was given up.
     SnapshotTaken { file: Option<SnapshotFile> },
+    /// A snapshot was given up, because it would have been damaged.
+    SnapshotDamaged { why: String },
     /// The snapshot file for this client was read to its end, or is now known to be damaged.
     SnapshotVerified { at_least: Index, waiter: SnapshotWaiter },
     /// The state machine has loaded a snapshot, or failed to.
