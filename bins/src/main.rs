@@ -12,6 +12,7 @@ mod net;
 mod output;
 mod serve;
 mod tls;
+mod umask;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -148,6 +149,10 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
+    // Man pages and completions are for all users.
+    if !matches!(command, Command::Manual(_)) {
+        umask::restrict();
+    }
     etcd::set_commit(upgrade::COMMIT);
     serve::allocator::keep_memory_small();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

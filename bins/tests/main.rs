@@ -20,6 +20,7 @@ mod membership;
 mod recovery;
 mod released;
 mod restore;
+mod rights;
 mod scripted;
 mod soak;
 mod undo;

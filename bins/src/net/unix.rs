@@ -30,6 +30,7 @@ pub(super) async fn listen(path: &str) -> io::Result<Box<dyn Listener>> {
         }
     }
     let listener = UnixListener::bind(path)?;
+    rustix::fs::chmod(path, crate::umask::socket_mode())?;
     Ok(Box::new(Socket { listener, path: path.into(), inode: std::fs::metadata(path)?.ino() }))
 }
 

@@ -1,7 +1,7 @@
 //! This member: its options, its node once that runs, and whether it stops.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -60,6 +60,7 @@ pub(crate) struct Local {
 /// The running node behind a server.
 pub(crate) struct Attached {
     pub(crate) raft: RaftHandle<Response>,
+    /// [Gated](super::tasks::rights_gate) after a start.
     pub(crate) reader: KvReader,
     pub(crate) watches: WatchHub,
     /// Whether the node's state was up to date at any time since its start. Until then, it may lack the users and roles.
@@ -69,6 +70,34 @@ pub(crate) struct Attached {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) membership: watch::Receiver<Membership>,
     pub(crate) election_timeout: Duration,
+}
+
+impl Attached {
+    /// Waits until the state has everything that was committed before (§6.4).
+    pub(crate) async fn catch_up(&self) -> Result<(), Reason> {
+        self.raft.read_index().await?;
+        if !self.has_caught_up.load(Ordering::Acquire) {
+            self.reader.open_gate();
+            self.has_caught_up.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Refuses to answer clients from a state that may be old, if its users may be too old. A member that has found a leader
+    /// catches up first: on the way, its state passes through times in which others had more rights.
+    pub(crate) fn check_stale_reads(&self) -> Result<(), ServerReason> {
+        let is_alone = || self.leadership.borrow().leader.is_none();
+        if self.has_caught_up.load(Ordering::Acquire) || (self.reader.knows_rights() && is_alone()) {
+            return Ok(());
+        }
+        Err(self.behind())
+    }
+
+    /// Sends a client to another member, because the state of this one is too old.
+    pub(crate) fn behind(&self) -> ServerReason {
+        let leader = self.leadership.borrow().leader.filter(|leader| *leader != self.raft.id());
+        Reason::NotLeader { leader }.into()
+    }
 }
 
 impl Local {
@@ -102,7 +131,7 @@ impl Local {
             leadership: raft.leadership(),
             membership: raft.membership(),
             raft,
-            reader,
+            reader: reader.gated(),
             watches: watches.clone(),
             has_caught_up: AtomicBool::new(false),
             leaderless_term: AtomicU64::new(0),

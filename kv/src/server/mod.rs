@@ -11,6 +11,8 @@
 //!   is answered as not done. If its outcome is not known, the answer is *unknown* (rule 14).
 //! - A linearizable read is confirmed by a heartbeat round that began after the read arrived, and waits until the
 //!   confirmed index is applied (rule 13, §6.4). Any member can serve such reads if the client allows it.
+//! - No caller is judged by rights older than those that the member once knew, or that the cluster had when it joined
+//!   (`tasks::rights_gate`).
 //! - Limits are checked here, before a command reaches the log.
 //! - A client that sends invalid bytes is disconnected, and one line is logged. Other clients do not notice.
 
@@ -49,7 +51,7 @@ use crate::wire::{Contact, WireError};
 use local::Local;
 use native::Origin;
 use service::{Limiter, Service};
-use tasks::{announce, cluster_time, compaction, lease_expiry, new_members};
+use tasks::{announce, cluster_time, compaction, lease_expiry, new_members, rights_gate};
 
 pub use crate::state_machine::pinned_range::EncodedBytes;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
@@ -183,7 +185,7 @@ impl Server {
 
     /// Connects the server to a running node. Returns the hub of its watches.
     pub fn attach(&self, raft: RaftHandle<Response>, reader: KvReader) -> WatchHub {
-        self.attach_with(raft, reader, ELECTION_TIMEOUT)
+        self.attach_with(raft, reader, ELECTION_TIMEOUT, false)
     }
 
     fn attach_with(
@@ -191,9 +193,11 @@ impl Server {
         raft: RaftHandle<Response>,
         reader: KvReader,
         election_timeout: Duration,
+        had_joined: bool,
     ) -> WatchHub {
         let (local, leadership) = (&self.service.local, raft.leadership());
         let watches = local.attach(raft, reader, election_timeout);
+        tokio::spawn(rights_gate::run(Arc::downgrade(local), had_joined));
         tokio::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
         tokio::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));
         if let Some(keep) = local.options.auto_compaction {

@@ -1,6 +1,7 @@
 //! A whole node: starts and stops storage, consensus, state machine and server in order.
 
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use futures_util::FutureExt;
 use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::snapshot::restore_dir;
+use raft::state_machine::StateMachine;
 
 use tokio::sync::mpsc;
 
@@ -21,7 +23,7 @@ use crate::watch::WatchHub;
 use crate::wire::Contact;
 
 use super::service::upgrade;
-use super::tasks::{time_marks, value_repair};
+use super::tasks::{rights_gate, time_marks, value_repair};
 use super::{Api, ENCODING_BYTES, Server, ServerOptions, UpgradeError};
 
 /// How many streams of other members may wait to be served.
@@ -112,9 +114,10 @@ impl Node {
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
             let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
+            let had_joined = had_joined(&machine, &disk, &data_dir);
             machine.belongs_to(disk, data_dir);
             // The store is opened only once, so the slot is empty.
-            let _ = slot.set((reader, machine.lost().map(str::to_owned)));
+            let _ = slot.set((reader, machine.lost().map(str::to_owned), had_joined));
             Ok(machine)
         };
         // Only front ends pass requests on to other members.
@@ -126,10 +129,10 @@ impl Node {
         let (calls_in, calls) = mpsc::channel(CALLS_WAITING_MAX);
         let other_requests = options.requests.replace(calls_in);
         let raft = migration::start(options, environment, migrated, open).await?;
-        let Some((reader, lost_store)) = opened.get().cloned() else {
+        let Some((reader, lost_store, had_joined)) = opened.get().cloned() else {
             panic!("the node is running, but its state machine was never opened")
         };
-        let watches = server.attach_with(raft.clone(), reader.clone(), election_timeout);
+        let watches = server.attach_with(raft.clone(), reader.clone(), election_timeout, had_joined);
         if let Some(streams) = streams {
             server.serve_members(streams, own);
         }
@@ -236,6 +239,14 @@ impl Node {
         self.server.shutdown().await;
         self.raft.shutdown().await
     }
+}
+
+/// Whether the member has formed its cluster, or its state is from after it joined.
+fn had_joined(machine: &KvStateMachine, disk: &SharedDisk, data_dir: &Path) -> bool {
+    let Ok(Some(identity)) = raft::identity::load(&**disk, data_dir) else { return false };
+    let id = identity.member;
+    identity.cluster.is_some_and(|record| record.members.contains_key(&id))
+        || machine.applied().configuration.is_some_and(|applied| rights_gate::has_joined(&applied, id))
 }
 
 /// Refuses a data directory that a newer release wrote, before any file changes. Returns whether the node is about to form a new

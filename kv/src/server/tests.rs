@@ -31,6 +31,7 @@ mod forwarding;
 mod leases;
 mod membership;
 mod ranges;
+mod rights;
 mod stalled_disk;
 mod tokens;
 mod watches;

@@ -1,6 +1,7 @@
 //! Reads that run concurrently with the apply worker, on any thread.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use super::range::{self, Page, ReadError, State};
 use super::snapshot;
 use super::view::{Pinned, Shared};
 use crate::auth::Auth;
-use crate::command::{Caller, Operation, OperationResult, Range, RangeResult, Refusal, Revision};
+use crate::command::{AuthError, Caller, Operation, OperationResult, Range, RangeResult, Refusal, Revision};
 use crate::limits::PAGE_BYTES_MAX;
 use crate::store::versions::Staged;
 use crate::store::{Store, StoreError};
@@ -28,6 +29,8 @@ use crate::version::ClusterVersion;
 pub struct KvReader {
     pub(super) shared: Arc<Shared>,
     mark: Arc<VersionMark>,
+    /// Whether the users in the state are recent enough to judge callers. See [`gated`](Self::gated).
+    knows_rights: Arc<AtomicBool>,
 }
 
 /// Sizes of the store, for status pages and metrics.
@@ -54,7 +57,30 @@ pub struct HistoryHash {
 
 impl KvReader {
     pub(crate) fn new(shared: Arc<Shared>, mark: VersionMark) -> Self {
-        Self { shared, mark: Arc::new(mark) }
+        Self { shared, mark: Arc::new(mark), knows_rights: Arc::new(true.into()) }
+    }
+
+    /// A reader that refuses all callers but the cluster itself, until [`open_gate`](Self::open_gate) is called on it or a clone.
+    pub(crate) fn gated(self) -> Self {
+        Self { knows_rights: Arc::default(), ..self }
+    }
+
+    pub(crate) fn open_gate(&self) {
+        self.knows_rights.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn knows_rights(&self) -> bool {
+        self.knows_rights.load(Ordering::Acquire)
+    }
+
+    /// The users and roles by which callers are judged.
+    pub(crate) fn auth_for_callers(&self) -> Result<Arc<Auth>, AuthError> {
+        if self.knows_rights() { Ok(self.auth()) } else { Err(AuthError::Behind) }
+    }
+
+    /// Call it before the state is read, which then is at least as new as when the gate opened.
+    fn pass_gate(&self, caller: &Caller) -> Result<(), Refusal> {
+        if self.knows_rights() || *caller == Caller::Cluster { Ok(()) } else { Err(AuthError::Behind.into()) }
     }
 
     /// The cluster version that this member has applied. It never falls while the node runs.
@@ -110,6 +136,7 @@ impl KvReader {
         operation: &Operation,
         ranges_bytes_max: u64,
     ) -> Result<Option<(Revision, OperationResult)>, ReadError> {
+        self.pass_gate(caller)?;
         let view = self.shared.pin(|now| Ok::<_, ReadError>(now.compacted))?;
         let result = execute::read(&view, &self.shared, caller, operation, ranges_bytes_max)?;
         Ok(result.map(|result| (view.published.revision, result)))
@@ -125,6 +152,7 @@ impl KvReader {
 
     /// A view whose floor is the revision at which to read a range, if `caller` may read it.
     pub(super) fn pin_for(&self, caller: &Caller, range: &Range) -> Result<Pinned, Refusal> {
+        self.pass_gate(caller)?;
         self.shared.pin(|now| {
             now.auth.rights(caller)?.read(&range.range)?;
             range::readable_revision(range.revision, now.compacted, now.revision)
@@ -136,7 +164,8 @@ impl KvReader {
         self.shared.leases()
     }
 
-    /// All users and roles.
+    /// All users and roles in the state. After a start they can be older than those that this member knew, so a front end asks
+    /// its [`Api`](crate::server::Api) who may do what.
     #[must_use]
     pub fn auth(&self) -> Arc<Auth> {
         Arc::clone(&self.shared.lock().published.auth)

@@ -85,7 +85,8 @@ impl SledOptions {
     /// Creates the root directory if it does not exist, and checks that this process makes sled safe.
     pub(crate) fn prepare(&self) -> Result<(), StoreError> {
         let context = || format!("prepare {}", self.root.display());
-        std::fs::create_dir_all(&self.root).map_err(|e| StoreError::io(context(), e))?;
+        raft::disk::Disk::create_dir_all(&raft::disk::RealDisk, &self.root)
+            .map_err(|e| StoreError::io(context(), e))?;
         if let Some(parent) = self.root.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             sync_path(parent)?;
         }

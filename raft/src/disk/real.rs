@@ -8,7 +8,7 @@
 use std::fs;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use super::{DirLock, Disk, File, LOCK_FILE, OpenMode};
@@ -18,7 +18,11 @@ static ZEROS: [u8; 64 << 10] = [0; _];
 /// How much of a large file is freed at a time.
 const FREED_BYTES_MAX: u64 = 4 << 20;
 
-/// The disk of the machine this process runs on.
+/// The state can contain secrets, so other users of the machine must not read it.
+const DIR_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+
+/// The disk of the machine this process runs on. Only this user can access what it creates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -116,8 +120,7 @@ fn allocate(_: &fs::File, _: Range<u64>, _: Length) -> io::Result<bool> {
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        // The state can contain secrets, so other users of the machine must not read it.
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+        fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -138,7 +141,7 @@ impl Disk for RealDisk {
         match mode {
             OpenMode::Read => options.read(true),
             OpenMode::Write => options.read(true).write(true),
-            OpenMode::CreateNew => options.read(true).write(true).create_new(true),
+            OpenMode::CreateNew => options.read(true).write(true).create_new(true).mode(FILE_MODE),
         };
         Ok(Box::new(RealFile { file: options.open(path)? }))
     }
@@ -187,8 +190,12 @@ impl Disk for RealDisk {
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<DirLock> {
-        let file =
-            fs::OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK_FILE))?;
+        let file = fs::OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(FILE_MODE)
+            .open(path.join(LOCK_FILE))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(file)),
             Err(fs::TryLockError::WouldBlock) => Err(io::Error::new(
@@ -248,13 +255,17 @@ mod tests {
     }
 
     #[test]
-    fn other_users_cannot_enter_a_new_directory() {
+    fn other_users_cannot_access_what_is_created() {
         use std::os::unix::fs::PermissionsExt;
         let (dir, disk) = disk();
         let new = dir.path().join("a/b");
         disk.create_dir_all(&new).unwrap();
         disk.create_dir_all(&new).unwrap();
-        assert_eq!(fs::metadata(&new).unwrap().permissions().mode() & 0o077, 0);
+        disk.open(&new.join("file"), OpenMode::CreateNew).unwrap();
+        disk.lock_dir(&new).unwrap();
+        for path in [dir.path().join("a"), new.join("file"), new.join(LOCK_FILE), new] {
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0, "{}", path.display());
+        }
     }
 
     #[test]

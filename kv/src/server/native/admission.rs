@@ -4,10 +4,13 @@
 //! names the user that it asks for; [`apply`](crate::state_machine) checks what that user may do. A user sends a token, or is
 //! the one whose name is in its certificate. Everyone may read reports about nodes.
 
-use crate::auth::Rule;
+use raft::core::Reason;
+
+use crate::auth::{Auth, Rule};
 use crate::command::{AuthError, Caller, CommandBody};
+use crate::server::local::Attached;
 use crate::server::service::Service;
-use crate::wire::RequestBody;
+use crate::wire::{RequestBody, ServerReason};
 
 use super::Origin;
 
@@ -40,12 +43,14 @@ impl Service {
         origin: &Origin,
         token: &[u8],
         body: &mut RequestBody,
-    ) -> Result<Option<Caller>, AuthError> {
-        let rule = Rule::of(method(body)).ok_or(AuthError::PermissionDenied)?;
+    ) -> Result<Option<Caller>, ServerReason> {
+        let rule = Rule::of(method(body)).ok_or(ServerReason::Auth(AuthError::PermissionDenied))?;
         if rule == Rule::Anyone || matches!(origin, Origin::InProcess) {
             return Ok(None);
         }
-        let sender = self.sender(origin, token)?;
+        let node = self.local.node().ok_or(Reason::NotLeader { leader: None })?;
+        let auth = node.reader.auth_for_callers().map_err(|_| node.behind())?;
+        let sender = self.sender(node, &auth, origin, token).map_err(ServerReason::Auth)?;
         if sender == Caller::Cluster {
             return Ok(None);
         }
@@ -68,11 +73,15 @@ impl Service {
     }
 
     /// Finds the sender of a request, and refuses it unless it may do everything.
-    fn sender(&self, origin: &Origin, token: &[u8]) -> Result<Caller, AuthError> {
-        let Some(node) = self.local.node() else { return Ok(Caller::Anonymous) };
-        let auth = node.reader.auth();
+    fn sender(
+        &self,
+        node: &Attached,
+        auth: &Auth,
+        origin: &Origin,
+        token: &[u8],
+    ) -> Result<Caller, AuthError> {
         let sender = match origin {
-            _ if !token.is_empty() => match node.identify(&self.tokens, &auth, token) {
+            _ if !token.is_empty() => match node.identify(&self.tokens, auth, token) {
                 Err(AuthError::NotEnabled) => Caller::Anonymous,
                 // The token of a member does not expire, so it must be of no use where clients connect.
                 Ok(Caller::Cluster) if matches!(origin, Origin::Client(_)) => Caller::Unknown,
@@ -91,7 +100,6 @@ impl Service {
     /// Refuses the answer to a read if `sender` has lost its rights when the read has ended. A watch can wait for long, and a
     /// member that has just started learns only while the read waits that authentication is enabled.
     pub(super) fn admit_again(&self, sender: &Caller) -> Result<(), AuthError> {
-        let Some(node) = self.local.node() else { return Ok(()) };
-        node.reader.auth().rights(sender)?.root()
+        self.local.node().ok_or(AuthError::Behind)?.reader.auth_for_callers()?.rights(sender)?.root()
     }
 }

@@ -134,7 +134,7 @@ impl Dispatcher {
                 meter = self.meter(&body, caller);
                 (self.dispatch(body, Duration::from_millis(timeout_ms.into()), caller, &mut meter), reader)
             }
-            Err(error) => (Err(ServerReason::Auth(error)), None),
+            Err(reason) => (Err(reason), None),
         };
         let work = work.unwrap_or_else(|reason| Running::refused(reason).into());
         Pending { id, work, reader: reader.map(|sender| (Arc::clone(service), sender)), meter }

@@ -41,11 +41,12 @@ pub(super) fn start(
 
 /// Refuses watches on a member that does not hear of new changes, so that clients go to another one.
 fn check_connected(local: &Local) -> Result<(), ServerReason> {
-    let leadership = *local.ready()?.leadership.borrow();
+    let node = local.ready()?;
+    let leadership = *node.leadership.borrow();
     if leadership.leader.is_none() || leadership.state_behind {
         return Err(Reason::NotLeader { leader: None }.into());
     }
-    Ok(())
+    node.check_stale_reads()
 }
 
 async fn next_events(local: &Local, mut watcher: Watcher, wait: Duration) -> Outcome {

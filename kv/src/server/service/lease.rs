@@ -104,7 +104,7 @@ impl Api {
     /// The caller may not write all its keys, or see [`ClientError`].
     pub async fn keep_lease_alive(&self, lease: LeaseId) -> Result<Option<LeaseReport>, ClientError> {
         let reader = &self.with_newest_users().await?.reader;
-        let auth = reader.auth();
+        let auth = reader.auth_for_callers().map_err(refused)?;
         let rights = auth.rights(&self.caller).map_err(refused)?;
         check_keys(reader, rights, lease, Access::Write).map_err(refused)?;
         self.report_on(LeaseRequest::KeepAlive { lease }).await
@@ -119,7 +119,7 @@ impl Api {
         let _permit = self.permit_for_list(|reader| if with_keys { keys(reader) } else { 0 }).await;
         let report = self.report_on(LeaseRequest::Show { lease, with_keys }).await?;
         let keys = report.as_ref().map_or(&[][..], |report| &report.keys);
-        let auth = self.with_newest_users().await?.reader.auth();
+        let auth = self.with_newest_users().await?.reader.auth_for_callers().map_err(refused)?;
         let checked =
             auth.rights(&self.caller).and_then(|rights| rights.check_each(keys.iter(), Access::Read));
         checked.map(|()| report).map_err(refused)
@@ -135,7 +135,7 @@ impl Api {
         let Reply::Leases(leases) = listed else { return Err(wrong_answer()) };
         let (reader, caller) = (self.with_newest_users().await?.reader.clone(), self.caller.clone());
         let checked = run_on(&self.service.local.worker, move || {
-            let auth = reader.auth();
+            let auth = reader.auth_for_callers()?;
             let rights = auth.rights(&caller)?;
             leases.iter().try_for_each(|lease| check_keys(&reader, rights, *lease, Access::Read))?;
             Ok(leases)

@@ -10,7 +10,7 @@ use raft::core::Reason;
 use super::limits::{AnswerSize, Budget, Limiter, Permit, Reservation, TINY_BYTES_MAX, Unread};
 use super::{Api, Service};
 use crate::client::{ClientError, ClientReason, Consistency, Done};
-use crate::command::{KeyRange, Operation, Range, RangeResult, Refusal, Revision, Txn};
+use crate::command::{Caller, KeyRange, Operation, Range, RangeResult, Refusal, Revision, Txn};
 use crate::limits::{TXN_RANGES_BYTES_MAX, operation_bytes, range_bytes};
 use crate::server::local::{Attached, REQUEST_TIMEOUT, run_on, timed_out};
 use crate::server::options::ServerLimits;
@@ -84,23 +84,26 @@ impl Service {
         }
     }
 
-    /// Waits until this member may answer a read. It fails if the leadership is in doubt.
+    /// The node, unless its state is far behind its log.
+    fn readable(&self) -> Result<&Attached, ServerReason> {
+        // A server that stops answers the requests that have already arrived.
+        let node = self.local.node().ok_or(Reason::NotLeader { leader: None })?;
+        let is_behind = node.leadership.borrow().state_behind;
+        if is_behind { Err(node.behind()) } else { Ok(node) }
+    }
+
+    /// Waits until this member may answer a client's read. It fails if the leadership is in doubt.
     pub(crate) async fn confirm(
         &self,
         consistency: Consistency,
         timeout: Duration,
     ) -> Result<&Attached, ServerReason> {
-        // A server that stops answers the requests that have already arrived.
-        let node = self.local.node().ok_or(Reason::NotLeader { leader: None })?;
-        let leadership = *node.leadership.borrow();
-        if leadership.state_behind {
-            let leader = leadership.leader.filter(|leader| *leader != node.raft.id());
-            return Err(Reason::NotLeader { leader }.into());
-        }
+        let node = self.readable()?;
         if consistency == Consistency::Linearizable {
             let _permit = self.permit_for_read(timeout).await?;
-            node.raft.read_index().await.map_err(ServerReason::Raft)?;
-            node.has_caught_up.store(true, Ordering::Relaxed);
+            node.catch_up().await.map_err(ServerReason::Raft)?;
+        } else {
+            node.check_stale_reads()?;
         }
         Ok(node)
     }
@@ -322,7 +325,12 @@ impl Api {
         let local = &self.service.local;
         let begun = local.clock.now();
         loop {
-            let reason = match self.service.confirm(consistency, REQUEST_TIMEOUT).await {
+            let confirmed = match (consistency, &self.caller) {
+                // The member's own reads, such as those of probes, need no rights.
+                (Consistency::Serializable, Caller::Cluster) => self.service.readable(),
+                _ => self.service.confirm(consistency, REQUEST_TIMEOUT).await,
+            };
+            let reason = match confirmed {
                 Ok(node) => return Ok(node),
                 Err(reason) => reason,
             };

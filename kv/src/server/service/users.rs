@@ -37,7 +37,7 @@ impl Api {
     pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
         let check = || {
             let node = self.service.local.node().ok_or(AuthError::Behind)?;
-            node.identify(&self.service.tokens, &node.reader.auth(), token)
+            node.identify(&self.service.tokens, &*node.reader.auth_for_callers()?, token)
         };
         let mut checked = check();
         if checked == Err(AuthError::Behind) {
@@ -56,10 +56,10 @@ impl Api {
     pub async fn user(&self, name: &str) -> Caller {
         // If this fails, every request that depends on the user fails, too.
         let _ = self.know_users().await;
-        let auth = self.service.local.node().map(|node| node.reader.auth());
-        match auth.filter(|auth| auth.is_enabled()) {
-            Some(auth) => auth.caller(name).unwrap_or(Caller::Unknown),
-            None => Caller::Anonymous,
+        match self.known_auth() {
+            Ok(auth) if auth.is_enabled() => auth.caller(name).unwrap_or(Caller::Unknown),
+            Ok(_) => Caller::Anonymous,
+            Err(_) => Caller::Unknown,
         }
     }
 
@@ -79,7 +79,7 @@ impl Api {
         let service = &self.service;
         let _ = clock::timeout(&*service.local.clock, FOUNDING_MAX, service.founding.lock()).await;
         let node = self.up_to_date(Consistency::Linearizable).await?;
-        let auth = node.reader.auth();
+        let auth = node.reader.auth_for_callers().map_err(refused)?;
         if !auth.is_enabled() {
             return Err(refused(AuthError::NotEnabled));
         }
@@ -96,7 +96,7 @@ impl Api {
     /// # Errors
     /// See [`ClientError`].
     pub async fn auth(&self) -> Result<Arc<Auth>, ClientError> {
-        Ok(self.up_to_date(Consistency::Linearizable).await?.reader.auth())
+        self.up_to_date(Consistency::Linearizable).await?.reader.auth_for_callers().map_err(refused)
     }
 
     /// The users and roles, for requests about this member alone. Without a majority, they are those that it knows.
@@ -104,7 +104,7 @@ impl Api {
     /// # Errors
     /// See [`ClientError`].
     pub async fn auth_of_member(&self) -> Result<Arc<Auth>, ClientError> {
-        Ok(self.newest().await?.reader.auth())
+        self.newest().await?.reader.auth_for_callers().map_err(refused)
     }
 
     /// Waits until this member knows the users. Just after its start, it may not even know that authentication is enabled.
@@ -112,7 +112,7 @@ impl Api {
     /// # Errors
     /// This member cannot reach the cluster.
     pub async fn know_users(&self) -> Result<(), ClientError> {
-        let has_caught_up = |node: &Attached| node.has_caught_up.load(Ordering::Relaxed);
+        let has_caught_up = |node: &Attached| node.has_caught_up.load(Ordering::Acquire);
         if !self.service.local.node().is_some_and(has_caught_up) {
             self.up_to_date(Consistency::Linearizable).await?;
         }
@@ -191,8 +191,11 @@ impl Api {
     /// # Errors
     /// The caller is refused.
     pub fn check_here(&self, check: impl Fn(Rights<'_>) -> Result<(), AuthError>) -> Result<(), AuthError> {
-        let node = self.service.local.node().ok_or(AuthError::Behind)?;
-        check(node.reader.auth().rights(&self.caller)?)
+        check(self.known_auth()?.rights(&self.caller)?)
+    }
+
+    fn known_auth(&self) -> Result<Arc<Auth>, AuthError> {
+        self.service.local.node().ok_or(AuthError::Behind)?.reader.auth_for_callers()
     }
 }
 

@@ -6,5 +6,6 @@ pub(super) mod compaction;
 mod lease_checkpoints;
 pub(super) mod lease_expiry;
 pub(super) mod new_members;
+pub(super) mod rights_gate;
 pub(super) mod time_marks;
 pub(super) mod value_repair;

@@ -13,7 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use super::draw::{self, Draw};
 use super::draw_users::USERS;
 use super::history::{Begun, Call, History};
-use super::message::{Answer, Error, Request, show, steps};
+use super::known_rights::KnownRights;
+use super::message::{Answer, Error, Needs, Request, show, steps};
 use super::replay::Replay;
 use super::send;
 use super::tokens::Credentials;
@@ -38,6 +39,9 @@ const BEHIND_ENTRIES_MAX: u64 = 10;
 const WATCH_NS_MAX: u64 = 1_000 * MILLISECOND;
 /// How often the operator looks for something to repair.
 const REPAIR_NS: u64 = 150 * MILLISECOND;
+/// How often a client without the right looks for a new process, and how many of those pauses it makes between two requests at most.
+const LOOK_NS: u64 = 5 * MILLISECOND;
+const LOOKS_MAX: u32 = 256;
 
 /// What all clients of the model share.
 pub(super) struct Clients {
@@ -49,6 +53,7 @@ pub(super) struct Clients {
 
 pub(super) struct Shared {
     pub(super) history: History,
+    pub(super) known: KnownRights,
     calls: u32,
     /// The token that each user has.
     tokens: BTreeMap<&'static str, usize>,
@@ -68,16 +73,25 @@ impl Clients {
     pub(super) fn new(setup: &WorkloadSetup, ledger: &Ledger) -> Self {
         let profile = Profile::of(&setup.context);
         let history = History::new(Replay::new(&setup.context.scenario.workload), profile.token_ttl);
-        let shared = Shared { history, calls: 0, tokens: BTreeMap::new(), renewed: BTreeMap::new() };
+        let shared = Shared {
+            history,
+            known: KnownRights::default(),
+            calls: 0,
+            tokens: BTreeMap::new(),
+            renewed: BTreeMap::new(),
+        };
         Self { setup: setup.clone(), ledger: ledger.clone(), profile, shared: Mutex::new(shared) }
     }
 
     /// The shared state, with all entries replayed that are committed now.
     pub(super) fn now(&self) -> MutexGuard<'_, Shared> {
         let mut shared = self.shared.lock();
-        let replay = &mut shared.history.replay;
+        let Shared { history: History { replay, .. }, known, .. } = &mut *shared;
         let rules = self.setup.context.invariants.rules();
-        rules.committed_log.entries()[replay.end()..].iter().for_each(|entry| replay.apply(entry));
+        for entry in &rules.committed_log.entries()[replay.end()..] {
+            replay.apply(entry);
+            known.committed(entry);
+        }
         shared
     }
 
@@ -132,11 +146,34 @@ impl Clients {
         }
     }
 
+    /// Sends one node requests that it answers from its own state, mostly without a user. They come at once when a process
+    /// starts, and then at doubling intervals.
+    pub(super) async fn ask_without_right(self: Arc<Self>, node: u8) {
+        let context = &self.setup.context;
+        let mut seeds = Random::stream(context.seed, &format!("model without the right at n{node}"));
+        let (mut process, mut looks) = (None::<Weak<dyn View>>, 0_u32);
+        while !self.is_over() {
+            context.time.sleep(LOOK_NS).await;
+            let Some(view) = (self.setup.views)(node).map(|view| Arc::downgrade(&view)) else { continue };
+            looks =
+                if process.replace(view.clone()).is_some_and(|it| it.ptr_eq(&view)) { looks + 1 } else { 1 };
+            if looks.is_power_of_two() || looks.is_multiple_of(LOOKS_MAX) {
+                let random = Random::stream(seeds.next_u64(), "request");
+                self.setup
+                    .clients
+                    .spawn(Task { clients: Arc::clone(&self), client: 1, random }.ask_member(node));
+            }
+        }
+    }
+
+    /// The nodes that may answer a call.
+    fn nodes(&self, call: &Call) -> impl Iterator<Item = u8> {
+        (1..=self.setup.context.scenario.machines()).filter(|it| call.is_native || *it == call.node)
+    }
+
     /// The running processes that may answer a call, and the last entry that each has applied.
     fn processes(&self, call: &Call) -> Vec<(Weak<dyn View>, usize)> {
-        let nodes =
-            (1..=self.setup.context.scenario.machines()).filter(|it| call.is_native || *it == call.node);
-        let views = nodes.filter_map(|node| (self.setup.views)(node));
+        let views = self.nodes(call).filter_map(|node| (self.setup.views)(node));
         views.map(|view| (Arc::downgrade(&view), view.applied().index.0 as usize)).collect()
     }
 }
@@ -177,6 +214,22 @@ impl Task {
                 drop(self.call(self.root(), Request::Range(draw::get(key)), false).await);
             }
         }
+    }
+
+    async fn ask_member(mut self, node: u8) {
+        let (choice, tokens) = (self.random.below(10), self.clients.now().history.tokens.len());
+        let is_native = choice < 2;
+        let credentials = match tokens > 0 && !is_native && self.random.chance(300) {
+            true => Credentials::Token(self.random.range(0..tokens)),
+            false => Credentials::None,
+        };
+        let request = self.draw(|draw| match choice {
+            0..7 => Request::Range(pb::RangeRequest { serializable: true, ..draw::get(draw.key()) }),
+            7 => Request::Watch(draw.watch()),
+            8 => Request::Admin { method: "/raftkvpb.Journal/Records", needs: Needs::RootOfMember },
+            _ => Request::Admin { method: "/etcdserverpb.Maintenance/HashKV", needs: Needs::RootOfMember },
+        });
+        drop(self.call_at(node, credentials, request, is_native).await);
     }
 
     /// Chooses who sends the next request, and logs in if that needs a token.
@@ -225,10 +278,20 @@ impl Task {
 
     /// Sends a request to a random member, and checks its answer.
     async fn call(&mut self, credentials: Credentials, request: Request, is_native: bool) -> Answer {
+        let node = self.node();
+        self.call_at(node, credentials, request, is_native).await
+    }
+
+    async fn call_at(
+        &mut self,
+        node: u8,
+        credentials: Credentials,
+        request: Request,
+        is_native: bool,
+    ) -> Answer {
         let clients = Arc::clone(&self.clients);
         let (context, source) = (&clients.setup.context, Source::Client(self.client));
-        let node = self.node();
-        let (mut begun, before) = {
+        let (mut begun, before, floor) = {
             let mut shared = clients.now();
             shared.calls += 1;
             let call = Call { number: FIRST_NUMBER + shared.calls, node, is_native, credentials, request };
@@ -238,11 +301,14 @@ impl Task {
             let renewed =
                 renewed.filter(|(process, _)| !is_native && before.iter().any(|it| it.0.ptr_eq(process)));
             let renewed_ms = renewed.map_or(0, |(_, renewed_ms)| *renewed_ms);
-            let applied = before.iter().map(|(_, applied)| *applied).min().unwrap_or(0);
+            shared.known.observe(&clients.setup);
+            let floors = clients.nodes(&call).map(|node| shared.known.floor(node, &shared.history.replay));
+            let floor = floors.min().unwrap_or(0);
+            let applied = before.iter().map(|(_, applied)| *applied).min().unwrap_or(0).max(floor);
             let begun =
                 Begun { call: Arc::new(call), committed: shared.history.replay.end(), applied, renewed_ms };
             shared.history.begin(begun.clone());
-            (begun, before)
+            (begun, before, floor)
         };
         let (number, protocol) = (begun.call.number, if is_native { " natively" } else { "" });
         let operation = format!("to n{node}{protocol} with {credentials:?}: {}", show(&begun.call.request));
@@ -256,8 +322,8 @@ impl Task {
         context.record(source, &Event::Return { number, outcome, detail: &show(&answer) });
         let after = clients.processes(&begun.call);
         if before.len() != after.len() || before.iter().zip(&after).any(|(a, b)| !a.0.ptr_eq(&b.0)) {
-            // A new process may have begun anywhere.
-            (begun.applied, begun.renewed_ms) = (0, 0);
+            // A new process may have begun anywhere, but must not judge by older rights.
+            (begun.applied, begun.renewed_ms) = (floor, 0);
         }
         let checked =
             clients.now().end(&begun, &answer, before.into_iter().next().map(|(process, _)| process));

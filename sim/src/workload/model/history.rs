@@ -43,7 +43,8 @@ pub(super) struct Begun {
     pub(super) call: Arc<Call>,
     /// The last committed entry.
     pub(super) committed: usize,
-    /// The last entry that the member had applied. It may judge credentials and answer serializable reads from there on.
+    /// The last entry that the member had applied, but none with older rights than it must know. It may judge credentials and
+    /// answer serializable reads from there on.
     pub(super) applied: usize,
     /// The cluster time at which the member has certainly renewed the call's token.
     pub(super) renewed_ms: u64,
@@ -300,8 +301,9 @@ impl<'a> Check<'a> {
                 self.callers.iter().any(|caller| users.authorize(caller, request, &keys) == expected)
             })
         });
+        let points = if request.is_serializable() { &self.known } else { &self.during };
         let is_answered =
-            || self.during.clone().any(|index| self.agrees(&self.predict(index, &Caller::Cluster), answer));
+            || points.clone().any(|index| self.agrees(&self.predict(index, &Caller::Cluster), answer));
         is_judged && (expected.is_err() || is_answered())
     }
 
@@ -391,7 +393,7 @@ impl<'a> Check<'a> {
     fn broken(&self, rule: &str, text: &str, revision: i64) -> Failure {
         let Call { number, node, credentials, request, .. } = self.call;
         let mut text = format!(
-            "#{number} {} to n{node}\n  {text}\n  during entries {:?}, when n{node} had applied {} or more",
+            "#{number} {} to n{node}\n  {text}\n  during entries {:?}, when n{node} had to judge by entry {} or later",
             show(request),
             self.during,
             self.known.start()

@@ -20,6 +20,7 @@ mod draw;
 mod draw_users;
 mod history;
 mod keys;
+mod known_rights;
 mod message;
 mod replay;
 mod send;
@@ -64,6 +65,11 @@ impl ClientGroup for Model {
         if profile.has_users || profile.raises_alarms {
             setup.clients.spawn(Arc::clone(&self.clients).repair());
         }
+        if profile.has_users {
+            for node in 1..=setup.context.scenario.machines() {
+                setup.clients.spawn(Arc::clone(&self.clients).ask_without_right(node));
+            }
+        }
         Vec::new()
     }
 
@@ -76,7 +82,8 @@ impl ClientGroup for Model {
 
     fn collect(&self) -> Result<(), Failure> {
         let Clients { setup, ledger, .. } = &*self.clients;
-        let shared = self.clients.now();
+        let mut shared = self.clients.now();
+        shared.known.observe(setup);
         let replay = &shared.history.replay;
         let views =
             (1..=setup.context.scenario.machines()).filter_map(|node| Some((node, (setup.views)(node)?)));

@@ -221,7 +221,9 @@ pub(super) async fn native(client: Client, request: Request) -> Answer {
             client.put(put.key, put.value).await.map(|revision| (Response::Put(Default::default()), revision))
         }
         Request::Range(range) => {
-            let found = client.range(Range::of(KeyRange::Key(range.key)), Consistency::Linearizable).await;
+            let consistency =
+                if range.serializable { Consistency::Serializable } else { Consistency::Linearizable };
+            let found = client.range(Range::of(KeyRange::Key(range.key)), consistency).await;
             found.map(|found| {
                 let (kvs, count) = (found.kvs.iter().map(commands::pair).collect(), found.count as i64);
                 (
