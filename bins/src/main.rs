@@ -85,7 +85,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Manual(args) => manual::manual(&args),
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,
-        Command::Recover(args) => commands::recover::recover(&args, global.json),
+        Command::Recover(args) => commands::recover::recover(&args, global.json).await,
         Command::Bench(args) => bench::bench(args, global).await,
     }
 }

@@ -6,6 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::common::single::http;
 use crate::common::{
     PATIENCE, Process, RAFTKV, client, code, env, free_ports, now, patient, raftkv, run, sleep_ms, stderr,
     stdout,
@@ -17,6 +18,8 @@ use kv::command::{KeyRange, Range};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tonic::transport::Endpoint;
+
+mod recovery;
 
 /// Five servers that are set up like the pods of a StatefulSet. Their names are `m0` to `m4`.
 struct Pods {
@@ -253,6 +256,31 @@ fn two_empty_members_wait_and_the_cluster_continues_when_a_volume_returns() {
     pods.start(1, &[]);
     pods.wait_for_voters(3, &[former]);
     assert_eq!(stdout(&pods.raftkv(&["get", "k"])), "v\n");
+}
+
+/// Its empty state says that there are no users, whatever the cluster has.
+#[test]
+fn a_new_member_refuses_clients_until_it_has_applied_its_joining() {
+    let mut pods = Pods::started(&["--self-healing"]);
+    let former = pods.member(2);
+    pods.wipe(2);
+    pods.start(2, &[]);
+    pods.wait_for_voters(3, &[former]);
+    pods.processes.fill_with(|| None);
+    // As a crash leaves it just after it has got the record of its cluster.
+    let joined = raft::identity::load(&raft::disk::RealDisk, &pods.volume(2)).unwrap().unwrap();
+    pods.wipe(2);
+    std::fs::create_dir(pods.volume(2)).unwrap();
+    let joined = raft::identity::Identity { log_created: false, ..joined };
+    raft::identity::store(&raft::disk::RealDisk, &pods.volume(2), &joined).unwrap();
+
+    pods.start(2, &[]);
+    let address = &pods.endpoints()[2];
+    pods.wait("it is alive", || (http(address, "GET /livez", "", "").status == 200).then_some(()));
+    let read = || http(address, "POST /v3/kv/range", "", r#"{"key": "aw==", "serializable": true}"#);
+    assert_eq!(read().status, 503);
+    (0..2).for_each(|pod| pods.start(pod, &[]));
+    pods.wait("it serves", || (read().status == 200).then_some(()));
 }
 
 #[test]

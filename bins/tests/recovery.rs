@@ -161,6 +161,16 @@ fn the_survivor_that_has_most_is_chosen_and_damaged_files_are_named() {
 }
 
 #[test]
+fn a_recovery_is_refused_while_a_majority_answers() {
+    let mut cluster = filled();
+    cluster.stop(3);
+    let before = files(&cluster.data_dir(3));
+    let refused = recover(&cluster, &[3], &["--apply"]);
+    assert!(code(&refused) == 2 && stderr(&refused).contains("are a majority"), "{}", stderr(&refused));
+    assert_eq!(files(&cluster.data_dir(3)), before);
+}
+
+#[test]
 fn a_directory_without_a_member_is_refused_and_stays_empty() {
     let dir = tempfile::tempdir().unwrap();
     for (path, expected) in

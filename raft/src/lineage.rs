@@ -6,6 +6,13 @@
 //! and works across any number of recoveries and for callers of every release.
 //!
 //! Two random ids are mistaken for related ones with a probability of 2^-80.
+//!
+//! That order is enough to stop a member, but not to discard its data: it also ranks two recoveries of one cluster, by chance.
+//! So the random multiple follows from the incarnation that the recovery draws for its member. The record of a cluster then
+//! names its [`parent`], and its origin is the last entry that it took over.
+
+use crate::core::SplitMix64;
+use crate::identity::ClusterRecord;
 
 const STEP: u128 = 1 << 32;
 /// Allows for at least 65,536 recoveries in a row.
@@ -15,6 +22,21 @@ const DISTANCE_MAX: u128 = 1 << 80;
 #[must_use]
 pub const fn successor(cluster: u128, random: u32) -> u128 {
     cluster.wrapping_add((random as u128 + 1) * STEP)
+}
+
+/// The id of a cluster that is recovered from `parent`. Its only member must have this new, random incarnation.
+#[must_use]
+pub fn child(parent: u128, incarnation: u64) -> u128 {
+    successor(parent, SplitMix64::new(incarnation).next_u64() as u32)
+}
+
+/// The cluster of which this one is the [`child`]. It means something only if it equals a known id: for a cluster that was
+/// restored, or recovered by 0.2.0, it is arbitrary, and equals a related id with a probability of 2^-32.
+#[must_use]
+pub fn parent(record: &ClusterRecord) -> Option<u128> {
+    let founder =
+        record.members.values().next().filter(|_| record.origin.is_some() && record.members.len() == 1)?;
+    Some(record.cluster.wrapping_sub(child(0, founder.incarnation)))
 }
 
 /// Whether `cluster` has replaced `other`, directly or through further recoveries.
@@ -27,6 +49,26 @@ pub const fn supersedes(cluster: u128, other: u128) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::{LogId, Member, NodeId};
+    use crate::snapshot::Origin;
+
+    #[test]
+    fn a_record_names_its_parent_and_no_other_relative() {
+        let record = |cluster, incarnation| ClusterRecord {
+            cluster,
+            members: [(NodeId(2), Member { incarnation, ..Member::default() })].into(),
+            origin: Some(Origin { last: LogId::new(1, 9), bytes: 1, checksum: 1 }),
+        };
+        for first in [7, u128::MAX - 1] {
+            let second = child(first, 11);
+            assert!(supersedes(second, first), "members of 0.2.0 are fenced too");
+            assert_eq!(parent(&record(second, 11)), Some(first));
+            assert_eq!(parent(&record(child(second, 12), 12)), Some(second));
+            assert_ne!(parent(&record(successor(first, 5), 11)), Some(first), "recovered by 0.2.0");
+            assert_eq!(parent(&ClusterRecord { origin: None, ..record(second, 11) }), None);
+        }
+        assert_eq!(child(0, 0), 0x7b1d_cdb0 << 32, "stored ids depend on this");
+    }
 
     #[test]
     fn a_cluster_supersedes_all_of_its_predecessors_and_nothing_else() {

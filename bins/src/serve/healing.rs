@@ -54,7 +54,7 @@ impl Starter {
         }
     }
 
-    /// Whether a node that has stopped by itself is to be started again, as a new member.
+    /// Whether a node that has stopped by itself is to be started again.
     pub(super) async fn prepare_successor(&self, node: Node, reason: &StopReason) -> Result<bool, NodeError> {
         match (&self.healing, reason) {
             (Some(healing), StopReason::Removed) => healing.set_aside(node).await,

@@ -150,7 +150,12 @@ pub(crate) fn explain_removal(config: &NodeConfig) -> String {
     let Some((name, own)) = named(config) else { return StopReason::Removed.to_string() };
     let advice = match config.self_healing {
         true => "list it in --initial-cluster or its file on all members, and start it".to_owned(),
-        false => format!("empty --data-dir {}, {}", config.data_dir.display(), how_to_add(name, own, config)),
+        false => format!(
+            "move the files in --data-dir {} elsewhere, {}. Keep them if the cluster was recovered: they may have writes that the \
+             recovery lacks",
+            config.data_dir.display(),
+            how_to_add(name, own, config)
+        ),
     };
     format!("this node was removed from the cluster; to add {name} again, {advice}")
 }

@@ -4,22 +4,17 @@
 //! the next restart. Here it acts once: a marker file says that the last start had the flag, and a start without it removes
 //! the marker.
 
-use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 
 use kv::recovery::{self, Plan, Recovery};
 use raft::blocking::{Blocking, RealBlocking, run_on};
-use raft::clock::RealClock;
-use raft::core::NodeId;
 use raft::disk::{Disk, RealDisk};
 use raft::identity::{self, ClusterId};
 use raft::lineage::supersedes;
 use raft::net::SharedNet;
-use raft::transport::{PeerOptions, probe};
 
 use crate::cli::{RestoredMembers, is_restored};
-use crate::commands::recover::{data_dir, describe, throttled};
+use crate::commands::recover::{ask_members, data_dir, describe, majority, throttled};
 use crate::commands::snapshot::part::at;
 use crate::config::NodeConfig;
 use crate::failure::Failure;
@@ -124,40 +119,22 @@ async fn force(config: &NodeConfig, peers: &SharedNet, seed: u64) -> Result<(), 
 
 /// Asks the other members. The flag would stop a cluster that works, or make a second one if several members have it.
 async fn expect_majority_lost(config: &NodeConfig, plan: &Plan, peers: &SharedNet) -> Result<(), Failure> {
-    let own = config.id;
-    let others = plan.configuration.nodes.iter().filter(|(id, _)| **id != own).map(|(&id, member)| {
-        let address = config.members.get(&id).map_or(&member.address, |listed| &listed.peer).clone();
-        let peers = Arc::clone(peers);
-        tokio::spawn(async move {
-            let found = probe(&RealClock, &*peers, &PeerOptions::default(), own, &address, id).await;
-            Some((id, address, found.ok()?.cluster?))
-        })
-    });
-    let mut running = BTreeSet::from([own]);
-    for asked in others.collect::<Vec<_>>() {
-        let Ok(Some((id, address, cluster))) = asked.await else { continue };
-        if supersedes(cluster, plan.cluster) {
-            return Err(refused(&format!(
-                "member {} at {address} has recovered this cluster already; remove the flag, empty {}, and add this node \
-                 to it",
-                id.0,
-                config.data_dir.display()
-            )));
-        }
-        running.extend((cluster == plan.cluster).then_some(id));
-    }
-    let has_majority = |voters: &BTreeSet<NodeId>| {
-        voters.is_empty() || voters.intersection(&running).count() > voters.len() / 2
-    };
-    if running.len() > 1
-        && has_majority(&plan.configuration.voters)
-        && has_majority(&plan.configuration.voters_outgoing)
+    let listed = |id| config.members.get(&id).map(|listed| listed.peer.clone());
+    let answers = ask_members(plan, peers, listed).await;
+    if let Some((address, found)) =
+        answers.iter().find(|(_, found)| found.cluster.is_some_and(|it| supersedes(it, plan.cluster)))
     {
-        let ids: Vec<_> = running.iter().map(|id| id.0.to_string()).collect();
-        let ids = ids.join(", ");
         return Err(refused(&format!(
-            "members {ids} are there and are a majority; remove the flag, or stop the others first"
+            "member {} at {address} has recovered this cluster already; remove the flag, move the files in {} elsewhere, and add \
+             this node to it. Keep them: they may have writes that the recovery lacks",
+            found.member.0,
+            config.data_dir.display()
         )));
     }
-    Ok(())
+    match majority(plan, &answers) {
+        Some(ids) => Err(refused(&format!(
+            "members {ids} are there and are a majority; remove the flag, or stop the others first"
+        ))),
+        None => Ok(()),
+    }
 }

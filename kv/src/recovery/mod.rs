@@ -19,6 +19,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod containment;
 mod rebuild;
 mod scratch;
 mod survivor;
@@ -40,6 +41,7 @@ use crate::backup::{BackupError, REVISION_BUMP};
 use crate::command::Revision;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
+pub(crate) use containment::is_contained;
 use rebuild::Rebuilt;
 use survivor::Survivor;
 pub use switch::finish;

@@ -80,7 +80,7 @@ fn identity_of(dir: &DataDir) -> Result<(Identity, ClusterRecord), RecoveryError
 }
 
 impl Survivor {
-    fn read(dir: &DataDir) -> Result<Self, RecoveryError> {
+    pub(super) fn read(dir: &DataDir) -> Result<Self, RecoveryError> {
         let _lock = dir.lock()?;
         let (identity, record) = identity_of(dir)?;
         let bases = vec![Base { last: LogId::ZERO, source: Source::Empty }];

@@ -23,7 +23,7 @@ pub(super) fn to_new_cluster(
     seed: u64,
     progress: Progress<'_>,
 ) -> Result<u128, RecoveryError> {
-    let (dir, Identity { member, incarnation, .. }) = (&survivor.dir, &survivor.identity);
+    let (dir, Identity { member, .. }) = (&survivor.dir, &survivor.identity);
     if raft::mutant!("recover-removes-first") {
         remove_old_files(dir)?;
     }
@@ -31,11 +31,13 @@ pub(super) fn to_new_cluster(
     let known = rebuilt.configurations.iter().rev().find_map(|it| it.nodes.get(member));
     let known = known.or(survivor.record.members.get(member)).cloned().unwrap_or_default();
     drop(rebuilt);
-    let successor = lineage::successor(survivor.record.cluster, SplitMix64::new(seed).next_u64() as u32);
+    // Its votes and its log are gone, as on a new disk. 0 would stand for an unknown one.
+    let incarnation = SplitMix64::new(seed).next_u64().max(1);
+    let successor = lineage::child(survivor.record.cluster, incarnation);
     let cluster = if raft::mutant!("recover-unfenced") { survivor.record.cluster } else { successor };
-    let members = [(*member, Member { incarnation: *incarnation, ..known })].into();
+    let members = [(*member, Member { incarnation, ..known })].into();
     let record = ClusterRecord { cluster, members, origin: Some(origin) };
-    let identity = Identity { cluster: Some(record), log_created: false, ..survivor.identity.clone() };
+    let identity = Identity { member: *member, incarnation, cluster: Some(record), log_created: false };
     identity::store(&*dir.disk, &dir.path, &identity)?;
     remove_old_files(dir)?;
     Ok(cluster)

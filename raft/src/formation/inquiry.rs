@@ -2,7 +2,7 @@
 
 use crate::clock::SharedClock;
 use crate::core::NodeId;
-use crate::identity::Identity;
+use crate::identity::{ClusterRecord, Identity};
 use crate::net::SharedNet;
 use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
@@ -82,6 +82,18 @@ impl Inquirer {
             Err(DialError::Refused(Refusal::WrongIncarnation { .. })) => Ok(Recognition::OtherDisk),
             Err(DialError::Refused(Refusal::Removed)) => Ok(Recognition::Removed),
             Err(error) => Err(error.explain(member, by)),
+        }
+    }
+
+    /// Asks the node at `address` for the record of its cluster, which [supersedes](crate::lineage::supersedes) `replaced`.
+    ///
+    /// # Errors
+    /// No member of such a cluster answers there, or it runs 0.2.0.
+    pub async fn successor(&self, address: &str, replaced: u128) -> Result<ClusterRecord, String> {
+        let hello = Hello { cluster: Some(replaced), ..Hello::anonymous(NO_ID, NO_ID, Purpose::Join) };
+        match self.ask(address, &hello).await.map_err(|error| error.to_string())? {
+            Answer::Formed(record) => Ok(record),
+            _ => Err(INVALID.to_owned()),
         }
     }
 

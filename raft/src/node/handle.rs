@@ -47,7 +47,8 @@ pub enum StopReason {
     /// The node was removed from the cluster. It has applied its removal, or another member told it.
     #[error(
         "this node was removed from the cluster; to add it again, start it with an empty data directory and an id \
-         that was never used, and add it as a new member"
+         that was never used, and add it as a new member. Keep its old files if the cluster was recovered: they may \
+         have writes that the recovery lacks"
     )]
     Removed,
     /// A disk or store failed. Nothing was acknowledged after that (rule 2).

@@ -10,7 +10,7 @@
 //! 4. When it has caught up, one joint change makes it a voter and removes its former self.
 //!
 //! The leader also removes silent members that the list does not name. A removed member that is listed moves its files away
-//! (`set_aside`), and begins at step 1.
+//! (`set_aside`), and begins at step 1. It does so only if a cluster has all of its data (`standing`).
 //!
 //! No node can ask to be added: the leader dials only addresses from its own list. And safety does not depend on the list,
 //! because every step is an ordinary membership change, and a cluster [forms](raft::formation) only of all listed nodes.
@@ -19,6 +19,7 @@ mod plan;
 mod reconcile;
 mod seeker;
 mod set_aside;
+mod standing;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,8 @@ use raft::node::{Environment, StartError, StopReason};
 
 use super::node::{Node, NodeError, NodeSetup};
 use super::tasks::new_members;
+use crate::state_machine::KvOptions;
+use standing::{Relation, Standing};
 
 /// How often a member checks that it still has a leader, and how long it waits for the proof.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,6 +56,7 @@ pub struct Healing {
     clock: SharedClock,
     disk: SharedDisk,
     data_dir: PathBuf,
+    kv: KvOptions,
     worker: Arc<dyn Worker>,
     inquirer: Inquirer,
     environment: Environment,
@@ -83,6 +87,7 @@ impl Healing {
             clock,
             disk,
             data_dir: setup.raft.data_dir.clone(),
+            kv: setup.kv.clone(),
             worker: blocking.worker("healing"),
             environment,
         }
@@ -112,22 +117,35 @@ impl Healing {
         }
     }
 
-    /// Shuts down a node for which [`run`](Self::run) has returned [`StopReason::Removed`]. If the list names it, moves its
-    /// files to `removed-ID` in its data directory and returns true: the next [`start`](Self::start) joins as a new member.
+    /// Shuts down a node for which [`run`](Self::run) has returned [`StopReason::Removed`]. Returns whether the list names it, so
+    /// that it is to be [started](Self::start) again. If a cluster has all of its data, its files are then in `removed-ID` in its
+    /// data directory, and it joins as a new member. If nobody confirms the removal, it starts as it was.
     ///
     /// # Errors
-    /// The list cannot be read, or the disk failed.
+    /// The list cannot be read, or the disk failed. Or a recovered cluster has replaced the node's own, and may lack writes that
+    /// it has. Its files then stay in place.
     pub async fn set_aside(&self, node: Node) -> Result<bool, NodeError> {
-        let folder = self.data_dir.join(format!("{}{}", set_aside::PREFIX, node.raft().id().0));
+        let (id, membership) = (node.raft().id(), node.raft().membership().borrow().clone());
         node.shutdown().await;
-        if !self.list().await.map_err(StartError::Options)?.contains_key(&self.name) {
+        let list = self.list().await.map_err(StartError::Options)?;
+        let (Some(own), Some(identity)) = (list.get(&self.name), self.identity().await?) else {
             return Ok(false);
+        };
+        let known = membership.configuration.nodes.values().map(|member| &member.address);
+        let addresses = list.values().chain(known).cloned().collect();
+        let is_removed = membership.committed && membership.configuration.removed.contains(&id);
+        if !is_removed && !self.may_set_aside(self.standings(&identity, own, addresses).await).await? {
+            tracing::warn!(
+                "nobody confirms that {} was removed, so it starts again with its data",
+                self.name
+            );
+            return Ok(true);
         }
         raft::sometimes!("healing/set-aside");
-        self.on_disk(set_aside::begin).await?;
+        let folder = self.on_disk(set_aside::begin).await?;
         tracing::warn!(
-            "{} was removed from the cluster, but is listed, so it joins as a new member; its old files are in {}, which \
-             can be deleted",
+            "{} was removed from the cluster, but is listed, so it joins as a new member; the cluster has all of its writes, and \
+             its old files are in {}: keep them until it votes again",
             self.name,
             folder.display()
         );
@@ -145,10 +163,15 @@ impl Healing {
             }
             let (Ok(list), Ok(Some(identity))) = (self.list().await, self.identity().await) else { continue };
             let own = list.get(&self.name).map_or("", String::as_str);
-            let answers = self.recognitions(&self.survey(&list).await.answering, &identity, own).await;
+            let answers = self.standings(&identity, own, list.values().cloned().collect()).await;
+            let is_removal = |answer: &Standing| match answer {
+                Standing::Member => false,
+                Standing::Removed => true,
+                // Only chance has made it the higher one.
+                Standing::Superseded(rival) => rival.relation != Relation::Sibling,
+            };
             // Silence proves nothing: this member may have the only copy of acknowledged writes.
-            if answers.contains(&Recognition::Removed) || (answers.is_empty() && raft::mutant!("heal-alone"))
-            {
+            if answers.iter().any(is_removal) || (answers.is_empty() && raft::mutant!("heal-alone")) {
                 raft::sometimes!("healing/removal-learned-from-list");
                 return;
             }

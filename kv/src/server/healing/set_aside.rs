@@ -4,14 +4,15 @@
 //! without its identity.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use raft::core::NodeId;
 use raft::disk::{Disk, remove_tree};
 use raft::identity::{self, IDENTITY_FILE};
 use raft::node::StartError;
 
-/// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps at most one old copy.
-pub(super) const PREFIX: &str = "removed-";
+/// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
+const PREFIX: &str = "removed-";
 
 /// Its name while files are moved.
 const BEGUN: &str = "removed.new";
@@ -19,42 +20,70 @@ const BEGUN: &str = "removed.new";
 /// What belongs to one identity. Anything else, such as certificates, stays.
 const FILES: [&str; 4] = ["logs", "snapshots", "store", IDENTITY_FILE];
 
-/// Sets the files aside.
-pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
-    disk.create_dir_all(&dir.join(BEGUN)).map_err(|source| failure(dir, source))?;
-    finish(disk, dir)
+/// Sets the files aside, and returns their folder.
+pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
+    let moved = disk.create_dir_all(&dir.join(BEGUN)).and_then(|()| move_files(disk, dir));
+    moved.map_err(|source| failure(dir, source))
 }
 
 /// Does the rest of [`begin`], if that was interrupted.
 pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
-    let begun = dir.join(BEGUN);
-    let finish = || {
-        if !disk.exists(&begun)? {
-            return Ok(());
-        }
-        let _lock = disk.lock_dir(dir)?;
-        let is_earlier =
-            |name: &&String| name.strip_prefix(PREFIX).is_some_and(|id| id.parse::<u64>().is_ok());
-        for earlier in disk.list(dir)?.iter().filter(is_earlier) {
-            remove_tree(disk, &dir.join(earlier))?;
-        }
-        disk.sync_dir(dir)?;
-        for name in FILES {
-            let (from, to) = (dir.join(name), begun.join(name));
-            if disk.exists(&to)? {
-                // A crash between the two syncs below can keep both names.
-                remove_tree(disk, &from)?;
-            } else if disk.exists(&from)? {
-                disk.rename(&from, &to)?;
-            }
-        }
-        disk.sync_dir(&begun)?;
-        disk.sync_dir(dir)?;
-        let id = identity::load(disk, &begun).ok().flatten().map_or(0, |identity| identity.member.0);
-        disk.rename(&begun, &dir.join(format!("{PREFIX}{id}")))?;
-        disk.sync_dir(dir)
-    };
+    let finish = || if disk.exists(&dir.join(BEGUN))? { move_files(disk, dir).map(drop) } else { Ok(()) };
     finish().map_err(|source| failure(dir, source))
+}
+
+fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
+    let (begun, _lock) = (dir.join(BEGUN), disk.lock_dir(dir)?);
+    disk.sync_dir(dir)?;
+    for name in FILES {
+        let (from, to) = (dir.join(name), begun.join(name));
+        if disk.exists(&to)? {
+            // A crash between the two syncs below can keep both names.
+            remove_tree(disk, &from)?;
+        } else if disk.exists(&from)? {
+            disk.rename(&from, &to)?;
+        }
+    }
+    disk.sync_dir(&begun)?;
+    disk.sync_dir(dir)?;
+    let owner = owner(disk, &begun);
+    if let Some((cluster, _)) = owner {
+        remove_earlier(disk, dir, cluster)?;
+    }
+    let name = format!("{PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
+    let (mut folder, mut number) = (dir.join(&name), 1);
+    while disk.exists(&folder)? {
+        number += 1;
+        folder = dir.join(format!("{name}.{number}"));
+    }
+    disk.rename(&begun, &folder)?;
+    disk.sync_dir(dir).map(|()| folder)
+}
+
+/// The cluster and the member whose files are in a folder.
+fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
+    let identity = identity::load(disk, folder).ok()??;
+    Some((identity.cluster?.cluster, identity.member))
+}
+
+/// Removes the folders of earlier members of this cluster. That of another cluster may be the only copy of its writes: 0.2.0 set
+/// files aside without comparing them.
+fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
+    let is_number = |part: &str| part.parse::<u64>().is_ok();
+    for name in disk.list(dir)? {
+        let folder = dir.join(&name);
+        if name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(is_number))
+            && owner(disk, &folder).is_some_and(|(its, _)| its == cluster)
+        {
+            // The identity goes last, so that this continues after a crash.
+            for name in FILES {
+                remove_tree(disk, &folder.join(name))?;
+                disk.sync_dir(&folder)?;
+            }
+            remove_tree(disk, &folder)?;
+        }
+    }
+    Ok(())
 }
 
 fn failure(dir: &Path, source: io::Error) -> StartError {
@@ -65,17 +94,21 @@ fn failure(dir: &Path, source: io::Error) -> StartError {
 mod tests {
     use std::fs;
 
-    use raft::core::NodeId;
     use raft::disk::RealDisk;
+    use raft::identity::{ClusterRecord, Identity};
 
     use super::*;
 
     #[test]
-    fn an_interrupted_move_is_finished_and_other_files_stay() {
+    fn an_interrupted_move_is_finished_and_other_files_and_clusters_stay() {
         for moved in 0..=FILES.len() {
             let temporary = tempfile::tempdir().unwrap();
             let dir = temporary.path();
-            identity::open(&RealDisk, dir, NodeId(7), 1).unwrap();
+            for (folder, cluster, member) in [("", 1, 7), ("removed-3", 1, 3), ("removed-7", 2, 7)] {
+                let empty = identity::open(&RealDisk, &dir.join(folder), NodeId(member), 1).unwrap();
+                let cluster = Some(ClusterRecord { cluster, members: [].into(), origin: None });
+                identity::store(&RealDisk, &dir.join(folder), &Identity { cluster, ..empty }).unwrap();
+            }
             for folder in [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a"] {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
@@ -83,9 +116,9 @@ mod tests {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
             finish(&RealDisk, dir).unwrap();
-            assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-by-hand"]);
+            assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
-                RealDisk.list(&dir.join("removed-7")).unwrap(),
+                RealDisk.list(&dir.join("removed-7.2")).unwrap(),
                 ["identity", "logs", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();

@@ -115,8 +115,12 @@ pub(crate) fn judge(
         };
         return Answer::Found { by: member, member: members.addresses.get(&hello.address).copied() };
     }
-    if local.cluster.as_ref().zip(hello.cluster).is_some_and(|(ours, its)| supersedes(ours.cluster, its)) {
-        return Answer::Refuse(Refusal::Removed);
+    if let Some((ours, its)) = local.cluster.as_ref().zip(hello.cluster)
+        && supersedes(ours.cluster, its)
+    {
+        // A caller that claims to be no member asks what has replaced its cluster.
+        let is_inquiry = hello.purpose == Purpose::Join && hello.member == NodeId(0);
+        return if is_inquiry { Answer::Formed(ours.clone()) } else { Answer::Refuse(Refusal::Removed) };
     }
     if hello.to != member && !mutant!("cluster-mix") {
         return Answer::Refuse(Refusal::WrongMember { member });

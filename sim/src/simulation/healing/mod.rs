@@ -8,7 +8,9 @@
 //! - After each step, the listed pods are the voters again, and every acknowledged write is there.
 //! - Only a removed member gives up its data.
 //! - A member is not removed while it answers, or while it is listed and has no successor.
+//! - Automation discards no acknowledged write, also if the operator recovers a cluster that works (`mistake`).
 
+mod mistake;
 mod pods;
 
 use std::collections::BTreeSet;
@@ -50,8 +52,11 @@ impl Simulation {
         let acknowledged = Arc::default();
         let writer = tokio::spawn(write(self.context.clone(), client.clone(), Arc::clone(&acknowledged)));
         let mut operator = Operator { context: &self.context, pods, client, acknowledged, random, size: 3 };
-        let result = operator.run().await;
+        let mut result = operator.run().await;
         writer.abort();
+        if result.is_ok() {
+            result = Box::pin(operator.recover_by_mistake()).await;
+        }
         (0..PODS).for_each(|pod| operator.pods.stop(pod));
         result
     }

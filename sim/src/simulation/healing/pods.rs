@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use kv::recovery::{DataDir, Recovery, RecoveryError};
 use kv::server::{Healing, MemberList, NodeSetup, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{MemoryDisk, StoreKind};
@@ -27,6 +28,8 @@ use crate::scenario::NetworkScenario;
 
 /// The number of pods. The client's host comes after theirs.
 pub(super) const PODS: usize = 5;
+
+const DATA_DIR: &str = "/data";
 
 pub(super) fn name(pod: usize) -> String {
     format!("p{pod}")
@@ -60,8 +63,10 @@ struct State {
     pods: Vec<Pod>,
     random: Random,
     cluster: Option<u128>,
-    /// The volume with which each id has run.
-    volumes: BTreeMap<NodeId, u64>,
+    /// The cluster that the operator has recovered from it.
+    recovered: Option<u128>,
+    /// The volume with which each id of a cluster has run.
+    volumes: BTreeMap<(Option<u128>, NodeId), u64>,
     /// The ids that any configuration has removed.
     removed: BTreeSet<NodeId>,
 }
@@ -98,7 +103,14 @@ impl Pods {
         let network = Network::new(context.time.clone(), trace.clone(), random.next_u64(), links, hosts);
         let pod = |_| Pod { volume: empty_volume(&mut random), list: list(3), process: None, raft: None };
         let pods = (0..PODS).map(pod).collect();
-        let state = State { pods, random, cluster: None, volumes: BTreeMap::new(), removed: BTreeSet::new() };
+        let state = State {
+            pods,
+            random,
+            cluster: None,
+            recovered: None,
+            volumes: BTreeMap::new(),
+            removed: BTreeSet::new(),
+        };
         Self { context: context.clone(), trace, network, state: Arc::new(Mutex::new(state)) }
     }
 
@@ -113,6 +125,24 @@ impl Pods {
     /// The member that runs on a pod.
     pub(super) fn raft(&self, pod: usize) -> Option<Raft> {
         self.state.lock().pods[pod].raft.clone()
+    }
+
+    /// Whether the volume of a pod has the files of a member of the first cluster in place.
+    pub(super) fn has_first_cluster(&self, pod: usize) -> bool {
+        let state = self.state.lock();
+        let identity = raft::identity::load(&state.pods[pod].volume.disk, DATA_DIR.as_ref());
+        identity.ok().flatten().and_then(|identity| Some(identity.cluster?.cluster)) == state.cluster
+    }
+
+    /// What `raftkv recover --apply` does on a stopped pod that reaches nobody.
+    pub(super) fn recover(&self, pod: usize, seed: u64) -> Result<(), RecoveryError> {
+        self.note(&format!("p{pod} is recovered"));
+        let (kv, disk) = (self.setup(pod, seed).kv, self.state.lock().pods[pod].volume.disk.clone());
+        let recovery = Recovery::prepare(&[DataDir::new(Arc::new(disk), DATA_DIR.into(), kv)], &mut |_| {})?;
+        let cluster = recovery.apply(seed, &mut |_| {})?;
+        let mut state = self.state.lock();
+        (state.recovered, state.pods[pod].volume.store) = (Some(cluster), MemoryDisk::default());
+        Ok(())
     }
 
     pub(super) fn set_list(&self, pod: usize, count: usize) {
@@ -191,6 +221,17 @@ impl Pods {
             if *reason != StopReason::Removed {
                 return Err(reason.to_string());
             }
+            if self.state.lock().recovered.is_some() {
+                self.state.lock().pods[pod].raft = None;
+                if let Err(conflict) = healing.set_aside(node).await {
+                    self.note(&format!("p{pod} exits: {conflict}"));
+                    return Ok(());
+                }
+                if !self.has_first_cluster(pod) {
+                    self.state.lock().pods[pod].volume.store = MemoryDisk::default();
+                }
+                continue;
+            }
             self.was_removed(pod, node.raft().id());
             if !healing.set_aside(node).await.map_err(|error| error.to_string())? {
                 return Ok(());
@@ -203,9 +244,9 @@ impl Pods {
         self.note(&format!("p{pod} runs as member {}", id.0));
         state.cluster = state.cluster.or(raft.cluster());
         let volume = state.pods[pod].volume.number;
-        if raft.cluster() != state.cluster {
+        if ![state.cluster, state.recovered].contains(&raft.cluster()) {
             self.fail("no cluster forms beside another", format!("p{pod} is in a second cluster"));
-        } else if *state.volumes.entry(id).or_insert(volume) != volume {
+        } else if *state.volumes.entry((raft.cluster(), id)).or_insert(volume) != volume {
             self.fail("an empty disk is a new identity", format!("p{pod} runs as {id} with another disk"));
         }
         state.pods[pod].raft = Some(raft.clone());
@@ -243,7 +284,8 @@ impl Pods {
         let (id, peer, client) = (NodeId(1), format!("p{pod}:peer"), format!("p{pod}:client"));
         let context = Contact { client: client.clone(), name: name(pod) }.to_context();
         let members = [(id, Member { context, ..Member::at(&peer) })].into();
-        let mut raft = NodeOptions::new(core_config(id, derive(seed, "node")), "/data".into(), peer, members);
+        let mut raft =
+            NodeOptions::new(core_config(id, derive(seed, "node")), DATA_DIR.into(), peer, members);
         raft.tick = Duration::from_millis(40);
         raft.wal = WalOptions { segment_bytes: 4 << 10, recycled_max: 1 };
         raft.space =

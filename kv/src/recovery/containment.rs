@@ -1,0 +1,49 @@
+//! Whether a recovered cluster has every write that an old member has.
+//!
+//! A member forgets at a restart how much of its log is committed. So each write in its log counts as acknowledged.
+
+use raft::core::{Entry, Index, LogId, Payload};
+
+use super::survivor::Survivor;
+use super::{DataDir, RecoveryError};
+use crate::command::{Caller, Command, CommandBody, Operation};
+
+/// How much of the log is in memory at a time.
+const BATCH_BYTES: u64 = 1 << 20;
+
+/// Whether a recovery of this member's cluster that kept the entries up to `kept` has all of its writes. False in doubt. Blocks.
+pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryError> {
+    let member = Survivor::read(dir)?;
+    let Some(log) = member.log.as_ref().filter(|log| log.fault().is_none()) else { return Ok(false) };
+    if member.committed().any(|entry| entry > log.last()) {
+        // Its state is ahead of its log.
+        return Ok(false);
+    }
+    if log.last() <= kept {
+        // The kept log is at least as up to date (§3.6.1), as it is for the survivors of the recovery itself.
+        return Ok(true);
+    }
+    // The old members may have elected a leader since, and that writes entries without any client. Up to an entry of the leader
+    // that wrote `kept`, both logs are the same (§3.5).
+    let mut indexes = (log.start().index.0..=kept.index.0).rev().map(Index);
+    let Some(shared) = indexes.find(|index| log.term_at(*index) == Some(kept.term)) else { return Ok(false) };
+    for entries in log.batches(shared, log.last().index, BATCH_BYTES) {
+        if entries?.iter().any(is_write) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether a client has asked for a change. The new cluster ends leases and compacts by itself.
+fn is_write(entry: &Entry) -> bool {
+    let Payload::Command(payload) = &entry.payload else { return false };
+    match Command::decode(payload).map(|command| command.body) {
+        Ok(CommandBody::Operate {
+            caller: Caller::Cluster,
+            operation: Operation::RevokeLease { .. } | Operation::Compact { .. },
+            ..
+        }) => false,
+        body => matches!(body, Ok(CommandBody::Operate { .. })),
+    }
+}
