@@ -4,8 +4,6 @@
 //! names the user that it asks for; [`apply`](crate::state_machine) checks what that user may do. A user sends a token, or is
 //! the one whose name is in its certificate. Everyone may read reports about nodes.
 
-use raft::core::Reason;
-
 use crate::auth::{Auth, Rule};
 use crate::command::{AuthError, Caller, CommandBody};
 use crate::server::local::Attached;
@@ -48,7 +46,8 @@ impl Service {
         if rule == Rule::Anyone || matches!(origin, Origin::InProcess) {
             return Ok(None);
         }
-        let node = self.local.node().ok_or(Reason::NotLeader { leader: None })?;
+        // Without a node, `ready` says why there is none.
+        let node = self.local.node().map_or_else(|| self.local.ready(), Ok)?;
         let auth = node.reader.auth_for_callers().map_err(|_| node.behind())?;
         let sender = self.sender(node, &auth, origin, token).map_err(ServerReason::Auth)?;
         if sender == Caller::Cluster {
