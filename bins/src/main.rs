@@ -12,6 +12,7 @@ mod net;
 mod output;
 mod serve;
 mod tls;
+mod umask;
 mod version;
 
 use std::ffi::OsString;
@@ -85,7 +86,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Manual(args) => manual::manual(&args),
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,
-        Command::Recover(args) => commands::recover::recover(&args, global.json),
+        Command::Recover(args) => commands::recover::recover(&args, global.json).await,
         Command::Bench(args) => bench::bench(args, global).await,
     }
 }
@@ -149,6 +150,10 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
+    // Man pages and completions are for all users.
+    if !matches!(command, Command::Manual(_)) {
+        umask::restrict();
+    }
     etcd::set_commit(version::COMMIT);
     serve::allocator::keep_memory_small();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

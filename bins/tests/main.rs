@@ -21,6 +21,7 @@ mod metrics;
 mod recovery;
 mod released;
 mod restore;
+mod rights;
 mod scripted;
 mod soak;
 mod undo;
