@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::shell::{Result, Run, command};
+use crate::shell::{Result, Run, between, command};
 
 /// A library or build script, as cargo reports it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,11 +14,6 @@ struct Artifact {
     features: String,
     /// Their names contain a hash of the features, the profile and all dependencies.
     files: String,
-}
-
-/// The text between `start` and the next `end`.
-fn between<'a>(text: &'a str, start: &str, end: char) -> Option<&'a str> {
-    text.split_once(start)?.1.split(end).next()
 }
 
 fn parse(message: &str) -> Option<Artifact> {

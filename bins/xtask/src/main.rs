@@ -74,7 +74,7 @@ const REAL_TIME: &[Task] = &[
     task_with("test", suites::test, "[ARGUMENT..]: `cargo test`, where a skip is a failure"),
     task("smoke", smoke::run, "the README's cluster, commands and client"),
     task("page", simulator::page, "the page of a failing run, in a browser"),
-    task("planted", planted::run, "every planted bug is found"),
+    task_with("planted", planted::run, "[ID..]: each planted bug is shown by its tests and its plan"),
     task("library", suites::library, "the tutorial word for word, the job queue, the upgrade of a type"),
     task_with("upgrade", releases::upgrade, "[FILTER]: rolling upgrades from the releases"),
     task_with("helm", suites::helm, "[FILTER]: the Helm chart, on a real kube-apiserver"),

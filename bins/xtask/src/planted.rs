@@ -1,7 +1,167 @@
-//! Checks that the planted bugs are found. If they were not, a passing simulation would prove nothing.
+//! Checks that each planted bug is shown by the tests and the plan that its row in `docs/planted-bugs.md` names.
+//!
+//! Otherwise a passing test or simulation would prove nothing. `raftkv-sim mutants --saved` judges the plans.
 
-use crate::shell::{Result, Run, command};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
-pub(crate) fn run() -> Result {
-    command("bash .ci/canary").run()
+use crate::shell::{Result, Run, between, command, program};
+
+/// The test that runs the scripts in `raft/testdata`.
+const SCRIPTS: (&str, &str) = ("the_output_of_each_script_is_as_expected", "raft/tests/golden.rs");
+
+/// A test function, as a row cites it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Citation<'a> {
+    function: &'a str,
+    file: &'a str,
+    /// The only script that it runs.
+    script: Option<&'a str>,
+}
+
+/// A test function, as its executable lists it.
+struct Test {
+    package: PathBuf,
+    executable: String,
+    name: String,
+}
+
+pub(crate) fn run(only: &[String]) -> Result {
+    // With ids, only their tests run. `cargo sim mutants --saved --only ID` runs one plan.
+    let mut results = vec![tests(only)];
+    if only.is_empty() {
+        results.push(command("cargo sim mutants --saved").run());
+        results
+            .push(command("cargo test --locked --test upgrade").env("RAFTKV_SIM", "mutants --saved").run());
+        results.push(nondeterminism());
+    }
+    results.into_iter().collect()
+}
+
+/// The determinism check must find a network whose delays depend on a memory address.
+fn nondeterminism() -> Result {
+    let mut check = command("cargo sim determinism --seeds 0..1 --store memory");
+    match check.env("RAFTKV_MUTANT", "sim-address").attempt()? {
+        (Some(1), output) if output.contains("the runs differ from event") => Ok(()),
+        (_, output) => Err(format!("the determinism check did not find sim-address:\n{output}").into()),
+    }
+}
+
+fn tests(only: &[String]) -> Result {
+    let (page, tests) = (std::fs::read_to_string("docs/planted-bugs.md")?, all_tests()?);
+    let mut cited: Vec<(&str, Citation<'_>)> = page.lines().flat_map(citations).collect();
+    cited.retain(|(bug, _)| only.is_empty() || only.iter().any(|it| it == bug));
+    if cited.is_empty() {
+        return Err("docs/planted-bugs.md names no test for these bugs".into());
+    }
+    let (mut passing, mut failed) = (BTreeSet::new(), 0);
+    for (bug, citation) in &cited {
+        let verdict = find(&tests, citation).and_then(|test| {
+            if !passing.contains(citation) && !outcome(test, citation, "")?.contains(" 1 passed;") {
+                return Err("it does not pass without the bug".into());
+            }
+            passing.insert(citation);
+            if outcome(test, citation, bug)?.contains(" 1 failed;") {
+                Ok(())
+            } else {
+                Err("it does not fail".into())
+            }
+        });
+        let test = citation.script.unwrap_or(citation.function);
+        match verdict {
+            Ok(()) => println!("{bug} is shown by {test}"),
+            Err(error) => {
+                println!("{bug} is NOT shown by {test}: {error}");
+                failed += 1;
+            }
+        }
+    }
+    println!("tests: {} passed, {failed} failed", cited.len() - failed);
+    if failed == 0 { Ok(()) } else { Err(format!("{failed} tests do not show their bugs").into()) }
+}
+
+/// The bug of a row, with each test that the row cites.
+fn citations(line: &str) -> Vec<(&str, Citation<'_>)> {
+    let Some((bug, row)) = line.strip_prefix("| `").and_then(|row| row.split_once("`: ")) else {
+        return Vec::new();
+    };
+    let cited =
+        row.split('|').nth(1).unwrap_or_default().split(',').map(str::trim).filter(|it| !it.is_empty());
+    let parse = |text| {
+        let text = str::trim_matches(text, '`');
+        match text.strip_prefix("raft/testdata/") {
+            Some(script) => Citation { function: SCRIPTS.0, file: SCRIPTS.1, script: Some(script) },
+            None => {
+                let (function, file) = text.split_once("` in `").unwrap_or((text, ""));
+                Citation { function, file, script: None }
+            }
+        }
+    };
+    cited.map(|text| (bug, parse(text))).collect()
+}
+
+fn all_tests() -> Result<Vec<Test>> {
+    let messages = command("cargo test --locked --no-run --message-format json-render-diagnostics").read()?;
+    let mut tests = Vec::new();
+    for message in messages.lines() {
+        let is_test = between(message, r#""profile":{"#, '}').is_some_and(|it| it.contains(r#""test":true"#));
+        let Some(executable) = between(message, r#""executable":""#, '"').filter(|_| is_test) else {
+            continue;
+        };
+        let package =
+            Path::new(between(message, r#""manifest_path":""#, '"').unwrap_or_default()).with_file_name("");
+        let list = program(executable).arg("--list").read()?;
+        let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
+        tests.extend(names.map(|name| Test {
+            package: package.clone(),
+            executable: executable.to_owned(),
+            name: name.to_owned(),
+        }));
+    }
+    Ok(tests)
+}
+
+/// Tests in different modules may have the same name. Then the name of the file decides.
+fn find<'a>(tests: &'a [Test], Citation { function, file, script }: &Citation<'_>) -> Result<&'a Test> {
+    if !std::fs::read_to_string(file).unwrap_or_default().contains(&format!("fn {function}(")) {
+        return Err(format!("it is not in `{file}`").into());
+    }
+    if script.is_some_and(|script| !Path::new("raft/testdata").join(script).is_file()) {
+        return Err("there is no such script".into());
+    }
+    let mut found: Vec<&Test> =
+        tests.iter().filter(|test| test.name.rsplit("::").next() == Some(function)).collect();
+    if found.len() > 1 {
+        found.retain(|test| {
+            test.name.split("::").any(|module| Path::new(file).file_stem() == Some(module.as_ref()))
+        });
+    }
+    match found[..] {
+        [test] => Ok(test),
+        _ => Err(format!("{} tests have that name", found.len()).into()),
+    }
+}
+
+/// Runs one test with a bug, and returns what the test harness prints.
+fn outcome(test: &Test, citation: &Citation<'_>, bug: &str) -> Result<String> {
+    let mut command = program(&test.executable);
+    command.args(["--exact", &test.name]).current_dir(&test.package).env("RAFTKV_MUTANT", bug);
+    // Otherwise proptest saves the failing case in the checkout, and shrinks it for nobody.
+    command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
+    command.envs(citation.script.map(|script| ("RAFTKV_SCRIPT", script)));
+    Ok(String::from_utf8_lossy(&command.output()?.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_cites_functions_and_scripts() {
+        let row = "| `fig8`: a, b | `counts` in `raft/src/a.rs`, `raft/testdata/b/c.txt` | durability |";
+        let function = Citation { function: "counts", file: "raft/src/a.rs", script: None };
+        let script = Citation { function: SCRIPTS.0, file: SCRIPTS.1, script: Some("b/c.txt") };
+        assert_eq!(citations(row), [("fig8", function), ("fig8", script)]);
+        assert_eq!(citations("| `fig8`: a, b | | durability |"), []);
+    }
 }

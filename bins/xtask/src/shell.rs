@@ -99,6 +99,11 @@ fn shown(command: &Command) -> String {
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
+/// The text between `start` and the next `end`, such as a field in one of cargo's messages.
+pub(crate) fn between<'a>(text: &'a str, start: &str, end: char) -> Option<&'a str> {
+    text.split_once(start)?.1.split(end).next()
+}
+
 /// Makes an empty directory, in place of one that an earlier run has left.
 pub(crate) fn fresh_dir(path: impl AsRef<Path>) -> Result<PathBuf> {
     let path = root().join(path);
