@@ -70,12 +70,13 @@ impl Local {
 
 /// A base port whose six ports are free now.
 fn free_base_port() -> u16 {
-    // If two tests searched at the same time, their ranges would overlap.
-    static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    let _alone = ALONE.lock();
     loop {
         // Reserve enough ports, so that no other test of this process gets any of the six.
-        let base = crate::common::free_ports(40)[0];
+        let reserved = crate::common::free_ports(40);
+        let base = reserved[0];
+        if reserved[39] != base + 39 {
+            continue;
+        }
         let ports = (1..=3).flat_map(|i| [base + 10 * i, base + 10 * i + 1]);
         let held: Vec<_> = ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port))).collect();
         if held.iter().all(Result::is_ok) {

@@ -14,7 +14,8 @@
 //!
 //! A follower that stays connected must learn of its removal from its log, because the leader sends it the removal
 //! until it has it, for an election timeout at least. Otherwise it would not know of it when it starts again. This is
-//! checked if the network and the disks are fast enough for that in any case, and the follower waits for no snapshot.
+//! checked if the network and the disks are fast enough for that in any case, and the leader is
+//! sending it entries: it neither waits for a snapshot, nor is it unknown yet where its log matches.
 
 use std::collections::BTreeSet;
 

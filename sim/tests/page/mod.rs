@@ -1,7 +1,7 @@
 //! Tests the page of a run in a headless browser: highlights, search, clicks and zoom, and the time per frame with a
 //! hundred thousand events.
 //!
-//! The test prints a message and is skipped if there is no Chromium with its driver. `voted-twice.jsonl` is a real run
+//! Without Chromium and its driver, the test is skipped, or fails under `cargo xtask`. `voted-twice.jsonl` is a real run
 //! with the planted bug `vote-nosync`, the output of `raftkv-sim one 153 --store memory --nodes 3 --print everything`.
 //! `RAFTKV_PAGE_EVENTS=FILE` tests another run, with `RAFTKV_PAGE_SEED=SEED`. `RAFTKV_SCREENSHOTS=DIR` saves
 //! screenshots.

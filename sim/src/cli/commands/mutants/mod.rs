@@ -83,6 +83,9 @@ pub fn run(arguments: &Arguments) -> Ended {
         .into());
     }
     bugs.retain(|bug| !bug.rules().is_empty());
+    if bugs.is_empty() {
+        return Err("no bug of this program has a rule in docs/planted-bugs.md".into());
+    }
     let mut failed = 0;
     for bug in arguments.stale(&bugs) {
         failed += usize::from(!(arguments.refresh && arguments.renew(bug)?));
