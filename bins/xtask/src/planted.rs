@@ -146,7 +146,11 @@ fn find<'a>(tests: &'a [Test], Citation { function, file, script }: &Citation<'_
 fn outcome(test: &Test, citation: &Citation<'_>, bug: &str) -> Result<String> {
     // A test that hangs does not show its bug, and must not use up the time of CI.
     let mut command = command("timeout --kill-after 10 300");
-    command.arg(&test.executable).args(["--exact", &test.name]).current_dir(&test.package).env("RAFTKV_MUTANT", bug);
+    command
+        .arg(&test.executable)
+        .args(["--exact", &test.name])
+        .current_dir(&test.package)
+        .env("RAFTKV_MUTANT", bug);
     // Otherwise proptest saves the failing case in the checkout, and shrinks it for nobody.
     command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
     command.envs(citation.script.map(|script| ("RAFTKV_SCRIPT", script)));

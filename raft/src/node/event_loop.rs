@@ -415,12 +415,10 @@ impl<S: StateMachine> EventLoop<S> {
     ) -> Result<(), String> {
         let (last, path) = (file.meta.last, file.path().to_owned());
         let is_awaited = self.raft.machine() == MachineState::Loading { through: last.index };
-        let is_alone =
-            self.raft.configuration().members().iter().all(|member| *member == self.options.core.id);
         match self.storage.loaded(file, abort, result, is_awaited)? {
             LoadEnd::Done => self.on_applied(last),
             LoadEnd::Waits => {}
-            LoadEnd::Unusable if is_alone => {
+            LoadEnd::Unusable if self.is_alone() => {
                 return Err(format!(
                     "the state is lost, {} is damaged, and there is no other member; keep the data directory, and restore a \
                      backup into another one",
@@ -430,6 +428,10 @@ impl<S: StateMachine> EventLoop<S> {
             LoadEnd::Unusable => self.raft.snapshot_unusable(),
         }
         Ok(())
+    }
+
+    fn is_alone(&self) -> bool {
+        self.raft.configuration().members().iter().all(|member| *member == self.options.core.id)
     }
 
     fn on_applied(&mut self, last: LogId) {
@@ -485,8 +487,17 @@ impl<S: StateMachine> EventLoop<S> {
     /// If an entry waits for a repair, tries it again, or replaces it by another member's snapshot.
     fn tick_blocked(&mut self) {
         let due = self.storage.tick_blocked();
+        if due.is_overdue && self.is_alone() {
+            tracing::error!(
+                "there is no other member to repair the damaged data; keep the data directory, and restore a backup into another one"
+            );
+        }
         if due.may_retry {
-            let newest = self.storage.newest_snapshot().filter(|_| due.wants_snapshot);
+            // A load that does not fit would end the attempts, which may still succeed.
+            let newest = self
+                .storage
+                .newest_snapshot()
+                .filter(|file| due.wants_snapshot && self.storage.can_load(file));
             match newest.filter(|file| self.raft.skip_blocked(&file.meta)) {
                 Some(file) => return self.received.push(file),
                 None => self.storage.retry(),

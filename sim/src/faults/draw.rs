@@ -118,10 +118,10 @@ impl Draw<'_> {
         self.random.between(MILLISECOND, max)
     }
 
-    /// A group that contains some nodes, but not all.
+    /// A group that contains some nodes, but not all, unless there is only one.
     fn group(&mut self) -> BTreeSet<u8> {
         let mut order = self.shuffled_nodes();
-        order.truncate(self.random.between(1, order.len() as u64 - 1) as usize);
+        order.truncate(self.random.between(1, (order.len() as u64 - 1).max(1)) as usize);
         order.into_iter().collect()
     }
 

@@ -17,6 +17,16 @@ fn a_scenario_survives_json() {
 }
 
 #[test]
+fn faults_are_drawn_for_every_number_of_nodes() {
+    for (nodes, seed) in (1..=9).flat_map(|nodes| (0..100).map(move |seed| (nodes, seed))) {
+        let scenario = Scenario::draw(seed, Fixed { nodes: Some(nodes), ..Fixed::default() });
+        let faults = nemesis::draw::faults(seed, &scenario);
+        let mut named = faults.iter().flat_map(|scheduled| scheduled.fault.nodes());
+        assert!(named.all(|node| (1..=scenario.machines()).contains(&node)), "seed {seed}, {nodes} nodes");
+    }
+}
+
+#[test]
 fn scenarios_are_different_and_repeatable_and_use_all_kinds_of_faults() {
     let mut seen = BTreeSet::new();
     for seed in 0..200 {

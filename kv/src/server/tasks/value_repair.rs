@@ -183,7 +183,8 @@ impl Scrub<'_> {
 fn report(value: &LostValue) {
     tracing::error!(
         key = %value.key.escape_ascii(), revision = value.position.revision,
-        "no member has sent this damaged value; the node keeps asking"
+        "no member has sent this damaged value; the node keeps asking, and its log grows meanwhile. If no copy is left, overwrite \
+         or delete the key, without prev_kv and without comparing its value, and then compact"
     );
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct Unblocking {
     /// No attempt is running, and the next one is due.
     pub(crate) may_retry: bool,
     pub(crate) wants_snapshot: bool,
+    /// The patience has run out at this tick.
+    pub(crate) is_overdue: bool,
 }
 
 impl Blocked {
@@ -33,6 +35,7 @@ impl Blocked {
         Unblocking {
             may_retry,
             wants_snapshot: self.ticks >= PATIENCE_TICKS && !crate::mutant!("blocked-for-ever"),
+            is_overdue: self.ticks == PATIENCE_TICKS,
         }
     }
 

@@ -36,6 +36,8 @@ struct Next {
     file: SnapshotFile,
     /// The Ready that must be durable first.
     after: Option<ReadyNumber>,
+    /// Whether it was reported as waiting for disk space.
+    is_reported: bool,
 }
 
 /// Aborts a load when a newer snapshot replaces it.
@@ -54,7 +56,7 @@ impl Loading {
         if let Some(running) = &self.running {
             running.0.store(true, Ordering::Relaxed);
         }
-        self.next = Some(Next { file, after });
+        self.next = Some(Next { file, after, is_reported: false });
     }
 
     /// All Readies up to `number` are durable.
@@ -71,6 +73,13 @@ impl Loading {
         let abort = AbortFlag::default();
         self.running = Some(abort.clone());
         Some((next.file, abort))
+    }
+
+    /// The size of the file that is due and has not begun. Returns it only once for each file.
+    pub(crate) fn newly_waiting(&mut self) -> Option<u64> {
+        let next = self.next.as_mut().filter(|next| next.after.is_none() && !next.is_reported)?;
+        next.is_reported = true;
+        Some(next.file.bytes)
     }
 
     /// A load has ended. Returns whether it was the newest one.

@@ -287,11 +287,14 @@ impl<S: StateMachine> MachineWorker<S> {
     }
 }
 
-/// Applies a group. If the state machine is blocked, also returns the rest of it.
+/// The entries of a group that wait, if the state machine is blocked.
+type Rest<R> = Option<Group<R>>;
+
+/// Applies a group as far as possible.
 fn apply_group<S: StateMachine>(
     machine: &mut S,
     (mut entries, mut waiters): Group<S::Response>,
-) -> Result<(Completion, Option<Group<S::Response>>), StateMachineError> {
+) -> Result<(Completion, Rest<S::Response>), StateMachineError> {
     let is_awaited = waiters.iter().any(Option::is_some);
     let responses = if is_awaited {
         machine.apply(&entries)?

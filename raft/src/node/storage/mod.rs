@@ -54,6 +54,11 @@ const SCRUB_BYTES_MAX: u64 = 256 << 10;
 /// If a group adds this much more to the state than to the log, that counts toward the next measurement of free space.
 const BEYOND_LOG_BYTES_MIN: u64 = 16 << 10;
 
+/// A store can take more space than the snapshot that it is filled from.
+const fn store_bytes(snapshot_bytes: u64) -> u64 {
+    snapshot_bytes + snapshot_bytes / 4
+}
+
 /// The storage workers, and the progress of each.
 pub(crate) struct Storage<S: StateMachine> {
     log: LogWriter,
@@ -467,10 +472,20 @@ impl<S: StateMachine> Storage<S> {
 
     /// Starts to load the waiting snapshot, if there is one and enough disk space.
     pub(crate) fn continue_loading(&mut self) {
-        // A store can take more space than the snapshot that it is filled from.
-        if let Some((file, abort)) = self.loading.begin(|bytes| self.space.fits(bytes + bytes / 4)) {
+        if let Some((file, abort)) = self.loading.begin(|bytes| self.space.fits(store_bytes(bytes))) {
             self.machine.load(file, abort);
+        } else if let Some(bytes) = self.loading.newly_waiting() {
+            tracing::error!(
+                needed_bytes = store_bytes(bytes),
+                spare_bytes = self.space.spare_bytes(),
+                "a snapshot waits for disk space, and the old store stays until it is loaded; enlarge the disk"
+            );
         }
+    }
+
+    /// Whether the disk has space to load this snapshot.
+    pub(crate) fn can_load(&self, file: &SnapshotFile) -> bool {
+        self.space.fits(store_bytes(file.bytes))
     }
 
     /// A load has ended. `is_awaited`: the core waits for this snapshot.
