@@ -79,7 +79,8 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
         None => print(b"Nothing was changed. To carry this out, add --apply.")?,
         Some(cluster) => print(
             format!(
-                "Recovered as cluster {cluster}. Start member {member} on {dir} with its usual settings. Then add the others \
+                "Recovered as cluster {cluster}. Make sure that the old cluster has no majority: members with peer TLS could not \
+                 be asked, and this member stops them. Start member {member} on {dir} with its usual settings. Then add the others \
                  as new members, with empty data directories. Keep their old files: they may have writes that this cluster \
                  lacks."
             )

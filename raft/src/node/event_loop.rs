@@ -488,8 +488,10 @@ impl<S: StateMachine> EventLoop<S> {
     fn tick_blocked(&mut self) {
         let due = self.storage.tick_blocked();
         if due.is_overdue && self.is_alone() {
-            tracing::error!(
-                "there is no other member to repair the damaged data; keep the data directory, and restore a backup into another one"
+            // It would look healthy, and serve nobody.
+            return self.storage.fail(
+                "an entry needs damaged data, and there is no other member; keep the data directory, and recover from a \
+                 copy of it, which works if the log still has that data. Otherwise restore a backup into another directory",
             );
         }
         if due.may_retry {

@@ -183,8 +183,8 @@ impl Scrub<'_> {
 fn report(value: &LostValue) {
     tracing::error!(
         key = %value.key.escape_ascii(), revision = value.position.revision,
-        "no member has sent this damaged value; the node keeps asking, and its log grows meanwhile. If no copy is left, overwrite \
-         or delete the key, without prev_kv and without comparing its value, and then compact"
+        "no member has sent this damaged value; the node keeps asking, and its log grows meanwhile. If no copy is left, compact \
+         beyond this revision. If it is the key's current value, first overwrite or delete the key, without prev_kv or a comparison"
     );
 }
 

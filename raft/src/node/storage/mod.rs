@@ -303,6 +303,11 @@ impl<S: StateMachine> Storage<S> {
         self.blocked.as_mut().map(Blocked::tick).unwrap_or_default()
     }
 
+    /// Stops the node, with this reason.
+    pub(crate) fn fail(&self, why: &str) {
+        self.machine.fail(why.to_owned());
+    }
+
     /// Tries again to apply the entry that waits for a repair.
     pub(crate) fn retry(&self) {
         self.machine.retry();

@@ -90,8 +90,8 @@ impl Refusal {
                  directory, or remove {from} from the cluster and add a new member with another id"
             ),
             Self::Removed => format!(
-                "{from} was removed from the cluster of {to}: stop it, or start it with an empty data directory and a \
-                 new id, and add it as a new member"
+                "{from} was removed from the cluster of {to}: stop it, or add it as a new member, with a new id and \
+                 another data directory. Keep its old files if the cluster was recovered"
             ),
             Self::TooManyUnknown => format!(
                 "{to} does not know {from}, and is already connected to {UNKNOWN_PEERS_MAX} other nodes that it does not \
