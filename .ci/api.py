@@ -12,7 +12,7 @@ from pathlib import Path
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 
 # Crates whose items were released in another crate, which re-exports them.
-SPLIT_FROM = {"kv_client": "kv", "etcd_proto": "etcd"}
+SPLIT_FROM = {"kv_client": "kv", "etcd_proto": "etcd", "sim_engine": "raftkv_sim"}
 
 
 def origin(crate):

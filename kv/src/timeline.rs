@@ -74,7 +74,7 @@ impl Timeline {
         let marks = Arc::make_mut(&mut self.0);
         marks.push(mark);
         marks.retain(|mark| mark.revision >= compacted);
-        if marks.len() > MARKS_MAX {
+        if marks.len() > raft::drawn!(MARKS_MAX, 8) {
             // Removes the mark that leaves the smallest gap for its age, so the error stays proportional to the age.
             let gaps = marks.array_windows().map(|[before, this, after]| {
                 let age_ms = u128::from(mark.unix_ms.abs_diff(this.unix_ms)) + 1;

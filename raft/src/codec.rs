@@ -292,7 +292,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let frame =
             split_header(&self.buffer).map_or(0, |(length, _, _)| FRAME_HEADER_BYTES + length as usize);
         self.buffer.reserve(
-            frame.saturating_sub(self.buffer.len()).max(READ_BYTES.min(self.frame_bytes_max as usize)),
+            frame
+                .saturating_sub(self.buffer.len())
+                .max(crate::drawn!(READ_BYTES, 40).min(self.frame_bytes_max as usize)),
         );
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }

@@ -4,19 +4,30 @@
 //! builds contain nothing. The simulator counts how many runs reached each point. If none did, the
 //! simulation is too weak, or the code there is dead.
 //!
-//! `sim/coverage.txt` lists all coverage points, so that those that were never reached are known. A test compares the
+//! `sim/engine/coverage.txt` lists all coverage points, so that those that were never reached are known. A test compares the
 //! list with the source.
 
 #[cfg(madsim)]
 mod registry {
+    use std::cell::Cell;
     use std::collections::BTreeSet;
     use std::sync::{Mutex, PoisonError};
 
     static HIT: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
+    thread_local! {
+        /// Set by the simulator, which aims faults at the points.
+        pub static ON_COVERAGE_POINT: Cell<Option<fn(&'static str)>> = const { Cell::new(None) };
+    }
+
     /// Records that this process reached the point.
-    pub fn hit(id: &'static str) {
-        HIT.lock().unwrap_or_else(PoisonError::into_inner).insert(id);
+    pub fn hit(id: &'static str, is_first: bool) {
+        if is_first {
+            HIT.lock().unwrap_or_else(PoisonError::into_inner).insert(id);
+        }
+        if let Some(report) = ON_COVERAGE_POINT.get() {
+            report(id);
+        }
     }
 
     /// All points that this process reached.
@@ -27,7 +38,7 @@ mod registry {
 }
 
 #[cfg(madsim)]
-pub use registry::{all, hit};
+pub use registry::{ON_COVERAGE_POINT, all, hit};
 
 /// Marks a coverage point. See `coverage.rs`.
 #[macro_export]
@@ -38,9 +49,7 @@ macro_rules! sometimes {
             use std::sync::atomic::{AtomicBool, Ordering};
             // Records only the first time, because this code may run often.
             static HIT: AtomicBool = AtomicBool::new(false);
-            if !HIT.swap(true, Ordering::Relaxed) {
-                $crate::hit_coverage_point($id);
-            }
+            $crate::hit_coverage_point($id, !HIT.swap(true, Ordering::Relaxed));
         }
     };
 }

@@ -57,6 +57,8 @@
 
 pub mod core;
 mod coverage;
+#[doc(hidden)]
+pub mod drawn;
 mod mutants;
 mod renamed;
 
@@ -104,6 +106,6 @@ pub mod why;
 
 #[doc(hidden)]
 #[cfg(madsim)]
-pub use coverage::{all as coverage_points_hit, hit as hit_coverage_point};
+pub use coverage::{ON_COVERAGE_POINT, all as coverage_points_hit, hit as hit_coverage_point};
 #[doc(hidden)]
 pub use mutants::active as mutant_active;

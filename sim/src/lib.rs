@@ -1,46 +1,24 @@
-//! Deterministic simulation of raftkv clusters, and a linearizability checker for the histories of their clients.
+//! Deterministic simulation of the key-value store.
 //!
-//! A user needs only [`test!`]. In a file below `tests/`, this simulates a hundred clusters that replicate the type `Counter`:
-//!
-//! ```ignore
-//! raftkv_sim::test!(counter::Counter, |random| random.range(1..10));
-//! ```
-//!
-//! [`upgrade_test!`] does the same while the members change from one type to the next.
-//!
-//! [`cli`] runs many simulations, each in a process of its own. A `simulation` starts a `cluster` of complete nodes in a
-//! simulated [`env`](mod@env)ironment, and runs a [`plan`]: the [`faults`] to inject, and the operations of the [`workload`].
-//! [`check`] decides whether the run was correct. If not, [`shrink`] finds a smaller one, and [`explain`] shows the cause.
+//! The engine, [`sim_engine`], runs clusters of any replicated application, injects faults and checks the rules of Raft. This
+//! crate adds the store: its nodes (`app::kv`), its clients with the model that judges their answers (`workload`), and the
+//! scenarios that follow the faults (`steps`). It re-exports the engine, so [`test!`] and [`upgrade_test!`] work with either crate.
 
 #![allow(missing_docs, reason = "most modules are public only for the tests of this package")]
 
 #[cfg(madsim)]
 pub mod app;
-#[cfg(any(feature = "tools", madsim))]
-pub mod check;
 pub mod cli;
 #[cfg(madsim)]
-pub mod cluster;
-#[cfg(madsim)]
-pub mod context;
-#[cfg(any(feature = "tools", madsim))]
-pub mod env;
-#[cfg(any(feature = "tools", madsim))]
-pub mod explain;
-#[cfg(any(feature = "tools", madsim))]
-pub mod faults;
-pub mod machine;
-#[cfg(any(feature = "tools", madsim))]
-pub mod plan;
-pub mod random;
-#[cfg(any(feature = "tools", madsim))]
-pub mod report;
-#[cfg(any(feature = "tools", madsim))]
-pub mod scenario;
-#[cfg(madsim)]
-pub mod simulation;
+mod steps;
 #[cfg(any(feature = "tools", madsim))]
 pub mod workload;
+
+#[cfg(any(feature = "tools", madsim))]
+pub use sim_engine::{check, env, explain, faults, plan, report, scenario};
+#[cfg(madsim)]
+pub use sim_engine::{cluster, constants, context, simulation};
+pub use sim_engine::{machine, place, random, test, upgrade_test};
 
 // The paths of release 0.1.0.
 pub use cli::program;

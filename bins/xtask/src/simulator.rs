@@ -3,18 +3,33 @@
 use crate::shell::{Result, Run, command, program, root};
 use crate::tools;
 
+const PACKAGES: [&str; 2] = ["raftkv-sim", "raftkv-sim-engine"];
+
 pub(crate) fn tests() -> Result {
     command("cargo sim-test --locked --test parts").run()?;
-    // The unit tests compile the whole crate once more. Optimising it would take longer than they run.
-    let cargo = "cargo --config .cargo/madsim.toml --config profile.sim.package.raftkv-sim.opt-level=0";
-    command(&format!("{cargo} test --locked --profile sim -p raftkv-sim --lib")).run()?;
+    // The unit tests compile both crates once more. Optimising them would take longer than they run.
+    let plain = PACKAGES.map(|package| format!("--config profile.sim.package.{package}.opt-level=0 -p {package}")).join(" ");
+    command(&format!("cargo test --config .cargo/madsim.toml --locked --profile sim {plain} --lib")).run()?;
     command("cargo sim-test --locked --test simulate tools_").run()
 }
 
 pub(crate) fn clippy() -> Result {
-    let clippy = "cargo clippy --config .cargo/madsim.toml --locked --profile sim -p raftkv-sim";
+    let clippy = format!("cargo clippy --config .cargo/madsim.toml --locked --profile sim -p {}", PACKAGES.join(" -p "));
     command(&format!("{clippy} --all-targets -- -D warnings")).run()?;
-    command(&format!("{clippy} --test jobs -- -D warnings")).run()
+    command(&format!("{clippy} --test jobs -- -D warnings")).run()?;
+    engine_is_light()
+}
+
+/// A user who simulates a type of their own must not compile the store.
+fn engine_is_light() -> Result {
+    let mut tree = command("cargo tree --locked -p raftkv-sim-engine --edges normal,build --prefix none");
+    let tree = tree.env("RUSTFLAGS", "--cfg madsim").read()?;
+    let has = |name: &&str| tree.lines().any(|line| line.split(' ').next() == Some(name));
+    match ["raftkv-kv", "raftkv-client", "sled", "zstd", "tonic"].into_iter().find(has) {
+        Some(name) => Err(format!("the simulator's engine depends on {name}").into()),
+        None if has(&"madsim") => Ok(()),
+        None => Err(format!("this is not the simulator's build:\n{tree}").into()),
+    }
 }
 
 pub(crate) fn determinism() -> Result {

@@ -80,7 +80,7 @@ pub async fn apply(
 ) -> Result<(), ClientError> {
     let mut planned: Vec<_> =
         changes.iter_mut().filter(|change| change.outcome == Outcome::Planned).collect();
-    let (mut rest, mut size) = (&mut planned[..], BATCH_MAX);
+    let (mut rest, mut size) = (&mut planned[..], raft::drawn!(BATCH_MAX));
     while !rest.is_empty() {
         size = size.min(rest.len());
         let outcomes = match apply_batch(writer, &rest[..size]).await {
@@ -101,7 +101,7 @@ pub async fn apply(
         batch.iter_mut().zip(outcomes).for_each(|(change, outcome)| change.outcome = outcome);
         progress(size);
         // Grows slowly, because a batch that is too large costs a request.
-        (rest, size) = (later, (size + 1).min(BATCH_MAX));
+        (rest, size) = (later, (size + 1).min(raft::drawn!(BATCH_MAX)));
     }
     Ok(())
 }
@@ -121,7 +121,8 @@ fn guarded(Change { key, current, target, .. }: &Change) -> Txn {
     let guard = Some(Compare::of(key.clone(), Relation::Equal, seen));
     let step = match target {
         Some(pair) => {
-            TxnOperation::Put(Put { lease: pair.lease, ..Put::new(key.clone(), pair.value.clone()) })
+            let lease = pair.lease.filter(|_| !raft::mutant!("undo-drops-lease"));
+            TxnOperation::Put(Put { lease, ..Put::new(key.clone(), pair.value.clone()) })
         }
         None => TxnOperation::DeleteRange(DeleteRange { range: KeyRange::Key(key.clone()), prev_kv: false }),
     };

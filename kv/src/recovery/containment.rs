@@ -27,7 +27,7 @@ pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryE
     // that wrote `kept`, both logs are the same (§3.5).
     let mut indexes = (log.start().index.0..=kept.index.0).rev().map(Index);
     let Some(shared) = indexes.find(|index| log.term_at(*index) == Some(kept.term)) else { return Ok(false) };
-    for entries in log.batches(shared, log.last().index, BATCH_BYTES) {
+    for entries in log.batches(shared, log.last().index, raft::drawn!(BATCH_BYTES)) {
         if entries?.iter().any(is_write) {
             return Ok(false);
         }

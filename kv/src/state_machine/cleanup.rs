@@ -309,7 +309,7 @@ impl Progress {
             .trim
             .get_or_insert_with(|| Trim { limit: Limit { floor, keep_deletions }, from: Some(Vec::new()) });
         let mut dropped = Dropped::default();
-        for _ in 0..TRIMS_PER_STEP {
+        for _ in 0..raft::drawn!(TRIMS_PER_STEP) {
             dropped += versions.index.trim(&mut trim.from, trim.limit);
         }
         versions.blocks.add_dead(dropped);

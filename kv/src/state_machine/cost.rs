@@ -38,7 +38,7 @@ impl KvReader {
             reader: self,
             view: None,
             puts: Vec::new(),
-            keys_left: KEYS_MAX,
+            keys_left: raft::drawn!(KEYS_MAX),
             cost: Cost::default(),
         };
         match operation {

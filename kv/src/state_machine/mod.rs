@@ -94,7 +94,7 @@ use snapshot::SnapshotOfState;
 use view::{Published, Shared};
 
 /// The target of log messages that tell where a state comes from and what became of its history. The simulator explains
-/// failures with them (`sim/src/explain/storage.rs`).
+/// failures with them (`sim/engine/src/explain/storage.rs`).
 pub(crate) const STORAGE: &str = "kv::storage";
 
 /// Added to [`StateMachine::unsaved_bytes`] for each entry, besides its own size: the overhead of its row in memory.

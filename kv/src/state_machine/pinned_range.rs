@@ -93,8 +93,9 @@ impl PinnedRange {
 
     /// Whether the first pass has found many small values. They share blocks in the order of revisions, so each part would read
     /// most of the blocks again.
-    pub(crate) const fn is_scattered(&self) -> bool {
-        self.value_bytes > SCATTERED_BYTES_MIN && self.value_bytes / self.pairs < LARGE_VALUE_BYTES
+    pub(crate) fn is_scattered(&self) -> bool {
+        self.value_bytes > raft::drawn!(SCATTERED_BYTES_MIN)
+            && self.value_bytes / self.pairs < LARGE_VALUE_BYTES
     }
 
     /// Whether the second pass has returned all pairs.

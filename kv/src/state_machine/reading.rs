@@ -45,14 +45,14 @@ impl KvReader {
     ) -> Result<Step, ReadError> {
         let view = self.pin_for(caller, &range)?;
         let reading = Reading { view, range, page, bytes_max, found: Found::default(), values: None };
-        Box::new(reading).step_up_to(FIRST_KEYS, FIRST_BYTES)
+        Box::new(reading).step_up_to(raft::drawn!(FIRST_KEYS), raft::drawn!(FIRST_BYTES))
     }
 }
 
 impl Reading {
     /// Runs the next step.
     pub(crate) fn step(self: Box<Self>) -> Result<Step, ReadError> {
-        self.step_up_to(KEYS, usize::MAX)
+        self.step_up_to(raft::drawn!(KEYS), usize::MAX)
     }
 
     /// Looks at `keys_max` keys. Begins to read values only if all pairs are found, and have at most `found_bytes_max`.
@@ -78,7 +78,7 @@ impl Reading {
                 values.insert(Values::of(&stamps))
             }
         };
-        if found.bytes() > found_bytes_max || !view.versions.read_values(values, BYTES)? {
+        if found.bytes() > found_bytes_max || !view.versions.read_values(values, raft::drawn!(BYTES))? {
             return Ok(Step::Next(self));
         }
         let (values, found) = (std::mem::take(&mut values.read), std::mem::take(found));

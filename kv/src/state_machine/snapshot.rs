@@ -284,7 +284,7 @@ impl StateWriter {
 
     fn put(&mut self, out: &mut dyn Write, bytes: &[u8]) -> Result<(), StoreError> {
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= BUFFER_BYTES { self.pass_on(out) } else { Ok(()) }
+        if self.buffer.len() >= raft::drawn!(BUFFER_BYTES, 40) { self.pass_on(out) } else { Ok(()) }
     }
 
     fn put_sized(&mut self, out: &mut dyn Write, bytes: &[u8]) -> Result<(), StoreError> {

@@ -46,9 +46,9 @@ impl KeyPass {
     /// Visits the next keys. Returns whether these were the last.
     pub(super) fn step(&mut self, index: &Index, step_bytes: usize, mut visit: impl FnMut(Stamp)) -> bool {
         let keys = (step_bytes / KEY_BYTES).max(16);
-        for _ in 0..keys.div_ceil(KEYS_PER_LOCK) {
+        for _ in 0..keys.div_ceil(raft::drawn!(KEYS_PER_LOCK)) {
             let Some(from) = &self.from else { break };
-            let (from, keys) = (from.as_ref().map(Bytes::as_ref), keys.min(KEYS_PER_LOCK));
+            let (from, keys) = (from.as_ref().map(Bytes::as_ref), keys.min(raft::drawn!(KEYS_PER_LOCK)));
             self.from =
                 index.scan(from, None, self.ceiling, keys, |_, stamp| visit(stamp)).map(Bound::Excluded);
         }
@@ -128,23 +128,28 @@ impl ValueCleanup {
         let begin = |group: Vec<_>| Rewrite { group, next: (0, 0), content: Content::default() };
         let live =
             |file: &ValueFile| file.table.bytes() - self.marks.get(&file.number).map_or(0, |it| it.bytes);
-        let dead: Vec<_> =
-            files.iter().filter(|file| live(file) == 0).take(GROUP_FILES_MAX).cloned().collect();
+        let dead: Vec<_> = files
+            .iter()
+            .filter(|file| live(file) == 0)
+            .take(raft::drawn!(GROUP_FILES_MAX, 2))
+            .cloned()
+            .collect();
         if !dead.is_empty() {
             return Some(begin(dead));
         }
         let file_bytes_max = blocks.value_dir().file_bytes_max;
         let is_due = |file: &ValueFile| 2 * live(file) <= file.table.bytes() || file.is_damaged();
-        let is_small = |file: &ValueFile| live(file) * (SMALL_FILES as u64) < file_bytes_max;
+        let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
         (0..files.len()).find_map(|first| {
             let mut bytes = 0;
-            let group = files.iter().skip(first).take(GROUP_FILES_MAX).take_while(|file| {
+            let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {
                 let fits = bytes == 0 || bytes + live(file) <= file_bytes_max;
                 bytes += live(file);
                 fits && bytes <= spare_bytes && (is_due(file) || is_small(file)) && file.wanted().is_empty()
             });
             let group: Vec<_> = group.cloned().collect();
-            (group.len() >= SMALL_FILES || group.iter().any(|file| is_due(file))).then(|| begin(group))
+            (group.len() >= raft::drawn!(SMALL_FILES, 2) || group.iter().any(|file| is_due(file)))
+                .then(|| begin(group))
         })
     }
 

@@ -53,7 +53,7 @@ impl Recent {
         let row = Row { key: pack(&row.key, chunk), stamp: row.stamp, value: pack(&row.value, chunk) };
         let mut lists = self.lists.write().unwrap_or_else(PoisonError::into_inner);
         match lists.last_mut() {
-            Some(last) if last.len() < ROWS_PER_LIST => last.push(row),
+            Some(last) if last.len() < raft::drawn!(ROWS_PER_LIST) => last.push(row),
             _ => lists.push(vec![row]),
         }
     }
@@ -64,7 +64,9 @@ impl Recent {
         // Most revisions have exactly one row, so look first where the row then is.
         let first = lists.first()?.first()?.stamp.revision;
         let at_least = usize::try_from(position.revision.checked_sub(first)?).ok()?;
-        let row = lists.get(at_least / ROWS_PER_LIST).and_then(|rows| rows.get(at_least % ROWS_PER_LIST));
+        let row = lists
+            .get(at_least / raft::drawn!(ROWS_PER_LIST))
+            .and_then(|rows| rows.get(at_least % raft::drawn!(ROWS_PER_LIST)));
         if let Some(row) = row.filter(|row| row.stamp.position() == position) {
             return Some(unpack(&row.value));
         }

@@ -162,7 +162,7 @@ impl Versions {
             from: Some(Bound::Included(bounds.start.clone())),
             end: bounds.end.clone(),
             ceiling,
-            step: STEP_KEYS_MIN,
+            step: raft::drawn!(STEP_KEYS_MIN),
             found: VecDeque::new(),
             staged: changes.peekable(),
         }
@@ -328,7 +328,7 @@ impl Iterator for Scan<'_> {
                 found.push_back((Bytes::copy_from_slice(key), stamp));
             });
             self.from = last.map(Bound::Excluded);
-            self.step = (self.step * 2).min(STEP_KEYS_MAX);
+            self.step = (self.step * 2).min(raft::drawn!(STEP_KEYS_MAX));
         }
         let found = self.found.front().map(|(key, _)| key);
         match (self.staged.peek().map(|(key, _)| *key), found) {

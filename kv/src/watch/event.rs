@@ -34,7 +34,7 @@ impl SharedEvents {
         let mut sizes: Vec<(usize, usize)> = Vec::new();
         for revision in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
             let more = revision.iter().map(WatchEvent::bytes).sum();
-            match sizes.last_mut().filter(|(_, bytes)| bytes + more <= SHARED_BYTES_MAX) {
+            match sizes.last_mut().filter(|(_, bytes)| bytes + more <= raft::drawn!(SHARED_BYTES_MAX)) {
                 Some((count, bytes)) => (*count, *bytes) = (*count + revision.len(), *bytes + more),
                 None => sizes.push((revision.len(), more)),
             }

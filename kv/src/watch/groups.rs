@@ -179,7 +179,7 @@ impl Groups {
         let taken = group.log.partition_point(|events| events.last_revision() <= place);
         for events in group.log.range(taken..) {
             bytes += events.bytes();
-            if bytes > BATCH_BYTES_MAX && !parts.is_empty() {
+            if bytes > raft::drawn!(BATCH_BYTES_MAX) && !parts.is_empty() {
                 break;
             }
             parts.extend(events.after(place));

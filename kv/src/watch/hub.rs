@@ -176,7 +176,7 @@ async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>, clock: SharedClock) {
 /// Frees the oversized page after a while, unless another one has replaced it.
 async fn forget_oversized(hub: Weak<Inner>, clock: SharedClock) {
     let Some(page) = hub.upgrade().map(|hub| hub.pages.oversized()) else { return };
-    clock::sleep(&*clock, OVERSIZED_KEPT).await;
+    clock::sleep(&*clock, raft::drawn!(OVERSIZED_KEPT)).await;
     if let Some(hub) = hub.upgrade() {
         hub.pages.forget_oversized(&page);
     }
@@ -258,7 +258,7 @@ impl Inner {
         let last_id = self.lock().groups.last_id();
         let Some((changes, revision)) = history.recent(after, 1) else { return Ok(()) };
         let mut found = Found::new();
-        for changes in changes.chunks(CHANGES) {
+        for changes in changes.chunks(raft::drawn!(CHANGES)) {
             let lacking = self.lock().groups.lacking(changes, &Previous::new());
             let (previous, _) = read_previous(history, lacking)?;
             self.lock().groups.find(changes, &previous, &mut found);
@@ -290,10 +290,10 @@ impl Inner {
         if newest <= after {
             return NOTHING;
         }
-        if history.is_in_memory(after) && history.count(after, after + 1) > CHANGES {
+        if history.is_in_memory(after) && history.count(after, after + 1) > raft::drawn!(CHANGES) {
             return Next::Many { history, after };
         }
-        let (wakers, through) = match history.recent(after, CHANGES) {
+        let (wakers, through) = match history.recent(after, raft::drawn!(CHANGES)) {
             Some((mut changes, mut through)) => {
                 // All watchers may have been replaced by newer ones meanwhile.
                 if after < through_max && through_max < through {
@@ -335,7 +335,7 @@ fn read_previous(
 ) -> Result<(Previous, Option<Revision>), StoreError> {
     let (mut previous, mut bytes, mut last) = (Previous::new(), 0, 0);
     for (key, revision) in changes {
-        if revision > last && bytes >= PREVIOUS_BYTES_MAX {
+        if revision > last && bytes >= raft::drawn!(PREVIOUS_BYTES_MAX) {
             return Ok((previous, Some(last)));
         }
         let before = history.before(&key, revision)?;
@@ -413,7 +413,7 @@ impl Watcher {
         let history = self.hub.history(after)?;
         let is_quick = !self.interest.prev_kv
             && history.is_in_memory(after)
-            && history.count(after, history.newest()) <= FEW;
+            && history.count(after, history.newest()) <= raft::drawn!(FEW);
         if is_quick {
             return self.hub.page(&history, &self.interest, after);
         }

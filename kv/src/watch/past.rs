@@ -40,14 +40,20 @@ pub struct PastReads {
 
 impl Default for PastReads {
     fn default() -> Self {
-        Self { stream: Arc::new(Semaphore::new(READS_MAX)), connection: Arc::new(Semaphore::new(READS_MAX)) }
+        Self {
+            stream: Arc::new(Semaphore::new(raft::drawn!(READS_MAX))),
+            connection: Arc::new(Semaphore::new(raft::drawn!(READS_MAX))),
+        }
     }
 }
 
 impl PastReads {
     /// The limit for another stream of the same connection. One task must poll all watchers of a stream.
     pub(crate) fn for_stream(&self) -> Self {
-        Self { stream: Arc::new(Semaphore::new(READS_MAX)), connection: Arc::clone(&self.connection) }
+        Self {
+            stream: Arc::new(Semaphore::new(raft::drawn!(READS_MAX))),
+            connection: Arc::clone(&self.connection),
+        }
     }
 }
 
@@ -69,7 +75,7 @@ pub(super) enum Loan {
 
 impl Loan {
     fn of(page: &Arc<Page>) -> Self {
-        if page.bytes <= HELD_BYTES_MAX {
+        if page.bytes <= raft::drawn!(HELD_BYTES_MAX) {
             Self::Small(Arc::clone(page))
         } else {
             Self::Large(Arc::downgrade(page))
@@ -121,11 +127,11 @@ impl Pages {
         drop(kept);
         let page = Arc::new(read(history, interest, after)?);
         let (loan, mut kept) = (Loan::of(&page), self.lock());
-        if page.bytes > PAGE_BYTES_MAX {
+        if page.bytes > raft::drawn!(PAGE_BYTES_MAX) {
             kept.oversized = Some(page);
             on_oversized();
         } else {
-            kept.newest_first.truncate(PAGES_MAX - 1);
+            kept.newest_first.truncate(raft::drawn!(PAGES_MAX) - 1);
             kept.newest_first.push_front(page);
         }
         Ok(loan)
@@ -148,8 +154,9 @@ fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page,
     let (mut last, mut through, mut changes, mut bytes) = (after, after.max(history.newest()), 0, 0);
     history.visit(after, |row| {
         let revision = row.stamp.revision;
-        if revision > last && (changes >= CHANGES_MAX || bytes >= BATCH_BYTES_MAX) {
-            through = last;
+        if revision > last && (changes >= raft::drawn!(CHANGES_MAX) || bytes >= raft::drawn!(BATCH_BYTES_MAX))
+        {
+            through = if raft::mutant!("watch-page-overruns") { revision } else { last };
             return Ok(ControlFlow::Break(()));
         }
         (last, changes) = (revision, changes + 1);
@@ -172,7 +179,7 @@ fn add_previous(history: &History, events: &mut Vec<WatchEvent>) -> Result<Optio
     let (mut last, mut bytes) = (0, 0);
     for (count, event) in events.iter_mut().enumerate() {
         let revision = event.kv.mod_revision;
-        if revision > last && bytes >= BATCH_BYTES_MAX {
+        if revision > last && bytes >= raft::drawn!(BATCH_BYTES_MAX) {
             events.truncate(count);
             return Ok(Some(last));
         }

@@ -99,7 +99,7 @@ impl Leader {
         let now = shared.clock.now_ns()?;
         let relied_on = lease.relied_on_ns();
         while self.lease.sent.pop_front_if(|(_, sent)| sent.saturating_add(relied_on) <= now).is_some() {}
-        if self.lease.sent.len() < ROUNDS_MAX {
+        if self.lease.sent.len() < crate::drawn!(ROUNDS_MAX) {
             self.lease.sent.push_back((round, now));
         }
         let lease_ms = shared.configurations.lease_ms_max(shared.log.durable());

@@ -167,6 +167,6 @@ impl Leader {
     pub(super) fn wants_round(&self) -> bool {
         let reads = &self.reads;
         reads.pending.back().is_some_and(|read| read.round > reads.round)
-            && reads.round - reads.confirmed < ROUNDS_OPEN_MAX
+            && reads.round - reads.confirmed < crate::drawn!(ROUNDS_OPEN_MAX)
     }
 }

@@ -176,7 +176,7 @@ impl Calls {
     fn try_begin(&self, id: Index) -> Option<Open<'_>> {
         let mut session = self.session();
         let request = session.last_request + 1;
-        if request - session.open.first().copied().unwrap_or(request) >= OPEN_MAX {
+        if request - session.open.first().copied().unwrap_or(request) >= crate::drawn!(OPEN_MAX, 2) {
             return None;
         }
         session.last_request = request;

@@ -144,7 +144,7 @@ impl Divergence {
             return Finding::Same;
         }
         let closer = before.differ != now.differ || before.agree != now.agree;
-        let between = hashes.between(now.agree, at, POINTS_MAX);
+        let between = hashes.between(now.agree, at, crate::drawn!(POINTS_MAX, 2));
         if closer && !between.is_empty() {
             return Finding::Ask(MessageBody::CompareHashes { points: between });
         }

@@ -154,15 +154,15 @@ impl<S: StateMachine> EventLoop<S> {
             Some(incoming) = inputs.peers.recv() => stop = self.on_incoming(incoming),
             Some(request) = inputs.requests.recv() => stop = self.on_request(request, &mut reads),
         }
-        for _ in 1..TURN_MAX {
+        for _ in 1..crate::drawn!(TURN_MAX, 2) {
             let Ok(completion) = inputs.completions.try_recv() else { break };
             stop = stop.or(self.on_completion(completion));
         }
-        for _ in 1..TURN_MAX {
+        for _ in 1..crate::drawn!(TURN_MAX, 2) {
             let Ok(incoming) = inputs.peers.try_recv() else { break };
             stop = stop.or(self.on_incoming(incoming));
         }
-        for _ in 1..TURN_MAX {
+        for _ in 1..crate::drawn!(TURN_MAX, 2) {
             let Ok(request) = inputs.requests.try_recv() else { break };
             stop = stop.or(self.on_request(request, &mut reads));
         }

@@ -131,8 +131,8 @@ impl Links {
         }
         let Some(expected) = crc else { return Ok(None) };
         let (mut part, mut found) = (Vec::new(), 0);
-        for at in (0..bytes).step_by(READ_BYTES as usize) {
-            part.resize(READ_BYTES.min(bytes - at) as usize, 0);
+        for at in (0..bytes).step_by(crate::drawn!(READ_BYTES, 40) as usize) {
+            part.resize(crate::drawn!(READ_BYTES, 40).min(bytes - at) as usize, 0);
             let read = file.read_at(&mut part, at).during("read", &path)?;
             found = crc32c::crc32c_append(found, part.get(..read).unwrap_or_default());
         }

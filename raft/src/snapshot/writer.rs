@@ -57,7 +57,7 @@ impl Staged {
     fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.file.write_at(bytes, self.written).during("write", &self.path)?;
         self.written += bytes.len() as u64;
-        if self.written - self.synced >= SYNC_EVERY {
+        if self.written - self.synced >= crate::drawn!(SYNC_EVERY, 300) {
             self.file.sync_data().during("sync", &self.path)?;
             self.synced = self.written;
         }

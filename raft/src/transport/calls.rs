@@ -87,7 +87,7 @@ pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
             while let Some(Answer { number, answer, .. }) = next {
                 // An answer that cannot be encoded is not sent. The other member then reports an unknown outcome.
                 let _ = encode_frame(&(number, answer), shared.options.frame_bytes_max, &mut out);
-                next = if out.len() < WRITE_BYTES { answered.try_recv().ok() } else { None };
+                next = if out.len() < crate::drawn!(WRITE_BYTES) { answered.try_recv().ok() } else { None };
             }
             if !matches!(shared.write_all(&mut writer, &mut out).await, Ok(Ok(()))) {
                 return;
@@ -237,7 +237,7 @@ async fn exchange(
                     Err(_) => drop(waiter.send(Err(too_large(&body, shared.options.frame_bytes_max)))),
                 }
                 match queue.try_recv() {
-                    Ok(more) if out.len() < WRITE_BYTES => request = more,
+                    Ok(more) if out.len() < crate::drawn!(WRITE_BYTES) => request = more,
                     more => {
                         next = more.ok();
                         break;

@@ -138,7 +138,9 @@ impl Outbox {
     }
 
     fn push_control(&self, state: &mut State, frame: &Outgoing<'_>) -> bool {
-        if state.control.messages >= CONTROL_MESSAGES_MAX || state.control.frames.len() >= CONTROL_BYTES_MAX {
+        if state.control.messages >= crate::drawn!(CONTROL_MESSAGES_MAX, 8)
+            || state.control.frames.len() >= CONTROL_BYTES_MAX
+        {
             return false;
         }
         self.encode(frame, &mut state.control)
@@ -148,7 +150,7 @@ impl Outbox {
         if state.append_messages >= self.appends_max || state.append_bytes >= self.append_bytes_max {
             return false;
         }
-        if state.appends.back().is_none_or(|batch| batch.frames.len() >= BATCH_BYTES) {
+        if state.appends.back().is_none_or(|batch| batch.frames.len() >= crate::drawn!(BATCH_BYTES)) {
             let frames = state.spare.pop().unwrap_or_default();
             state.appends.push_back(Batch { frames, messages: 0 });
         }

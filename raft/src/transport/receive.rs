@@ -359,7 +359,7 @@ impl Slot {
         if self.turn.lock().await.as_mut().is_none_or(|kept| !is_this(kept)) {
             return;
         }
-        sleep(&*shared.clock, KEPT_MAX).await;
+        sleep(&*shared.clock, crate::drawn!(KEPT_MAX, 300)).await;
         let kept = self.turn.lock().await.take_if(is_this);
         drop(kept.map(|kept| kept.on(&shared.worker)));
     }

@@ -142,7 +142,7 @@ async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
     pipe.sent = from;
     pipe.acknowledged = from;
     loop {
-        while sent - pipe.acknowledged >= WINDOW {
+        while sent - pipe.acknowledged >= crate::drawn!(WINDOW) {
             pipe.step().await?;
         }
         let read = run_on(&shared.worker, move || {

@@ -144,7 +144,7 @@ impl LogReader {
         let Readable { segment, end, last } = readable;
         let path: &Path = &segment.path;
         let file = self.disk.open(path, OpenMode::Read).during("open", path)?;
-        let stride = segment.bytes / PLACES;
+        let stride = segment.bytes / crate::drawn!(PLACES);
         let buffer = std::mem::take(&mut self.buffer);
         let places = self.places(path);
         let known = places.range(..=batch.after).next_back().map(|(_, place)| *place);
@@ -183,7 +183,7 @@ impl LogReader {
     fn places(&mut self, path: &Path) -> &mut BTreeMap<Index, Place> {
         let known = self.known.iter().position(|(of, _)| of == path);
         let places = known.map_or_else(|| (path.to_owned(), BTreeMap::new()), |at| self.known.remove(at));
-        if self.known.len() == SEGMENTS_MAX {
+        if self.known.len() == crate::drawn!(SEGMENTS_MAX) {
             self.known.remove(0);
         }
         &mut self.known.push_mut(places).1

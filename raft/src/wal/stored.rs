@@ -137,7 +137,7 @@ impl StoredLog {
         copy.reset(prev, Some(hard_state), configuration)?;
         let is_held = self.term_at(prev.index) == Some(prev.term);
         let through = if is_held { self.last().index } else { prev.index };
-        for entries in self.batches(prev.index, through, BATCH_BYTES) {
+        for entries in self.batches(prev.index, through, crate::drawn!(BATCH_BYTES)) {
             let entries = entries?;
             copy.append(None, &entries)?;
             copy.sync()?;

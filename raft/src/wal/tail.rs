@@ -149,7 +149,7 @@ impl Tail {
         self.open_group();
         self.chain = format::put_entry(&mut self.buffer, self.chain, entry);
         self.log_state.push(entry);
-        if self.buffer.len() >= BUFFER_BYTES_MAX { self.write() } else { Ok(()) }
+        if self.buffer.len() >= crate::drawn!(BUFFER_BYTES_MAX) { self.write() } else { Ok(()) }
     }
 
     pub(super) fn put_hard_state(&mut self, hard_state: HardState) {

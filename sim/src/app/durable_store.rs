@@ -46,8 +46,8 @@ impl DurableStore for MemoryStore {
         self.0.cut_power();
     }
 
-    fn copy(&self) -> Option<StoreKind> {
-        Some(StoreKind::Memory(self.0.durable_copy()))
+    fn copy(&self) -> Option<Box<dyn Any + Send>> {
+        Some(Box::new(StoreKind::Memory(self.0.durable_copy())))
     }
 }
 
@@ -94,11 +94,11 @@ impl DurableStore for SledImages {
 
     fn cut_power(&self) {}
 
-    fn copy(&self) -> Option<StoreKind> {
+    fn copy(&self) -> Option<Box<dyn Any + Send>> {
         let root = self.root.join("copy");
         std::fs::create_dir_all(&root).ok()?;
         self.images.lock().iter().try_for_each(|(name, files)| write_files(&root.join(name), files)).ok()?;
-        Some(StoreKind::Sled(SledOptions { cache_bytes: CACHE_BYTES, ..SledOptions::new(root) }))
+        Some(Box::new(StoreKind::Sled(SledOptions { cache_bytes: CACHE_BYTES, ..SledOptions::new(root) })))
     }
 }
 

@@ -8,8 +8,8 @@ use kv::client::{Client, Writer};
 use kv::command::LeaseId;
 use kv::version::ClusterVersion;
 
-use super::lease::{attach, ended, promised, ttl_ns};
-use super::leased_names;
+use super::lease::{attach, ended, leased_names, promised, ttl_ns};
+
 use super::view::KvView;
 use crate::app::WorkloadSetup;
 use crate::context::RunContext;
@@ -24,8 +24,8 @@ const ABANDONED: u32 = 2_000_003;
 const RENEWED: u32 = 2_000_007;
 /// The shortest and the longest time for which a leader serves before it is replaced.
 const TERM_NS: (u64, u64) = (300_000_000, 600_000_000);
-/// These terms together last ten times as long as the lease.
-const TERMS_MAX: u32 = 50;
+/// All terms together last so many times as long as the lease.
+const LEASES_MAX: u64 = 10;
 /// The client that is used.
 const CLIENT: u16 = 1;
 
@@ -33,8 +33,7 @@ const CLIENT: u16 = 1;
 pub async fn check(setup: &WorkloadSetup, client: &Client) {
     let context = &setup.context;
     let mut random = Random::stream(context.seed, "changing leaders");
-    let version =
-        |node| Some((setup.views)(node)?.as_any().downcast_ref::<KvView>()?.reader.cluster_version());
+    let version = |node| Some(KvView::of(&*(setup.views)(node)?).reader.cluster_version());
     let has_checkpoints =
         (1..=context.scenario.machines()).any(|node| version(node) >= Some(ClusterVersion::V3));
     if !random.chance(CHECKED_PER_MILLE) || !has_checkpoints || !context.scenario.leaders_can_last() {
@@ -49,7 +48,7 @@ pub async fn check(setup: &WorkloadSetup, client: &Client) {
     loop {
         match client.lease(abandoned, false).await {
             Ok(None) => break ended(context, client, CLIENT, ABANDONED, abandoned).await,
-            Ok(Some(report)) if terms >= TERMS_MAX => {
+            Ok(Some(report)) if terms * TERM_NS.0 >= LEASES_MAX * ttl_ns(ABANDONED) => {
                 let (ttl_ms, left_ms, [key, _]) = (report.ttl_ms, report.left_ms, leased_names(ABANDONED));
                 let text = format!(
                     "after {terms} leaders, a lease of {ttl_ms} ms that nobody renews has {left_ms} ms left"

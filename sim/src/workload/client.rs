@@ -16,19 +16,22 @@ use kv::command::{
 
 use super::etcd_api::{EtcdClients, KvChannel};
 use super::lease;
-use super::ledger::Ledger;
+use super::model::{Difference, Model, RANGES, Replay, same};
 use super::profile::Profile;
-use super::record::{Ended, Open, Outcome, Recorder, StaleRead};
+use super::record::{Ended, Open, Outcome, Recorder};
 use super::repeat;
 use super::view::KvView;
 use super::{key_name, suffix_of, value_of};
 use crate::app::{Views, WorkloadSetup};
 use crate::check::history::{Answer, Request};
+use crate::constants::{draw, draw_ms};
 use crate::context::RunContext;
 use crate::env::clock::SimClock;
+use crate::explain::Site;
 use crate::explain::trace::{Event, Source};
 use crate::plan::{Operation, OperationKind};
 use crate::random::derive;
+use crate::report::{Failure, Witness};
 
 /// How often an append is repeated if its key was changed in the meantime.
 const APPEND_ATTEMPTS_MAX: u32 = 8;
@@ -51,7 +54,7 @@ pub struct SimClient {
     is_short_lived: bool,
     timeout_ns: u64,
     recorder: Recorder,
-    ledger: Ledger,
+    model: Model,
     over: Arc<AtomicBool>,
     /// The last known value of each key.
     known: BTreeMap<u16, Option<String>>,
@@ -70,7 +73,7 @@ impl SimClient {
         number: u16,
         endpoints: Vec<String>,
         recorder: &Recorder,
-        ledger: &Ledger,
+        model: &Model,
         over: &Arc<AtomicBool>,
     ) -> Self {
         let context = &setup.context;
@@ -86,7 +89,7 @@ impl SimClient {
                 > context.scenario.workload.clients,
             timeout_ns: context.scenario.workload.timeout_ns,
             recorder: recorder.clone(),
-            ledger: ledger.clone(),
+            model: model.clone(),
             over: Arc::clone(over),
             known: BTreeMap::new(),
             etcd: None,
@@ -208,11 +211,31 @@ impl SimClient {
     }
 
     async fn read(&mut self, range: KeyRange) -> Result<RangeResult, ClientError> {
-        if let Some(channel) = &mut self.channel {
-            return Box::pin(channel.range(self.current, None, range, Consistency::Linearizable)).await;
+        let found = match &mut self.channel {
+            Some(channel) => {
+                Box::pin(channel.range(self.current, None, &range, Consistency::Linearizable)).await
+            }
+            None => self.client.range(now(range.clone()), Consistency::Linearizable).await,
+        };
+        found.inspect(|found| self.judge_range(range, found))
+    }
+
+    /// Shows an answer to the model.
+    fn judge(&self, rule: &str, check: impl FnOnce(&Replay) -> Result<(), Difference>) {
+        let (number, context) = (self.current, &self.context);
+        if let Err(difference) = check(&self.model.now()) {
+            let site = Site::on(context.answered(self.number)).time(context.time.now_ns());
+            context.invariants.fail(
+                difference
+                    .of(format_args!("#{number}"))
+                    .failure(rule, site)
+                    .seen_in([Witness::Operation { number }]),
+            );
         }
-        let range = now(range);
-        self.client.range(range, Consistency::Linearizable).await
+    }
+
+    fn judge_range(&self, range: KeyRange, found: &RangeResult) {
+        self.judge(RANGES, |model| model.check_range(&now(range), found));
     }
 
     /// Records that operations failed or that their outcome is unknown.
@@ -254,7 +277,8 @@ impl SimClient {
         let name = key_name(key);
         let open = self.recorder.invoke(number, Request::Get { key: &name });
         let timeout_ns = self.context.scenario.workload.timeout_ns;
-        let read = self.read_at(number, node, KeyRange::Key(Bytes::from(name)));
+        let range = KeyRange::Key(Bytes::from(name));
+        let read = self.read_at(number, node, range.clone());
         let read = tokio::select! {
             biased;
             read = read => read,
@@ -262,6 +286,7 @@ impl SimClient {
         };
         match read {
             Ok(result) => {
+                self.judge_range(range, &result);
                 let value = result.kvs.first().map(|pair| text(&pair.value));
                 self.recorder.ok(open, Answer::Value(value.as_deref()), result.revision, false);
                 (Outcome::Ok, format!("{} at revision {}", show(value.as_deref()), result.revision))
@@ -281,8 +306,7 @@ impl SimClient {
         }
         let view = (self.views)(node).ok_or_else(|| "the node does not run".to_owned())?;
         view.raft().read_index().await.map_err(|error| error.to_string())?;
-        let Some(view) = view.as_any().downcast_ref::<KvView>() else { panic!("a node of another app") };
-        view.reader.range(&now(range)).map_err(|error| error.to_string())
+        KvView::of(&*view).reader.range(&now(range)).map_err(|error| error.to_string())
     }
 
     /// This read is not part of the linearizability check. It only has to return the value that the key had at the
@@ -290,18 +314,19 @@ impl SimClient {
     async fn get_stale(&mut self, number: u32, key: u16, node: u8) -> Ended {
         let name = key_name(key);
         let client = connect_to(&self.context, self.number, node, false);
-        let range = KeyRange::Key(Bytes::from(name.clone()));
+        let range = KeyRange::Key(Bytes::from(name));
         let read = match &mut self.channel {
             Some(channel) => {
-                Box::pin(channel.range(number, Some(node), range, Consistency::Serializable)).await
+                Box::pin(channel.range(number, Some(node), &range, Consistency::Serializable)).await
             }
-            None => client.range(now(range), Consistency::Serializable).await,
+            None => client.range(now(range.clone()), Consistency::Serializable).await,
         };
         match read {
             Ok(result) => {
                 let value = result.kvs.first().map(|pair| text(&pair.value));
                 let detail = format!("{} at revision {}", show(value.as_deref()), result.revision);
-                self.recorder.stale_read(StaleRead { number, key: name, value, revision: result.revision });
+                self.judge_range(range, &result);
+                self.recorder.stale_read();
                 (Outcome::Ok, detail)
             }
             Err(error) => (Outcome::Fail, error.to_string()),
@@ -316,9 +341,11 @@ impl SimClient {
         match self.operate(KvOperation::Put(request)).await {
             Ok(done) => {
                 if let (true, OperationResult::Put { prev_kv }) = (prev_kv, &done.result) {
-                    let value = prev_kv.as_ref().map(|pair| text(&pair.value));
-                    let revision = done.revision - 1;
-                    self.recorder.past_value(StaleRead { number, key: name, value, revision });
+                    self.judge(RANGES, |model| {
+                        model.has_revision(done.revision)?;
+                        same(prev_kv.as_slice(), model.at(name.as_bytes(), done.revision - 1).as_slice())
+                            .map_err(|it| it.of("the previous pair"))
+                    });
                 }
                 self.recorder.ok(open, Answer::Done, done.revision, true);
                 self.known.insert(key, Some(value));
@@ -410,13 +437,15 @@ impl SimClient {
         let read = Request::Get { key: &*get_name };
         let opens = [self.recorder.invoke(number, write), self.recorder.invoke(number, read)];
         let range = KeyRange::Key(Bytes::from(get_name));
-        let steps = vec![TxnOperation::Put(put(put_name, value.clone())), TxnOperation::Range(now(range))];
+        let steps =
+            vec![TxnOperation::Put(put(put_name, value.clone())), TxnOperation::Range(now(range.clone()))];
         let txn = Txn { compares: vec![], success: steps, failure: vec![] };
         match self.operate_txn(txn).await {
             Ok(TxnDone { revision, results, .. }) => {
                 self.recorder.ok(opens[0], Answer::Done, revision, true);
                 self.known.insert(put_key, Some(value));
                 if let [_, TxnResult::Range(found)] = &results[..] {
+                    self.judge_range(range, found);
                     let value = found.kvs.first().map(|pair| text(&pair.value));
                     self.recorder.ok(opens[1], Answer::Value(value.as_deref()), revision, false);
                     self.known.insert(get_key, value);
@@ -439,8 +468,16 @@ impl SimClient {
     pub async fn outlive_leases(&self) {
         let revokes = !self.context.scenario.leaders_can_last();
         loop {
+            let committed = self.model.now().end();
             match self.client.leases().await {
-                Ok(leases) if leases.is_empty() => return,
+                Ok(leases) if leases.is_empty() => {
+                    if !self.model.now().had_no_lease_since(committed) {
+                        let text =
+                            format!("no lease is listed, but the log has some since entry {committed}");
+                        self.context.invariants.fail(Failure::new("leases are reported as they are", text));
+                    }
+                    return;
+                }
                 Ok(leases) if revokes => {
                     for lease in leases {
                         // If this fails, the next round repeats it.
@@ -453,9 +490,9 @@ impl SimClient {
         }
     }
 
-    /// Compacts only revisions that the ledger has read. This is not part of the history, because it changes no key.
+    /// This is not part of the history, because it changes no key.
     async fn compact(&mut self, keep: u64) -> Ended {
-        let revision = self.ledger.read().saturating_sub(keep);
+        let revision = self.model.now().revision().saturating_sub(keep);
         self.change_no_key(KvOperation::Compact { revision }).await
     }
 
@@ -525,8 +562,11 @@ fn connect_with(
         request_timeout: timeout,
         attempt_timeout: timeout / context.scenario.workload.attempts.max(1),
         connect_timeout: timeout / (context.scenario.workload.attempts + 1),
-        backoff_min: Duration::from_millis(5),
-        backoff_max: Duration::from_millis(100),
+        backoff_min: draw_ms("the clients' backoff_min", 5, &[1, 20]),
+        backoff_max: draw_ms("the clients' backoff_max", 100, &[20, 500]),
+        idle_max: draw_ms("the clients' idle_max", options.idle_max.as_millis() as u64, &[30, 1_000]),
+        session_window_max: draw("session_window_max", options.session_window_max, &[1, 2]),
+        watch_wait: draw_ms("watch_wait", options.watch_wait.as_millis() as u64, &[40, 300]),
         seed: derive(derive(context.seed, "client"), &number.to_string()),
         ..options
     };

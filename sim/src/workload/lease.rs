@@ -1,7 +1,7 @@
 //! The operation that uses a lease: grants it, attaches two keys, and renews it for a while.
 //!
-//! It checks that the lease does not end early. That the lease ends at all, and takes both keys with it at one
-//! revision, is checked at the end of the run. So is that a third key survives, which is later written without a lease.
+//! It checks that the lease does not end early. The model checks that it takes both keys with it, but not a third one that is
+//! later written without a lease.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use kv::client::{Client, ClientError, ClientReason, Consistency, Writer};
 use kv::command::{KeyRange, LeaseId, Put, Range, Refusal, Txn, TxnOperation};
 
 use super::record::{Ended, Outcome};
-use super::{FREE, freed_name, leased_names};
+
+use crate::constants::draw;
 use crate::context::RunContext;
 use crate::explain::Site;
 use crate::random::Random;
@@ -19,9 +20,23 @@ const MILLISECOND: u64 = 1_000_000;
 /// Servers look for expired leases about this often.
 const LATE_NS_MAX: u64 = 100 * MILLISECOND;
 
+/// The names of the two keys that operation `number` attaches to its lease.
+pub(super) fn leased_names(number: u32) -> [String; 2] {
+    ["a", "b"].map(|end| format!("leased{number}{end}"))
+}
+
+/// The value of a key that belongs to no lease any more.
+const FREE: &str = "free";
+
+/// The name of the key that operation `number` attaches to its lease, and may then write again without a lease. Few
+/// keys, because they stay until the end.
+fn freed_name(number: u32) -> String {
+    format!("freed{}", number % 3)
+}
+
 /// The time to live of the lease of operation `number`.
-pub(super) const fn ttl_ns(number: u32) -> u64 {
-    (300 + 400 * (number as u64 % 4)) * MILLISECOND
+pub(super) fn ttl_ns(number: u32) -> u64 {
+    (draw("the shortest lease in ms", 300, &[50, 2_000]) + 400 * (number as u64 % 4)) * MILLISECOND
 }
 
 /// Records that the lease lives for its time to live after `asked_ns`, by any node's clock.
@@ -36,7 +51,12 @@ pub(super) fn promised(context: &RunContext, number: u32, asked_ns: u64) {
 /// Records that the client with the number `host` was just told that the lease has ended.
 pub(super) async fn ended(context: &RunContext, client: &Client, host: u16, number: u32, lease: LeaseId) {
     let now_ns = context.time.now_ns();
-    let Err(failure) = context.invariants.rules().lease_time.ended(number, now_ns) else { return };
+    let is_revoked = context.invariants.rules().lease_time.revoked.contains(&lease.get());
+    let Some(failure) =
+        context.invariants.rules().lease_time.ended(number, now_ns).err().filter(|_| !is_revoked)
+    else {
+        return;
+    };
     let [key, _] = leased_names(number);
     let mut site = Site::on(context.answered(host)).time(now_ns).lease(lease.get()).key(&key);
     if let Ok(found) = client.range(Range::of(KeyRange::Key(key.into())), Consistency::Linearizable).await {

@@ -1,7 +1,8 @@
-//! The workload of the key-value store. [`draw`] creates the operations of a plan, and `client` runs them. `record`
-//! stores the requests and answers, and `ledger` reads the changes from the nodes' stores.
+//! The clients of the key-value store. `client` runs the operations of a plan, and `record` stores them for the linearizability
+//! check. `watcher`, `etcd_api` and `interference` send further requests. `model` judges the answers.
 
-pub mod draw;
+pub use sim_engine::plan::operations as draw;
+
 pub mod record;
 
 #[cfg(madsim)]
@@ -10,24 +11,22 @@ pub mod changing_leaders;
 pub mod client;
 #[cfg(madsim)]
 pub mod etcd_api;
-#[cfg(madsim)]
-pub mod group;
+
 #[cfg(madsim)]
 pub mod grpc;
 #[cfg(madsim)]
-mod lease;
+pub mod interference;
 #[cfg(madsim)]
-pub mod ledger;
+mod lease;
+
 #[cfg(madsim)]
 pub mod model;
 #[cfg(madsim)]
 pub mod profile;
-#[cfg(madsim)]
-mod queries;
+
 #[cfg(madsim)]
 mod repeat;
-#[cfg(madsim)]
-pub mod versions;
+
 #[cfg(madsim)]
 pub mod view;
 #[cfg(madsim)]
@@ -35,20 +34,6 @@ pub mod watcher;
 
 pub fn key_name(key: u16) -> String {
     format!("k{key}")
-}
-
-/// The names of the two keys that operation `number` attaches to its lease.
-pub fn leased_names(number: u32) -> [String; 2] {
-    ["a", "b"].map(|end| format!("leased{number}{end}"))
-}
-
-/// The value of a key that belongs to no lease any more.
-pub const FREE: &str = "free";
-
-/// The name of the key that operation `number` attaches to its lease, and may then write again without a lease. Few
-/// keys, because they stay until the end.
-pub fn freed_name(number: u32) -> String {
-    format!("freed{}", number % 3)
 }
 
 /// The value that operation `number` writes, at least `bytes` long.

@@ -4,14 +4,13 @@
 //! call and end, and each by its own process. The history then no longer shows that they happened at the same time.
 //! The witness check still verifies this, because they all have the same revision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{FREE, leased_names};
 use crate::check::checker::witness::Position;
 use crate::check::history::{Answer, End, History, Misuse, OperationId, Process, Request};
 use crate::check::invariants::ExactlyOnce;
-use crate::explain::Site;
+
 use crate::report::{Failure, Witness};
 use parking_lot::Mutex;
 
@@ -29,18 +28,6 @@ pub enum Outcome {
 /// The outcome of an operation, with details.
 #[cfg(madsim)]
 pub(super) type Ended = (Outcome, String);
-
-/// The result of a read that may be stale.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StaleRead {
-    /// The operation's number in the plan.
-    pub number: u32,
-    pub key: String,
-    /// The value in the answer.
-    pub value: Option<String>,
-    /// The revision in the answer.
-    pub revision: u64,
-}
 
 /// Data about an operation that is not in the history.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +55,6 @@ struct State {
     /// The processes that have no open operation and can be reused.
     idle: Vec<Process>,
     counts: [u64; 3],
-    stale_reads: Vec<StaleRead>,
 }
 
 /// An operation in progress.
@@ -117,35 +103,9 @@ impl Recorder {
         state.counts[2] += 1;
     }
 
-    /// Records the result of a read that may be stale.
-    pub fn stale_read(&self, read: StaleRead) {
-        self.past_value(read);
+    /// Counts a read that may be stale, which is not part of the history.
+    pub fn stale_read(&self) {
         self.shared.lock().counts[0] += 1;
-    }
-
-    /// Records the value before a write, which its answer contained.
-    pub fn past_value(&self, read: StaleRead) {
-        self.shared.lock().stale_reads.push(read);
-    }
-
-    /// Checks that each stale read returned a value that the key had at the returned revision.
-    ///
-    /// # Errors
-    /// A read returned a wrong value.
-    pub fn check_stale_reads(&self, effects: &Effects) -> Result<(), Failure> {
-        for read in &self.shared.lock().stale_reads {
-            let held = effects.value_at(&read.key, read.revision);
-            if held != read.value.as_deref() || read.revision > effects.newest {
-                let text = format!(
-                    "#{} found {:?} in {} at revision {}, where it held {held:?} (the newest is {})",
-                    read.number, read.value, read.key, read.revision, effects.newest
-                );
-                let witness = Witness::Operation { number: read.number };
-                let failure = Failure::new("stale reads return past values", text);
-                return Err(failure.seen_in([witness]));
-            }
-        }
-        Ok(())
     }
 
     /// How many operations succeeded, had no effect, and have an unknown outcome.
@@ -165,10 +125,10 @@ impl Recorder {
         read(&self.shared.lock().history)
     }
 
-    /// The position at which each operation took effect, according to the store's own history.
+    /// The position at which each operation took effect, according to the committed log.
     ///
     /// # Errors
-    /// An answer contradicts the store.
+    /// An answer contradicts the log.
     pub fn positions(&self, effects: &Effects) -> Result<Vec<Option<Position>>, Failure> {
         let state = self.shared.lock();
         let operations = state.history.operations().iter().zip(&state.notes);
@@ -184,7 +144,7 @@ impl Recorder {
                     // operations are ordered by their calls.
                     let sub = if note.changed_nothing { operation.call + 1 } else { 0 };
                     if !note.changed_nothing && !is_read && !is_delete && found != Some(revision) {
-                        let failure = disagree(&state.history, id, revision, found, effects.oldest);
+                        let failure = disagree(&state.history, id, revision, found);
                         return Err(failure.seen_in([Witness::Operation { number: note.number }]));
                     }
                     Some(Position { index: revision, sub })
@@ -198,61 +158,13 @@ impl Recorder {
     }
 }
 
-/// The changes in the store's history.
+/// The changes in the committed log.
 #[derive(Default)]
 pub struct Effects {
     /// The revision at which each operation wrote.
     pub written: ExactlyOnce,
     /// The revisions at which each key was removed.
     pub removed: BTreeMap<String, Vec<u64>>,
-    /// The values of each key, with the revisions from which they were valid.
-    pub values: BTreeMap<String, Vec<(u64, Option<String>)>>,
-    /// The first revision that the ledger knows.
-    pub oldest: u64,
-    /// The last revision that the ledger knows.
-    pub newest: u64,
-}
-
-impl Effects {
-    pub fn value_at(&self, key: &str, revision: u64) -> Option<&str> {
-        let changes = self.values.get(key)?;
-        let (_, value) = changes.iter().rev().find(|(from, _)| *from <= revision)?;
-        value.as_deref()
-    }
-
-    /// Checks the keys with leases, after all leases have ended: both keys of a lease were written together and removed
-    /// together. No lease removed a key that had been written again without it.
-    ///
-    /// # Errors
-    /// The keys of a lease have different histories, or still exist, or a lease removed another key.
-    pub fn check_leases(&self) -> Result<(), Failure> {
-        let leased = self.values.keys().filter_map(|key| key.strip_prefix("leased")?.get(..));
-        let numbers: BTreeSet<u32> =
-            leased.filter_map(|rest| rest.get(..rest.len() - 1)?.parse().ok()).collect();
-        for number in numbers {
-            let [first, second] = leased_names(number).map(|key| self.values.get(&key));
-            let is_gone = first.and_then(|changes| changes.last()).is_some_and(|(_, value)| value.is_none());
-            if first != second || !is_gone {
-                let text =
-                    format!("the keys of operation #{number} changed like this: {first:?} and {second:?}");
-                let failure = Failure::new("the keys of a lease are removed together", text);
-                let last = [first, second].into_iter().flatten().filter_map(|changes| changes.last()).max();
-                let [key, _] = leased_names(number);
-                let failure = failure.at(Site::everywhere().revision(last.map_or(0, |(at, _)| *at)).key(key));
-                return Err(failure.seen_in([Witness::Operation { number }]));
-            }
-        }
-        for (key, changes) in self.values.iter().filter(|(key, _)| key.starts_with("freed")) {
-            let is_lost =
-                |pair: &&[(u64, Option<String>)]| pair[0].1.as_deref() == Some(FREE) && pair[1].1.is_none();
-            if let Some([_, (revision, _)]) = changes.windows(2).find(is_lost) {
-                let text = format!("revision {revision} deleted {key}, which belonged to no lease any more");
-                let site = Site::everywhere().revision(*revision).key(key);
-                return Err(Failure::new("a lease removes only its own keys", text).at(site));
-            }
-        }
-        Ok(())
-    }
 }
 
 fn certain<T>(result: Result<T, Misuse>) -> T {
@@ -262,13 +174,12 @@ fn certain<T>(result: Result<T, Misuse>) -> T {
     }
 }
 
-fn disagree(history: &History, id: usize, answered: u64, found: Option<u64>, oldest: u64) -> Failure {
+fn disagree(history: &History, id: usize, answered: u64, found: Option<u64>) -> Failure {
     let operation = history.operation(OperationId(id as u32));
     let request = &operation.request;
     let found = found.map_or_else(|| "nowhere".to_owned(), |revision| format!("at revision {revision}"));
     let text = format!(
-        "{request:?} was answered as done at revision {answered}, but what it wrote is found {found} \
-         (history from revision {oldest} on)"
+        "{request:?} was answered as done at revision {answered}, but what it wrote is found {found}"
     );
     Failure::new("no acknowledged write is lost", text)
 }

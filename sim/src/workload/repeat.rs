@@ -53,11 +53,8 @@ pub(super) async fn perform(
         let command = Command { cluster_time_ms: 0, body }.encode();
         for attempt in 0..ATTEMPTS_MAX {
             let node = (number + attempt) % u32::from(context.scenario.machines()) + 1;
-            let view = views(node as u8);
-            let Some(view) = view.as_ref().and_then(|view| view.as_any().downcast_ref::<KvView>()) else {
-                continue;
-            };
-            let Ok(answer) = view.raft.propose_start(command.clone(), growth) else { continue };
+            let Some(view) = views(node as u8) else { continue };
+            let Ok(answer) = KvView::of(&*view).raft.propose_start(command.clone(), growth) else { continue };
             let answer = tokio::select! {
                 biased;
                 answer = answer => answer,

@@ -7,12 +7,14 @@ use kv::server::UpgradeError;
 use kv::state_machine::KvReader;
 use kv::version::ClusterVersion;
 use kv::watch::WatchHub;
+use raft::clock::BoxFuture;
 use raft::core::{Index, LogId};
 use raft::node::RaftHandle;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::app::View;
 use crate::app::admin::Admin;
+use crate::context::RunContext;
 
 /// A request to finish an upgrade, which receives the result.
 pub type FinishRequest = oneshot::Sender<Result<ClusterVersion, UpgradeError>>;
@@ -28,6 +30,14 @@ pub struct KvView {
     pub finish: Option<mpsc::UnboundedSender<FinishRequest>>,
 }
 
+impl KvView {
+    /// The view of a node in a run of the key-value store.
+    pub fn of(view: &dyn View) -> &Self {
+        let Some(view) = view.as_any().downcast_ref() else { panic!("a node of another app") };
+        view
+    }
+}
+
 impl View for KvView {
     fn applied(&self) -> LogId {
         self.reader.applied()
@@ -35,6 +45,25 @@ impl View for KvView {
 
     fn runs_current_release(&self) -> bool {
         self.finish.is_some()
+    }
+
+    fn finish_upgrade<'a>(&'a self, context: &'a RunContext) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Some(requests) = &self.finish else { return false };
+            context.invariants.rules().cluster_versions.attempt_began();
+            let ((answer, answered), node) = (oneshot::channel(), self.raft.id());
+            // If the process has ended, there is no answer.
+            let _ = requests.send(answer);
+            let Ok(result) = answered.await else { return false };
+            if matches!(result, Err(UpgradeError::Refused { .. } | UpgradeError::NotNow(_))) {
+                context.invariants.rules().cluster_versions.attempt_was_refused();
+            }
+            context.note(&match &result {
+                Ok(version) => format!("{node} has finished the upgrade to cluster version {version}"),
+                Err(error) => format!("{node} has not finished the upgrade: {error}"),
+            });
+            result.is_ok()
+        })
     }
 
     fn state_hash(&self) -> (Index, u64) {

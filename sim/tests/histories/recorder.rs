@@ -2,7 +2,7 @@
 
 use raftkv_sim::checker::witness::{self, Position};
 use raftkv_sim::history::{Answer, Request};
-use raftkv_sim::workload::record::{Effects, Open, Recorder, StaleRead};
+use raftkv_sim::workload::record::{Effects, Open, Recorder};
 use raftkv_sim::workload::{suffix_of, value_of, writer_of};
 
 fn put(recorder: &Recorder, number: u32, value: &str) -> Open {
@@ -25,29 +25,6 @@ fn finds_the_positions_of_unknown_writes_and_detects_lost_writes() {
     recorder.with_history(|history| assert_eq!(witness::check(history, &positions), Ok(())));
     let failure = recorder.positions(&Effects::default()).unwrap_err();
     assert_eq!(failure.rule, "no acknowledged write is lost");
-}
-
-#[test]
-fn a_stale_read_must_return_the_value_at_its_revision() {
-    let recorder = Recorder::default();
-    let mut effects = Effects { newest: 4, ..Effects::default() };
-    effects.values.insert("k0".into(), vec![(1, Some("v1".into())), (3, None)]);
-    let read = |value: Option<&str>, revision| StaleRead {
-        number: 7,
-        key: "k0".into(),
-        value: value.map(str::to_owned),
-        revision,
-    };
-    for right in [read(None, 0), read(Some("v1"), 1), read(Some("v1"), 2), read(None, 4)] {
-        recorder.stale_read(right);
-    }
-    assert_eq!(recorder.check_stale_reads(&effects), Ok(()));
-    for wrong in [read(Some("v1"), 3), read(None, 2), read(None, 5)] {
-        let recorder = Recorder::default();
-        recorder.stale_read(wrong.clone());
-        let failure = recorder.check_stale_reads(&effects).unwrap_err();
-        assert_eq!(failure.rule, "stale reads return past values", "{wrong:?}");
-    }
 }
 
 #[test]

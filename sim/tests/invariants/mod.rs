@@ -5,7 +5,6 @@ mod durability;
 mod match_index;
 mod membership;
 mod stable_storage;
-mod watches;
 
 use raft::core::{Configuration, Event, Index, LogId, NodeId, ReadyNumber, RoleName, SnapshotMeta, Term};
 use raftkv_sim::invariants::{ExactlyOnce, Invariants};

@@ -1,4 +1,4 @@
-//! `sim/coverage.txt` lists all coverage points in the source, so that the simulator can report those that no run has
+//! `sim/engine/coverage.txt` lists all coverage points in the source, so that the simulator can report those that no run has
 //! hit.
 //!
 //! `RAFTKV_UPDATE=1 cargo test -p raftkv-sim --test parts source::` updates the list.
@@ -32,7 +32,7 @@ fn the_list_of_coverage_points_matches_the_source() {
         assert!(!module.is_empty() && !situation.is_empty(), "{id:?} is not of the form module/situation");
     }
     let list: String = points.keys().map(|id| format!("{id}\n")).collect();
-    let path = root().join("sim/coverage.txt");
+    let path = root().join("sim/engine/coverage.txt");
     if std::env::var_os("RAFTKV_UPDATE").is_some() {
         fs::write(&path, &list).unwrap();
     }

@@ -1,11 +1,11 @@
-//! Every required invariant has its own file in `sim/src/check/invariants`, whose first line cites its source.
+//! Every required invariant has its own file in `sim/engine/src/check/invariants`, whose first line cites its source.
 
 use std::collections::BTreeMap;
 
 use super::rust_files;
 
 /// The required invariants and the files that check them. Checks at the end of a run are not in this list.
-const REQUIRED: [(&str, &str); 12] = [
+const REQUIRED: [(&str, &str); 11] = [
     ("election safety", "election_safety"),
     ("log matching, state-machine safety of commands", "log_agreement"),
     ("the match index agrees with the follower's log", "match_index"),
@@ -17,21 +17,23 @@ const REQUIRED: [(&str, &str); 12] = [
     ("the cluster version is replicated", "cluster_version"),
     ("exactly once", "exactly_once"),
     ("equal state at equal index", "state_hash"),
-    ("watches report every change once and in order", "watches"),
 ];
 
-/// The text of each file in `sim/src/check/invariants`, by module name.
+/// The text of each file in `sim/engine/src/check/invariants`, by module name.
 fn modules() -> BTreeMap<String, String> {
-    let files = rust_files(&["sim/src/check/invariants"]).into_iter();
+    let files = rust_files(&["sim/engine/src/check/invariants"]).into_iter();
     files.map(|(path, text)| (path.file_stem().unwrap().to_string_lossy().into_owned(), text)).collect()
 }
 
 #[test]
 fn every_required_invariant_is_checked() {
     let modules = modules();
-    let source = rust_files(&["sim/src"]);
+    let source = rust_files(&["sim/src", "sim/engine/src"]);
     for (invariant, name) in REQUIRED {
-        assert!(modules.contains_key(name), "sim/src/check/invariants/{name}.rs is missing: {invariant}");
+        assert!(
+            modules.contains_key(name),
+            "sim/engine/src/check/invariants/{name}.rs is missing: {invariant}"
+        );
         assert!(modules["mod"].contains(&format!("mod {name};")), "{name} is not compiled in");
         let is_used = source.iter().any(|(path, text)| {
             !path.ends_with(format!("invariants/{name}.rs")) && text.contains(&format!("{name}::"))

@@ -14,7 +14,7 @@ const NOT_LISTED: [&str; 1] = ["sim-address"];
 #[test]
 fn the_list_of_planted_bugs_matches_the_source() {
     let mut source = BTreeSet::new();
-    for (path, text) in rust_files(&["raft", "kv", "sim/src", "bins/src"]) {
+    for (path, text) in rust_files(&["raft", "kv", "sim/src", "sim/engine/src", "bins/src"]) {
         if path.ends_with("raft/src/mutants.rs") {
             continue;
         }

@@ -105,8 +105,14 @@ pub(super) fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> 
         &["crate::transport", "crate::node", "tokio", "kv::", "raftkv_sim"]
     } else if name.starts_with("raft/src/transport/") {
         &["crate::wal", "crate::node", "kv::", "raftkv_sim"]
-    } else if ["raft/src/coverage.rs", "raft/src/mutants.rs", "raft/src/preemption.rs", "raft/src/lib.rs"]
-        .contains(&name)
+    } else if [
+        "raft/src/coverage.rs",
+        "raft/src/drawn.rs",
+        "raft/src/mutants.rs",
+        "raft/src/preemption.rs",
+        "raft/src/lib.rs",
+    ]
+    .contains(&name)
     {
         // Only the simulator's build contains what these mark.
         &["kv::", "raftkv_sim", "tokio", "sled"]

@@ -90,7 +90,7 @@ impl BackupStream {
         if self.check.is_complete() {
             return Ok(None);
         }
-        while self.asked.len() <= FRAMES_AHEAD && self.next < self.begun.frames {
+        while self.asked.len() <= raft::drawn!(FRAMES_AHEAD) && self.next < self.begun.frames {
             self.ask();
         }
         let Some(reply) = self.asked.next().await else { return Err(wrong_answer(&self.endpoint)) };

@@ -375,7 +375,7 @@ impl Inner {
         let mut directory = self.directory();
         directory.turn_away_from(address);
         if request.kind == Kind::SpreadRead {
-            directory.avoided.insert(Arc::clone(address), self.clock.now() + AVOIDED_FOR);
+            directory.avoided.insert(Arc::clone(address), self.clock.now() + raft::drawn!(AVOIDED_FOR));
         }
         request.failures += 1;
         request.failures.is_multiple_of(directory.endpoints.len().max(1))

@@ -234,7 +234,7 @@ impl Running {
     fn turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
         loop {
             let mut abandoned = false;
-            while self.frames.unsent_bytes() < OUTPUT_BYTES_MAX {
+            while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) {
                 match self.requests.0.poll_recv(cx) {
                     Poll::Ready(Some(request)) => self.begin(request)?,
                     Poll::Ready(None) => {
@@ -244,7 +244,7 @@ impl Running {
                     Poll::Pending => break,
                 }
             }
-            let is_full = self.frames.unsent_bytes() >= OUTPUT_BYTES_MAX;
+            let is_full = self.frames.unsent_bytes() >= raft::drawn!(OUTPUT_BYTES_MAX);
             if let Poll::Ready(result) = self.frames.poll_send(cx) {
                 result?;
                 if is_full {

@@ -101,7 +101,7 @@ impl FrameStream {
         let Some(body) = codec::first_frame(&self.input, self.input_bytes_max)? else { return Ok(None) };
         let (value, used) = (codec::decode_body(body)?, FRAME_HEADER_BYTES + body.len());
         self.input.advance(used);
-        if self.input.is_empty() && self.input.capacity() > KEEP_BYTES {
+        if self.input.is_empty() && self.input.capacity() > raft::drawn!(KEEP_BYTES) {
             self.input = BytesMut::new();
         }
         Ok(Some(value))
@@ -112,7 +112,7 @@ impl FrameStream {
     /// # Errors
     /// The stream failed, or ended within a frame.
     pub fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, WireError>> {
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(raft::drawn!(READ_BYTES, 40));
         let read = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx))?;
         self.received += read as u64;
         Poll::Ready(match (read, self.input.is_empty()) {
@@ -136,7 +136,7 @@ impl FrameStream {
             self.written += n as u64;
             self.unflushed = true;
         }
-        if self.output.capacity() > KEEP_BYTES {
+        if self.output.capacity() > raft::drawn!(KEEP_BYTES) {
             self.output = BytesMut::new();
         }
         if self.unflushed {

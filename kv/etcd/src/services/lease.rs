@@ -54,7 +54,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Status>> + Send + 'static,
 {
-    renewals.map(pool::detach).buffered(RENEWALS_MAX)
+    renewals.map(pool::detach).buffered(raft::drawn!(RENEWALS_MAX))
 }
 
 #[tonic::async_trait]

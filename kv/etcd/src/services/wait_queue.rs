@@ -227,7 +227,7 @@ async fn remove(api: Api, txn: Txn) {
         tokio::select! {
             biased;
             () = api.stopping() => return,
-            () = api.sleep(PAUSE) => {}
+            () = api.sleep(raft::drawn!(PAUSE, 40)) => {}
         }
     }
 }

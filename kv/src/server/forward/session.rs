@@ -92,12 +92,13 @@ impl Forwarder {
         let opened = tokio::spawn(async move {
             let _opening = opening;
             // A retry may open a second session; the first one then expires.
-            let reply =
-                forwarder.call(RequestBody::Propose(CommandBody::OpenSession { ttl_ms: TTL_MS })).await;
+            let reply = forwarder
+                .call(RequestBody::Propose(CommandBody::OpenSession { ttl_ms: raft::drawn!(TTL_MS, 2_000) }))
+                .await;
             // Whatever has become of the session, the caller's operation was not sent.
             let window = match reply.map_err(|error| ClientError::NotDone(error.reason().clone()))? {
                 Reply::Command(Response::SessionOpened { session }) => {
-                    Window::new(session, WINDOW, Arc::clone(&forwarder.local.clock))
+                    Window::new(session, raft::drawn!(WINDOW, 2), Arc::clone(&forwarder.local.clock))
                 }
                 Reply::Command(Response::Refused(refusal)) => {
                     return Err(ClientReason::Refused(refusal).into());
@@ -116,7 +117,7 @@ impl Forwarder {
 async fn keep_alive(forwarder: Weak<Forwarder>, window: Weak<Window>) {
     while let (Some(forwarder), Some(window)) = (forwarder.upgrade(), window.upgrade()) {
         let clock = Arc::clone(&forwarder.local.clock);
-        let due = window.used_at() + Duration::from_millis(TTL_MS / 3);
+        let due = window.used_at() + Duration::from_millis(raft::drawn!(TTL_MS, 2_000) / 3);
         if clock.now() < due {
             drop((forwarder, window));
             clock.sleep_until(due).await;

@@ -160,7 +160,7 @@ impl Connection {
             if self.phase == Phase::Draining && sent && self.running() == 0 {
                 return Poll::Ready(Ok(()));
             }
-            if !sent && self.frames.unsent_bytes() >= OUTPUT_BYTES_MAX {
+            if !sent && self.frames.unsent_bytes() >= raft::drawn!(OUTPUT_BYTES_MAX) {
                 return Poll::Pending;
             }
             if has_more || self.begin_requests()? {
@@ -196,7 +196,7 @@ impl Connection {
         while let Some(answered) = next_answer(&mut self.pending, cx) {
             self.answered.push_back(answered);
         }
-        while self.frames.unsent_bytes() < OUTPUT_BYTES_MAX {
+        while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) {
             // Events stay in the history until there is space for them.
             let answered = self.answered.pop_front().or_else(|| next_answer(&mut self.watches, cx));
             let Some(Answered { id, outcome, .. }) = answered else { return Ok(false) };
@@ -208,7 +208,7 @@ impl Connection {
     /// Starts the requests that are in the input, up to the limit. Returns whether there were any.
     fn begin_requests(&mut self) -> Result<bool, WireError> {
         let mut any = false;
-        while self.frames.unsent_bytes() < OUTPUT_BYTES_MAX && !self.is_full() {
+        while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) && !self.is_full() {
             let Some(request) = self.frames.take::<Request>()? else { break };
             any = true;
             let is_watch = matches!(request.body, RequestBody::Watch { .. });

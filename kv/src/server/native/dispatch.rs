@@ -231,7 +231,7 @@ impl Dispatcher {
             ReadMode::Any => Consistency::Linearizable,
             ReadMode::Serializable => Consistency::Serializable,
         };
-        let page = Page { after, bytes_max: Some(PAGE_BYTES_MAX) };
+        let page = Page { after, bytes_max: Some(raft::drawn!(PAGE_BYTES_MAX, 300)) };
         let outcome = |read| match read {
             Ok(result) => Ok(Reply::Range(result)),
             Err(ReadFailure::Refused(refusal)) => Ok(Reply::RangeRefused(refusal)),

@@ -154,7 +154,7 @@ impl Api {
     /// A long list of keys or leases waits like a large range.
     async fn permit_for_list(&self, length: impl FnOnce(&KvReader) -> usize) -> Option<Permit> {
         let length = self.service.local.node().map_or(0, |node| length(&node.reader));
-        if length > SHORT_LIST_MAX {
+        if length > raft::drawn!(SHORT_LIST_MAX) {
             Some(self.service.permit_for_range(AnswerSize::Large).await)
         } else {
             None

@@ -84,7 +84,7 @@ impl Api {
                 revision: result.revision,
                 bytes,
                 part_bytes,
-                pinned_until: self.service.local.clock.now() + PIN_MAX,
+                pinned_until: self.service.local.clock.now() + raft::drawn!(PIN_MAX, 8),
                 next: None,
                 meter,
                 _memory: Box::new(memory),

@@ -59,8 +59,8 @@ impl Reads {
             confirming: Limiter::new(limits.reads_max),
             memory: Budget::new("bytes of reads", limits.proposal_bytes_max),
             long_polls: Budget::new("bytes of watches", limits.proposal_bytes_max),
-            small_ranges: Limiter::new(RANGES_MAX),
-            large_ranges: Limiter::new(RANGES_MAX),
+            small_ranges: Limiter::new(raft::drawn!(RANGES_MAX)),
+            large_ranges: Limiter::new(raft::drawn!(RANGES_MAX)),
         }
     }
 }

@@ -37,7 +37,7 @@ impl Past {
 pub(crate) async fn run(local: Weak<Local>, keep: AutoCompaction) {
     let mut past = Past::default();
     let pause = match keep {
-        AutoCompaction::Revisions(_) => PAUSE,
+        AutoCompaction::Revisions(_) => raft::drawn!(PAUSE, 300),
         AutoCompaction::Period(period) => period / STEPS,
     };
     loop {
@@ -47,6 +47,7 @@ pub(crate) async fn run(local: Weak<Local>, keep: AutoCompaction) {
             let now = node.reader.revision();
             let oldest = match keep {
                 AutoCompaction::Revisions(revisions) => now.checked_sub(revisions),
+                AutoCompaction::Period(_) if raft::mutant!("compaction-keeps-nothing") => Some(now),
                 AutoCompaction::Period(period) => past.add(clock.now(), now, period),
             };
             if let Some(oldest) = oldest.filter(|oldest| *oldest > node.reader.compacted()) {
@@ -65,7 +66,10 @@ async fn compact(local: &Local, revision: Revision) {
     let (caller, operation) = (Caller::Cluster, Operation::Compact { revision });
     match local.propose_at(local.stamp(), &CommandBody::Operate { stamp: None, caller, operation }) {
         // If it fails, the next one deletes more.
-        Ok(done) => drop(done.await),
+        Ok(done) => {
+            raft::sometimes!("compaction/proposed");
+            drop(done.await);
+        }
         Err(reason) => tracing::debug!(%reason, "cannot compact the history now"),
     }
 }

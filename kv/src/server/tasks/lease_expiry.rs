@@ -37,7 +37,7 @@ impl Service {
                 Err(_) => return Some(pause),
             }
         }
-        let expired = node.reader.leases().take_expired(now_ms, REVOKED_MAX);
+        let expired = node.reader.leases().take_expired(now_ms, raft::drawn!(REVOKED_MAX));
         let answers: Vec<_> = expired.into_iter().map(|lease| (lease, self.revoke(lease, now_ms))).collect();
         for (lease, answer) in answers {
             let outcome = match answer {

@@ -102,7 +102,7 @@ async fn floor(local: &Local, node: &Attached) -> Option<LogId> {
 fn last_change(raft: &RaftHandle<Response>, mut after: Index, through: Index) -> Option<LogId> {
     let mut last = LogId::ZERO;
     while after < through {
-        let entries = raft.read_log(after, through, BATCH_BYTES).ok()??;
+        let entries = raft.read_log(after, through, raft::drawn!(BATCH_BYTES)).ok()??;
         after = entries.last()?.index;
         last = entries.iter().rfind(|entry| changes_users(entry)).map_or(last, Entry::log_id);
     }

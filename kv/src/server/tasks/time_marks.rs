@@ -23,6 +23,7 @@ pub(crate) async fn run(local: Weak<Local>) {
             // Deletions on a full disk need their time too.
             && let Ok(done) = node.raft.propose_start(Mark { revision, unix_ms: unix_ms() }.encode(), Growth::Frees)
         {
+            raft::sometimes!("timeline/mark-proposed");
             // If it is lost, the next one covers its revisions.
             drop(done.await);
         }

@@ -160,9 +160,10 @@ impl Schedule {
         now_ms: u64,
         deadline: impl Fn(LeaseId) -> Option<u64>,
     ) -> Proposal {
-        let (cleared, waiters) = std::iter::from_fn(|| self.renewed.pop_first()).take(LEASES_MAX).unzip();
+        let (cleared, waiters) =
+            std::iter::from_fn(|| self.renewed.pop_first()).take(raft::drawn!(LEASES_MAX)).unzip();
         let mut set = Vec::new();
-        while set.len() < LEASES_MAX
+        while set.len() < raft::drawn!(LEASES_MAX)
             && let Some((_, id)) = self.by_time.first().copied().filter(|(at_ms, _)| *at_ms <= now_ms)
         {
             self.cancel(id);

@@ -141,7 +141,7 @@ impl Pages {
                 lease = before.and_then(|before| before.lease);
                 let (before, position) = (before.as_ref().map(Stamp::position), stamp.position());
                 assert!(before < Some(position), "{position:?} of a key was applied after {before:?}");
-                let entry = if Entry::versions(entry) < ON_PAGE_MAX {
+                let entry = if Entry::versions(entry) < raft::drawn!(ON_PAGE_MAX, 2) {
                     Entry::with_newest(entry, stamp)
                 } else {
                     older = Entry::decode(entry).stamps;
@@ -185,7 +185,7 @@ impl Pages {
     /// Returns the entry of a new key with these versions, from oldest to newest, without those that are not needed. Its
     /// older versions are added to the history.
     fn add_all(&mut self, key: &[u8], stamps: &[Stamp], limit: Limit, all: &mut Dropped) -> Entry {
-        let (older, newest) = stamps.split_at(stamps.len().saturating_sub(ON_PAGE_MAX));
+        let (older, newest) = stamps.split_at(stamps.len().saturating_sub(raft::drawn!(ON_PAGE_MAX, 2)));
         let mut entry =
             Entry { has_history: !older.is_empty(), stamps: newest.iter().rev().copied().collect() };
         if entry.has_history {
@@ -295,7 +295,7 @@ impl Index {
         let mut rest = pages.pages.range::<[u8], _>((Bound::Included(first), Bound::Unbounded)).peekable();
         let is_in_range = |key: &[u8]| key >= start && end.is_none_or(|end| key < end);
         let mut count = 0;
-        for number in 0..COUNT_PAGES {
+        for number in 0..raft::drawn!(COUNT_PAGES) {
             let Some((low, page)) = rest.next() else { break };
             let is_last = rest.peek().is_none_or(|(next, _)| end.is_some_and(|end| end <= &next[..]));
             count += (number > 0 && !is_last).then(|| page.live(ceiling)).flatten().unwrap_or_else(|| {
@@ -332,7 +332,7 @@ impl Index {
     pub(crate) fn trim(&self, from: &mut Option<Vec<u8>>, limit: Limit) -> Dropped {
         let mut dropped = Dropped::default();
         let mut pages = self.write();
-        for _ in 0..TRIM_PAGES {
+        for _ in 0..raft::drawn!(TRIM_PAGES) {
             let Some(low) = from.as_deref() else { break };
             if !pages.trim_page(low, limit, &mut dropped) {
                 break;

@@ -260,7 +260,7 @@ impl Page {
 
     /// Moves the second half of a large page to a new one. Returns it with its low key.
     pub(super) fn split(&mut self, low: &[u8]) -> Option<(Vec<u8>, Self)> {
-        if self.keys <= KEYS_MAX && (self.bytes.len() <= BYTES_MAX || self.keys == 1) {
+        if self.keys <= raft::drawn!(KEYS_MAX, 3) && (self.bytes.len() <= BYTES_MAX || self.keys == 1) {
             return None;
         }
         let (mut first, mut second) = (PageBuilder::new(low), None);

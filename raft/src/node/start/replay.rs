@@ -39,7 +39,7 @@ pub(super) fn rebuild<S: StateMachine>(
     }
     let (mut reader, mut applied) = (wal.reader(), machine.applied().last.index);
     while is_held(through) && applied < through.index && !machine.is_blocked() {
-        let Some(entries) = reader.read(applied, through.index, BATCH_BYTES)? else { break };
+        let Some(entries) = reader.read(applied, through.index, crate::drawn!(BATCH_BYTES))? else { break };
         machine.apply_unread(&entries)?;
         applied = machine.applied().last.index;
         tracing::info!(%applied, through = %through.index, "rebuilding the state from the log");

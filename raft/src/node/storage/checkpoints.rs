@@ -159,7 +159,7 @@ impl Checkpoints {
     pub(crate) fn tick(&mut self) {
         self.cleanup.ticks_left = self.cleanup.ticks_left.saturating_sub(1);
         self.ticks = self.ticks.saturating_add(1);
-        if self.ticks >= QUIET_TICKS && self.unsaved_bytes > 0 {
+        if self.ticks >= crate::drawn!(QUIET_TICKS, 8) && self.unsaved_bytes > 0 {
             self.request();
         }
     }
@@ -223,7 +223,7 @@ impl Checkpoints {
     /// Whether the next group must wait until another one is applied or written.
     pub(crate) fn applying_must_wait(&self) -> bool {
         let waiting = self.unsaved_bytes + self.given_bytes + self.work_bytes();
-        waiting >= self.bytes.saturating_mul(BEHIND_MAX)
+        waiting >= self.bytes.saturating_mul(crate::drawn!(BEHIND_MAX))
     }
 
     /// The work that is left before the next checkpoint, as a part of the current one's size. Writing it is one half,

@@ -114,7 +114,7 @@ impl Search {
         if self.ticks_left > 0 {
             return None;
         }
-        self.ticks_left = ASK_EVERY_TICKS;
+        self.ticks_left = crate::drawn!(ASK_EVERY_TICKS, 8);
         if self.requests >= self.requests_max.max(REQUESTS_MIN) {
             self.requests = 0;
             self.requests_max = (2 * self.requests_max.max(REQUESTS_MIN)).min(REQUESTS_MAX);

@@ -189,7 +189,7 @@ impl<S: StateMachine> Storage<S> {
         if !was_busy && std::mem::take(&mut self.unmarked) {
             self.log.submit(LogWork::MarkSynced);
         }
-        if self.scrub_bytes >= SCRUB_BYTES_MIN && self.wal.segments > 1 {
+        if self.scrub_bytes >= crate::drawn!(SCRUB_BYTES_MIN, 300) && self.wal.segments > 1 {
             let bytes_max = std::mem::take(&mut self.scrub_bytes);
             self.log.submit(LogWork::Scrub { bytes_max });
         }

@@ -28,7 +28,7 @@ use crate::env::clock::SimClock;
 use crate::env::disk::SimDisk;
 use crate::workload::client::connect;
 use crate::workload::grpc;
-use crate::workload::versions::{Versions, same, show};
+use crate::workload::model::{Difference, Replay, same};
 
 const RULE: &str = "a restored backup equals the state";
 
@@ -62,8 +62,7 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
 
 /// Reads a backup with a pause after each part, restores it, and claims that it is right.
 async fn back_up(errand: &mut Errand, pause_ns: u64, patience_ns: u64) -> Option<Restored> {
-    let (is_etcd, oldest, process) =
-        (errand.random.chance(600), errand.shared.ledger.read(), errand.process());
+    let (is_etcd, oldest, process) = (errand.random.chance(600), errand.committed(), errand.process());
     errand.timeout_ns = READ_NS_MAX;
     let file = tokio::select! {
         biased;
@@ -75,14 +74,16 @@ async fn back_up(errand: &mut Errand, pause_ns: u64, patience_ns: u64) -> Option
     let restored = restore(&file, is_etcd);
     let (restored, found) =
         restored.map_err(|error| errand.fail(RULE, &format!("a backup in {format}: {error}"))).ok()?;
-    let state = restored.state.clone();
+    let state = &restored.state;
     // Without a majority, a member saves what it has.
     errand.require(RULE, state.revision >= oldest || errand.steady(&process).is_none(), || {
         format!("a backup in {format} ends at revision {}, but {oldest} was committed before", state.revision)
     });
-    errand.claim(RULE, state.revision, move |versions| {
-        let compared = compare(versions, &state, found, is_etcd);
-        compared.map_err(|text| format!("a backup in {format}, compacted at {}: {text}", state.compacted))
+    errand.claim(RULE, state.revision, |model| {
+        let compared = compare(model, state, found, is_etcd);
+        compared.map_err(|difference| {
+            difference.of(format_args!("a backup in {format}, compacted at {}", state.compacted))
+        })
     });
     Some(restored)
 }
@@ -106,6 +107,7 @@ async fn read_etcd(errand: &Errand, pause_ns: u64) -> Option<Vec<u8>> {
                 },
             );
             file.extend(part.blob);
+            errand.step("a part of a backup").await;
             errand.sleep(pause_ns).await;
         }
         errand.require(RULE, remaining == Some(0), || {
@@ -131,6 +133,7 @@ async fn read_native(errand: &Errand, pause_ns: u64) -> Option<Vec<u8>> {
         (Box::pin(client.backup(Duration::from_nanos(READ_NS_MAX))).await.ok()?, Vec::new());
     while let Some(frame) = Box::pin(frames.next()).await.ok()? {
         file.extend(frame);
+        errand.step("a frame of a backup").await;
         errand.sleep(pause_ns).await;
     }
     Some(file)
@@ -164,22 +167,12 @@ fn restore(file: &[u8], is_etcd: bool) -> Result<(Restored, Vec<KeyValue>), Box<
 }
 
 /// A backup must have every change from its compaction on, and the pairs that existed then. It may have older versions.
-fn compare(
-    versions: &Versions,
-    state: &State,
-    mut found: Vec<KeyValue>,
-    is_etcd: bool,
-) -> Result<(), String> {
+fn compare(model: &Replay, state: &State, mut found: Vec<KeyValue>, is_etcd: bool) -> Result<(), Difference> {
+    model.check_backup(state)?;
     let all = KeyRange::Prefix("".into());
-    let newest = versions.pairs(&all, state.revision);
-    if let Some(pair) =
-        newest.iter().find(|pair| pair.lease.is_some_and(|lease| !state.leases.contains_key(&lease)))
-    {
-        return Err(format!("it lacks the lease of {}", show(Some(pair))));
-    }
     let oldest =
-        versions.pairs(&all, state.compacted).into_iter().filter(|pair| pair.mod_revision < state.compacted);
-    let changes = versions.events(state.compacted..=state.revision).map(|event| event.kv.clone());
+        model.pairs(&all, state.compacted).into_iter().filter(|pair| pair.mod_revision < state.compacted);
+    let changes = model.events(state.compacted..=state.revision).map(|event| event.kv);
     let mut expected: Vec<KeyValue> = oldest.chain(changes).collect();
     // Restoring etcd's format removes leases that have ended.
     for pair in expected.iter_mut().filter(|_| is_etcd) {
@@ -236,10 +229,11 @@ pub(super) async fn restore_and_start(errand: &mut Errand) -> Option<()> {
         let all = KeyRange::Prefix("".into());
         let found = node.reader().range(&Range { revision: Some(revision), ..Range::of(all.clone()) });
         let is_newest = revision == state.revision;
-        errand.claim(RULE, revision, move |versions| {
-            let mut both = [found.map_err(|error| error.to_string())?.kvs, versions.pairs(&all, revision)];
+        errand.claim(RULE, revision, |model| {
+            let mut both = [found.map_err(|error| error.to_string())?.kvs, model.pairs(&all, revision)];
             both.iter_mut().flatten().filter(|_| !is_newest).for_each(|pair| pair.lease = None);
-            same(&both[0], &both[1]).map_err(|text| format!("a node has started from a backup, but {text}"))
+            same(&both[0], &both[1])
+                .map_err(|difference| difference.of("a node that has started from a backup"))
         });
     }
     Box::pin(node.shutdown()).await;

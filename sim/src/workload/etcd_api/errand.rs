@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use etcd::proto::etcdserverpb::ResponseHeader;
-use etcd::proto::mvccpb;
-use kv::command::{KeyValue, LeaseId, Revision};
+
+use kv::command::Revision;
 use parking_lot::Mutex;
 use raft::node::Leadership;
 use tokio::sync::watch;
@@ -17,10 +17,9 @@ use crate::context::RunContext;
 use crate::explain::Site;
 use crate::explain::trace::{Event, Source};
 use crate::random::Random;
-use crate::report::{Failure, Witness};
+use crate::report::Witness;
 use crate::workload::grpc::{self, Channel};
-use crate::workload::ledger::Ledger;
-use crate::workload::versions::Versions;
+use crate::workload::model::{Difference, Model, Replay};
 use crate::workload::view::KvView;
 
 pub(super) const MILLISECOND: u64 = 1_000_000;
@@ -29,9 +28,9 @@ pub(super) const SECOND: u64 = 1_000 * MILLISECOND;
 /// What the errands of a run share.
 pub(super) struct Shared {
     pub(super) setup: WorkloadSetup,
-    pub(super) ledger: Ledger,
+    pub(super) model: Model,
     errands: AtomicUsize,
-    claims: Mutex<Vec<Claim>>,
+
     pub(super) state: Mutex<State>,
 }
 
@@ -51,57 +50,19 @@ pub(super) struct State {
     pub(super) hashes: BTreeMap<(i64, i64), (u32, u8)>,
 }
 
-type Verify = Box<dyn FnOnce(&Versions) -> Result<(), String> + Send>;
-
-/// What an answer says about the history up to a revision.
-struct Claim {
-    revision: Revision,
-    verify: Verify,
-    answer: Answer,
-}
-
-/// Who got an answer from which node, and the rule that it must follow.
-struct Answer {
-    rule: &'static str,
-    number: u32,
-    node: u8,
-    at_ns: u64,
-}
-
-impl Answer {
-    fn failure(&self, text: &str, revision: Option<Revision>) -> Failure {
-        let Self { rule, number, node, at_ns } = *self;
-        let site = Site::on(node).time(at_ns);
-        let site = if let Some(revision) = revision { site.revision(revision) } else { site };
-        Failure::new(rule, format!("#{number}: {text}")).at(site).seen_in([Witness::Operation { number }])
-    }
-}
-
 impl Shared {
-    pub(super) fn new(setup: &WorkloadSetup, ledger: &Ledger) -> Self {
-        let (errands, claims, state) = Default::default();
-        Self { setup: setup.clone(), ledger: ledger.clone(), errands, claims, state }
+    pub(super) fn new(setup: &WorkloadSetup, model: &Model) -> Self {
+        Self {
+            setup: setup.clone(),
+            model: model.clone(),
+            errands: AtomicUsize::new(0),
+            state: Mutex::default(),
+        }
     }
 
     /// How many errands exist.
     pub(super) fn errands(&self) -> usize {
         self.errands.load(Ordering::Relaxed)
-    }
-
-    /// Checks the claims about revisions that the ledger has read. At the end, no other may be left.
-    pub(super) fn check_claims(&self, is_last: bool) -> Result<(), Failure> {
-        let newest = self.ledger.read();
-        let due: Vec<Claim> =
-            self.claims.lock().extract_if(.., |claim| is_last || claim.revision <= newest).collect();
-        due.into_iter().try_for_each(|Claim { revision, verify, answer }| {
-            let verified = match revision <= newest {
-                true => self.ledger.with_versions(verify),
-                false => {
-                    Err(format!("the answer names a revision that never existed; the last one is {newest}"))
-                }
-            };
-            verified.map_err(|text| answer.failure(&text, Some(revision)))
-        })
     }
 }
 
@@ -192,6 +153,7 @@ impl Errand {
         allowed: &[&str],
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
+        self.step(method).await;
         let answer = grpc::within(self.context(), self.timeout_ns, call).await;
         match &answer {
             Ok(_) => self.note(&format!("{method} is answered")),
@@ -218,12 +180,18 @@ impl Errand {
         }
     }
 
-    fn answer(&self, rule: &'static str) -> Answer {
-        Answer { rule, number: self.number, node: self.node, at_ns: self.now_ns() }
+    fn report(&self, rule: &str, difference: Difference, site: Site) {
+        let (number, site) = (self.number, site.time(self.now_ns()));
+        self.context().invariants.fail(
+            difference
+                .of(format_args!("#{number}"))
+                .failure(rule, site)
+                .seen_in([Witness::Operation { number }]),
+        );
     }
 
     pub(super) fn fail(&self, rule: &'static str, text: &str) {
-        self.context().invariants.fail(self.answer(rule).failure(text, None));
+        self.report(rule, text.to_owned().into(), Site::on(self.node));
     }
 
     /// Fails the run unless `holds`.
@@ -233,24 +201,37 @@ impl Errand {
         }
     }
 
-    /// Calls `verify` when the history up to `revision` is known.
-    pub(super) fn claim(
+    /// The newest revision that is committed.
+    pub(super) fn committed(&self) -> Revision {
+        self.shared.model.now().revision()
+    }
+
+    /// Has the model verify what an answer says about the history up to `revision`.
+    pub(super) fn claim<E: Into<Difference>>(
         &self,
         rule: &'static str,
         revision: Revision,
-        verify: impl FnOnce(&Versions) -> Result<(), String> + Send + 'static,
+        verify: impl FnOnce(&Replay) -> Result<(), E>,
     ) {
-        self.shared.claims.lock().push(Claim {
-            revision,
-            verify: Box::new(verify),
-            answer: self.answer(rule),
-        });
+        let model = self.shared.model.now();
+        if let Err(difference) =
+            model.has_revision(revision).and_then(|()| verify(&model).map_err(Into::into))
+        {
+            self.report(rule, difference, Site::on(self.node).revision(revision));
+        }
+    }
+
+    /// Lets a fault strike before the next step of a stream or a sequence of calls.
+    pub(super) async fn step(&self, name: &str) {
+        if let Some(for_ns) = self.context().ambushes.reached(self.node, name) {
+            self.sleep(for_ns).await;
+        }
     }
 
     /// The process that runs on the node now.
     pub(super) fn process(&self) -> Process {
         let view = (self.shared.setup.views)(self.node);
-        let mut leadership = view.as_deref().map(|view| kv_view(view).raft.leadership());
+        let mut leadership = view.as_deref().map(|view| KvView::of(view).raft.leadership());
         leadership.iter_mut().for_each(watch::Receiver::mark_unchanged);
         Process { view: view.as_ref().map(Arc::downgrade), leadership }
     }
@@ -258,7 +239,7 @@ impl Errand {
     /// Looks into a process, if it still runs on the node. Then all answers since it was found came from it.
     pub(super) fn inspect<T>(&self, process: &Process, look: impl FnOnce(&KvView) -> T) -> Option<T> {
         let view = (self.shared.setup.views)(self.node)?;
-        process.view.as_ref()?.ptr_eq(&Arc::downgrade(&view)).then(|| look(kv_view(&*view)))
+        process.view.as_ref()?.ptr_eq(&Arc::downgrade(&view)).then(|| look(KvView::of(&*view)))
     }
 
     /// The leadership that a process has known without a change since it was found, if it has a leader.
@@ -275,11 +256,6 @@ pub(super) struct Process {
     leadership: Option<watch::Receiver<Leadership>>,
 }
 
-fn kv_view(view: &dyn View) -> &KvView {
-    let Some(view) = view.as_any().downcast_ref() else { panic!("a node of another app") };
-    view
-}
-
 /// Whether faults, limits or a change of the users explain an error.
 pub(super) fn is_transient(status: &Status) -> bool {
     use Code::{Cancelled, DeadlineExceeded, ResourceExhausted, Unauthenticated, Unavailable};
@@ -290,15 +266,4 @@ pub(super) fn is_transient(status: &Status) -> bool {
 /// The revision in a header; 0 without one.
 pub(super) fn revision(header: Option<ResponseHeader>) -> Revision {
     header.map_or(0, |header| header.revision.cast_unsigned())
-}
-
-pub(super) fn pair(pair: mvccpb::KeyValue) -> KeyValue {
-    KeyValue {
-        key: pair.key,
-        value: pair.value,
-        create_revision: pair.create_revision.cast_unsigned(),
-        mod_revision: pair.mod_revision.cast_unsigned(),
-        version: pair.version.cast_unsigned(),
-        lease: LeaseId::new(pair.lease.cast_unsigned()),
-    }
 }

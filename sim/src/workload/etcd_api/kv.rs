@@ -14,11 +14,11 @@ use kv::command::{
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
-use super::errand::{Errand, MILLISECOND, Shared, pair, revision};
+use super::errand::{Errand, MILLISECOND, Shared, revision};
 use crate::random::Random;
 use crate::workload::grpc::{self, Channel};
+use crate::workload::model::{RANGES, native_pair};
 use crate::workload::record::Outcome;
-use crate::workload::versions::same;
 
 pub(super) const COMPACTED: &str = "required revision has been compacted";
 
@@ -74,14 +74,14 @@ impl KvChannel {
         &mut self,
         number: u32,
         node: Option<u8>,
-        range: KeyRange,
+        range: &KeyRange,
         consistency: Consistency,
     ) -> Result<RangeResult, ClientError> {
         let (errand, mut client) = self.begin(number, node);
         let serializable = consistency == Consistency::Serializable;
-        let request = pb::RangeRequest { serializable, ..range_request(&range) };
+        let request = pb::RangeRequest { serializable, ..range_request(range) };
         match errand.try_call("Range", &[], client.range(request)).await {
-            Ok(response) => Ok(claim_range(&errand, range, response)),
+            Ok(response) => Ok(range_result(response)),
             Err(status) => Err(self.error(&errand, &status, Outcome::Fail)),
         }
     }
@@ -118,13 +118,13 @@ async fn operate(
     let (header, result) = match operation {
         Operation::Put(put) => {
             let response = errand.try_call("Put", &[], client.put(put_request(put))).await?;
-            (response.header, OperationResult::Put { prev_kv: response.prev_kv.map(pair) })
+            (response.header, OperationResult::Put { prev_kv: response.prev_kv.map(native_pair) })
         }
         Operation::DeleteRange(delete) => {
             let (key, range_end) = bounds(&delete.range);
             let request = pb::DeleteRangeRequest { key, range_end, prev_kv: delete.prev_kv };
             let response = errand.try_call("DeleteRange", &[], client.delete_range(request)).await?;
-            let prev_kvs = response.prev_kvs.into_iter().map(pair).collect();
+            let prev_kvs = response.prev_kvs.into_iter().map(native_pair).collect();
             (response.header, OperationResult::Deleted { count: response.deleted.cast_unsigned(), prev_kvs })
         }
         Operation::Txn(txn) => {
@@ -199,29 +199,23 @@ pub(super) fn txn_request(Txn { compares, success, failure }: Txn) -> pb::TxnReq
 
 fn txn_result(response: pb::ResponseOp) -> TxnResult {
     match response.response {
-        Some(response_op::Response::ResponsePut(put)) => TxnResult::Put { prev_kv: put.prev_kv.map(pair) },
+        Some(response_op::Response::ResponsePut(put)) => {
+            TxnResult::Put { prev_kv: put.prev_kv.map(native_pair) }
+        }
         Some(response_op::Response::ResponseRange(range)) => TxnResult::Range(range_result(range)),
         other => panic!("a step of a transaction was answered with {other:?}"),
     }
 }
 
 fn range_result(pb::RangeResponse { header, kvs, more, count }: pb::RangeResponse) -> RangeResult {
-    let kvs = kvs.into_iter().map(pair).collect();
+    let kvs = kvs.into_iter().map(native_pair).collect();
     RangeResult { revision: revision(header), kvs, more, count: count.cast_unsigned() }
 }
 
 /// Claims that a response has exactly the pairs of the revision in its header.
 pub(super) fn claim_range(errand: &Errand, range: KeyRange, response: pb::RangeResponse) -> RangeResult {
     let result = range_result(response);
-    let RangeResult { revision, kvs, more, count } = result.clone();
-    errand.claim("ranges are answered", revision, move |versions| {
-        same(&kvs, &versions.pairs(&range, revision))
-            .map_err(|text| format!("a read of {range:?}: {text}"))?;
-        let is_whole = !more && count == kvs.len() as u64;
-        is_whole
-            .then_some(())
-            .ok_or_else(|| format!("{range:?} has {} pairs, but count {count}, more {more}", kvs.len()))
-    });
+    errand.claim(RANGES, result.revision, |model| model.check_range(&kv::command::Range::of(range), &result));
     result
 }
 
@@ -233,11 +227,11 @@ pub(super) async fn large_read(mut errand: Errand) -> Option<()> {
         (errand.random.between(1, (LARGE_BYTES / bytes).min(128)), KeyRange::Prefix("k".into()));
     let read = TxnOperation::Range(kv::command::Range::of(range.clone()));
     let txn = txn_request(Txn { compares: vec![], success: vec![read; times as usize], failure: vec![] });
-    let oldest = errand.shared.ledger.read();
+    let oldest = errand.committed();
     let response = errand.call("Txn", KvClient::new(errand.channel()).txn(txn)).await?;
     let (at, steps) = (revision(response.header), response.responses);
     let is_whole = steps.len() as u64 == times && steps.windows(2).all(|pair| pair[0] == pair[1]);
-    errand.require("ranges are answered", is_whole && at >= oldest, || {
+    errand.require(RANGES, is_whole && at >= oldest, || {
         format!(
             "{times} equal reads after revision {oldest} have {} results at revision {at}, or differ",
             steps.len()
@@ -249,25 +243,25 @@ pub(super) async fn large_read(mut errand: Errand) -> Option<()> {
     Some(())
 }
 
-/// Reads the clients' keys as a stream, slowly, while they change.
+/// Reads keys as a stream, slowly, while they change or their leases end.
 pub(super) async fn range_stream(mut errand: Errand) -> Option<()> {
-    let request = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let oldest = errand.shared.ledger.read();
+    let range = KeyRange::Prefix((*errand.random.pick(&["k", "k", "", "", "leased", "m/"])).into());
+    let (request, oldest) = (range_request(&range), errand.committed());
     let mut stream = errand.call("RangeStream", etcd::proto::range_stream(errand.channel(), request)).await?;
     let mut kvs = Vec::new();
     loop {
         let next = async { stream.message().await.map(tonic::Response::new) };
         let part = errand.try_call("RangeStream", &[COMPACTED], next).await.ok()?;
         let part = part.and_then(|part| part.range_response);
-        errand.require("ranges are answered", part.is_some(), || "a stream ends without a header".to_owned());
+        errand.require(RANGES, part.is_some(), || "a stream ends without a header".to_owned());
         let part = part?;
         kvs.extend(part.kvs.iter().cloned());
         if part.header.is_some() {
             let is_whole = revision(part.header) >= oldest && part.count == kvs.len() as i64 && !part.more;
-            errand.require("ranges are answered", is_whole, || {
+            errand.require(RANGES, is_whole, || {
                 format!("a stream after revision {oldest} has {} pairs, and ends with {part:?}", kvs.len())
             });
-            claim_range(&errand, KeyRange::Prefix("k".into()), pb::RangeResponse { kvs, ..part });
+            claim_range(&errand, range, pb::RangeResponse { kvs, ..part });
             return Some(());
         }
         errand.pause(10 * MILLISECOND).await;

@@ -49,16 +49,18 @@ impl Lease {
 
     fn missed(&mut self, errand: &Errand, by: &str) {
         let early_ms = self.end_ns.saturating_sub(errand.now_ns()) / MILLISECOND;
+        let is_revoked =
+            errand.context().invariants.rules().lease_time.revoked.contains(&self.id.cast_unsigned());
         errand.require(
             "leases live as long as promised",
-            early_ms == 0 || errand.context().has_clock_faults,
+            early_ms == 0 || is_revoked || errand.context().has_clock_faults,
             || format!("{by} does not find lease {}, {early_ms} ms before its end", self.id),
         );
         self.has_ended = true;
     }
 }
 
-pub(super) fn client(errand: &Errand) -> LeaseClient<Channel> {
+fn client(errand: &Errand) -> LeaseClient<Channel> {
     LeaseClient::new(errand.channel())
 }
 

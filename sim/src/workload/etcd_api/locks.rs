@@ -14,11 +14,11 @@ use etcd::proto::v3lockpb::{LockRequest, UnlockRequest};
 use kv::command::{KeyRange, KeyValue, LeaseId, Revision};
 use tonic::{Code, Response, Status};
 
-use super::errand::{Errand, MILLISECOND, SECOND, pair, revision};
+use super::errand::{Errand, MILLISECOND, SECOND, revision};
 use super::kv::{claim_range, range_request};
 use super::leases::{self, LONG_TTL, NOT_FOUND};
 use crate::workload::grpc::Channel;
-use crate::workload::versions::{Versions, show};
+use crate::workload::model::{Replay, native_pair, show_pair};
 
 const LOCK: &str = "a lock has one holder";
 const ELECTION: &str = "an election has one leader";
@@ -30,8 +30,8 @@ const NO_LEADER: &str = "election: no leader";
 const FREE_LOCK_NS_MAX: u64 = 20 * SECOND;
 
 /// The pair that holds a lock or leads an election.
-fn oldest(versions: &Versions, name: &[u8], revision: Revision) -> Option<KeyValue> {
-    let waiting = versions.pairs(&KeyRange::Prefix([name, b"/"].concat().into()), revision);
+fn oldest(model: &Replay, name: &[u8], revision: Revision) -> Option<KeyValue> {
+    let waiting = model.pairs(&KeyRange::Prefix([name, b"/"].concat().into()), revision);
     waiting.into_iter().min_by_key(|pair| pair.create_revision)
 }
 
@@ -41,24 +41,26 @@ fn claim_oldest(
     rule: &'static str,
     (name, key): (Bytes, Bytes),
     revision: Revision,
-    is_as_described: impl FnOnce(&KeyValue) -> bool + Send + 'static,
+    is_as_described: impl FnOnce(&KeyValue) -> bool,
 ) {
     errand.note(&format!("{key:?} holds at revision {revision}"));
-    errand.claim(rule, revision, move |versions| match oldest(versions, &name, revision) {
+    errand.claim(rule, revision, |model| match oldest(model, &name, revision) {
         Some(holder) if holder.key == key && is_as_described(&holder) => Ok(()),
-        Some(holder) if holder.key == key => {
-            Err(format!("{name:?} belongs to {}, which is not what its client knows", show(Some(&holder))))
-        }
-        holder => {
-            Err(format!("{name:?} is said to belong to {key:?}, but its holder is {}", show(holder.as_ref())))
-        }
+        Some(holder) if holder.key == key => Err(format!(
+            "{name:?} belongs to {}, which is not what its client knows",
+            show_pair(Some(&holder))
+        )),
+        holder => Err(format!(
+            "{name:?} is said to belong to {key:?}, but its holder is {}",
+            show_pair(holder.as_ref())
+        )),
     });
 }
 
 fn claim_released(errand: &Errand, rule: &'static str, key: Bytes, created: Revision, revision: Revision) {
-    errand.claim(rule, revision, move |versions| match versions.at(&key, revision) {
+    errand.claim(rule, revision, |model| match model.at(&key, revision) {
         Some(pair) if pair.create_revision <= created => {
-            Err(format!("{} is released, but still there", show(Some(pair))))
+            Err(format!("{} is released, but still there", show_pair(Some(&pair))))
         }
         _ => Ok(()),
     });
@@ -254,7 +256,7 @@ async fn proclaim(errand: &Errand, leader: &LeaderKey, round: u64) -> Option<boo
 
 /// Claims that a response names the leader at its revision, which is not before `oldest`.
 fn claim_leader(errand: &Errand, name: &Bytes, response: LeaderResponse, oldest: Revision) -> KeyValue {
-    let (at, leader) = (revision(response.header), pair(response.kv.unwrap_or_default()));
+    let (at, leader) = (revision(response.header), native_pair(response.kv.unwrap_or_default()));
     errand
         .require(ELECTION, at >= oldest, || format!("{name:?} is reported at revision {at}, after {oldest}"));
     let described = leader.clone();
@@ -265,7 +267,7 @@ fn claim_leader(errand: &Errand, name: &Bytes, response: LeaderResponse, oldest:
 }
 
 async fn ask_for_leader(errand: &Errand, name: Bytes) -> Option<()> {
-    let (request, oldest) = (LeaderRequest { name: name.clone() }, errand.shared.ledger.read());
+    let (request, oldest) = (LeaderRequest { name: name.clone() }, errand.committed());
     let response =
         errand.try_call("Leader", &[NO_LEADER], ElectionClient::new(errand.channel()).leader(request)).await;
     claim_leader(errand, &name, response.ok()?, oldest);
@@ -275,7 +277,7 @@ async fn ask_for_leader(errand: &Errand, name: Bytes) -> Option<()> {
 /// An observer may miss a leader, but no value of one that it knows, unless the history is compacted.
 async fn observe(errand: &mut Errand, name: Bytes) -> Option<()> {
     let (request, process) = (LeaderRequest { name: name.clone() }, errand.process());
-    let (mut oldest, mut known) = (errand.shared.ledger.read(), None::<KeyValue>);
+    let (mut oldest, mut known) = (errand.committed(), None::<KeyValue>);
     let mut responses =
         errand.call("Observe", ElectionClient::new(errand.channel()).observe(request)).await?;
     errand.timeout_ns = 2 * SECOND;
@@ -289,7 +291,7 @@ async fn observe(errand: &mut Errand, name: Bytes) -> Option<()> {
             known.filter(|known| known.create_revision == leader.create_revision && is_readable)
         {
             errand.require(ELECTION, leader.version == known.version + 1, || {
-                format!("an observer gets {} after {}", show(Some(&leader)), show(Some(&known)))
+                format!("an observer gets {} after {}", show_pair(Some(&leader)), show_pair(Some(&known)))
             });
         }
         (oldest, known) = (at, Some(leader));

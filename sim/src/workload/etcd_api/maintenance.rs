@@ -89,7 +89,7 @@ async fn status(errand: &mut Errand) -> Option<()> {
 
 /// Asks some members for the hash of one revision.
 async fn hashes(errand: &mut Errand) -> Option<()> {
-    let mut wanted = errand.shared.ledger.read().saturating_sub(errand.random.below(4)).cast_signed();
+    let mut wanted = errand.committed().saturating_sub(errand.random.below(4)).cast_signed();
     if errand.random.chance(200) {
         errand.call("Hash", client(errand).hash(pb::HashRequest {})).await?;
         wanted = 0;

@@ -5,8 +5,7 @@
 //! an election, a backup, an operator's questions, or a request that must be refused. An errand has the number of its operation,
 //! and draws from that number's stream. So a plan that shrinks loses errands, and keeps the others as they were.
 //!
-//! Most answers say something about a revision. The errand states that as a claim, which is compared with the store's own
-//! history as soon as the ledger has read that revision.
+//! Most answers say something about a revision. The errand states that as a claim, which the model verifies.
 
 mod backups;
 mod errand;
@@ -23,19 +22,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::kv::server::AutoCompaction;
-use madsim::task::JoinHandle;
+
 use raft::clock::BoxFuture;
 
 use self::errand::{Errand, MILLISECOND, SECOND, Shared};
 pub use self::kv::KvChannel;
 pub use self::maintenance::node_of;
-use super::group::ClientGroup;
-use super::ledger::Ledger;
-use super::record::Effects;
+use super::model::Model;
 use crate::app::WorkloadSetup;
+use crate::constants::draw;
 use crate::context::RunContext;
 use crate::random::Random;
-use crate::report::Failure;
 
 /// How many of 1,000 runs have such clients.
 const RUNS_PER_MILLE: u32 = 750;
@@ -76,17 +73,19 @@ pub fn is_used(context: &RunContext) -> bool {
     context.has_etcd_api && is_safe && Random::stream(context.seed, "etcd clients").chance(RUNS_PER_MILLE)
 }
 
-/// How the nodes of a run compact their history. After a step of a clock, they could remove what the ledger has not read.
+/// How the nodes of a run compact their history.
 pub fn auto_compaction(context: &RunContext) -> Option<AutoCompaction> {
     let mut random = Random::stream(context.seed, "auto compaction");
     let period = Duration::from_millis(*random.pick(&[500, 2_000]));
-    (is_used(context) && random.chance(300) && !context.has_clock_faults)
-        .then_some(AutoCompaction::Period(period))
+    let others =
+        [AutoCompaction::Revisions(1), AutoCompaction::Revisions(20), AutoCompaction::Period(period / 5)];
+    (is_used(context) && random.chance(300))
+        .then(|| draw("auto_compaction", AutoCompaction::Period(period), &others))
 }
 
 impl EtcdClients {
     /// The clients of a run, if it has any.
-    pub fn of(setup: &WorkloadSetup, ledger: &Ledger) -> Option<Self> {
+    pub fn of(setup: &WorkloadSetup, model: &Model) -> Option<Self> {
         let mut random = Random::stream(setup.context.seed, "errands");
         let weights: [(Kind, &[usize]); 10] = [
             (Kind::Watch, &[2, 4, 8]),
@@ -103,7 +102,7 @@ impl EtcdClients {
         let kinds = weights.into_iter().flat_map(|(kind, weights)| vec![kind; *random.pick(weights)]);
         let kinds =
             kinds.chain(vec![Kind::Undo; if undo::is_used(&setup.context) { 4 } else { 0 }]).collect();
-        is_used(&setup.context).then(|| Self { shared: Arc::new(Shared::new(setup, ledger)), kinds })
+        is_used(&setup.context).then(|| Self { shared: Arc::new(Shared::new(setup, model)), kinds })
     }
 
     /// The way of a client's planned operations, if it uses etcd's API for them.
@@ -137,7 +136,8 @@ impl EtcdClients {
         tokio::spawn(run);
     }
 
-    async fn last_steps(self, members: Vec<u8>) {
+    /// The steps after the faults. `members` are healed. Afterwards no lease is renewed.
+    pub async fn last_steps(self, members: Vec<u8>) {
         let shared = &self.shared;
         let begin = |step: &'static str| shared.state.lock().step = step;
         begin("a write through etcd's API");
@@ -167,39 +167,11 @@ impl EtcdClients {
             errand.move_on().await;
         }
     }
-}
 
-impl ClientGroup for EtcdClients {
-    fn begin(&self) -> Vec<JoinHandle<()>> {
-        let (setup, ledger) = (self.shared.setup.clone(), self.shared.ledger.clone());
-        if auto_compaction(&setup.context).is_some() {
-            // The simulation does not update the ledger while it waits for an answer.
-            self.shared.setup.clients.spawn(async move {
-                loop {
-                    setup.context.time.sleep(100 * MILLISECOND).await;
-                    let updated = ledger.update(setup.context.scenario.machines(), &setup.views);
-                    setup.context.invariants.check(|_| updated);
-                }
-            });
-        }
-        Vec::new()
-    }
-
-    fn collect(&self) -> Result<(), Failure> {
-        self.shared.check_claims(false)
-    }
-
-    fn finish(&self, members: Vec<u8>) -> BoxFuture<'static, ()> {
-        Box::pin(self.clone().last_steps(members))
-    }
-
-    fn waits_for(&self) -> Option<(&'static str, String)> {
+    /// What [`last_steps`](Self::last_steps) waits for: a reason without details, and the details.
+    pub fn waits_for(&self) -> Option<(&'static str, String)> {
         let state = self.shared.state.lock();
         let streams = state.waiting.values().fold(String::new(), |text, line| text + "\n  " + line);
         Some(("a client of etcd's API gets no answer", format!("a client waits for {}{streams}", state.step)))
-    }
-
-    fn check(&self, _: &Effects) -> Result<(), Failure> {
-        self.shared.check_claims(true)
     }
 }

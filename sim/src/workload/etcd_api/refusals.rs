@@ -1,11 +1,12 @@
-//! Requests that are malformed or over a limit. Each must be refused with its own error, and change nothing.
+//! Malformed calls, watches and requests of operators. Each must be refused with its own error. The model's clients send bad
+//! requests about keys and leases.
 
 use std::convert::Infallible;
 
 use bytes::Bytes;
 use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
-use etcd::proto::etcdserverpb::kv_client::KvClient;
+
 use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,7 +17,7 @@ use etcd::proto::v3electionpb::election_client::ElectionClient;
 use futures_util::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use kv::command::Put;
+
 use kv::limits::KEY_BYTES_MAX;
 use raft::clock::BoxFuture;
 use tonic::body::Body;
@@ -24,8 +25,7 @@ use tonic::codegen::Service;
 use tonic::{Code, Response, Status};
 
 use super::errand::{Errand, is_transient};
-use super::kv::put_request;
-use super::leases;
+
 use crate::workload::grpc::{self, Channel};
 
 /// A call, and the code and the end of the text of its error.
@@ -44,11 +44,10 @@ macro_rules! call {
 }
 
 pub(super) async fn run(mut errand: Errand) -> Option<()> {
-    let (choice, case) = (errand.random.below(4), errand.random.next_u64());
+    let (choice, case) = (errand.random.below(3), errand.random.next_u64());
     let (call, code, text) = match choice {
         0 => malformed(errand.channel(), case),
-        1 => of_keys(errand.channel(), case),
-        2 => of_watches(errand.channel(), case),
+        1 => of_watches(errand.channel(), case),
         _ => of_others(&errand, case),
     };
     let answer =
@@ -106,31 +105,6 @@ fn malformed(channel: Channel, case: u64) -> Refused {
     }
 }
 
-fn of_keys(channel: Channel, case: u64) -> Refused {
-    let (client, put) = (KvClient::new(channel), put_request(Put::new("e/refused", "x")));
-    let long = Bytes::from(vec![b'e'; KEY_BYTES_MAX + 1]);
-    let puts = |count| {
-        let step = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
-        pb::TxnRequest { success: vec![step; count], ..Default::default() }
-    };
-    let range = pb::RangeRequest { key: "e/refused".into(), ..Default::default() };
-    let (call, text): (BoxFuture<'static, _>, _) = match case % 9 {
-        0 => (call!(client, put, pb::PutRequest::default()), "key is not provided"),
-        1 => (call!(client, put, pb::PutRequest { key: long, ..put }), "request is too large"),
-        2 => (call!(client, put, pb::PutRequest { ignore_value: true, ..put }), "value is provided"),
-        3 => (
-            call!(client, put, pb::PutRequest { ignore_lease: true, lease: 100, ..put }),
-            "lease is provided",
-        ),
-        4 => (call!(client, txn, puts(129)), "too many operations in txn request"),
-        5 => (call!(client, txn, puts(2)), "duplicate key given in txn request"),
-        6 => (call!(client, range, pb::RangeRequest { key: long, ..range }), "request is too large"),
-        7 => (call!(client, range, pb::RangeRequest { sort_order: 9, ..range }), "invalid sort option"),
-        _ => (call!(client, delete_range, pb::DeleteRangeRequest::default()), "key is not provided"),
-    };
-    (call, Code::InvalidArgument, text)
-}
-
 /// A watch is refused in a response, and its stream goes on.
 fn of_watches(channel: Channel, case: u64) -> Refused {
     let valid = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
@@ -158,15 +132,14 @@ fn of_watches(channel: Channel, case: u64) -> Refused {
 }
 
 fn of_others(errand: &Errand, case: u64) -> Refused {
-    use Code::{FailedPrecondition, InvalidArgument, NotFound, OutOfRange, Unimplemented, Unknown};
+    use Code::{FailedPrecondition, InvalidArgument, NotFound, Unimplemented, Unknown};
     let (maintenance, cluster) =
         (MaintenanceClient::new(errand.channel()), ClusterClient::new(errand.channel()));
     let downgrade = |action, version: &str| pb::DowngradeRequest { action, version: version.to_owned() };
     let alarm = |member_id, alarm| pb::AlarmRequest { action: 1, member_id, alarm };
     let add = pb::MemberAddRequest { peer_ur_ls: vec!["http://no port".to_owned()], is_learner: false };
-    let (grant, check) =
-        (pb::LeaseGrantRequest { ttl: i64::MAX, id: 0 }, HealthCheckRequest { service: "other".to_owned() });
-    match case % 11 {
+    let check = HealthCheckRequest { service: "other".to_owned() };
+    match case % 9 {
         0 => {
             (call!(maintenance, downgrade, downgrade(0, "3.5")), InvalidArgument, "downgrade target version")
         }
@@ -178,13 +151,7 @@ fn of_others(errand: &Errand, case: u64) -> Refused {
         4 => (call!(maintenance, alarm, alarm(0, 2)), Unimplemented, "can be raised"),
         5 => (call!(cluster, member_add, add), InvalidArgument, "member URLs are invalid"),
         6 => (call!(cluster, member_remove, pb::MemberRemoveRequest { id: 7 }), NotFound, "member not found"),
-        7 => (call!(leases::client(errand), lease_grant, grant), OutOfRange, "too large lease TTL"),
-        8 => (
-            call!(leases::client(errand), lease_revoke, pb::LeaseRevokeRequest { id: 100 }),
-            NotFound,
-            leases::NOT_FOUND,
-        ),
-        9 => (call!(HealthClient::new(errand.channel()), check, check), NotFound, "unknown service"),
+        7 => (call!(HealthClient::new(errand.channel()), check, check), NotFound, "unknown service"),
         _ => (
             call!(ElectionClient::new(errand.channel()), proclaim, ProclaimRequest::default()),
             Unknown,

@@ -1,6 +1,6 @@
-//! An operator puts a prefix back while another client writes to it, and asks for the revision of a time.
+//! An operator puts a prefix back while another client writes to it and a lease of its keys may end, and asks for the revision of a time.
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
 use etcd::proto::raftkvpb::RevisionAtRequest;
 use etcd::proto::raftkvpb::history_client::HistoryClient;
@@ -26,24 +26,45 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
     let delete = |name: &str| {
         TxnOperation::DeleteRange(DeleteRange { range: KeyRange::Key(key(name).into()), prev_kv: false })
     };
-    let old = write(&client, ["a", "b", "c", "d"].map(|name| put(name, "old")).into()).await?;
+    let lease =
+        client.grant_lease(None, Duration::from_millis(errand.random.between(100, 1_000))).await.ok()?;
+    let leased = TxnOperation::Put(Put { lease: Some(lease), ..Put::new(key("g"), "old") });
+    let old = write(
+        &client,
+        ["a", "b", "c", "d"].map(|name| put(name, "old")).into_iter().chain([leased]).collect(),
+    )
+    .await?;
     errand.pause(200 * MILLISECOND).await;
     let between_ms = errand.now_ns() / MILLISECOND;
     errand.sleep(MILLISECOND).await;
-    let mistake =
-        vec![put("a", "bad"), delete("b"), put("c", "bad"), delete("d"), put("e", "bad"), put("f", "bad")];
+    let mistake = vec![
+        put("a", "bad"),
+        delete("b"),
+        put("c", "bad"),
+        delete("d"),
+        put("e", "bad"),
+        put("f", "bad"),
+        delete("g"),
+    ];
     let mistake = write(&client, mistake).await?;
 
     let (current, target) = (read(&client, &prefix, None).await?, read(&client, &prefix, Some(old)).await?);
-    let mut changes = undo::plan(current, target, &BTreeSet::new());
+    let mut changes = undo::plan(current, target, &client.leases().await.ok()?.into_iter().collect());
     write(&client, ["c", "d", "e"].map(|name| put(name, "other")).into()).await?;
+    errand.step("an undo is applied").await;
     let is_complete = Box::pin(undo::apply(&client, &mut changes, |_| {})).await.is_ok();
     let found = read(&client, &prefix, None).await?;
     let value = |name: &str| found.iter().find(|pair| pair.key == key(name)).map(|pair| &pair.value[..]);
     let is_kept = ["c", "d", "e"].iter().all(|name| value(name) == Some(b"other"));
     errand.require("undo keeps what others write meanwhile", is_kept, || format!("it leaves {found:?}"));
-    let done = changes.iter().map(|change| change.outcome == Outcome::Done);
+    // A lock must not come back without its lease, nor stay away while that lives.
+    let is_leased = match found.iter().find(|pair| pair.key == key("g")) {
+        Some(pair) => pair.lease == Some(lease),
+        None => !errand.shared.model.now().has_lease(lease),
+    };
+    let done = changes.iter().take(6).map(|change| change.outcome == Outcome::Done);
     let is_back = [value("a"), value("b"), value("f")] == [Some(&b"old"[..]), Some(b"old"), None]
+        && is_leased
         && done.eq([true, true, false, false, false, true]);
     errand.require("undo puts the keys back", is_back || !is_complete, || {
         format!("{changes:?} leave {found:?}")

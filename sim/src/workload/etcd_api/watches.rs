@@ -10,19 +10,18 @@ use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_create_request::FilterType;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use etcd::proto::etcdserverpb::{self as pb, WatchResponse};
-use etcd::proto::mvccpb::event::EventType;
+
 use futures_util::stream;
 use kv::command::{KeyRange, Revision};
 use kv::watch::{WatchEvent, WatchRequest};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::errand::{Errand, MILLISECOND, Process, SECOND, pair, revision};
+use super::errand::{Errand, MILLISECOND, Process, SECOND, revision};
 use super::kv::bounds;
 use crate::workload::grpc;
-use crate::workload::versions::{Versions, same, show};
+use crate::workload::model::{EVENTS, native_event};
 
-const EVENTS: &str = "watches report every change once and in order";
 const PROGRESS: &str = "progress never runs ahead of events";
 const PROTOCOL: &str = "watch streams follow etcd's protocol";
 
@@ -49,7 +48,8 @@ struct Watch {
 
 impl Watch {
     fn draw(errand: &mut Errand, other: Option<&Self>) -> Self {
-        let (newest, compacted) = (errand.shared.ledger.read(), errand.shared.ledger.compacted());
+        let newest = errand.committed();
+        let compacted = errand.shared.model.now().compacted();
         let random = &mut errand.random;
         let range = match (other.filter(|_| random.chance(500)), random.below(8)) {
             (Some(other), _) => other.request.range.clone(),
@@ -102,31 +102,6 @@ impl Watch {
             wanted_id: 0,
             ..self.clone()
         }
-    }
-
-    /// Compares its next events, up to `through`, with the history. Previous pairs up to `compacted` may be missing.
-    fn verify(
-        &self,
-        versions: &Versions,
-        mut events: Vec<WatchEvent>,
-        (through, compacted): (Revision, Revision),
-    ) -> Result<(), String> {
-        let WatchRequest { range, prev_kv, no_put, no_delete, .. } = &self.request;
-        let is_filtered = |event: &WatchEvent| if event.is_deletion() { *no_delete } else { *no_put };
-        let expected = versions.events(self.through + 1..=through);
-        let expected: Vec<_> =
-            expected.filter(|event| range.contains(&event.kv.key) && !is_filtered(event)).collect();
-        events.sort_by(|a, b| (a.kv.mod_revision, &a.kv.key).cmp(&(b.kv.mod_revision, &b.kv.key)));
-        let found: Vec<_> = events.iter().map(|event| event.kv.clone()).collect();
-        same(&found, &expected.iter().map(|event| event.kv.clone()).collect::<Vec<_>>())?;
-        for (found, expected) in events.iter().zip(expected) {
-            let (previous, wanted) = (found.prev_kv.as_ref(), expected.prev_kv.as_ref().filter(|_| *prev_kv));
-            if previous != wanted && (previous.is_some() || found.kv.mod_revision > compacted) {
-                let (event, previous, wanted) = (show(Some(&found.kv)), show(previous), show(wanted));
-                return Err(format!("before {event} it has {previous} instead of {wanted}"));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -244,6 +219,7 @@ impl<'a> Stream<'a> {
                     if let Err(text) = self.receive(response) {
                         self.errand.fail(PROTOCOL, &text);
                     }
+                    self.errand.step("a watch stream is read").await;
                     continue;
                 }
                 (Some(Ok(None)), _) => {
@@ -333,24 +309,15 @@ impl<'a> Stream<'a> {
                 return Err(format!("the stream was at revision {oldest}, and then reports {response:?}"));
             }
             let ids: Vec<i64> = self.watches.keys().copied().collect();
-            ids.into_iter().for_each(|id| self.advance(id, at, Vec::new()));
+            ids.into_iter().for_each(|id| self.advance(id, at, &[]));
             return Ok(());
         }
         let watch = self
             .watches
             .get(&id)
             .ok_or_else(|| format!("watch {id} is not open, but reports revision {at}"))?;
-        let mut events = Vec::new();
-        for event in response.events {
-            let is_deletion = event.r#type == i32::from(EventType::Delete);
-            let event =
-                WatchEvent { kv: pair(event.kv.unwrap_or_default()), prev_kv: event.prev_kv.map(pair) };
-            if event.is_deletion() != is_deletion {
-                return Err(format!("watch {id} reports {} with the wrong type", show(Some(&event.kv))));
-            }
-            events.push(event);
-        }
-        if at < watch.through || !events.is_sorted_by_key(|event| event.kv.mod_revision) {
+        let events = response.events.into_iter().map(native_event).collect::<Result<Vec<_>, _>>()?;
+        if at < watch.through {
             return Err(format!(
                 "watch {id} was at revision {}, and goes back in its response at {at}",
                 watch.through
@@ -362,24 +329,21 @@ impl<'a> Stream<'a> {
         if !events.is_empty() {
             self.reported = self.reported.max(at);
         }
-        self.advance(id, at, events);
+        self.advance(id, at, &events);
         Ok(())
     }
 
     /// Claims that these are all events of a watch up to `through`.
-    fn advance(&mut self, id: i64, through: Revision, events: Vec<WatchEvent>) {
-        let compacted = self.node_compacted();
+    fn advance(&mut self, id: i64, through: Revision, events: &[WatchEvent]) {
         let is_news = |watch: &&mut Watch| through > watch.through || !events.is_empty();
         let Some(watch) = self.watches.get_mut(&id).filter(is_news) else { return };
-        let before = watch.clone();
+        let revisions = watch.through + 1..=through;
         watch.through = watch.through.max(through);
         self.errand.note(&format!("watch {id} has {} events up to revision {through}", events.len()));
-        self.errand.claim(if events.is_empty() { PROGRESS } else { EVENTS }, through, move |versions| {
-            let (range, first) = (&before.request.range, before.through + 1);
-            let verified = before.verify(versions, events, (through, compacted));
-            verified.map_err(|text| {
-                format!("watch {id} of {range:?} reports revisions {first} to {through}, but {text}")
-            })
+        self.errand.claim(if events.is_empty() { PROGRESS } else { EVENTS }, through, |model| {
+            model
+                .check_events(&watch.request, revisions, events)
+                .map_err(|difference| difference.of(format_args!("watch {id}")))
         });
     }
 

@@ -27,7 +27,7 @@ use crate::plan::Operation;
 use crate::random::Random;
 use crate::workload::client::connect_with_token;
 use crate::workload::grpc::Channel;
-use crate::workload::ledger::Ledger;
+
 use crate::workload::profile::Profile;
 
 const MILLISECOND: u64 = 1_000_000;
@@ -50,7 +50,7 @@ const LOOKS_MAX: u32 = 256;
 /// What all clients of the model share.
 pub(super) struct Clients {
     pub(super) setup: WorkloadSetup,
-    pub(super) ledger: Ledger,
+
     pub(super) profile: Profile,
     shared: Mutex<Shared>,
 }
@@ -74,7 +74,7 @@ struct Task {
 }
 
 impl Clients {
-    pub(super) fn new(setup: &WorkloadSetup, ledger: &Ledger) -> Self {
+    pub(super) fn new(setup: &WorkloadSetup) -> Self {
         let profile = Profile::of(&setup.context);
         let history = History::new(Replay::new(&setup.context.scenario.workload), profile.token_ttl);
         let shared = Shared {
@@ -84,7 +84,7 @@ impl Clients {
             tokens: BTreeMap::new(),
             renewed: BTreeMap::new(),
         };
-        Self { setup: setup.clone(), ledger: ledger.clone(), profile, shared: Mutex::new(shared) }
+        Self { setup: setup.clone(), profile, shared: Mutex::new(shared) }
     }
 
     /// The shared state, with all entries replayed that are committed now.
@@ -185,8 +185,7 @@ impl Clients {
 impl Task {
     fn draw<T>(&mut self, draw: impl FnOnce(&mut Draw<'_>) -> T) -> T {
         let state = self.clients.now().history.replay.newest().clone();
-        let (profile, compactable) = (&self.clients.profile, self.clients.ledger.read() as i64);
-        draw(&mut Draw { random: &mut self.random, state: &state, profile, compactable })
+        draw(&mut Draw { random: &mut self.random, state: &state, profile: &self.clients.profile })
     }
 
     fn root(&self) -> Credentials {

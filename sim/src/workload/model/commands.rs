@@ -7,13 +7,15 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use etcd::proto::authpb::{self, permission::Type};
 use etcd::proto::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
+use etcd::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etcd::proto::etcdserverpb::request_op::Request as Step;
 use etcd::proto::etcdserverpb::{self as pb};
 use etcd::proto::mvccpb;
 use kv::command::{
-    self, Access, AuthChange, Compare, CompareTarget, DeleteRange, KeyRange, KeyValue, LeaseId, Operation,
-    Permission, Put, Relation, Txn, TxnOperation, Update,
+    self, Access, AuthChange, Compare, CompareTarget, DeleteRange, Direction, KeyRange, KeyValue, LeaseId,
+    Operation, OrderBy, Permission, Put, Range, Relation, Txn, TxnOperation, Update,
 };
+use kv::watch::WatchEvent;
 
 use super::message::{Password, Request, UsersChange};
 use super::users::Caller;
@@ -59,6 +61,57 @@ pub(super) fn pair(pair: &KeyValue) -> mvccpb::KeyValue {
         version: pair.version as i64,
         value: pair.value.clone(),
         lease: lease(pair.lease),
+    }
+}
+
+/// A pair of etcd's API in the store's terms.
+pub fn native_pair(pair: mvccpb::KeyValue) -> KeyValue {
+    KeyValue {
+        key: pair.key,
+        value: pair.value,
+        create_revision: pair.create_revision.cast_unsigned(),
+        mod_revision: pair.mod_revision.cast_unsigned(),
+        version: pair.version.cast_unsigned(),
+        lease: LeaseId::new(pair.lease.cast_unsigned()),
+    }
+}
+
+/// The same for an event. Fails if its type does not fit its pair.
+pub fn native_event(event: mvccpb::Event) -> Result<WatchEvent, String> {
+    let is_deletion = event.r#type() == mvccpb::event::EventType::Delete;
+    let event =
+        WatchEvent { kv: native_pair(event.kv.unwrap_or_default()), prev_kv: event.prev_kv.map(native_pair) };
+    if event.is_deletion() == is_deletion {
+        Ok(event)
+    } else {
+        Err(format!("{:?} has the wrong type", event.kv))
+    }
+}
+
+/// A read of the newest revision. Of the filters, the clients use only one.
+pub(super) fn range(range: &Range) -> pb::RangeRequest {
+    let (key, range_end) = bounds(range.range.clone());
+    let order = range.order.direction.map_or(SortOrder::None, |direction| match direction {
+        Direction::Ascending => SortOrder::Ascend,
+        Direction::Descending => SortOrder::Descend,
+    });
+    let target = match range.order.by {
+        OrderBy::Key => SortTarget::Key,
+        OrderBy::Version => SortTarget::Version,
+        OrderBy::CreateRevision => SortTarget::Create,
+        OrderBy::ModRevision => SortTarget::Mod,
+        OrderBy::Value => SortTarget::Value,
+    };
+    pb::RangeRequest {
+        key,
+        range_end,
+        limit: range.limit as i64,
+        sort_order: order.into(),
+        sort_target: target.into(),
+        keys_only: range.keys_only,
+        count_only: range.count_only,
+        min_mod_revision: range.filter.mod_revision_min as i64,
+        ..Default::default()
     }
 }
 

@@ -28,8 +28,6 @@ pub(super) struct Draw<'a> {
     pub(super) random: &'a mut Random,
     pub(super) state: &'a State,
     pub(super) profile: &'a Profile,
-    /// The history may be compacted up to here.
-    pub(super) compactable: i64,
 }
 
 fn txn(compare: Vec<pb::Compare>, success: Vec<Step>, failure: Vec<Step>) -> pb::TxnRequest {
@@ -104,7 +102,6 @@ impl Draw<'_> {
         }
     }
 
-    /// It does not end with a digit: the ledger would take that for the number of an operation.
     pub(super) fn value(&mut self) -> Bytes {
         let text = format!("{:x}.", self.random.below(1 << 16));
         match self.random.below(20) {
@@ -396,7 +393,7 @@ impl Draw<'_> {
         let revision = match self.random.below(6) {
             0 => FUTURE,
             1 => self.state.compacted,
-            _ => self.compactable - self.random.range(0..10),
+            _ => self.state.revision - self.random.range(0..10),
         };
         Request::Compact { revision: revision.max(1) }
     }

@@ -9,10 +9,14 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use etcd::proto::etcdserverpb as pb;
-use etcd::proto::mvccpb::{self, event::EventType};
+use etcd::proto::mvccpb;
 use kv::auth::TokenTtl;
+use kv::command::KeyRange;
+use kv::watch::WatchRequest;
 
-use super::keys::{Keys, contains};
+use super::answers::EVENTS;
+use super::commands::native_event;
+use super::keys::Keys;
 use super::message::{Answer, Error, Needs, PREFIX, Request, Response, show};
 use super::replay::Replay;
 use super::state::State;
@@ -318,24 +322,22 @@ impl<'a> Check<'a> {
         let replay = &self.history.replay;
         let last = events.last().and_then(|event| event.kv.as_ref()).map_or(0, |pair| pair.mod_revision);
         let first = if watch.start_revision > 0 { watch.start_revision } else { created + 1 };
-        let states =
-            (first..=last).filter_map(|revision| Some(self.state(*replay.indexes.get(revision as usize)?)));
-        let changes = states.flat_map(|state| state.changed.iter().map(move |key| (state, key)));
-        let expected =
-            changes.filter(|(_, key)| contains(&watch.key, &watch.range_end, key)).map(|(state, key)| {
-                let tombstone =
-                    mvccpb::KeyValue { key: key.clone(), mod_revision: state.revision, ..Default::default() };
-                let (kind, pair) = state
-                    .keys
-                    .get(key)
-                    .map_or((EventType::Delete, tombstone), |it| (EventType::Put, it.clone()));
-                mvccpb::Event { r#type: kind.into(), kv: Some(pair), prev_kv: None }
-            });
-        let expected: Vec<_> = expected.collect();
-        if expected != events {
-            let text = format!("reports {}\n  and the model {}", show(&events), show(&expected));
-            return Err(self.broken(WRONG_ANSWER, &text, last));
-        }
+        let range = match watch.range_end.clone() {
+            end if end.is_empty() => KeyRange::Key(watch.key.clone()),
+            end => KeyRange::HalfOpen { start: watch.key.clone(), end },
+        };
+        let found: Result<Vec<_>, _> = events.iter().cloned().map(native_event).collect();
+        let revisions = first as u64..=last as u64;
+        let checked = found
+            .map_err(Into::into)
+            .and_then(|found| replay.check_events(&WatchRequest::new(range), revisions, &found));
+        checked.map_err(|difference| {
+            let Call { number, node, .. } = *self.call;
+            difference
+                .of(format_args!("#{number}"))
+                .failure(EVENTS, Site::on(node))
+                .seen_in([Witness::Operation { number }])
+        })?;
         let is_judged = |from: usize, verdict: Result<(), Error>| {
             let mut states = (from..=*self.known.end()).map(|index| self.state(index));
             states.any(|it| {

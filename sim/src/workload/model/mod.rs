@@ -1,12 +1,11 @@
-//! Random requests of etcd's API, checked against a model.
+//! The model of the key-value store, which judges all its answers about keys, and the clients that send it random requests.
 //!
 //! The model is a second, plain implementation of etcd's semantics on etcd's own messages: maps that are copied for each
-//! revision, without an index, a cache or a disk. It is used twice.
+//! revision, without an index, a cache or a disk. It replays the committed log, with the commands of all clients (`replay`).
+//! That gives the state after each entry, which every node must have too (`stores`). It also gives every revision, so other
+//! clients only send, and show it what they get (`answers`).
 //!
-//! First, it replays the committed log, with the commands of all clients (`replay`). That gives the state after each entry,
-//! which every node must have too (`stores`).
-//!
-//! Second, it executes each request of these clients as they sent it, at the points of the log at which the request was under
+//! It executes each request of its own clients as they sent it, at the points of the log at which the request was under
 //! way (`history`). At one of them it must give the same answer and make the same change as the log. So a mistake in the
 //! conversion of a request shows as well as one in the store. Users and permissions are part of the state, so the same check
 //! finds a request that was done without the right, or refused in spite of it.
@@ -14,6 +13,7 @@
 //! The clients send their requests at the times of some of the plan's operations. Shrinking a plan removes both together.
 //! In runs with users, all other clients show a certificate of `root`.
 
+mod answers;
 mod client;
 mod commands;
 mod draw;
@@ -23,6 +23,7 @@ mod keys;
 mod known_rights;
 mod message;
 mod replay;
+mod retention;
 mod send;
 mod state;
 mod stores;
@@ -32,80 +33,104 @@ mod validate;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use kv::command::Revision;
+use kv::state_machine::KvReader;
 use madsim::task::JoinHandle;
-use raft::clock::BoxFuture;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
+pub use self::answers::{Difference, EVENTS, RANGES, same, show_pair};
 use self::client::Clients;
-use super::group::ClientGroup;
-use super::ledger::Ledger;
-use super::record::Effects;
+pub use self::commands::{native_event, native_pair};
+pub use self::replay::Replay;
+use self::retention::Retention;
 use super::view::KvView;
 use crate::app::WorkloadSetup;
 use crate::plan::Operation;
+use crate::random::Random;
 use crate::report::Failure;
 
-/// The clients of the model.
+/// The model of one run. Clones share their state.
+#[derive(Clone)]
 pub struct Model {
     clients: Arc<Clients>,
-    /// The last revision whose pairs were compared.
-    compared: AtomicU64,
+    progress: Arc<Mutex<Progress>>,
+}
+
+/// How far the nodes have been compared with the model.
+#[derive(Default)]
+struct Progress {
+    revision: Revision,
+    /// Counts the comparisons, so that the nodes take turns.
+    turns: usize,
+    retention: Retention,
 }
 
 impl Model {
-    pub fn new(setup: &WorkloadSetup, ledger: &Ledger) -> Self {
-        Self { clients: Arc::new(Clients::new(setup, ledger)), compared: AtomicU64::new(0) }
+    pub fn new(setup: &WorkloadSetup) -> Self {
+        Self { clients: Arc::new(Clients::new(setup)), progress: Arc::default() }
     }
-}
 
-impl ClientGroup for Model {
-    fn begin(&self) -> Vec<JoinHandle<()>> {
+    /// The replay of all entries that are committed now.
+    pub fn now(&self) -> MappedMutexGuard<'_, Replay> {
+        MutexGuard::map(self.clients.now(), |shared| &mut shared.history.replay)
+    }
+
+    /// Starts the model's own clients. They send requests at the times of the plan's operations.
+    pub fn begin(&self, operations: &BTreeMap<u16, Vec<Operation>>) -> Vec<JoinHandle<()>> {
         let Clients { setup, profile, .. } = &*self.clients;
         if profile.has_users || profile.raises_alarms {
             setup.clients.spawn(Arc::clone(&self.clients).repair());
         }
-        if profile.has_users {
-            for node in 1..=setup.context.scenario.machines() {
-                setup.clients.spawn(Arc::clone(&self.clients).ask_without_right(node));
-            }
+        for node in (1..=setup.context.scenario.machines()).filter(|_| profile.has_users) {
+            setup.clients.spawn(Arc::clone(&self.clients).ask_without_right(node));
         }
-        Vec::new()
-    }
-
-    fn accompany(&self, operations: &BTreeMap<u16, Vec<Operation>>) -> Vec<JoinHandle<()>> {
         let run = |(client, operations): (&u16, &Vec<_>)| {
             Arc::clone(&self.clients).run(*client, operations.clone())
         };
-        operations.iter().map(|client| self.clients.setup.clients.spawn(run(client))).collect()
+        operations.iter().map(|client| setup.clients.spawn(run(client))).collect()
     }
 
-    fn collect(&self) -> Result<(), Failure> {
-        let Clients { setup, ledger, .. } = &*self.clients;
-        let mut shared = self.clients.now();
-        shared.known.observe(setup);
-        let replay = &shared.history.replay;
-        let views =
-            (1..=setup.context.scenario.machines()).filter_map(|node| Some((node, (setup.views)(node)?)));
-        let views: Vec<_> = views.collect();
-        let readers = || {
-            views.iter().filter_map(|(node, it)| Some((*node, &it.as_any().downcast_ref::<KvView>()?.reader)))
+    fn readers(&self) -> Vec<(u8, KvReader)> {
+        let setup = &self.clients.setup;
+        let reader = |node| Some((node, KvView::of(&*(setup.views)(node)?).reader.clone()));
+        (1..=setup.context.scenario.machines()).filter_map(reader).collect()
+    }
+
+    /// Compares each new revision on the node that is furthest, and all pairs and a random range on the nodes in turn. So a
+    /// store that has lost data in a crash is noticed even if no client reads from it.
+    pub fn compare_nodes(&self) -> Result<(), Failure> {
+        let (setup, readers) = (&self.clients.setup, self.readers());
+        self.clients.now().known.observe(setup);
+        let (replay, mut progress) = (self.now(), self.progress.lock());
+        progress.retention.check(setup, &replay)?;
+        let Some((node, reader)) = readers.iter().max_by_key(|(_, reader)| reader.revision()) else {
+            return Ok(());
         };
-        let Some((newest, _)) = readers().max_by_key(|(_, reader)| reader.revision()) else { return Ok(()) };
-        let compared = self.compared.swap(ledger.read(), Ordering::Relaxed);
-        ledger.visit_after(compared, |revision, pairs| replay.check_pairs(newest, revision, pairs))?;
-        readers().try_for_each(|(node, reader)| replay.check_node(node, reader))
+        replay.check_history(*node, reader, progress.revision + 1..=reader.revision())?;
+        (progress.revision, progress.turns) = (progress.revision.max(reader.revision()), progress.turns + 1);
+        let (node, reader) = &readers[progress.turns % readers.len()];
+        replay.check_pairs(*node, reader)?;
+        replay.check_random_range(*node, reader, &mut Random::new(progress.turns as u64))?;
+        readers.iter().try_for_each(|(node, reader)| replay.check_node(*node, reader))
     }
 
-    fn finish(&self, _: Vec<u8>) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
+    /// Says for each running node how its state differs from the model's.
+    pub fn differences(&self) -> Vec<String> {
+        let replay = self.now();
+        let differences = self.readers().into_iter().filter_map(|(node, reader)| {
+            let compared = replay.check_node(node, &reader).and_then(|()| replay.check_pairs(node, &reader));
+            compared.and_then(|()| replay.check_history(node, &reader, 1..=reader.revision())).err()
+        });
+        let mut lines: Vec<_> = differences.map(|failure| failure.detail).collect();
+        if lines.is_empty() {
+            lines.push("the keys, history, users and alarms of all nodes equal the model's, so sessions or leases differ".to_owned());
+        }
+        lines
     }
 
-    fn waits_for(&self) -> Option<(&'static str, String)> {
-        None
-    }
-
-    fn check(&self, _: &Effects) -> Result<(), Failure> {
+    /// Checks that each change of the keys of the model's clients belongs to one of their requests.
+    pub fn check_unclaimed(&self) -> Result<(), Failure> {
         self.clients.now().history.check_unclaimed()
     }
 }

@@ -17,7 +17,7 @@ use crate::scenario::WorkloadScenario;
 
 /// The model cannot compute the ids that the store chooses for leases. It takes an id from this one on for such a lease when
 /// it first sees it. Clients choose smaller ones.
-const CHOSEN_LEASE_MIN: i64 = 1 << 32;
+pub(super) const CHOSEN_LEASE_MIN: i64 = 1 << 32;
 
 /// The first bytes of the entries that are no commands.
 const RAISE: u8 = 2;
@@ -30,6 +30,8 @@ type Executed = (Caller, Request, Result<(), Error>);
 #[derive(Clone, Default)]
 pub(super) struct Point {
     pub(super) state: State,
+    /// How many leases exist whose ids the store has chosen, and no entry has named yet.
+    pub(super) unnamed_leases: usize,
     pub(super) cluster_time_ms: u64,
     /// The cluster version, or 0 until it is first raised.
     pub(super) version: u32,
@@ -37,7 +39,8 @@ pub(super) struct Point {
     pub(super) executed: Option<Arc<Executed>>,
 }
 
-pub(super) struct Replay {
+/// The model after each entry of a log.
+pub struct Replay {
     /// By log index.
     pub(super) points: Vec<Point>,
     /// The keys at each revision.
@@ -49,7 +52,7 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    pub(super) fn new(workload: &WorkloadScenario) -> Self {
+    pub fn new(workload: &WorkloadScenario) -> Self {
         let sessions = Sessions {
             open: BTreeMap::new(),
             sessions_max: workload.sessions_max as usize,
@@ -65,7 +68,7 @@ impl Replay {
     }
 
     /// The index of the last entry.
-    pub(super) const fn end(&self) -> usize {
+    pub const fn end(&self) -> usize {
         self.points.len() - 1
     }
 
@@ -73,7 +76,7 @@ impl Replay {
         &self.points[self.end()].state
     }
 
-    pub(super) fn apply(&mut self, entry: &Entry) {
+    pub fn apply(&mut self, entry: &Entry) {
         let mut point = Point { executed: None, ..self.points[self.end()].clone() };
         let payload = if let Payload::Command(payload) = &entry.payload { &payload[..] } else { &[] };
         if let [RAISE, version, ..] = payload {
@@ -89,7 +92,7 @@ impl Replay {
                 && let CommandBody::Operate { caller, operation, .. } = body
             {
                 let (caller, request) = (commands::caller(caller), commands::request(operation));
-                let outcome = self.execute(&mut point.state, &caller, &request);
+                let outcome = self.execute(&mut point, &caller, &request);
                 point.executed = Some(Arc::new((caller, request, outcome)));
             }
         }
@@ -100,9 +103,15 @@ impl Replay {
         self.points.push(point);
     }
 
-    fn execute(&mut self, state: &mut State, caller: &Caller, request: &Request) -> Result<(), Error> {
+    fn execute(&mut self, point: &mut Point, caller: &Caller, request: &Request) -> Result<(), Error> {
+        let Point { state, unnamed_leases, .. } = point;
         let named = match request {
-            Request::Grant { lease: 0, .. } => return Ok(()),
+            Request::Grant { lease: 0, .. } => {
+                state.users.authorize(caller, request, &state.keys)?;
+                state.execute(request, &self.past)?;
+                *unnamed_leases += 1;
+                return Ok(());
+            }
             Request::Grant { lease, .. } => {
                 self.seen_leases.insert(*lease);
                 Vec::new()
@@ -114,6 +123,7 @@ impl Replay {
         };
         for lease in named.into_iter().filter(|id| *id >= CHOSEN_LEASE_MIN && self.seen_leases.insert(*id)) {
             Arc::make_mut(&mut state.leases).insert(lease, 0);
+            *unnamed_leases = unnamed_leases.saturating_sub(1);
         }
         state.users.authorize(caller, request, &state.keys)?;
         *state = state.execute(request, &self.past)?.1;

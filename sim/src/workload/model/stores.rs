@@ -1,39 +1,104 @@
-//! Checks that the nodes have stored what the model has.
+//! Checks that the nodes, and their backups, have stored what the model has.
 
-use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
-use kv::command::KeyValue;
-use kv::state_machine::KvReader;
+use bytes::Bytes;
+use kv::auth::Auth;
+use kv::backup;
+use kv::command::{Direction, Filter, KeyRange, KeyValue, Order, OrderBy, Range, Revision};
+use kv::state_machine::{KvReader, ReadError};
 
+use super::answers::{Difference, RANGES};
 use super::commands;
 use super::message::{Error, show};
-use super::replay::Replay;
+use super::replay::{CHOSEN_LEASE_MIN, Point, Replay};
 use super::users::Users;
 use crate::explain::Site;
+use crate::random::Random;
 use crate::report::Failure;
 
 const RULE: &str = "stored changes equal the model's";
 
+fn all_keys(revision: Revision) -> Range {
+    Range { revision: Some(revision), ..Range::of(KeyRange::Prefix(Bytes::new())) }
+}
+
+/// A part of the keys, as programs ask for it: with a limit, a filter or another order.
+fn draw_range(random: &mut Random, revision: Revision, pairs: &[KeyValue]) -> Range {
+    let mut key = || if pairs.is_empty() { Bytes::from_static(b"k") } else { random.pick(pairs).key.clone() };
+    let (a, b) = (key(), key());
+    let range = match random.below(5) {
+        0 => KeyRange::Key(a),
+        1 => KeyRange::Prefix(a.slice(..a.len() / 2)),
+        2 => KeyRange::From(a),
+        _ => KeyRange::HalfOpen { start: a.clone().min(b.clone()), end: a.max(b) },
+    };
+    let (limit, keys_only, count_only) = (random.below(4), random.chance(200), random.chance(200));
+    let mut range = Range { range, limit, keys_only, count_only, ..all_keys(revision) };
+    if random.chance(500) {
+        let by =
+            [OrderBy::Key, OrderBy::Version, OrderBy::CreateRevision, OrderBy::ModRevision, OrderBy::Value];
+        let direction = Some(*random.pick(&[Direction::Ascending, Direction::Descending]));
+        let mod_revision_min = if random.chance(300) { revision.saturating_sub(random.below(8)) } else { 0 };
+        (range.order, range.filter) =
+            (Order { by: *random.pick(&by), direction }, Filter { mod_revision_min, ..Filter::default() });
+    }
+    range
+}
+
 impl Replay {
-    /// Compares all pairs that a node has at a revision.
-    pub(super) fn check_pairs(&self, node: u8, revision: u64, pairs: &[KeyValue]) -> Result<(), Failure> {
-        let Some(expected) = self.past.get(revision as usize) else {
-            let text = format!("n{node} has revision {revision}, which the log does not make");
-            return Err(self.differs(node, self.end(), &text));
-        };
-        if pairs.iter().map(commands::pair).eq(expected.values().cloned()) {
-            return Ok(());
-        }
-        let found = |key| pairs.iter().find(|pair| pair.key == key).map(commands::pair);
-        let keys: BTreeSet<_> = pairs.iter().map(|pair| &pair.key).chain(expected.keys()).collect();
-        let text = match keys.into_iter().find(|key| found(*key).as_ref() != expected.get(*key)) {
-            Some(key) => {
-                let (found, expected) = (show(&found(key)), show(&expected.get(key)));
-                format!("at revision {revision}, n{node} has {key:?} as {found}, and the model as {expected}")
+    /// Compares these revisions of a node, as far as it has not compacted them. Reads each value only where it is new.
+    pub fn check_history(
+        &self,
+        node: u8,
+        reader: &KvReader,
+        revisions: RangeInclusive<Revision>,
+    ) -> Result<(), Failure> {
+        for revision in revisions.filter(|revision| *revision >= reader.compacted()) {
+            self.has_revision(revision).map_err(|difference| self.differs(node, self.end(), difference))?;
+            let changed = self.events(revision..=revision).map(|event| KeyRange::Key(event.kv.key));
+            let changed = changed.map(|range| Range { range, ..all_keys(revision) });
+            for range in changed.chain([Range { keys_only: true, ..all_keys(revision) }]) {
+                let found = reader.range(&range).map_err(|error| {
+                    Failure::new("history is readable", format!("revision {revision}: {error}"))
+                        .at(Site::on(node).revision(revision))
+                })?;
+                self.check_range(&range, &found)
+                    .map_err(|difference| self.differs(node, self.indexes[revision as usize], difference))?;
             }
-            None => format!("at revision {revision}, the keys of n{node} are not in order: {}", show(&pairs)),
+        }
+        Ok(())
+    }
+
+    /// Compares the current pairs of a node, unless its disk fails.
+    pub(super) fn check_pairs(&self, node: u8, reader: &KvReader) -> Result<(), Failure> {
+        let range = Range::of(KeyRange::Prefix(Bytes::new()));
+        let Ok(found) = reader.range(&range) else { return Ok(()) };
+        let index = (reader.applied().index.0 as usize).min(self.end());
+        self.check_range(&range, &found).map_err(|difference| self.differs(node, index, difference))
+    }
+
+    /// Asks a node for a random part of a revision, mostly of a recent one.
+    pub(super) fn check_random_range(
+        &self,
+        node: u8,
+        reader: &KvReader,
+        random: &mut Random,
+    ) -> Result<(), Failure> {
+        let mean = *random.pick(&[3, 30, 300]);
+        let revision =
+            reader.revision().saturating_sub(random.exponential(mean)).max(reader.compacted()).max(1);
+        let pairs = self.pairs(&KeyRange::Prefix(Bytes::new()), revision.min(self.revision()));
+        let range = draw_range(random, revision, &pairs);
+        let checked = match reader.range(&range) {
+            Ok(found) => self.check_range(&range, &found),
+            // The node is about to stop.
+            Err(ReadError::Store(_)) => Ok(()),
+            Err(ReadError::Refused(refusal)) => Err(refusal.to_string().into()),
         };
-        Err(self.differs(node, self.indexes[revision as usize], &text))
+        checked.map_err(|difference| {
+            difference.of(format_args!("{range:?}")).failure(RANGES, Site::on(node).revision(revision))
+        })
     }
 
     /// Compares everything but keys and leases in the current state of a node.
@@ -42,18 +107,55 @@ impl Replay {
         let Some(state) = self.points.get(index).map(|point| &point.state) else { return Ok(()) };
         let found = (reader.revision() as i64, reader.compacted() as i64, reader.alarms());
         let expected = (state.revision, state.compacted, state.alarms.clone());
+        let auth = reader.auth();
+        let has_passwords = auth.users().values().map(|user| user.password().is_some());
+        let are_users_equal = have_same_rights(&auth, &state.users)
+            && auth.revision() == state.users.revision
+            && has_passwords.eq(state.users.users.values().map(|user| user.password.is_some()));
         let text = if found != expected {
-            format!("n{node} has the revision, compaction and alarms {found:?}, and the model {expected:?}")
-        } else if !are_equal(&reader.auth(), &state.users) {
-            format!("n{node} has {}, and the model {}", show(&reader.auth()), show(&state.users))
+            format!("its revision, compaction and alarms are {found:?}, and the model's {expected:?}")
+        } else if !are_users_equal {
+            format!("it has {}, and the model {}", show(&auth), show(&state.users))
         } else {
             return Ok(());
         };
-        Err(self.differs(node, index, &text))
+        Err(self.differs(node, index, text.into()))
+    }
+
+    /// The users and leases of a backup must be the model's after one of the entries that have its revision.
+    pub fn check_backup(&self, state: &backup::State) -> Result<(), Difference> {
+        let has_leases = |Point { state: model, unnamed_leases, .. }: &Point| {
+            let found = |id: i64| state.leases.iter().find(|(lease, _)| lease.get().cast_signed() == id);
+            let is_there = |(id, ttl): (&i64, &i64)| {
+                found(*id).is_some_and(|(_, ttl_ms)| {
+                    *id >= CHOSEN_LEASE_MIN || *ttl_ms == ttl.unsigned_abs() * 1_000
+                })
+            };
+            state.leases.len() == model.leases.len() + unnamed_leases && model.leases.iter().all(is_there)
+        };
+        let points = self.points[self.indexes[state.revision as usize]..].iter();
+        let points: Vec<_> =
+            points.take_while(|point| point.state.revision as Revision == state.revision).collect();
+        if points.iter().any(|point| has_leases(point) && have_same_rights(&state.auth, &point.state.users)) {
+            return Ok(());
+        }
+        let Point { state: model, unnamed_leases, .. } = points[0];
+        let (found, expected) = (show(&(&state.leases, &state.auth)), show(&(&model.leases, &model.users)));
+        Err(format!("its leases and users are {found}; the model has {expected}, and {unnamed_leases} leases without keys").into())
+    }
+
+    /// Whether the newest state has these users and roles.
+    pub fn has_rights(&self, auth: &Auth) -> bool {
+        have_same_rights(auth, &self.newest().users)
+    }
+
+    /// Whether no lease existed after one of the entries from this one on.
+    pub fn had_no_lease_since(&self, index: usize) -> bool {
+        self.points[index..].iter().any(|point| point.state.leases.is_empty() && point.unnamed_leases == 0)
     }
 
     /// The failure, with the last operations up to an entry.
-    fn differs(&self, node: u8, index: usize, text: &str) -> Failure {
+    fn differs(&self, node: u8, index: usize, difference: Difference) -> Failure {
         let executed = (0..=index).rev().filter_map(|at| Some((at, self.points[at].executed.as_deref()?)));
         let lines = executed.take(3).map(|(at, (caller, request, outcome))| {
             let outcome = match outcome {
@@ -62,17 +164,20 @@ impl Replay {
             };
             format!("\n  entry {at} of {caller:?}: {}; in the model: {outcome}", show(request))
         });
-        let text = format!("{text}{}", lines.collect::<String>());
-        Failure::new(RULE, text).at(Site::on(node).revision(self.points[index].state.revision as u64))
+        let site = Site::on(node).revision(self.points[index].state.revision as u64);
+        difference
+            .of(format_args!("n{node} after entry {index}"))
+            .followed_by(&lines.collect::<String>())
+            .failure(RULE, site)
     }
 }
 
-fn are_equal(found: &kv::auth::Auth, model: &Users) -> bool {
-    let users = found.users().iter().map(|(name, user)| (name, user.password().is_some(), user.roles()));
+fn have_same_rights(found: &Auth, model: &Users) -> bool {
+    let users = found.users().iter().map(|(name, user)| (name, user.roles()));
     let roles = found.roles().iter().map(|(name, role)| {
         (name.clone(), role.permissions().iter().cloned().map(commands::permission).collect::<Vec<_>>())
     });
-    (found.revision(), found.is_enabled()) == (model.revision, model.enabled_at.is_some())
-        && users.eq(model.users.iter().map(|(name, user)| (name, user.password.is_some(), &user.roles)))
+    found.is_enabled() == model.enabled_at.is_some()
+        && users.eq(model.users.iter().map(|(name, user)| (name, &user.roles)))
         && roles.eq(model.roles.clone())
 }

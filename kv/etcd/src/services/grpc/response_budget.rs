@@ -68,14 +68,14 @@ impl ResponseBudget {
         let is_paced = answer.extensions().get::<Paced>().is_some();
         answer.map(|body| {
             let bytes = announced.max(known_bytes(&body));
-            let counted = (bytes > PIECE_BYTES).then(|| self.count(bytes));
+            let counted = (bytes > raft::drawn!(PIECE_BYTES, 300)).then(|| self.count(bytes));
             Body::new(Sending { body, rest: Bytes::new(), answers: self.clone(), counted, is_paced })
         })
     }
 
     /// Counts an answer that is sent in one piece, until the result is dropped.
     pub(crate) fn count_if_large(&self, bytes: usize) -> Option<Counted> {
-        (bytes > PIECE_BYTES).then(|| self.count(bytes))
+        (bytes > raft::drawn!(PIECE_BYTES, 300)).then(|| self.count(bytes))
     }
 
     fn count(&self, bytes: usize) -> Counted {
@@ -179,7 +179,7 @@ impl http_body::Body for Sending {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
             let bytes = data.len().saturating_add(known_bytes(&self.body));
-            self.counted = (bytes > PIECE_BYTES).then(|| self.answers.count(bytes));
+            self.counted = (bytes > raft::drawn!(PIECE_BYTES, 300)).then(|| self.answers.count(bytes));
             let is_paced = self.is_paced;
             let Some(counted) = &mut self.counted else { return Poll::Ready(Some(Ok(Frame::data(data)))) };
             if is_paced {
@@ -189,7 +189,7 @@ impl http_body::Body for Sending {
             self.rest = data;
         }
         // The connection asks for the next piece when the client has taken the one before.
-        let bytes = self.rest.len().min(PIECE_BYTES);
+        let bytes = self.rest.len().min(raft::drawn!(PIECE_BYTES, 300));
         let piece = self.rest.split_to(bytes);
         self.answers.read.fetch_add(piece.len() as u64, Ordering::Relaxed);
         if self.rest.is_empty() && known_bytes(&self.body) == 0 {

@@ -88,13 +88,17 @@ impl Responses {
     /// Takes the next pieces that fit into a frame. A larger piece is a frame by itself.
     fn next_frame(&mut self) -> Option<Bytes> {
         let first = self.pieces.pop_front()?;
-        let frame = if self.pieces.front().is_none_or(|next| first.len() + next.len() > FRAME_BYTES_MAX) {
+        let frame = if self
+            .pieces
+            .front()
+            .is_none_or(|next| first.len() + next.len() > raft::drawn!(FRAME_BYTES_MAX, 40))
+        {
             first
         } else {
             let mut frame = Vec::with_capacity(self.bytes.min(FRAME_BYTES_MAX));
             frame.extend_from_slice(&first);
             while let Some(piece) =
-                self.pieces.pop_front_if(|next| frame.len() + next.len() <= FRAME_BYTES_MAX)
+                self.pieces.pop_front_if(|next| frame.len() + next.len() <= raft::drawn!(FRAME_BYTES_MAX, 40))
             {
                 frame.extend_from_slice(&piece);
             }
@@ -113,7 +117,7 @@ impl http_body::Body for Responses {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        while self.bytes < FRAME_BYTES_MAX
+        while self.bytes < raft::drawn!(FRAME_BYTES_MAX, 40)
             && let Some(responses) = &mut self.responses
             && let Poll::Ready(next) = responses.poll_next_unpin(cx)
         {

@@ -1,0 +1,78 @@
+//! The planted bugs, and the simulated runs that show them.
+//!
+//! `docs/planted-bugs.md` has a row for each bug, which names its tests and the rules that it breaks. A bug with rules has a
+//! saved plan in `sim/planted`. `sim/tests/source/planted.rs` compares the rows with the source and with those plans.
+
+use std::path::{Path, PathBuf};
+
+use crate::scenario::Leases;
+
+/// A link to the page, so that the package contains it.
+const ROWS: &str = include_str!("../../planted-bugs.md");
+
+/// The bugs that only show in runs with leader leases.
+const OF_LEASES: [&str; 4] = ["lease-ack-time", "lease-drift", "lease-length", "lease-transfer"];
+
+/// A bug in the simulator, a second bug that is planted together with it, and whether some run should fail. A bug in the
+/// simulator shows only when it hides another bug.
+const IN_SIMULATOR: [(&str, &str, bool); 4] = [
+    // There are two checkers. If one misses a violation, the other one reports it.
+    ("checker-search-blind", "local-read", true),
+    ("checker-witness-time", "read-unapplied", true),
+    // These bugs disable a fault. Then the simulator no longer finds the bugs that need it.
+    ("injector-keeps-unsynced", "vote-nosync", false),
+    ("injector-cuts-nothing", "local-read", false),
+];
+
+/// A planted bug.
+#[derive(Clone, Copy, Debug)]
+pub struct Planted {
+    /// The name of the bug.
+    pub id: &'static str,
+    /// A second bug that is planted together with this one.
+    pub with: Option<&'static str>,
+    /// The leases in the simulated runs.
+    pub leases: Leases,
+    /// Whether some run should fail.
+    pub found: bool,
+}
+
+impl Planted {
+    /// Whether only the runs of a [`Machine`](raft::machine::Machine) can find it, and not those of the key-value store.
+    pub fn is_of_machine(&self) -> bool {
+        self.id.starts_with("machine-")
+    }
+
+    /// The rules that its saved plan may break. Empty if only tests show it.
+    pub(crate) fn rules(&self) -> Vec<&'static str> {
+        let row = rows().find(|(id, _)| *id == self.id).map_or("", |(_, rest)| rest);
+        let cell = row.trim_end_matches('|').rsplit('|').next().unwrap_or_default();
+        cell.split(';').map(str::trim).filter(|rule| !rule.is_empty()).collect()
+    }
+}
+
+/// The id of each bug, and the rest of its row.
+fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
+    ROWS.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("`: "))
+}
+
+/// The file of the plan that shows a bug.
+pub(crate) fn saved_plan(id: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("planted").join(format!("{id}.json"))
+}
+
+/// All planted bugs: first those in the product, sorted by name, then those in the simulator.
+pub fn all() -> Vec<Planted> {
+    let planted = |(id, _)| {
+        let in_simulator = IN_SIMULATOR.iter().find(|(other, ..)| *other == id);
+        Planted {
+            id,
+            with: in_simulator.map(|(_, with, _)| *with),
+            leases: if OF_LEASES.contains(&id) { Leases::Safe } else { Leases::Random },
+            found: in_simulator.is_none_or(|(.., found)| *found),
+        }
+    };
+    let mut all: Vec<Planted> = rows().map(planted).collect();
+    all.sort_unstable_by_key(|bug| (bug.with.is_some(), bug.id));
+    all
+}

@@ -1,0 +1,133 @@
+//! Damages files as failing disks do: silently, and also in the durable content.
+//!
+//! Faults damage only data that was known to be durable. A node cannot tell damage to its last writes from writes that a
+//! crash interrupted (`raft::wal`), so a cluster survives [that](lose_tail) only if nothing else fails.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft::core::Index;
+use raft::disk::SharedDisk;
+
+use crate::env::disk::SimDisk;
+use crate::plan::DamagedFile;
+use crate::random::Random;
+
+/// The size of the largest damaged part: a sector.
+const BYTES_MAX: u64 = 512;
+/// The first sector of the newest segment is never damaged. It can hold the only copy of the node's vote, and without
+/// that the node never starts again.
+const HEADER_BYTES: u64 = 512;
+
+/// What a fault has written to a file.
+#[derive(Clone)]
+pub struct Mark {
+    pub(super) path: PathBuf,
+    at: u64,
+    bytes: Vec<u8>,
+}
+
+impl Mark {
+    /// Overwrites a part of a file.
+    pub fn write(disk: &SimDisk, path: &Path, at: u64, bytes: Vec<u8>) -> Option<Self> {
+        disk.damage(path, at, &bytes).ok().map(|()| Self { path: path.to_owned(), at, bytes })
+    }
+
+    /// Whether the file at `path` has this damage.
+    pub(super) fn is_in(&self, disk: &SimDisk, path: &Path) -> bool {
+        disk.content(path).is_ok_and(|content| {
+            content.get(self.at as usize..).is_some_and(|rest| rest.starts_with(&self.bytes))
+        })
+    }
+}
+
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes at {} of {}", self.bytes.len(), self.at, self.path.display())
+    }
+}
+
+/// A part of a file.
+pub struct Region {
+    pub path: PathBuf,
+    from: u64,
+    to: u64,
+}
+
+/// Damages a file in the data directory `dir`. Returns `None` if there is no such file.
+pub(super) fn damage(disk: &SimDisk, dir: &Path, file: DamagedFile, random: &mut Random) -> Option<Mark> {
+    let mut regions = match file {
+        DamagedFile::Log => log_regions(disk, &dir.join("logs")),
+        DamagedFile::Snapshot => files_in(disk, &dir.join("snapshots")),
+        DamagedFile::Store => files_in(disk, &dir.join("store")),
+    };
+    regions.retain(|region| region.from < region.to);
+    // Usually the newest file, which has the data that other nodes may not have.
+    let last = regions.pop()?;
+    let region = if regions.is_empty() || random.chance(600) { &last } else { random.pick(&regions) };
+    damage_region(disk, region, random)
+}
+
+/// Damages the newest snapshot of a running node, unless the node still has to load it.
+pub(super) fn damage_snapshot(
+    disk: &SimDisk,
+    dir: &Path,
+    applied: Index,
+    random: &mut Random,
+) -> Option<Mark> {
+    let mut files = files_in(disk, &dir.join("snapshots")).into_iter();
+    let newest = files.rfind(|file| file.path.extension().is_some_and(|extension| extension == "snap"))?;
+    let (index, _) = newest.path.file_name()?.to_str()?.split_once('-')?;
+    if u64::from_str_radix(index, 16).ok()? > applied.0 {
+        return None;
+    }
+    damage_region(disk, &newest, random)
+}
+
+/// Overwrites up to a sector of a region.
+pub fn damage_region(disk: &SimDisk, region: &Region, random: &mut Random) -> Option<Mark> {
+    let from = random.between(region.from, region.to - 1);
+    let length = random.between(1, BYTES_MAX).min(region.to - from);
+    let mut bytes = disk.content(&region.path).ok()?;
+    bytes = bytes.drain(from as usize..(from + length) as usize).collect();
+    // A lost sector, or flipped bits. The first byte changes in any case.
+    match random.chance(300) {
+        true => bytes.fill(0),
+        false => bytes.iter_mut().for_each(|byte| *byte ^= random.between(1, 255) as u8),
+    }
+    Mark::write(disk, &region.path, from, bytes)
+}
+
+/// Clears the last writes to the log, which the log does not know to be durable.
+pub(super) fn lose_tail(disk: &SimDisk, dir: &Path) -> Option<Mark> {
+    let shared: SharedDisk = Arc::new(disk.clone());
+    let segments = raft::wal::inspect(&shared, &dir.join("logs")).ok()?.segments;
+    let newest = segments.into_iter().rfind(|segment| segment.is_live)?;
+    let content = newest.content.ok().filter(|content| content.synced >= HEADER_BYTES)?;
+    let length = content.end.checked_sub(content.synced).filter(|length| *length > 0)?;
+    Mark::write(disk, &newest.path, content.synced, vec![0; length as usize])
+}
+
+/// The parts of the log that were known to be synced, oldest first.
+fn log_regions(disk: &SimDisk, dir: &Path) -> Vec<Region> {
+    let shared: SharedDisk = Arc::new(disk.clone());
+    let Ok(found) = raft::wal::inspect(&shared, dir) else { return Vec::new() };
+    let live = found.segments.into_iter().filter(|segment| segment.is_live);
+    let mut regions: Vec<Region> = live
+        .filter_map(|segment| {
+            let content = segment.content.ok()?;
+            Some(Region { path: segment.path, from: 0, to: content.synced.min(content.end) })
+        })
+        .collect();
+    if let Some(newest) = regions.last_mut() {
+        newest.from = HEADER_BYTES;
+    }
+    regions
+}
+
+/// All files in a directory.
+pub fn files_in(disk: &SimDisk, dir: &Path) -> Vec<Region> {
+    let files = disk.files().into_iter().filter(|(path, _)| path.parent() == Some(dir));
+    files.map(|(path, bytes)| Region { path, from: 0, to: bytes }).collect()
+}

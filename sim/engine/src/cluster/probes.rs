@@ -1,0 +1,85 @@
+//! Follows what the nodes' processes do inside: their coverage points, and their log messages about their storage.
+//!
+//! Both are steps at which a [fault can strike](crate::faults::Ambushes). The messages are also copied into the trace, where they
+//! [explain](crate::explain::storage) failures. So they must not contain anything that can differ between two runs of a seed.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+
+use madsim::task::NodeId as ProcessId;
+use tracing::field::Field;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer};
+
+use crate::context::RunContext;
+use crate::explain::storage::PREFIX;
+use crate::explain::trace::{Event, Source};
+
+const TARGET: &str = "kv::storage";
+
+thread_local! {
+    /// The run and the node of each simulated process.
+    static PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8)>> = RefCell::default();
+}
+
+/// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
+pub(crate) fn install() {
+    let storage = StorageLog.with_filter(filter_fn(|metadata| metadata.target() == TARGET));
+    let subscriber = tracing_subscriber::registry().with(storage);
+    // Fails only if a test has installed its own subscriber.
+    if std::env::var_os("RUST_LOG").is_some() {
+        let print = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+        let _ = subscriber.with(print.with_filter(EnvFilter::from_default_env())).try_init();
+    } else {
+        let _ = tracing::subscriber::set_global_default(subscriber);
+    }
+}
+
+/// Attributes the messages of a simulated process to `node`.
+pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8) {
+    raft::ON_COVERAGE_POINT
+        .set(Some(|point| in_process(|context, node| _ = context.ambushes.reached(node, point))));
+    PROCESSES.with_borrow_mut(|processes| processes.insert(process, (context.clone(), node)));
+}
+
+/// Forgets the processes of a run that has ended.
+pub(crate) fn forget() {
+    drop(PROCESSES.take());
+}
+
+/// Calls `visit` with the run and the node of the current process, if it is a node's.
+fn in_process(visit: impl FnOnce(&RunContext, u8)) {
+    PROCESSES.with_borrow(|processes| {
+        if !processes.is_empty()
+            && let Some((context, node)) = processes.get(&madsim::plugin::node())
+        {
+            visit(context, *node);
+        }
+    });
+}
+
+struct StorageLog;
+
+impl<S: tracing::Subscriber> Layer<S> for StorageLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        in_process(|context, node| {
+            let mut text = PREFIX.to_owned();
+            event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+                let _ = match field.name() {
+                    "message" => {
+                        let message = format!("{value:?}");
+                        context.ambushes.reached(node, &message);
+                        text.write_str(&message)
+                    }
+                    // In hexadecimal, as everywhere else.
+                    "lease" => write!(text, " lease={value:x?}"),
+                    name => write!(text, " {name}={value:?}"),
+                };
+            });
+            context.record(Source::Node(node), &Event::Note { text: &text });
+        });
+    }
+}

@@ -1,0 +1,73 @@
+//! Draws the timeouts, sizes and limits that the scenario does not name.
+//!
+//! A constant that is the same in every run hides the bugs that need another value: a batch that is never full, or a timeout that
+//! never ends. So each one has a usual value and a few others. Each run gives a random share of them another one, for the whole run
+//! and on all nodes, and its timeline names those. The simulation asks with [`draw`], and the nodes with `raft::drawn!`.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use crate::context::RunContext;
+use crate::plan::FORMAT_WITH_CONSTANTS;
+use crate::random::Random;
+
+/// How many of 1,000 constants differ from their usual values. Each run has one of these shares.
+const SHARES_PER_MILLE: [u32; 5] = [0, 100, 100, 300, 600];
+/// The values for the nodes' own constants, as numbers, bytes or milliseconds. A run's small states reach them.
+const SMALL: [u64; 7] = [1, 2, 3, 8, 40, 300, 2_000];
+
+struct Run {
+    context: RunContext,
+    share_per_mille: u32,
+    /// The position among its other values of each constant that was asked for, by its name and a node's usual value.
+    drawn: BTreeMap<(&'static str, u64), Option<usize>>,
+}
+
+thread_local! {
+    static RUN: RefCell<Option<Run>> = const { RefCell::new(None) };
+}
+
+/// From now on, this thread draws the constants of a run. Those of an older plan stay as usual.
+pub(crate) fn begin(context: &RunContext, format: u32) {
+    let share_per_mille = *Random::stream(context.seed, "constants").pick(&SHARES_PER_MILLE);
+    if format >= FORMAT_WITH_CONSTANTS && share_per_mille > 0 {
+        RUN.set(Some(Run { context: context.clone(), share_per_mille, drawn: BTreeMap::new() }));
+        raft::drawn::DRAW.set(Some(of_node));
+    }
+}
+
+pub(crate) fn end() {
+    drop(RUN.take());
+}
+
+/// The value of a constant in this run: `usual`, or one of `others`.
+pub fn draw<T: Copy + Debug>(name: &'static str, usual: T, others: &[T]) -> T {
+    choose((name, 0), usual, others)
+}
+
+/// The same for a duration in milliseconds.
+pub fn draw_ms(name: &'static str, usual_ms: u64, others_ms: &[u64]) -> Duration {
+    Duration::from_millis(draw(name, usual_ms, others_ms))
+}
+
+/// A node's constant can only become smaller. Several can have one name.
+fn of_node(name: &'static str, usual: u64, least: u64) -> u64 {
+    let below = |bound| SMALL.partition_point(|small| *small < bound);
+    choose((name, usual), usual, SMALL.get(below(least)..below(usual)).unwrap_or_default())
+}
+
+fn choose<T: Copy + Debug>(key: (&'static str, u64), usual: T, others: &[T]) -> T {
+    RUN.with_borrow_mut(|run| {
+        let Run { context, share_per_mille, drawn } = run.as_mut().filter(|_| !others.is_empty())?;
+        let at = *drawn.entry(key).or_insert_with(|| {
+            let mut random = Random::stream(context.seed ^ key.1, key.0);
+            let at = random.chance(*share_per_mille).then(|| random.range(0..others.len()))?;
+            context.note(&format!("constant: {} is {:?} instead of {usual:?}", key.0, others[at]));
+            Some(at)
+        });
+        others.get(at?).copied()
+    })
+    .unwrap_or(usual)
+}

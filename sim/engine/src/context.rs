@@ -1,0 +1,66 @@
+//! The state that all parts of a simulated run share.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use raft::core::NodeId;
+
+use crate::check::invariants::Invariants;
+use crate::cluster::releases::Releases;
+use crate::env::network::Network;
+use crate::env::time::VirtualTime;
+use crate::explain::trace::{Event, Source, Trace};
+use crate::faults::Ambushes;
+use crate::scenario::Scenario;
+
+/// The state that all parts of a simulated run share.
+#[derive(Clone)]
+pub struct RunContext {
+    pub time: VirtualTime,
+    pub trace: Trace,
+    /// The network. The first hosts are the machines, including spares; the others are the clients.
+    pub network: Network,
+    /// The invariants, checked throughout the run.
+    pub invariants: Invariants,
+    /// The faults that wait for a step of a background job or a stream.
+    pub ambushes: Ambushes,
+    pub scenario: Arc<Scenario>,
+    /// The release on each machine.
+    pub releases: Releases,
+    /// Whether the nodes serve etcd's API. In old plans they do not.
+    pub has_etcd_api: bool,
+    /// Whether the plan steps, freezes or speeds up any clock.
+    pub has_clock_faults: bool,
+    /// The seed of all random streams.
+    pub seed: u64,
+    /// A directory in memory for stores that need a real one.
+    pub scratch: PathBuf,
+}
+
+impl RunContext {
+    /// The node from which client `number` has just received an answer.
+    pub fn answered(&self, client: u16) -> Option<u8> {
+        self.network.last_heard(usize::from(self.scenario.machines()) + usize::from(client) - 1)
+    }
+
+    /// Those of `nodes` that are members in the newest committed configuration.
+    pub fn members_of(&self, nodes: &BTreeSet<u8>) -> Vec<u8> {
+        let configuration = self.invariants.committed_configuration();
+        let is_member = |node: &u8| match &configuration {
+            Some(configuration) => configuration.contains(NodeId(u64::from(*node))),
+            None => *node <= self.scenario.nodes,
+        };
+        nodes.iter().copied().filter(is_member).collect()
+    }
+
+    /// Adds a remark of the simulation to the trace.
+    pub fn note(&self, text: &str) {
+        self.record(Source::Simulation, &Event::Note { text });
+    }
+
+    /// Adds an event to the trace.
+    pub fn record(&self, source: Source, event: &Event<'_>) {
+        self.trace.record(self.time.now_ns(), source, event);
+    }
+}

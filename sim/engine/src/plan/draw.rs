@@ -1,0 +1,13 @@
+//! Draws the plan of a seed.
+
+use super::{FORMAT, Plan};
+use crate::scenario::{Fixed, Scenario};
+
+impl Plan {
+    pub fn draw(seed: u64, fixed: Fixed) -> Self {
+        let scenario = Scenario::draw(seed, fixed);
+        let faults = crate::faults::draw::faults(seed, &scenario);
+        let operations = super::operations::operations(seed, &scenario);
+        Self { format: FORMAT, seed, violates: None, mutant: None, scenario, faults, operations }
+    }
+}

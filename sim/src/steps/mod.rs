@@ -1,0 +1,82 @@
+//! The steps that a run of the key-value store has beside the engine's. Most of them happen in a part of the runs.
+
+mod damaged_everywhere;
+mod damaged_values;
+mod forwarding;
+mod healing;
+mod member_api;
+mod recovery;
+mod value_files;
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+
+use kv::state_machine::KvReader;
+use parking_lot::Mutex;
+
+use crate::app::Stage;
+use crate::report::Failure;
+use crate::simulation::Simulation;
+use crate::workload::etcd_api;
+use crate::workload::model::Model;
+use crate::workload::view::KvView;
+
+/// What the steps of a run remember.
+#[derive(Default)]
+pub(crate) struct StepState {
+    disaster: Mutex<Option<recovery::Disaster>>,
+    /// The nodes whose value files a fault has damaged.
+    damaged_values: Mutex<BTreeSet<u8>>,
+}
+
+/// A run of the key-value store, as its steps see it.
+pub(crate) struct StoreSteps<'a> {
+    pub(crate) simulation: &'a Simulation,
+    pub(crate) model: &'a Model,
+    pub(crate) state: &'a StepState,
+}
+
+impl Deref for StoreSteps<'_> {
+    type Target = Simulation;
+
+    fn deref(&self) -> &Simulation {
+        self.simulation
+    }
+}
+
+impl StoreSteps<'_> {
+    pub(crate) async fn run(self, stage: Stage, healed: &BTreeSet<u8>) -> Result<(), Failure> {
+        match stage {
+            Stage::FaultsEnd => *self.state.disaster.lock() = self.disaster(),
+            Stage::Healed if etcd_api::is_used(&self.context) => {
+                Box::pin(self.forwarding(healed)).await?;
+                Box::pin(self.member_api(healed)).await?;
+            }
+            Stage::Checked => {
+                self.histories_are_whole(healed)?;
+                Box::pin(self.damaged_values(healed)).await?;
+                Box::pin(self.damaged_everywhere(healed)).await?;
+                let disaster = self.state.disaster.lock().take();
+                if let Some(disaster) = disaster {
+                    Box::pin(self.recovery(disaster)).await?;
+                }
+                Box::pin(self.healing()).await?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn kv_reader(&self, node: u8) -> Option<KvReader> {
+        Some(KvView::of(&*self.cluster.view(node)?).reader.clone())
+    }
+
+    /// Every member must have each revision that is not compacted, whether it has applied it or got it in a snapshot.
+    fn histories_are_whole(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
+        let mut readers =
+            self.members_of(healed).into_iter().filter_map(|node| Some((node, self.kv_reader(node)?)));
+        readers.try_for_each(|(node, reader)| {
+            self.model.now().check_history(node, &reader, 1..=reader.revision())
+        })
+    }
+}
