@@ -8,13 +8,18 @@ const PACKAGES: [&str; 2] = ["raftkv-sim", "raftkv-sim-engine"];
 pub(crate) fn tests() -> Result {
     command("cargo sim-test --locked --test parts").run()?;
     // The unit tests compile both crates once more. Optimising them would take longer than they run.
-    let plain = PACKAGES.map(|package| format!("--config profile.sim.package.{package}.opt-level=0 -p {package}")).join(" ");
+    let plain = PACKAGES
+        .map(|package| format!("--config profile.sim.package.{package}.opt-level=0 -p {package}"))
+        .join(" ");
     command(&format!("cargo test --config .cargo/madsim.toml --locked --profile sim {plain} --lib")).run()?;
     command("cargo sim-test --locked --test simulate tools_").run()
 }
 
 pub(crate) fn clippy() -> Result {
-    let clippy = format!("cargo clippy --config .cargo/madsim.toml --locked --profile sim -p {}", PACKAGES.join(" -p "));
+    let clippy = format!(
+        "cargo clippy --config .cargo/madsim.toml --locked --profile sim -p {}",
+        PACKAGES.join(" -p ")
+    );
     command(&format!("{clippy} --all-targets -- -D warnings")).run()?;
     command(&format!("{clippy} --test jobs -- -D warnings")).run()?;
     engine_is_light()

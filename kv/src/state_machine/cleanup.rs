@@ -190,7 +190,7 @@ impl StoreCleanup {
         let fits = left_bytes + left_bytes / 4 <= spare_bytes;
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
-            || dead_bytes >= live_bytes.max(self.dead_bytes_min);
+            || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1);
         if !fits || !is_due {
             return Ok(progress.give_up_copy("the disk has too little free space"));
         }

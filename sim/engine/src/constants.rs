@@ -21,8 +21,8 @@ const SMALL: [u64; 7] = [1, 2, 3, 8, 40, 300, 2_000];
 struct Run {
     context: RunContext,
     share_per_mille: u32,
-    /// The position among its other values of each constant that was asked for, by its name and a node's usual value.
-    drawn: BTreeMap<(&'static str, u64), Option<usize>>,
+    /// The position among its other values of each constant that was asked for, by a node's usual value and its name.
+    drawn: BTreeMap<(u64, &'static str), Option<usize>>,
 }
 
 thread_local! {
@@ -44,7 +44,7 @@ pub(crate) fn end() {
 
 /// The value of a constant in this run: `usual`, or one of `others`.
 pub fn draw<T: Copy + Debug>(name: &'static str, usual: T, others: &[T]) -> T {
-    choose((name, 0), usual, others)
+    choose((0, name), usual, others)
 }
 
 /// The same for a duration in milliseconds.
@@ -55,16 +55,16 @@ pub fn draw_ms(name: &'static str, usual_ms: u64, others_ms: &[u64]) -> Duration
 /// A node's constant can only become smaller. Several can have one name.
 fn of_node(name: &'static str, usual: u64, least: u64) -> u64 {
     let below = |bound| SMALL.partition_point(|small| *small < bound);
-    choose((name, usual), usual, SMALL.get(below(least)..below(usual)).unwrap_or_default())
+    choose((usual, name), usual, SMALL.get(below(least)..below(usual)).unwrap_or_default())
 }
 
-fn choose<T: Copy + Debug>(key: (&'static str, u64), usual: T, others: &[T]) -> T {
+fn choose<T: Copy + Debug>(key: (u64, &'static str), usual: T, others: &[T]) -> T {
     RUN.with_borrow_mut(|run| {
         let Run { context, share_per_mille, drawn } = run.as_mut().filter(|_| !others.is_empty())?;
         let at = *drawn.entry(key).or_insert_with(|| {
-            let mut random = Random::stream(context.seed ^ key.1, key.0);
+            let mut random = Random::stream(context.seed ^ key.0, key.1);
             let at = random.chance(*share_per_mille).then(|| random.range(0..others.len()))?;
-            context.note(&format!("constant: {} is {:?} instead of {usual:?}", key.0, others[at]));
+            context.note(&format!("constant: {} is {:?} instead of {usual:?}", key.1, others[at]));
             Some(at)
         });
         others.get(at?).copied()

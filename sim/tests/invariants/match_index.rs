@@ -34,8 +34,20 @@ fn only_durable_entries_of_the_same_term_match() {
     rule.durable(FOLLOWER, ReadyNumber(2));
     assert!(holds(&mut rule, 2, 2, 5), "the leader of term 2 cannot know of the truncation");
     assert!(!holds(&mut rule, 4, 2, 5));
+}
+
+#[test]
+fn damage_excuses_only_the_entries_that_the_follower_had() {
+    let mut rule = MatchIndex::default();
+    write(&mut rule, 1, 2, 1..=5);
+    rule.durable(FOLLOWER, ReadyNumber(1));
     rule.lost_entries(FOLLOWER);
-    assert!(holds(&mut rule, 4, 2, 5));
+    rule.restarted(FOLLOWER, &raftkv_sim::invariants::FoundLog::default());
+    assert!(holds(&mut rule, 2, 2, 5) && !holds(&mut rule, 2, 2, 6));
+    // The log has restarted after the follower's state.
+    write(&mut rule, 1, 2, 5..=6);
+    rule.durable(FOLLOWER, ReadyNumber(1));
+    assert!(holds(&mut rule, 2, 2, 6) && !holds(&mut rule, 2, 2, 7));
 }
 
 #[test]

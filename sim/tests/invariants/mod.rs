@@ -216,3 +216,18 @@ fn a_transfer_must_name_a_leader_of_a_later_term() {
     rules.election_safety.led_after(A, Term(1)).unwrap();
     assert!(rules.election_safety.led_after(B, Term(1)).is_err(), "B led only before");
 }
+
+#[test]
+fn an_index_and_a_term_have_one_content() {
+    use raft::core::{Entry, Payload};
+    let entry = |term, text: &'static str| {
+        [Entry { term: Term(term), index: Index(1), payload: Payload::Command(text.into()) }]
+    };
+    let mut log = raftkv_sim::check::committed_log::CommittedLog::default();
+    log.writes(A, &entry(1, "a"));
+    for _ in ["written", "committed"] {
+        assert!(log.compare(B, &entry(1, "a")).is_ok() && log.compare(B, &entry(2, "b")).is_ok());
+        assert_eq!(log.compare(B, &entry(1, "b")).unwrap_err().rule, "committed logs agree");
+        log.committed(A, Index(1));
+    }
+}

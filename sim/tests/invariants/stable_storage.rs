@@ -53,3 +53,14 @@ fn only_durable_entries_are_applied() {
     storage.durable(NODE, ReadyNumber(2));
     storage.applied(NODE, LogId::new(2, 9)).unwrap();
 }
+
+#[test]
+fn damage_excuses_a_lost_store_only_until_one_is_opened() {
+    let mut rule = StableStorage::default();
+    assert!(rule.store_opened(NODE, Some("no CURRENT")).is_err());
+    rule.store_damaged(NODE);
+    for lost in [Some("no CURRENT"), Some("still none"), None] {
+        assert_eq!(rule.store_opened(NODE, lost), Ok(()));
+    }
+    assert!(rule.store_opened(NODE, Some("no CURRENT")).is_err());
+}

@@ -71,7 +71,7 @@ pub fn faults(seed: u64, scenario: &Scenario) -> Vec<ScheduledFault> {
         draw.held_acknowledgement();
     }
     draw.random = Random::stream(seed, "steps");
-    if draw.random.chance(600) {
+    if draw.random.chance(750) {
         draw.at_steps();
     }
     draw.faults.sort_by_key(|scheduled| scheduled.at_ns);

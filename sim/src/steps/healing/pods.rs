@@ -16,6 +16,7 @@ use raft::core::{Config, Member, NodeId};
 use raft::node::{Environment, NodeOptions, RaftHandle, SpaceOptions, StopReason};
 use raft::wal::WalOptions;
 
+use crate::constants::draw;
 use crate::context::RunContext;
 use crate::env::blocking::SimBlocking;
 use crate::env::clock::SimClock;
@@ -293,7 +294,11 @@ impl Pods {
         (raft.peer.connect_timeout, raft.peer.backoff_max) = (Duration::from_millis(500), raft.tick * 5);
         raft.peer.read_idle_max = Duration::from_secs(3);
         // New members soon need a snapshot.
-        (raft.checkpoint_bytes, raft.snapshot_entries, raft.snapshot_log_bytes) = (2 << 10, 50, 0);
+        (raft.checkpoint_bytes, raft.snapshot_entries, raft.snapshot_log_bytes) = (
+            draw("the pods' checkpoint_bytes", 2 << 10, &[512]),
+            draw("the pods' snapshot_entries", 50, &[5, 500]),
+            0,
+        );
         (raft.retain_log_bytes, raft.keep_log_bytes, raft.keep_log_ticks) = (1 << 10, 0, 0);
         let state = self.state.lock();
         let Volume { disk, store, .. } = &state.pods[pod].volume;
@@ -304,18 +309,18 @@ impl Pods {
     }
 }
 
-const fn core_config(id: NodeId, seed: u64) -> Config {
+fn core_config(id: NodeId, seed: u64) -> Config {
     Config {
         id,
         election_timeout_ticks: 10,
         heartbeat_ticks: 2,
-        append_bytes_max: 8 << 10,
-        inflight_messages_max: 8,
+        append_bytes_max: draw("the pods' append_bytes_max", 8 << 10, &[256]),
+        inflight_messages_max: draw("the pods' inflight_messages_max", 8, &[1]),
         inflight_bytes_max: 64 << 10,
         log_bytes_max: 1 << 20,
         uncommitted_bytes_max: u64::MAX,
         unapplied_bytes_max: u64::MAX,
-        failover_ticks: 2,
+        failover_ticks: draw("the pods' failover_ticks", 2, &[0, 5]),
         reads_pending_max: 64,
         seed,
     }

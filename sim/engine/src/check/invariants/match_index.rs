@@ -3,8 +3,8 @@
 //! A match index that is too high commits entries that no quorum has. That loses data only if the leader fails in the
 //! next moment, so this rule finds such bugs much sooner than the rules about committed entries.
 //!
-//! It does not hold for a follower that has reached a later term, whose leader may replace the entry, or for one that
-//! has lost entries to damage.
+//! It does not hold for a follower that has reached a later term, whose leader may replace the entry, or for the
+//! entries that one had when its disk was damaged.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,8 +31,8 @@ struct Log {
     restart: Option<Index>,
     /// The writes that are not durable yet.
     writes: VecDeque<(ReadyNumber, Option<Index>, Vec<LogId>)>,
-    /// The last term and index in which it may have acknowledged entries that it has lost since.
-    lost: (Term, Index),
+    /// It may have lost entries up to this one. Its state may have them, and then its log restarts there unseen.
+    lost: Index,
 }
 
 impl Log {
@@ -40,8 +40,14 @@ impl Log {
         self.terms.get(index.0.checked_sub(self.prev.0 + 1)? as usize).copied()
     }
 
+    fn end(&self) -> Index {
+        Index(self.prev.0 + self.terms.len() as u64)
+    }
+
     fn write(&mut self, restart: Option<Index>, entries: &[LogId]) {
-        if let Some(prev) = restart {
+        let before = entries.first().map(|first| first.index.prev());
+        let unseen = before.filter(|before| self.end() < *before && *before <= self.lost);
+        if let Some(prev) = restart.or(unseen) {
             (self.prev, self.terms) = (prev, Vec::new());
         }
         if let Some(first) = entries.first() {
@@ -66,7 +72,7 @@ impl MatchIndex {
     /// A fault has damaged the log of `node`, or taken its disk.
     pub fn lost_entries(&mut self, node: NodeId) {
         let log = self.of(node);
-        log.lost = (log.term, log.lost.1.max(Index(log.prev.0 + log.terms.len() as u64)));
+        log.lost = log.lost.max(log.end());
     }
 
     /// The log of `node` will restart after this entry.
@@ -100,13 +106,13 @@ impl MatchIndex {
         if matched.index <= log.prev
             || there == Some(matched.term)
             || log.term > term
-            || (term <= log.lost.0 && matched.index <= log.lost.1)
+            || matched.index <= log.lost
         {
             return Ok(());
         }
         let found = match there {
             Some(term) => format!("has {} there", LogId { term, ..matched }),
-            None => format!("ends at {}", log.prev.0 + log.terms.len() as u64),
+            None => format!("ends at {}", log.end()),
         };
         let text = format!(
             "{leader}, leading term {term}, believes that {follower} has {matched}, but its durable log {found}"
