@@ -2,8 +2,8 @@
 //!
 //! The size of a batch, a page or a queue suits a real server, so the few keys of a simulated run never reach it, and the code for
 //! a full batch or a second page would never run. `drawn!(BATCH_BYTES)` is the constant itself in every normal build. In the
-//! simulator, some runs have a smaller value, down to 1 or to the second argument. Use it for each constant on which no answer
-//! depends, in all places that must agree.
+//! simulator, some runs have a smaller value, down to 1 or to the second argument. Use it for each constant that only
+//! divides or paces work, in all places that must agree.
 
 #[cfg(madsim)]
 pub use simulated::{DRAW, value};

@@ -314,7 +314,7 @@ impl StateHashes {
         }
         let next = hashes.first + hashes.values.len() as u64;
         assert_eq!(index.0, next, "the hash of entry {index} is recorded in the place of {next}");
-        if hashes.values.len() == HASHES_MAX {
+        if hashes.values.len() == crate::drawn!(HASHES_MAX, 8) {
             hashes.values.pop_front();
             hashes.first += 1;
         }

@@ -21,7 +21,7 @@ pub use sim_engine::{cluster, constants, context, simulation};
 pub use sim_engine::{machine, place, random, test, upgrade_test};
 
 // The paths of release 0.1.0.
-pub use cli::program;
+pub use sim_engine::cli::program;
 #[cfg(any(feature = "tools", madsim))]
 pub use {
     check::{checker, coverage, history, invariants},

@@ -56,13 +56,17 @@ impl PinnedRange {
         let Self { view, range, after, pairs, bytes, value_bytes: sum, all } = self;
         let state = State { versions: &view.versions, revision: view.floor, staged: &Staged::default() };
         let (from, before) = (after.clone(), *pairs);
-        for (key, stamp) in state.keys(&range.range, from.as_ref()).take(KEYS.min(limit(range) - before)) {
+        for (key, stamp) in
+            state.keys(&range.range, from.as_ref()).take(raft::drawn!(KEYS).min(limit(range) - before))
+        {
             let value_bytes = if range.keys_only { 0 } else { stamp.value_bytes as usize };
             *bytes += encoded_bytes(pair(key.clone(), &stamp, Bytes::new()), value_bytes);
             (*pairs, *after, *sum) = (*pairs + 1, Some(key), *sum + value_bytes);
         }
         let count = Range { count_only: true, ..range.clone() };
-        if *pairs - before == KEYS || !state.find(&count, &Page::default(), all, KEYS) {
+        if *pairs - before == raft::drawn!(KEYS)
+            || !state.find(&count, &Page::default(), all, raft::drawn!(KEYS))
+        {
             return None;
         }
         *after = None;

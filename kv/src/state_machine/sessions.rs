@@ -151,7 +151,7 @@ impl Sessions {
 
     /// Removes expired sessions, if cluster time has passed a multiple of [`SWEEP_EVERY_MS`].
     pub(crate) fn time_passed(&mut self, before_ms: u64, now_ms: u64) {
-        if before_ms / SWEEP_EVERY_MS != now_ms / SWEEP_EVERY_MS {
+        if before_ms / raft::drawn!(SWEEP_EVERY_MS) != now_ms / raft::drawn!(SWEEP_EVERY_MS) {
             self.sweep(now_ms);
         }
     }

@@ -168,7 +168,7 @@ impl SnapshotOfState {
                 {
                     stream.announce_file(&mut out, &file.table)?;
                     link(out, file)?;
-                    bytes += self.step_bytes / LINKS_PER_STEP;
+                    bytes += self.step_bytes / raft::drawn!(LINKS_PER_STEP);
                 }
                 if file.is_some_and(|file| file.table.find(position).is_some()) {
                     stream.row(&mut out, RowRef { value: &row.checksum(), ..row })?;

@@ -65,7 +65,7 @@ pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
     let Accepted { mut reader, mut writer, from, .. } = accepted;
     // The permits limit the length of this queue.
     let (answers, mut answered) = mpsc::unbounded_channel::<Answer>();
-    let open = Arc::new(Semaphore::new(OPEN_MAX));
+    let open = Arc::new(Semaphore::new(crate::drawn!(OPEN_MAX, 2)));
     let read = async {
         while let Ok(Some((number, request))) = reader.read::<(u64, Bytes)>().await {
             let Ok(permit) = Arc::clone(&open).acquire_owned().await else { return };
@@ -171,7 +171,7 @@ impl Caller {
         if let Some(queue) = queues.get(&to).filter(|queue| queue.address == address) {
             return queue.requests.clone();
         }
-        let (requests, waiting) = mpsc::channel(OPEN_MAX);
+        let (requests, waiting) = mpsc::channel(crate::drawn!(OPEN_MAX, 2));
         let sending = send(Arc::clone(&self.shared), to, address.to_owned(), waiting);
         let queue = RequestQueue {
             address: address.to_owned(),

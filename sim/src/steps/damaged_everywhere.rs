@@ -68,7 +68,6 @@ impl StoreSteps<'_> {
         }
         let fault = self.second_fault(healed, &members, &mut random);
         self.note(&format!("each member gets a different damaged value; second fault: {fault:?}"));
-
         if let SecondFault::Compacted(node) | SecondFault::LostStore(node) = fault {
             self.set_cut_off(node, true);
         }
@@ -175,7 +174,6 @@ impl StoreSteps<'_> {
                 format!("a deletion gets {deleted:?}; {}", self.describe()),
             ));
         };
-
         self.operate(Operation::Compact { revision }).await;
         self.context.time.sleep(SECOND).await;
         Ok(())
@@ -193,7 +191,6 @@ impl StoreSteps<'_> {
             self.wait(&format!("n{node} starts"), HEAL_NS_MAX, || self.cluster.view(node).is_some()).await?;
             self.context.time.sleep(2 * SECOND).await;
             let has_state = self.cluster.view(node).is_some_and(|view| view.applied().index > Index::ZERO);
-
             if let Some((key, _)) =
                 intact.iter().find(|(_, value)| !has_state && !self.has_value(node, value))
             {

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use kv::command::{KeyRange, Range};
-
 use raft::core::{Index, NodeId};
 
 use super::StoreSteps;
@@ -53,7 +52,6 @@ impl StoreSteps<'_> {
         let Some(reader) = self.kv_reader(node) else { return Ok(()) };
         let applied = reader.applied().index;
         self.answer(HEAL_NS_MAX, self.checkpoint_of(node, applied)).await;
-
         let everything =
             Range { revision: Some(reader.revision()), ..Range::of(KeyRange::Prefix("".into())) };
         let (expected, is_needed) = (reader.range(&everything).ok(), random.chance(NEEDED_PER_MILLE));
@@ -76,7 +74,9 @@ impl StoreSteps<'_> {
                 && reader.value_stats().damaged_files == 0
                 && (is_unnoticed() || self.cluster.machine(node).verify_snapshot().is_ok())
         };
-        self.wait(&format!("n{node} repairs its values and its snapshot"), HEAL_NS_MAX, is_repaired).await?;
+        let what = format!("n{node} repairs its values and its snapshot");
+        self.with_crash("a crash during a repair", &members, self.wait(&what, HEAL_NS_MAX, is_repaired))
+            .await?;
         self.convergence(healed).await
     }
 }

@@ -190,7 +190,8 @@ impl StoreSteps<'_> {
             }
             Ok(is_voter().then_some(()))
         };
-        self.insist(&format!("n{new} is a voter"), promote).await?;
+        let (what, members) = (format!("n{new} is a voter"), self.members_of(healed));
+        self.with_crash("a crash while a member joins", &members, self.insist(&what, promote)).await?;
         let url = format!("http://n{new}:02380");
         let update = async || {
             let request = pb::MemberUpdateRequest { id: added.id, peer_ur_ls: vec![url.clone()] };

@@ -17,7 +17,6 @@ use kv::store::StoreKind;
 use kv::watch::{WatchError, WatchRequest};
 use raft::core::{Entry, Index, LogId, NodeId};
 use raft::node::{Environment, StopReason};
-
 use raft::wal::Recovered;
 
 use super::StoreSteps;
@@ -26,13 +25,12 @@ use crate::check::invariants::durability;
 use crate::cluster::{self, host};
 use crate::env::blocking::SimBlocking;
 use crate::env::clock::SimClock;
-use crate::simulation::{HEAL_NS_MAX, WATCH_NS};
-
 use crate::env::network::Network;
 use crate::explain::Site;
 use crate::explain::trace::{Print, Trace};
 use crate::random::{Random, derive};
 use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, WATCH_NS};
 use crate::workload::model::{Replay, same};
 
 type Remains = cluster::Remains<StoreKind>;

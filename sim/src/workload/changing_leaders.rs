@@ -9,7 +9,6 @@ use kv::command::LeaseId;
 use kv::version::ClusterVersion;
 
 use super::lease::{attach, ended, leased_names, promised, ttl_ns};
-
 use super::view::KvView;
 use crate::app::WorkloadSetup;
 use crate::context::RunContext;

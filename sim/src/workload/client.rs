@@ -16,7 +16,7 @@ use kv::command::{
 
 use super::etcd_api::{EtcdClients, KvChannel};
 use super::lease;
-use super::model::{Difference, Model, RANGES, Replay, same};
+use super::model::{Difference, LEASES, Model, RANGES, Replay, same};
 use super::profile::Profile;
 use super::record::{Ended, Open, Outcome, Recorder};
 use super::repeat;
@@ -31,7 +31,7 @@ use crate::explain::Site;
 use crate::explain::trace::{Event, Source};
 use crate::plan::{Operation, OperationKind};
 use crate::random::derive;
-use crate::report::{Failure, Witness};
+use crate::report::Witness;
 
 /// How often an append is repeated if its key was changed in the meantime.
 const APPEND_ATTEMPTS_MAX: u32 = 8;
@@ -469,15 +469,12 @@ impl SimClient {
         let revokes = !self.context.scenario.leaders_can_last();
         loop {
             let committed = self.model.now().end();
-            match self.client.leases().await {
-                Ok(leases) if leases.is_empty() => {
-                    if !self.model.now().had_no_lease_since(committed) {
-                        let text =
-                            format!("no lease is listed, but the log has some since entry {committed}");
-                        self.context.invariants.fail(Failure::new("leases are reported as they are", text));
-                    }
-                    return;
-                }
+            let listed = self.client.leases().await.inspect(|leases| {
+                let ids: Vec<_> = leases.iter().map(|lease| lease.get().cast_signed()).collect();
+                self.judge(LEASES, |model| model.check_leases(&ids, committed));
+            });
+            match listed {
+                Ok(leases) if leases.is_empty() => return,
                 Ok(leases) if revokes => {
                     for lease in leases {
                         // If this fails, the next round repeats it.

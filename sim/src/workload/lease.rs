@@ -10,7 +10,6 @@ use kv::client::{Client, ClientError, ClientReason, Consistency, Writer};
 use kv::command::{KeyRange, LeaseId, Put, Range, Refusal, Txn, TxnOperation};
 
 use super::record::{Ended, Outcome};
-
 use crate::constants::draw;
 use crate::context::RunContext;
 use crate::explain::Site;

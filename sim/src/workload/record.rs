@@ -10,7 +10,6 @@ use std::sync::Arc;
 use crate::check::checker::witness::Position;
 use crate::check::history::{Answer, End, History, Misuse, OperationId, Process, Request};
 use crate::check::invariants::ExactlyOnce;
-
 use crate::report::{Failure, Witness};
 use parking_lot::Mutex;
 

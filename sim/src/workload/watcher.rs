@@ -135,8 +135,12 @@ impl SimWatch {
         if let (Some(first), Some(last)) = (events.first(), events.last()) {
             self.note(&format!("changes of revisions {} to {}", first.kv.mod_revision, last.kv.mod_revision));
         }
-        let checked =
-            self.model.now().check_events(&self.request, self.next()..=next.saturating_sub(1), events);
+        let checked = self.model.now().check_events(
+            &self.request,
+            self.next()..=next.saturating_sub(1),
+            events,
+            Revision::MAX,
+        );
         checked.unwrap_or_else(|difference| self.fail(difference));
         self.advance(next);
         if let Some(for_ns) = node.and_then(|node| context.ambushes.reached(node, "a native watch is read")) {

@@ -82,7 +82,7 @@ impl Connection {
             let reason = format!("no connection within {} ms", options.connect_timeout.as_millis());
             return Err(NotOpened { refused: false, reason });
         };
-        let (queue, requests) = mpsc::channel(QUEUE_MAX);
+        let (queue, requests) = mpsc::channel(raft::drawn!(QUEUE_MAX));
         tokio::spawn(Running::new(opened?, Unsent(requests), Arc::clone(&reads)));
         Ok(Self { queue, reads })
     }
@@ -90,7 +90,7 @@ impl Connection {
     /// Returns a connection at once, and the future that opens and runs it. Requests wait until it is open. Dropping the future
     /// closes the connection.
     pub fn start(stream: impl Future<Output = io::Result<BoxStream>>) -> (Self, impl Future<Output = ()>) {
-        let (queue, requests) = mpsc::channel(QUEUE_MAX);
+        let (queue, requests) = mpsc::channel(raft::drawn!(QUEUE_MAX));
         let (connection, mut requests) = (Self { queue, reads: Arc::default() }, Unsent(requests));
         let reads = Arc::clone(&connection.reads);
         let run = async move {
@@ -280,7 +280,7 @@ impl Running {
         if waiter.is_closed() {
             return Ok(());
         }
-        if self.waiting.len() >= INFLIGHT_MAX {
+        if self.waiting.len() >= raft::drawn!(INFLIGHT_MAX, 2) {
             // This includes abandoned requests, which may never be answered.
             let what = format!("{INFLIGHT_MAX} requests are under way on the connection");
             refuse(waiter, ServerReason::Overloaded { what });

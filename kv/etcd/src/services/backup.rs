@@ -80,7 +80,7 @@ async fn read(
         let sent = tokio::select! {
             biased;
             sent = parts.send(part.into()) => sent.map_err(|_| "the client has left"),
-            () = api.sleep(IDLE_MAX) => Err("the client does not read it"),
+            () = api.sleep(raft::drawn!(IDLE_MAX, 300)) => Err("the client does not read it"),
         };
         sent.map_err(ended_early)?;
     }

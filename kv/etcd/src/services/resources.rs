@@ -98,8 +98,8 @@ impl Resources {
             responses: pool("responses", JOBS_MAX),
             events: pool("events", JOBS_MAX),
             passwords: pool("passwords", JOBS_MAX),
-            backups: pool("backups", BACKUPS_MAX),
-            open_backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            backups: pool("backups", raft::drawn!(BACKUPS_MAX)),
+            open_backups: Arc::new(Semaphore::new(raft::drawn!(BACKUPS_MAX))),
         }
     }
 

@@ -45,7 +45,7 @@ impl Service {
         let clock = Arc::clone(&self.local.clock);
         tokio::spawn(async move {
             loop {
-                sleep(&*clock, IDLE_MAX).await;
+                sleep(&*clock, raft::drawn!(IDLE_MAX, 300)).await;
                 let Some(service) = service.upgrade() else { return };
                 if service.local.is_stopping() || service.backups.expire(backup, clock.now()) {
                     return;

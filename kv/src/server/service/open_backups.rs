@@ -35,13 +35,13 @@ impl Backups {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.lock().open.len() >= BACKUPS_MAX
+        self.lock().open.len() >= raft::drawn!(BACKUPS_MAX)
     }
 
     /// Keeps a file and returns its backup number. Returns `None` if there are too many backups.
     pub(crate) fn insert(&self, file: SnapshotFile, now: Monotonic) -> Option<u64> {
         let mut held = self.lock();
-        if held.open.len() >= BACKUPS_MAX {
+        if held.open.len() >= raft::drawn!(BACKUPS_MAX) {
             return None;
         }
         held.last += 1;
@@ -64,7 +64,8 @@ impl Backups {
     /// Releases a backup if it has been idle for too long. Returns whether it is gone.
     pub(crate) fn expire(&self, number: u64, now: Monotonic) -> bool {
         let mut held = self.lock();
-        let idle = held.open.get(&number).is_none_or(|open| now.since(open.used_at) >= IDLE_MAX);
+        let idle =
+            held.open.get(&number).is_none_or(|open| now.since(open.used_at) >= raft::drawn!(IDLE_MAX, 300));
         if idle {
             held.open.remove(&number);
         }

@@ -77,6 +77,7 @@ impl Announcer<'_> {
         let address = peer.clone().unwrap_or_else(|| known.address.clone());
         let member = Member { address, context: contact.to_context(), ..known.clone() };
         if member != *known {
+            raft::sometimes!("membership/address-announced");
             api.update_member(id, member, membership.index).await?;
             tracing::info!(
                 peer,

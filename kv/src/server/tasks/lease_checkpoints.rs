@@ -29,6 +29,7 @@ impl Service {
             return Some(Duration::from_millis(due_ms - now_ms));
         }
         let proposal = node.reader.leases().take_proposal(now_ms);
+        raft::sometimes!("leases/checkpoint-proposed");
         // Accepted whenever a revocation is, so that low disk space ends no lease that is being renewed.
         let outcome = match node.raft.propose_start(proposal.entry.encode(), Growth::Frees) {
             Ok(answer) => answer.await.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))).map(drop),

@@ -23,7 +23,7 @@ impl Service {
     /// to wait for.
     async fn revoke_expired(&self) -> Option<Duration> {
         let node = self.local.node()?;
-        let pause = Duration::from_millis(PAUSE_MS);
+        let pause = Duration::from_millis(raft::drawn!(PAUSE_MS, 8));
         // This also starts cluster time at the election, not at the first command after it.
         let mut now_ms = self.local.stamp();
         let leadership = *node.leadership.borrow();

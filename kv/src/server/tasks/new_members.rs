@@ -63,6 +63,7 @@ impl Service {
         let changes = vec![Change::Update { id, member }];
         check_changes(&changes)?;
         let _one_at_a_time = self.begin_change().map_err(|reason| reason.to_string())?;
+        raft::sometimes!("membership/new-member-completed");
         node.raft.change_membership(changes).await.map_err(|error| error.to_string())?;
         tracing::info!(id = id.0, "a new member has started");
         Ok(())

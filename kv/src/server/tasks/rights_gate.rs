@@ -91,6 +91,7 @@ async fn floor(local: &Local, node: &Attached) -> Option<LogId> {
         return None;
     }
     let status = node.raft.status().await?.core;
+    raft::sometimes!("rights/searched-in-log");
     let (raft, applied) = (node.raft.clone(), node.reader.applied().index);
     let last =
         run_on(&local.slow_worker, move || last_change(&raft, applied, status.durable)).await.ok()??;

@@ -147,7 +147,7 @@ impl Schedule {
         let tick_ms = earliest_ms.map(|earliest_ms| {
             let (left_ms, led_ms) =
                 (earliest_ms.saturating_sub(applied_ms), applied_ms.saturating_sub(self.began_ms));
-            applied_ms.saturating_add((left_ms / 10).min(led_ms / 2).max(PAUSE_MS))
+            applied_ms.saturating_add((left_ms / 10).min(led_ms / 2).max(raft::drawn!(PAUSE_MS, 8)))
         });
         let due_ms = self.by_time.first().map(|(at_ms, _)| *at_ms);
         due_ms.into_iter().chain(tick_ms).min().map(|at_ms| at_ms.max(self.paused_until_ms))
@@ -170,7 +170,7 @@ impl Schedule {
             set.extend(deadline(id).map(|deadline_ms| (id, deadline_ms)));
         }
         self.proposed.extend(set.iter().map(|(id, _)| *id));
-        self.paused_until_ms = now_ms.saturating_add(PAUSE_MS);
+        self.paused_until_ms = now_ms.saturating_add(raft::drawn!(PAUSE_MS, 8));
         Proposal { entry: CheckpointEntry { term, cluster_time_ms: now_ms, cleared, set }, waiters }
     }
 

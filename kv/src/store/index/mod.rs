@@ -162,7 +162,7 @@ impl Pages {
     /// Drops the versions of a key that are not needed, until about [`TRIM_VERSIONS`] are dropped.
     fn trim(&mut self, key: &[u8], entry: &mut Entry, limit: Limit, dropped: &mut Dropped) {
         let mut history = if entry.has_history { self.history.remove(key) } else { None }.unwrap_or_default();
-        while dropped.versions < TRIM_VERSIONS {
+        while dropped.versions < raft::drawn!(TRIM_VERSIONS) {
             let stamps = &entry.stamps;
             let mut from_oldest = history.iter().chain(stamps.iter().rev());
             let Some(oldest) = from_oldest.next().copied() else { break };
@@ -195,7 +195,7 @@ impl Pages {
             let mut dropped = Dropped::default();
             self.trim(key, &mut entry, limit, &mut dropped);
             *all += dropped;
-            if dropped.versions < TRIM_VERSIONS {
+            if dropped.versions < raft::drawn!(TRIM_VERSIONS) {
                 return entry;
             }
         }
@@ -222,7 +222,7 @@ impl Pages {
         } else {
             self.pages.insert(low.into(), page);
         }
-        dropped.versions < TRIM_VERSIONS
+        dropped.versions < raft::drawn!(TRIM_VERSIONS)
     }
 }
 

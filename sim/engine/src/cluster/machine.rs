@@ -48,7 +48,8 @@ pub struct Machine {
     is_store_damaged: bool,
     /// What faults have written to its log and snapshots.
     marks: Vec<Mark>,
-    condition: DiskCondition,
+    /// Whether such damage may not be repaired yet. Only then can it excuse what the node does.
+    has_damage: bool,
     /// Its background jobs stand still until this time.
     held_until_ns: Arc<AtomicU64>,
     starts: u32,
@@ -60,16 +61,6 @@ pub struct Machine {
     pub(super) has_stopped: bool,
     journal: JournalDisk,
     faults: FaultLog,
-}
-
-/// Whether damage to the log or the snapshots can explain what a node does. It does so only until it is repaired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DiskCondition {
-    Intact,
-    /// No process has completed its start since the damage.
-    Damaged,
-    /// One has, so the damage may be gone at the next start.
-    Repairing,
 }
 
 /// A copy of what a machine keeps in a power loss, from which a node can start outside the simulated cluster.
@@ -134,7 +125,7 @@ impl Machine {
             before_damage: Vec::new(),
             is_store_damaged: false,
             marks: Vec::new(),
-            condition: DiskCondition::Intact,
+            has_damage: false,
             held_until_ns: Arc::default(),
             starts: 0,
             down_ns: 0,
@@ -211,23 +202,14 @@ impl Machine {
     }
 
     /// Whether such damage may not be repaired yet.
-    pub(crate) fn has_damage(&self) -> bool {
-        self.condition != DiskCondition::Intact
+    pub(crate) const fn has_damage(&self) -> bool {
+        self.has_damage
     }
 
-    /// Records that its process had completed its start before it ended.
-    pub(super) fn has_run(&mut self) {
-        if self.has_damage() {
-            self.condition = DiskCondition::Repairing;
-        }
-    }
-
-    /// Looks for the damage before a start, at which the node will find this log.
-    pub(super) fn examine(&mut self, log: &Recovered) {
-        if self.marks.iter().any(|mark| mark.is_in(&self.disk, &mark.path)) && self.was_damaged() {
-            self.condition = DiskCondition::Damaged;
-        } else if self.condition == DiskCondition::Repairing && log.damage.is_none() {
-            self.condition = DiskCondition::Intact;
+    /// Looks whether its running node has repaired the damage.
+    pub(super) fn examine(&mut self) {
+        if self.has_damage && !self.marks.iter().any(|mark| mark.is_in(&self.disk, &mark.path)) {
+            self.has_damage = self.log().is_none_or(|log| log.damage.is_some());
         }
     }
 
@@ -235,7 +217,7 @@ impl Machine {
     fn note_damage(&mut self, before: SimDisk, mark: &Mark) {
         self.before_damage.push((before, *self.stored.lock()));
         self.marks.push(mark.clone());
-        self.condition = DiskCondition::Damaged;
+        self.has_damage = true;
     }
 
     /// Damages a file of a stopped machine, if there is one of this kind.

@@ -20,16 +20,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
-use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
-use raft::node::StopReason;
-use tokio::sync::mpsc;
-
 use machine::MachineState;
 pub use machine::{Machine, Remains};
 pub use observer::{SnapshotTransfer, Watch};
 pub use options::{data_dir, low_space_bytes};
+use parking_lot::{Mutex, MutexGuard};
+use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
+use raft::node::StopReason;
 use reads::Reads;
+use tokio::sync::mpsc;
 
 use crate::app::{App, View};
 use crate::check::invariants::{FoundLog, durability};
@@ -215,7 +214,6 @@ impl Cluster {
         let id = NodeId(u64::from(node));
         context.invariants.started(id);
         if let Some(log) = machine.log() {
-            machine.examine(&log);
             context.invariants.check(|rules| rules.committed_log.compare(id, &log.entries));
             context.invariants.restarted(id, &log.into(), machine.has_damage());
         }
@@ -236,9 +234,6 @@ impl Cluster {
             Unsynced::Kept => "unsynced data is kept",
         };
         context.record(Source::Node(node), &Event::Stopped { kind: StopKind::Killed, reason });
-        if self.view(node).is_some() {
-            machine.has_run();
-        }
         machine.crash(unsynced, context.seed);
         context.network.crash(host(node), silent);
         self.shared.watch.stopped(node);
@@ -366,6 +361,9 @@ impl Cluster {
             }
             Signal::Elected { node } => self.begin_read(node, node),
             Signal::Committed { node, last } => {
+                if self.view(node).is_some_and(|view| view.applied().index > Index::ZERO) {
+                    self.machine(node).examine();
+                }
                 self.read_after_commit(node, last);
                 self.check_durability(last);
             }

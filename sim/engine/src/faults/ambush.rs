@@ -2,7 +2,7 @@
 //!
 //! A fault at a random time seldom comes between two steps of a job, and hardly ever of a rare one. So the steps are reported: each
 //! job of a worker, each coverage point, each log message about the store, and each call or part of a stream of the application's
-//! clients. A waiting fault strikes at the n-th step of a kind with a chance of one in n. So every kind gets about the same share,
+//! clients. A waiting fault strikes at the n-th step of a kind with a chance in proportion to 1/n. So every kind gets about the same share,
 //! however rare it is.
 
 use std::collections::BTreeMap;
@@ -37,6 +37,13 @@ struct Ambush {
 }
 
 impl Ambushes {
+    /// Waits for the step at which a fault strikes, and returns its node and name. `None` if the faults end first.
+    pub(crate) async fn wait(&self, random: Random, for_ns: u64) -> Option<(u8, String)> {
+        let (strike, struck) = oneshot::channel();
+        self.0.lock().waiting.push(Ambush { random, for_ns, strike });
+        struck.await.ok()
+    }
+
     /// Reports a step on a node. If a fault strikes, returns how long it lasts. A client should wait that long before its next step.
     pub fn reached(&self, node: u8, step: &str) -> Option<u64> {
         let State { counts, waiting } = &mut *self.0.lock();
@@ -58,14 +65,12 @@ impl Ambushes {
 impl Nemesis {
     /// Carries out a [`Fault::AtStep`]. The timeline shows it when it strikes.
     pub(super) async fn ambush(self, number: u32, blow: Blow, for_ns: u64) {
-        let (context, (strike, struck)) = (self.cluster.context(), oneshot::channel());
+        let context = self.cluster.context();
         let mut random = Random::stream(context.seed, &format!("ambush {number}"));
         let calls = random.below(8);
-        context.ambushes.0.lock().waiting.push(Ambush { random, for_ns, strike });
-        let Ok((id, step)) = struck.await else { return };
-        if self.is_over() {
+        let Some((id, step)) = context.ambushes.wait(random, for_ns).await.filter(|_| !self.is_over()) else {
             return;
-        }
+        };
         context.note(&format!("fault {number} strikes at a step of n{id}: {step}"));
         let (node, down_ns) = (Target::Node(id), for_ns);
         let others = self.cluster.machines().filter(|other| *other != id).collect();

@@ -4,7 +4,6 @@
 use super::Nemesis;
 use crate::cluster::releases::Step;
 use crate::cluster::{Cluster, Unsynced};
-
 use crate::random::Random;
 
 impl Nemesis {

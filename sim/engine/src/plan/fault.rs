@@ -124,7 +124,7 @@ pub enum Blow {
     CutOff,
     /// The leader hands over, whichever node it is.
     Transfer,
-    /// Its background jobs stand still, while clients change what those work on.
+    /// Its background storage jobs stand still, while clients change what those work on.
     Interference,
 }
 

@@ -13,6 +13,7 @@
 //! The application adds steps of its own at each [`Stage`]. The first violation ends the run.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +27,7 @@ use crate::check::coverage;
 use crate::check::invariants::{Invariants, state_hash};
 use crate::cli::program;
 use crate::cluster::healed_nodes;
-use crate::cluster::{Cluster, host, probes};
+use crate::cluster::{Cluster, Unsynced, host, probes};
 use crate::constants;
 use crate::context::RunContext;
 use crate::env::network::Network;
@@ -40,16 +41,11 @@ use crate::scenario::StoreKind;
 
 mod bounded;
 mod catch_up;
-
 mod damaged_snapshots;
-
 mod full_disks;
-
 mod joining;
 mod lost_tail;
-
 mod moves;
-
 mod removal;
 mod settled;
 mod stuck;
@@ -63,7 +59,7 @@ pub const SECOND: u64 = 1_000 * MILLISECOND;
 const FORM_NS_MAX: u64 = 60 * SECOND;
 /// How long the healed nodes may take to recover.
 pub const HEAL_NS_MAX: u64 = 120 * SECOND;
-/// How often the invariants are checked and the ledger is updated.
+/// How often the rules are checked.
 pub const WATCH_NS: u64 = 20 * MILLISECOND;
 /// How often one of the nodes is asked for a read index. Any member must answer, whatever happens to its messages.
 const READ_NS: u64 = 100 * MILLISECOND;
@@ -330,6 +326,35 @@ impl Simulation {
             biased;
             answer = answer => Some(answer),
             () = self.context.time.sleep(within_ns) => None,
+        }
+    }
+
+    /// Runs a scenario of a healed cluster. In some runs, one of the `nodes` crashes and restarts at a step of it.
+    pub async fn with_crash<T>(
+        &self,
+        name: &'static str,
+        nodes: &[u8],
+        scenario: impl Future<Output = T>,
+    ) -> T {
+        let crash = async {
+            let mut random = Random::stream(self.context.seed, name);
+            while constants::draw(name, false, &[true])
+                && let Some((node, step)) =
+                    self.context.ambushes.wait(Random::new(random.next_u64()), 0).await
+            {
+                if nodes.contains(&node) {
+                    self.note(&format!("n{node} crashes at a step: {step}"));
+                    self.cluster.crash(node, false, Unsynced::Lost);
+                    self.cluster.start(node);
+                    break;
+                }
+            }
+            std::future::pending::<Infallible>().await
+        };
+        tokio::select! {
+        biased;
+        done = scenario => done,
+        never = crash => match never {},
         }
     }
 

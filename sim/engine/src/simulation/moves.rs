@@ -52,7 +52,7 @@ impl Simulation {
                 _ => (vec![one], vec![one]),
             };
             self.restart_elsewhere(&mut random, round, (&movers, &stopped), &members).await?;
-            self.are_listed(&movers, healed).await?;
+            self.with_crash("a crash during a move", &movers, self.are_listed(&movers, healed)).await?;
             self.are_understood(&members)?;
             self.wait("the write during the move succeeds", HEAL_NS_MAX, || written.is_finished()).await?;
             self.progress(healed).await?;

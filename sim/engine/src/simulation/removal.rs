@@ -23,7 +23,6 @@ use raft::core::{Change, NodeId, ProgressState};
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
 use crate::cluster::{Unsynced, host};
-
 use crate::plan::{Fault, Lost, Target, TriggerEvent};
 use crate::random::Random;
 use crate::report::Failure;

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use etcd::proto::etcdserverpb::ResponseHeader;
-
 use kv::command::Revision;
 use parking_lot::Mutex;
 use raft::node::Leadership;
@@ -30,7 +29,6 @@ pub(super) struct Shared {
     pub(super) setup: WorkloadSetup,
     pub(super) model: Model,
     errands: AtomicUsize,
-
     pub(super) state: Mutex<State>,
 }
 

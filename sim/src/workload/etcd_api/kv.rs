@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use etcd::proto::etcdserverpb::compare::{self, TargetUnion};
 use etcd::proto::etcdserverpb::kv_client::KvClient;
-use etcd::proto::etcdserverpb::{self as pb, request_op, response_op};
+use etcd::proto::etcdserverpb::{self as pb, response_op};
 use kv::client::{ClientError, ClientReason, Consistency, Done};
 use kv::command::{
-    Compare, CompareTarget, KeyRange, Operation, OperationResult, Put, RangeResult, Relation, Revision, Txn,
-    TxnOperation, TxnResult,
+    KeyRange, Operation, OperationResult, Put, RangeResult, Revision, Txn, TxnOperation, TxnResult,
 };
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
@@ -17,7 +14,7 @@ use tonic::codec::CompressionEncoding;
 use super::errand::{Errand, MILLISECOND, Shared, revision};
 use crate::random::Random;
 use crate::workload::grpc::{self, Channel};
-use crate::workload::model::{RANGES, native_pair};
+use crate::workload::model::{self, RANGES, bounds, native_pair, put_request, txn_request};
 use crate::workload::record::Outcome;
 
 pub(super) const COMPACTED: &str = "required revision has been compacted";
@@ -121,7 +118,7 @@ async fn operate(
             (response.header, OperationResult::Put { prev_kv: response.prev_kv.map(native_pair) })
         }
         Operation::DeleteRange(delete) => {
-            let (key, range_end) = bounds(&delete.range);
+            let (key, range_end) = bounds(delete.range);
             let request = pb::DeleteRangeRequest { key, range_end, prev_kv: delete.prev_kv };
             let response = errand.try_call("DeleteRange", &[], client.delete_range(request)).await?;
             let prev_kvs = response.prev_kvs.into_iter().map(native_pair).collect();
@@ -142,59 +139,8 @@ async fn operate(
     Ok(Done { revision: revision(header), result })
 }
 
-/// The key and the end of a range in etcd's API.
-pub(super) fn bounds(range: &KeyRange) -> (Bytes, Bytes) {
-    let zero = Bytes::from_static(b"\0");
-    match range.clone() {
-        KeyRange::Key(key) => (key, Bytes::new()),
-        KeyRange::From(key) => (key, zero),
-        KeyRange::HalfOpen { start, end } => (start, end),
-        KeyRange::Prefix(prefix) => match prefix.split_last() {
-            Some((last, rest)) => (prefix.clone(), [rest, &[last + 1]].concat().into()),
-            None => (zero.clone(), zero),
-        },
-    }
-}
-
 pub(super) fn range_request(range: &KeyRange) -> pb::RangeRequest {
-    let (key, range_end) = bounds(range);
-    pb::RangeRequest { key, range_end, ..Default::default() }
-}
-
-pub(super) fn put_request(Put { key, value, prev_kv, lease }: Put) -> pb::PutRequest {
-    let lease = lease.map_or(0, |lease| lease.get().cast_signed());
-    pb::PutRequest { key, value, lease, prev_kv, ..Default::default() }
-}
-
-pub(super) fn txn_request(Txn { compares, success, failure }: Txn) -> pb::TxnRequest {
-    let compare = |Compare { range, relation, target }| {
-        let (target, value) = match (relation, target) {
-            (Relation::Equal, CompareTarget::Value(value)) => {
-                (compare::CompareTarget::Value, TargetUnion::Value(value))
-            }
-            (Relation::Equal, CompareTarget::Version(version)) => {
-                (compare::CompareTarget::Version, TargetUnion::Version(version.cast_signed()))
-            }
-            (Relation::Equal, CompareTarget::ModRevision(revision)) => {
-                (compare::CompareTarget::Mod, TargetUnion::ModRevision(revision.cast_signed()))
-            }
-            other => panic!("no planned operation compares {other:?}"),
-        };
-        let ((key, range_end), result) = (bounds(&range), compare::CompareResult::Equal.into());
-        pb::Compare { result, target: target.into(), key, range_end, target_union: Some(value) }
-    };
-    let step = |step| pb::RequestOp {
-        request: Some(match step {
-            TxnOperation::Put(put) => request_op::Request::RequestPut(put_request(put)),
-            TxnOperation::Range(range) => request_op::Request::RequestRange(range_request(&range.range)),
-            other => panic!("no planned operation has the step {other:?}"),
-        }),
-    };
-    pb::TxnRequest {
-        compare: compares.into_iter().map(compare).collect(),
-        success: success.into_iter().map(step).collect(),
-        failure: failure.into_iter().map(step).collect(),
-    }
+    model::range_request(&kv::command::Range::of(range.clone()))
 }
 
 fn txn_result(response: pb::ResponseOp) -> TxnResult {

@@ -8,11 +8,10 @@ use kv::command::{LeaseId, Put};
 use tokio::sync::mpsc;
 use tonic::Response;
 
-use super::errand::{Errand, MILLISECOND, SECOND};
-use super::kv::put_request;
+use super::errand::{Errand, MILLISECOND, SECOND, revision};
 use crate::workload::grpc::Channel;
-
-const RULE: &str = "leases are reported as they are";
+use crate::workload::model::LEASES as RULE;
+use crate::workload::model::put_request;
 
 pub(super) const NOT_FOUND: &str = "requested lease not found";
 
@@ -178,8 +177,11 @@ async fn report(errand: &mut Errand, lease: &mut Lease, key: &str) -> Option<()>
 }
 
 async fn all(errand: &Errand) -> Option<Vec<i64>> {
+    let committed = errand.shared.model.now().end();
     let listed = errand.call("LeaseLeases", client(errand).lease_leases(pb::LeaseLeasesRequest {})).await?;
-    Some(listed.leases.into_iter().map(|lease| lease.id).collect())
+    let ids: Vec<_> = listed.leases.into_iter().map(|lease| lease.id).collect();
+    errand.claim(RULE, revision(listed.header), |model| model.check_leases(&ids, committed));
+    Some(ids)
 }
 
 async fn list(errand: &Errand, lease: &mut Lease) -> Option<()> {

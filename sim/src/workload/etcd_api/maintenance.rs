@@ -16,8 +16,9 @@ use raft::core::{NodeId, Term};
 use tonic::Response;
 
 use super::errand::{Errand, revision};
-use super::kv::{COMPACTED, put_request};
+use super::kv::COMPACTED;
 use crate::workload::grpc::Channel;
+use crate::workload::model::put_request;
 
 const RULE: &str = "a member reports its state";
 const HASHES: &str = "equal histories have equal hashes";

@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::kv::server::AutoCompaction;
-
 use raft::clock::BoxFuture;
 
 use self::errand::{Errand, MILLISECOND, SECOND, Shared};

@@ -6,7 +6,6 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
-
 use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
@@ -17,7 +16,6 @@ use etcd::proto::v3electionpb::election_client::ElectionClient;
 use futures_util::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-
 use kv::limits::KEY_BYTES_MAX;
 use raft::clock::BoxFuture;
 use tonic::body::Body;
@@ -25,7 +23,6 @@ use tonic::codegen::Service;
 use tonic::{Code, Response, Status};
 
 use super::errand::{Errand, is_transient};
-
 use crate::workload::grpc::{self, Channel};
 
 /// A call, and the code and the end of the text of its error.

@@ -10,7 +10,6 @@ use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_create_request::FilterType;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use etcd::proto::etcdserverpb::{self as pb, WatchResponse};
-
 use futures_util::stream;
 use kv::command::{KeyRange, Revision};
 use kv::watch::{WatchEvent, WatchRequest};
@@ -18,8 +17,8 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::errand::{Errand, MILLISECOND, Process, SECOND, revision};
-use super::kv::bounds;
 use crate::workload::grpc;
+use crate::workload::model::bounds;
 use crate::workload::model::{EVENTS, native_event};
 
 const PROGRESS: &str = "progress never runs ahead of events";
@@ -81,7 +80,7 @@ impl Watch {
 
     fn create_request(&self) -> RequestUnion {
         let WatchRequest { range, from, prev_kv, no_put, no_delete } = &self.request;
-        let (key, range_end) = bounds(range);
+        let (key, range_end) = bounds(range.clone());
         let filters = [(*no_put, FilterType::Noput), (*no_delete, FilterType::Nodelete)];
         RequestUnion::CreateRequest(pb::WatchCreateRequest {
             key,
@@ -335,6 +334,7 @@ impl<'a> Stream<'a> {
 
     /// Claims that these are all events of a watch up to `through`.
     fn advance(&mut self, id: i64, through: Revision, events: &[WatchEvent]) {
+        let compacted = self.node_compacted();
         let is_news = |watch: &&mut Watch| through > watch.through || !events.is_empty();
         let Some(watch) = self.watches.get_mut(&id).filter(is_news) else { return };
         let revisions = watch.through + 1..=through;
@@ -342,7 +342,7 @@ impl<'a> Stream<'a> {
         self.errand.note(&format!("watch {id} has {} events up to revision {through}", events.len()));
         self.errand.claim(if events.is_empty() { PROGRESS } else { EVENTS }, through, |model| {
             model
-                .check_events(&watch.request, revisions, events)
+                .check_events(&watch.request, revisions, events, compacted)
                 .map_err(|difference| difference.of(format_args!("watch {id}")))
         });
     }

@@ -19,6 +19,7 @@ use crate::workload::record::Effects;
 use crate::workload::writer_of;
 
 pub const RANGES: &str = "ranges are answered";
+pub const LEASES: &str = "leases are reported as they are";
 pub const EVENTS: &str = "watches report every change once and in order";
 
 /// How an answer differs from the model's.
@@ -155,12 +156,13 @@ impl Replay {
         }
     }
 
-    /// These must be all events of a watch in these revisions. A previous pair may be missing if it is compacted.
+    /// These must be all events of a watch in these revisions. Previous pairs up to `compacted` may be missing.
     pub fn check_events(
         &self,
         WatchRequest { range, prev_kv, no_put, no_delete, .. }: &WatchRequest,
         revisions: RangeInclusive<Revision>,
         found: &[WatchEvent],
+        compacted: Revision,
     ) -> Result<(), Difference> {
         let what = format!("the events of {range:?} in revisions {revisions:?}");
         if !revisions.is_empty() {
@@ -174,7 +176,7 @@ impl Replay {
         let pairs = |events: &[WatchEvent]| events.iter().map(|event| event.kv.clone()).collect::<Vec<_>>();
         same(&pairs(found), &pairs(&expected)).map_err(|difference| difference.of(&what))?;
         for (found, expected) in found.iter().zip(expected) {
-            if found.prev_kv.is_some() || found.kv.mod_revision > self.compacted() {
+            if found.prev_kv.is_some() || found.kv.mod_revision > compacted.min(self.compacted()) {
                 let wanted = expected.prev_kv.filter(|_| *prev_kv);
                 same(found.prev_kv.as_slice(), wanted.as_slice()).map_err(|difference| {
                     difference.of(format_args!("before {}", show_pair(Some(&found.kv))))
@@ -198,5 +200,59 @@ impl Replay {
             }
         }
         Ok(effects)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv::command::{Command, CommandBody, Operation, Put};
+    use raft::core::{Entry, Index, Payload, Term};
+
+    use super::*;
+    use crate::scenario::Scenario;
+
+    /// `k0` is written at the revisions 2 and 4, and `k1` at 3.
+    fn model() -> Replay {
+        let mut model = Replay::new(&Scenario::draw(0, Default::default()).workload);
+        for (index, key) in (1..).zip(["k0", "k1", "k0"]) {
+            let body = CommandBody::of(Operation::Put(Put::new(key, format!("v{index}"))));
+            let payload = Payload::Command(Command { cluster_time_ms: 0, body }.encode());
+            model.apply(&Entry { term: Term(1), index: Index(index), payload });
+        }
+        model
+    }
+
+    #[test]
+    fn a_range_must_have_the_pairs_of_its_revision() {
+        let (model, range) = (model(), Range::of(KeyRange::Prefix("k".into())));
+        let right = RangeResult { revision: 3, kvs: model.pairs(&range.range, 3), more: false, count: 2 };
+        assert!(model.check_range(&range, &right).is_ok());
+        let wrong: [fn(&mut RangeResult); 4] = [
+            |it| it.revision = 4,
+            |it| it.revision = 5,
+            |it| it.count = 1,
+            |it| it.kvs[1].value = "v9".into(),
+        ];
+        for change in wrong {
+            let mut found = right.clone();
+            change(&mut found);
+            assert!(model.check_range(&range, &found).is_err(), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_watch_must_report_each_change_once_and_in_order() {
+        let (model, request) =
+            (model(), WatchRequest { prev_kv: true, ..WatchRequest::new(KeyRange::Prefix("k".into())) });
+        let right: Vec<_> = model.events(2..=4).collect();
+        assert!(right.len() == 3 && model.check_events(&request, 2..=4, &right, 0).is_ok());
+        assert!(model.check_events(&request, 2..=5, &right, 0).is_err(), "it runs ahead");
+        let wrong: [fn(&mut Vec<WatchEvent>); 4] =
+            [|it| it.truncate(2), |it| it.swap(0, 1), |it| it.push(it[2].clone()), |it| it[2].prev_kv = None];
+        for change in wrong {
+            let mut found = right.clone();
+            change(&mut found);
+            assert!(model.check_events(&request, 2..=4, &found, 4).is_err(), "{found:?}");
+        }
     }
 }

@@ -27,7 +27,6 @@ use crate::plan::Operation;
 use crate::random::Random;
 use crate::workload::client::connect_with_token;
 use crate::workload::grpc::Channel;
-
 use crate::workload::profile::Profile;
 
 const MILLISECOND: u64 = 1_000_000;
@@ -50,7 +49,6 @@ const LOOKS_MAX: u32 = 256;
 /// What all clients of the model share.
 pub(super) struct Clients {
     pub(super) setup: WorkloadSetup,
-
     pub(super) profile: Profile,
     shared: Mutex<Shared>,
 }
@@ -319,6 +317,7 @@ impl Task {
         let (number, protocol) = (begun.call.number, if is_native { " natively" } else { "" });
         let operation = format!("to n{node}{protocol} with {credentials:?}: {}", show(&begun.call.request));
         context.record(source, &Event::Invoke { number, operation: &operation });
+        context.ambushes.reached(node, "a request of the model");
         let answer = self.send(&begun.call).await;
         let outcome = match &answer {
             Ok(_) => "ok",

@@ -1,4 +1,4 @@
-//! Translates the commands of the log, and the store's pairs, into the model's terms.
+//! Translates between the store's commands and pairs, and etcd's messages.
 //!
 //! This is the reverse of `kv/etcd`'s conversion, and shares no code with it.
 
@@ -88,8 +88,8 @@ pub fn native_event(event: mvccpb::Event) -> Result<WatchEvent, String> {
     }
 }
 
-/// A read of the newest revision. Of the filters, the clients use only one.
-pub(super) fn range(range: &Range) -> pb::RangeRequest {
+/// A read of the newest revision. Of the filters, only one is translated, which cannot change what a transaction does.
+pub fn range(range: &Range) -> pb::RangeRequest {
     let (key, range_end) = bounds(range.range.clone());
     let order = range.order.direction.map_or(SortOrder::None, |direction| match direction {
         Direction::Ascending => SortOrder::Ascend,
@@ -133,7 +133,7 @@ pub(super) fn request(operation: Operation) -> Request {
 }
 
 /// The fields `key` and `range_end`.
-fn bounds(range: KeyRange) -> (Bytes, Bytes) {
+pub fn bounds(range: KeyRange) -> (Bytes, Bytes) {
     let open = Bytes::from_static(b"\0");
     match range {
         KeyRange::Key(key) => (key, Bytes::new()),
@@ -141,12 +141,13 @@ fn bounds(range: KeyRange) -> (Bytes, Bytes) {
         KeyRange::HalfOpen { start, end } => (start, end),
         KeyRange::Prefix(prefix) => match prefix.iter().rposition(|byte| *byte < u8::MAX) {
             Some(at) => (prefix.clone(), [&prefix[..at], &[prefix[at] + 1]].concat().into()),
+            None if prefix.is_empty() => (open.clone(), open),
             None => (prefix, open),
         },
     }
 }
 
-fn put(Put { key, value, prev_kv, lease: id }: Put) -> pb::PutRequest {
+pub fn put(Put { key, value, prev_kv, lease: id }: Put) -> pb::PutRequest {
     pb::PutRequest { key, value, prev_kv, lease: lease(id), ..Default::default() }
 }
 
@@ -159,23 +160,16 @@ fn delete(delete: DeleteRange) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key, range_end, prev_kv: delete.prev_kv }
 }
 
-fn txn(request: Txn) -> pb::TxnRequest {
+pub fn txn(request: Txn) -> pb::TxnRequest {
     let step = |step| match step {
         TxnOperation::Put(request) => Step::RequestPut(put(request)),
         TxnOperation::Update(request) => Step::RequestPut(update(request)),
         TxnOperation::DeleteRange(request) => Step::RequestDeleteRange(delete(request)),
         TxnOperation::Txn(request) => Step::RequestTxn(txn(*request)),
-        // Only its keys and its revision can decide what the transaction does.
-        TxnOperation::Range(range) => {
-            let ((key, range_end), revision) = (bounds(range.range), range.revision.unwrap_or(0) as i64);
-            Step::RequestRange(pb::RangeRequest {
-                key,
-                range_end,
-                revision,
-                count_only: true,
-                ..Default::default()
-            })
-        }
+        TxnOperation::Range(read) => Step::RequestRange(pb::RangeRequest {
+            revision: read.revision.unwrap_or(0) as i64,
+            ..range(&read)
+        }),
     };
     let branch =
         |steps: Vec<_>| steps.into_iter().map(|it| pb::RequestOp { request: Some(step(it)) }).collect();

@@ -330,7 +330,7 @@ impl<'a> Check<'a> {
         let revisions = first as u64..=last as u64;
         let checked = found
             .map_err(Into::into)
-            .and_then(|found| replay.check_events(&WatchRequest::new(range), revisions, &found));
+            .and_then(|found| replay.check_events(&WatchRequest::new(range), revisions, &found, 0));
         checked.map_err(|difference| {
             let Call { number, node, .. } = *self.call;
             difference

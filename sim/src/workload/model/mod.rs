@@ -39,9 +39,11 @@ use kv::state_machine::KvReader;
 use madsim::task::JoinHandle;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-pub use self::answers::{Difference, EVENTS, RANGES, same, show_pair};
+pub use self::answers::{Difference, EVENTS, LEASES, RANGES, same, show_pair};
 use self::client::Clients;
-pub use self::commands::{native_event, native_pair};
+pub use self::commands::{
+    bounds, native_event, native_pair, put as put_request, range as range_request, txn as txn_request,
+};
 pub use self::replay::Replay;
 use self::retention::Retention;
 use super::view::KvView;

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use kv::auth::Auth;
 use kv::backup;
-use kv::command::{Direction, Filter, KeyRange, KeyValue, Order, OrderBy, Range, Revision};
+use kv::command::{Direction, Filter, KeyRange, KeyValue, LeaseId, Order, OrderBy, Range, Revision};
 use kv::state_machine::{KvReader, ReadError};
 
 use super::answers::{Difference, RANGES};
@@ -44,6 +44,13 @@ fn draw_range(random: &mut Random, revision: Revision, pairs: &[KeyValue]) -> Ra
             (Order { by: *random.pick(&by), direction }, Filter { mod_revision_min, ..Filter::default() });
     }
     range
+}
+
+impl Point {
+    fn has_leases(&self, ids: &[i64]) -> bool {
+        ids.len() == self.state.leases.len() + self.unnamed_leases
+            && self.state.leases.keys().all(|id| ids.contains(id))
+    }
 }
 
 impl Replay {
@@ -124,15 +131,13 @@ impl Replay {
 
     /// The users and leases of a backup must be the model's after one of the entries that have its revision.
     pub fn check_backup(&self, state: &backup::State) -> Result<(), Difference> {
-        let has_leases = |Point { state: model, unnamed_leases, .. }: &Point| {
-            let found = |id: i64| state.leases.iter().find(|(lease, _)| lease.get().cast_signed() == id);
-            let is_there = |(id, ttl): (&i64, &i64)| {
-                found(*id).is_some_and(|(_, ttl_ms)| {
-                    *id >= CHOSEN_LEASE_MIN || *ttl_ms == ttl.unsigned_abs() * 1_000
-                })
-            };
-            state.leases.len() == model.leases.len() + unnamed_leases && model.leases.iter().all(is_there)
+        let ids: Vec<_> = state.leases.keys().map(|lease| lease.get().cast_signed()).collect();
+        let has_ttl = |point: &Point, (lease, ttl_ms): (&LeaseId, &u64)| {
+            let id = lease.get().cast_signed();
+            id >= CHOSEN_LEASE_MIN || point.state.leases.get(&id) == Some(&(ttl_ms.cast_signed() / 1_000))
         };
+        let has_leases =
+            |point: &Point| point.has_leases(&ids) && state.leases.iter().all(|lease| has_ttl(point, lease));
         let points = self.points[self.indexes[state.revision as usize]..].iter();
         let points: Vec<_> =
             points.take_while(|point| point.state.revision as Revision == state.revision).collect();
@@ -149,9 +154,17 @@ impl Replay {
         have_same_rights(auth, &self.newest().users)
     }
 
-    /// Whether no lease existed after one of the entries from this one on.
-    pub fn had_no_lease_since(&self, index: usize) -> bool {
-        self.points[index..].iter().any(|point| point.state.leases.is_empty() && point.unnamed_leases == 0)
+    /// A list of all leases must be the model's after one of the entries from `since` on.
+    pub fn check_leases(&self, ids: &[i64], since: usize) -> Result<(), Difference> {
+        let Point { state, unnamed_leases, .. } = &self.points[since];
+        match self.points[since..].iter().any(|point| point.has_leases(ids)) {
+            true => Ok(()),
+            false => Err(format!(
+                "the leases are listed as {ids:?}; the model has {:?}, and {unnamed_leases} without keys",
+                state.leases
+            )
+            .into()),
+        }
     }
 
     /// The failure, with the last operations up to an entry.

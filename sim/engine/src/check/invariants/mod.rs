@@ -16,7 +16,6 @@ pub mod membership_safety;
 pub mod monotonic_indexes;
 pub mod stable_storage;
 pub mod state_hash;
-
 pub mod wiped_disk;
 
 use std::sync::Arc;
@@ -51,7 +50,6 @@ pub struct Rules {
     pub membership_safety: membership_safety::MembershipSafety,
     pub(crate) match_index: match_index::MatchIndex,
     pub state_hash: state_hash::StateHash,
-
     pub wiped_disk: wiped_disk::WipedDisk,
     broken: Option<Failure>,
     /// Whether [`Invariants::take_new`] has already returned `broken`.

@@ -32,13 +32,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use raft::disk::{DirLock, Disk, File, OpenMode};
-use serde::{Deserialize, Serialize};
-
 use draw::Draw;
 use file::FileState;
 use loss_pattern::LossPattern;
+use parking_lot::Mutex;
+use raft::disk::{DirLock, Disk, File, OpenMode};
+use serde::{Deserialize, Serialize};
 use tree::{FileCell, Tree};
 
 /// The capacity of a disk without a limit.
