@@ -2,16 +2,21 @@
 
 use std::process::ExitCode;
 
-#[cfg(madsim)]
-pub use sim_engine::cli::run_app;
 #[cfg(any(feature = "tools", madsim))]
 pub use sim_engine::cli::{commands, planted, runner, shrink};
 pub use sim_engine::cli::{program, test};
+#[cfg(madsim)]
+pub use sim_engine::cli::{run_app, run_app_with_steps};
 
 /// Runs the command. A build without `--cfg madsim` explains how to start the simulator.
 pub fn main() -> ExitCode {
     #[cfg(madsim)]
-    return run_app(std::env::args_os(), std::sync::Arc::new(crate::app::kv::KvApp)).into();
+    return run_app_with_steps(
+        std::env::args_os(),
+        std::sync::Arc::new(crate::app::kv::KvApp),
+        crate::app::steps,
+    )
+    .into();
     #[cfg(not(madsim))]
     sim_engine::cli::main_without_simulator()
 }

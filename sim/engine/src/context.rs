@@ -8,10 +8,10 @@ use raft::core::NodeId;
 
 use crate::check::invariants::Invariants;
 use crate::cluster::releases::Releases;
+use crate::env::ambushes::Ambushes;
 use crate::env::network::Network;
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Source, Trace};
-use crate::faults::Ambushes;
 use crate::scenario::Scenario;
 
 /// The state that all parts of a simulated run share.

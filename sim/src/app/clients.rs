@@ -1,5 +1,6 @@
 //! All clients of the key-value store in one run, as a [`Workload`].
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
@@ -11,11 +12,11 @@ use kv::command::{Operation as KvOperation, Put};
 use madsim::task::JoinHandle;
 use parking_lot::Mutex;
 
-use super::{Stage, Steps, Workload, WorkloadSetup};
+use super::{Workload, WorkloadSetup};
 use crate::check::checker::{self, Counterexample, Verdict, witness};
 use crate::plan::{Operation, OperationKind};
 use crate::report::Failure;
-use crate::simulation::Simulation;
+use crate::simulation::{Simulation, Stage, StepsRun};
 use crate::steps::{StepState, StoreSteps};
 use crate::workload::client::{SimClient, connect};
 use crate::workload::etcd_api::EtcdClients;
@@ -72,6 +73,15 @@ impl KvWorkload {
     }
 }
 
+/// The [steps](crate::steps) of the key-value store.
+pub(crate) fn steps<'a>(stage: Stage, simulation: &'a Simulation, healed: &'a BTreeSet<u8>) -> StepsRun<'a> {
+    let workload: &dyn Any = &*simulation.workload;
+    let Some(KvWorkload { model, steps, .. }) = workload.downcast_ref() else {
+        panic!("the clients of another app")
+    };
+    Box::pin(StoreSteps { simulation, model, state: steps }.run(stage, healed))
+}
+
 fn endpoints(nodes: impl IntoIterator<Item = u8>) -> Vec<String> {
     nodes.into_iter().map(|node| format!("n{node}:client")).collect()
 }
@@ -115,10 +125,6 @@ impl Workload for KvWorkload {
     fn interfere(&self, node: u8, number: u32) {
         let client = self.client(1, endpoints(1..=self.setup.context.scenario.machines()), &self.setup.over);
         self.setup.clients.spawn(interference::run(self.setup.clone(), client, node, number));
-    }
-
-    fn steps<'a>(&'a self, stage: Stage, simulation: &'a Simulation, healed: &'a BTreeSet<u8>) -> Steps<'a> {
-        Box::pin(StoreSteps { simulation, model: &self.model, state: &self.steps }.run(stage, healed))
     }
 
     fn differences(&self) -> Vec<String> {

@@ -5,3 +5,5 @@ mod durable_store;
 pub mod kv;
 
 pub use sim_engine::app::*;
+
+pub(crate) use self::clients::steps;

@@ -14,9 +14,8 @@ use std::ops::Deref;
 use kv::state_machine::KvReader;
 use parking_lot::Mutex;
 
-use crate::app::Stage;
 use crate::report::Failure;
-use crate::simulation::Simulation;
+use crate::simulation::{Simulation, Stage};
 use crate::workload::etcd_api;
 use crate::workload::model::Model;
 use crate::workload::view::KvView;

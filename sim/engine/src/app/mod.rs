@@ -12,7 +12,6 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -28,7 +27,6 @@ use crate::context::RunContext;
 use crate::env::disk::SimDisk;
 use crate::plan::{Operation, Plan};
 use crate::report::Failure;
-use crate::simulation::Simulation;
 
 /// A simulated application.
 pub trait App: Send + Sync + 'static {
@@ -171,23 +169,8 @@ pub struct WorkloadSetup {
     pub over: Arc<AtomicBool>,
 }
 
-/// The points of a run at which an application can add steps of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Stage {
-    /// The faults are about to end. Nothing is healed yet.
-    FaultsEnd,
-    /// The healed members have caught up, and agree.
-    Healed,
-    /// The clients' history is checked. Nothing follows.
-    Checked,
-}
-
-/// The result of [`Workload::steps`].
-pub type Steps<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
-
 /// The clients: runs their operations and checks the results.
-pub trait Workload: Send + Sync {
+pub trait Workload: Any + Send + Sync {
     /// Starts the clients, with the operations that the plan has for each. The workload decides whether it uses these.
     /// The returned tasks end when their clients are done.
     fn begin(&self, operations: BTreeMap<u16, Vec<Operation>>) -> Vec<JoinHandle<()>>;
@@ -216,16 +199,6 @@ pub trait Workload: Send + Sync {
     /// Sends the requests that disturb a background job or a stream of this node most, such as a compaction. `number` is that
     /// of the [fault](crate::plan::Blow::Interference).
     fn interfere(&self, _node: u8, _number: u32) {}
-
-    /// Runs the application's own steps of a stage. `healed` is empty until the faults have ended.
-    fn steps<'a>(
-        &'a self,
-        _stage: Stage,
-        _simulation: &'a Simulation,
-        _healed: &'a BTreeSet<u8>,
-    ) -> Steps<'a> {
-        Box::pin(std::future::ready(Ok(())))
-    }
 
     /// Says how the states of the running nodes are wrong, after their hashes were found to differ.
     fn differences(&self) -> Vec<String> {

@@ -20,4 +20,4 @@ pub fn main_without_simulator() -> std::process::ExitCode {
     std::process::ExitCode::from(2)
 }
 #[cfg(madsim)]
-pub use commands::run_app;
+pub use commands::{run_app, run_app_with_steps};

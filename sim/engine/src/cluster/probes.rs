@@ -1,6 +1,6 @@
 //! Follows what the nodes' processes do inside: their coverage points, and their log messages about their storage.
 //!
-//! Both are steps at which a [fault can strike](crate::faults::Ambushes). The messages are also copied into the trace, where they
+//! Both are steps at which a [fault can strike](crate::env::ambushes). The messages are also copied into the trace, where they
 //! [explain](crate::explain::storage) failures. So they must not contain anything that can differ between two runs of a seed.
 
 use std::cell::RefCell;

@@ -2,6 +2,8 @@
 //! `time`, and draw their delays and faults from the run's seed.
 
 #[cfg(madsim)]
+pub mod ambushes;
+#[cfg(madsim)]
 pub mod blocking;
 #[cfg(madsim)]
 pub mod clock;

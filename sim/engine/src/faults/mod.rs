@@ -1,7 +1,7 @@
-//! The nemesis injects faults. `draw` creates the faults of a plan, and `run`, `membership` and `ambush` carry them out.
+//! The nemesis injects faults. `draw` creates the faults of a plan, and `run`, `membership` and `at_step` carry them out.
 
 #[cfg(madsim)]
-mod ambush;
+mod at_step;
 pub mod draw;
 #[cfg(madsim)]
 mod membership;
@@ -12,7 +12,5 @@ mod run;
 #[cfg(madsim)]
 pub mod upgrade;
 
-#[cfg(madsim)]
-pub use ambush::Ambushes;
 #[cfg(madsim)]
 pub use run::Nemesis;

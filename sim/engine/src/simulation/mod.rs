@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -22,7 +23,7 @@ use madsim::runtime::{Handle, Runtime};
 use madsim::task::JoinHandle;
 use raft::core::NodeId;
 
-use crate::app::{App, Stage, Workload, WorkloadSetup};
+use crate::app::{App, Workload, WorkloadSetup};
 use crate::check::coverage;
 use crate::check::invariants::{Invariants, state_hash};
 use crate::cli::program;
@@ -64,6 +65,27 @@ pub const WATCH_NS: u64 = 20 * MILLISECOND;
 /// How often one of the nodes is asked for a read index. Any member must answer, whatever happens to its messages.
 const READ_NS: u64 = 100 * MILLISECOND;
 
+/// The points of a run at which an application can add steps of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Stage {
+    /// The faults are about to end. Nothing is healed yet.
+    FaultsEnd,
+    /// The healed members have caught up, and agree.
+    Healed,
+    /// The clients' history is checked. Nothing follows.
+    Checked,
+}
+
+/// Runs an application's own steps of a stage, with the healed nodes. There are none before the faults have ended.
+pub type Steps = for<'a> fn(Stage, &'a Simulation, &'a BTreeSet<u8>) -> StepsRun<'a>;
+
+/// The result of [`Steps`].
+pub type StepsRun<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
+
+/// For an application without steps of its own.
+pub const NO_STEPS: Steps = |_, _, _| Box::pin(std::future::ready(Ok(())));
+
 /// What a simulated run prints and writes.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
@@ -76,7 +98,7 @@ pub struct Options {
 }
 
 /// Runs a simulation in this process. Call it once per process, because some libraries have global state.
-pub fn run_app(app: Arc<dyn App>, plan: Plan, options: Options) -> Report {
+pub fn run_app(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options) -> Report {
     probes::install();
     let scratch = match program::scratch_directory() {
         Ok(directory) => directory,
@@ -84,17 +106,18 @@ pub fn run_app(app: Arc<dyn App>, plan: Plan, options: Options) -> Report {
     };
     let path = scratch.path().to_owned();
     // The runtime needs a new thread: it seeds a thread's hash maps only if the thread has none yet.
-    let thread = std::thread::scope(|scope| scope.spawn(|| run_here(app, plan, options, path)).join());
+    let thread = std::thread::scope(|scope| scope.spawn(|| run_here(app, steps, plan, options, path)).join());
     thread.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn run_here(app: Arc<dyn App>, plan: Plan, options: Options, scratch: PathBuf) -> Report {
+fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scratch: PathBuf) -> Report {
     let mut runtime = Runtime::with_seed_and_config(derive(plan.seed, "executor"), madsim::Config::default());
     // sled starts its own threads. Only synchronous calls wait for them.
     runtime.set_allow_system_thread(plan.scenario.store == StoreKind::Sled);
     runtime.block_on(async move {
         let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
-        let failure = simulation.run(plan).await.err().map(|failure| simulation.with_differences(failure));
+        let failure =
+            simulation.run(plan, steps).await.err().map(|failure| simulation.with_differences(failure));
         if let Some(failure) = &failure {
             simulation.note_violation(failure);
         }
@@ -199,7 +222,7 @@ impl Simulation {
         self.context.record(Source::Simulation, &Event::Phase { name });
     }
 
-    async fn run(&self, plan: Plan) -> Result<(), Failure> {
+    async fn run(&self, plan: Plan, steps: Steps) -> Result<(), Failure> {
         self.phase("form");
         self.cluster.nodes().into_iter().for_each(|node| self.cluster.start(node));
         if !plan.scenario.chaos_from_birth {
@@ -217,7 +240,7 @@ impl Simulation {
         }
         let clients = self.workload.begin(operations);
         self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
-        self.workload.steps(Stage::FaultsEnd, self, &BTreeSet::new()).await?;
+        steps(Stage::FaultsEnd, self, &BTreeSet::new()).await?;
         self.phase("heal");
         self.over.store(true, Ordering::Relaxed);
         self.nemesis.stop();
@@ -241,7 +264,7 @@ impl Simulation {
         self.all_requests_are_answered(&healed).await?;
         self.damaged_backup(&healed).await?;
         self.lost_tail(&healed).await?;
-        self.workload.steps(Stage::Healed, self, &healed).await?;
+        steps(Stage::Healed, self, &healed).await?;
         self.full_disks(&healed).await?;
         self.removal(&healed).await?;
         Box::pin(self.moves(&healed)).await?;
@@ -254,7 +277,7 @@ impl Simulation {
         self.workload.check()?;
         self.grade_explanations()?;
         self.snapshots_are_intact(&healed)?;
-        self.workload.steps(Stage::Checked, self, &healed).await
+        steps(Stage::Checked, self, &healed).await
     }
 
     /// Heals these nodes, and connects them only with each other and with the clients. Some of the other nodes still

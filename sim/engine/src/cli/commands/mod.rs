@@ -17,7 +17,10 @@ use std::sync::Arc;
 use clap::{Parser, Subcommand};
 
 #[cfg(madsim)]
-use crate::app::App;
+use crate::{
+    app::App,
+    simulation::{NO_STEPS, Steps},
+};
 
 /// The exit code of a command. After an error, it is 2.
 type Ended = Result<u8, Box<dyn Error>>;
@@ -57,8 +60,18 @@ pub fn main_without_simulator() -> ExitCode {
 /// The command for simulated runs of an application. The first argument is the name of the program. Returns the exit code.
 #[cfg(madsim)]
 pub fn run_app(arguments: impl IntoIterator<Item = std::ffi::OsString>, app: Arc<dyn App>) -> u8 {
+    run_app_with_steps(arguments, app, NO_STEPS)
+}
+
+/// The same for an application that adds steps to each run.
+#[cfg(madsim)]
+pub fn run_app_with_steps(
+    arguments: impl IntoIterator<Item = std::ffi::OsString>,
+    app: Arc<dyn App>,
+    steps: Steps,
+) -> u8 {
     exit_code(match Arguments::parse_from(arguments).command {
-        Command::One(arguments) => one::run(app, arguments),
+        Command::One(arguments) => one::run(app, steps, arguments),
         command => execute(command),
     })
 }

@@ -22,8 +22,8 @@ pub struct Arguments {
 }
 
 /// Runs the simulation.
-pub fn run(app: Arc<dyn App>, arguments: Arguments) -> Ended {
-    let report = simulation::run_app(app, arguments.run.plan()?, arguments.options);
+pub fn run(app: Arc<dyn App>, steps: simulation::Steps, arguments: Arguments) -> Ended {
+    let report = simulation::run_app(app, steps, arguments.run.plan()?, arguments.options);
     println!("{}", serde_json::to_string(&report)?);
     Ok(report.failure.is_some().into())
 }

@@ -11,8 +11,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Nemesis;
-use crate::plan::{Blow, Cut, Fault, Target};
 use crate::random::Random;
 
 /// One in so many faults strike at the first step of a kind.
@@ -57,44 +55,7 @@ impl Ambushes {
         strike.send((node, step.to_owned())).ok().map(|()| for_ns)
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.lock().waiting.clear();
-    }
-}
-
-impl Nemesis {
-    /// Carries out a [`Fault::AtStep`]. The timeline shows it when it strikes.
-    pub(super) async fn ambush(self, number: u32, blow: Blow, for_ns: u64) {
-        let context = self.cluster.context();
-        let mut random = Random::stream(context.seed, &format!("ambush {number}"));
-        let calls = random.below(8);
-        let Some((id, step)) = context.ambushes.wait(random, for_ns).await.filter(|_| !self.is_over()) else {
-            return;
-        };
-        context.note(&format!("fault {number} strikes at a step of n{id}: {step}"));
-        let (node, down_ns) = (Target::Node(id), for_ns);
-        let others = self.cluster.machines().filter(|other| *other != id).collect();
-        let fault = match blow {
-            Blow::Crash => {
-                Fault::Crash { node, down_ns, silent: false, keeps_unsynced: false, again_after_calls: 0 }
-            }
-            Blow::PowerLoss => Fault::CrashAtDiskCall { node, calls, down_ns, writes: false },
-            Blow::Shutdown => Fault::Shutdown { node, down_ns },
-            Blow::Pause => Fault::Pause { node, for_ns },
-            Blow::CutOff => Fault::Cut { cut: Cut::Between { left: [id].into(), right: others }, for_ns },
-            Blow::Transfer => Fault::Transfer { to: None },
-            Blow::Interference => return self.interfere(number, id, for_ns).await,
-        };
-        self.begin(number, fault);
-    }
-
-    async fn interfere(&self, number: u32, node: u8, for_ns: u64) {
-        let (time, fault) =
-            (&self.cluster.context().time, Fault::AtStep { blow: Blow::Interference, for_ns });
-        self.record("begin", number, &fault, node);
-        self.cluster.machine(node).hold_background_jobs(time.now_ns() + for_ns);
-        self.workload.interfere(node, number);
-        time.sleep(for_ns).await;
-        self.record("end", number, &fault, node);
     }
 }
