@@ -30,7 +30,9 @@ impl Cluster {
         }
         self.plan.drop = 0;
         let members: Vec<usize> = healed.iter().map(|id| id.0 as usize - 1).collect();
-        let ticks_max = 40 * self.plan.config.election_timeout_ticks;
+        // Nobody can be elected while the members keep their promises of a lease.
+        let lease_ms = self.nodes.iter().map(|node| node.disk.lease_ms).max().unwrap_or(0);
+        let ticks_max = 40 * self.plan.config.election_timeout_ticks + lease_ms / 10;
         let mut goal: Option<(LogId, u64)> = None;
         for _ in 0..ticks_max {
             self.now_ns += 10_000_000;
