@@ -9,4 +9,5 @@ mod exhaustive;
 mod golden;
 #[cfg(feature = "node")]
 mod machine;
+mod slow;
 mod soup;

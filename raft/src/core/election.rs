@@ -27,36 +27,17 @@
 use super::Raft;
 use super::message::MessageBody;
 use super::quorum::{self, VoteResult};
-use super::ready::{Event, MachineState};
+use super::ready::Event;
 use super::role::{Campaign, Cause, Follower, Role};
 use super::types::{Configuration, HardState, LogId, NodeId, Term};
 
 impl Raft {
     pub(super) fn on_tick(&mut self) {
         self.tick_forwarded_reads();
-        let later = self.extra_timeout_ticks();
-        match &mut self.role {
-            Role::Follower(follower) => {
-                if follower.timer.tick(later) {
-                    self.on_election_timeout();
-                }
-            }
-            Role::PreCandidate(campaign) | Role::Candidate(campaign) => {
-                if campaign.timer.tick(later) {
-                    self.on_election_timeout();
-                }
-            }
-            Role::Leader(_) => self.tick_leader(),
-        }
-    }
-
-    /// How many ticks later than others this node starts an election. While its state machine is behind, it could lead
-    /// but not serve clients. It still becomes a candidate in the end, because it may have the only complete log.
-    fn extra_timeout_ticks(&self) -> u32 {
-        if self.shared.machine == MachineState::Current || self.other_voters().is_empty() {
-            0
-        } else {
-            self.shared.config.election_timeout_ticks
+        if matches!(self.role, Role::Leader(_)) {
+            self.tick_leader();
+        } else if self.tick_timeout() {
+            self.on_election_timeout();
         }
     }
 
@@ -176,7 +157,7 @@ impl Raft {
         }
     }
 
-    fn other_voters(&self) -> Vec<NodeId> {
+    pub(super) fn other_voters(&self) -> Vec<NodeId> {
         let id = self.shared.id();
         let configuration = self.voting_configuration();
         configuration.members().into_iter().filter(|&m| m != id && configuration.is_voter(m)).collect()
@@ -209,7 +190,7 @@ impl Raft {
             Role::Follower(_) | Role::Leader(_) => return,
         };
         match campaign.result(configuration) {
-            VoteResult::Won if is_real => self.become_leader(),
+            VoteResult::Won if is_real => self.become_leader(campaign.timer.elapsed),
             VoteResult::Won => self.begin_election(campaign.cause),
             VoteResult::Lost => {
                 crate::sometimes!("election/lost");
@@ -327,9 +308,13 @@ impl Raft {
     }
 
     /// Steps down if no quorum has answered for an election timeout (check-quorum, §6.2). A new leader gets the same
-    /// time to receive its first answers. Shown in `testdata/election/check_quorum.txt`.
+    /// time to receive its first answers, or more if its votes were slow. Shown in `testdata/election/check_quorum.txt`.
     pub(super) fn check_quorum(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.grace_ticks = leader.grace_ticks.saturating_sub(1);
+        if leader.grace_ticks > 0 && !crate::mutant!("no-first-answer-grace") {
+            return;
+        }
         let id = self.shared.id();
         let timeout_ticks = self.shared.config.election_timeout_ticks;
         let is_heard = |peer: NodeId| {
@@ -354,12 +339,20 @@ impl Raft {
         assert!(term >= old_term, "the term must not decrease from {old_term} to {term}");
         if term > old_term {
             self.shared.hard_state = HardState { term, voted_for: None };
+            self.shared.leaderless_terms = self.shared.leaderless_terms.saturating_add(1);
         }
         let old = std::mem::replace(&mut self.role, role);
         if old.name() != self.role.name() || term > old_term {
             self.shared.tell(Event::RoleChanged { role: self.role.name(), term });
         }
         let leader = self.leader();
+        if leader.is_some() {
+            self.shared.leaderless_terms = 0;
+        } else if term > old_term {
+            self.back_off(0);
+        } else if let (Role::Candidate(lost), Role::Follower(_)) = (&old, &self.role) {
+            self.back_off(lost.timer.elapsed);
+        }
         if leader != old_leader || (leader.is_some() && term > old_term) {
             self.shared.tell(Event::LeaderChanged { leader, term });
         }

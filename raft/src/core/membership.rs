@@ -147,10 +147,15 @@ impl Raft {
         }
         let last = self.shared.log.last_index();
         let timeout_ticks = self.shared.config.election_timeout_ticks;
+        // No round is shorter than a write, and it may have to wait for another one. So a learner need not beat the voters.
+        let voters = self.shared.configurations.current().voters.iter();
+        let write_ticks = voters.filter_map(|id| Some(leader.progress.get(id)?.latency.usual_ticks())).min();
+        let write_ticks = write_ticks.filter(|_| !crate::mutant!("slow-never-promoted")).unwrap_or(0);
+        let round_ticks_max = timeout_ticks.saturating_add(write_ticks.saturating_mul(2));
         for (id, catch_up) in &mut leader.catching_up {
             let progress = leader.progress.get(id);
             let matched = progress.map_or(Index::ZERO, |progress| progress.matched);
-            catch_up.tick(matched, last, timeout_ticks);
+            catch_up.tick(matched, last, round_ticks_max);
         }
         let is_there = |id: &NodeId| leader.progress.get(id).is_some_and(|p| p.silent_ticks < timeout_ticks);
         let ready = leader.catching_up.iter().filter(|(id, catch_up)| catch_up.is_close && is_there(id));

@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `step` | validates messages and applies the term rule (§3.3) |
 //! | `election` | timeouts and votes (§3.4, §3.6.1), pre-vote (§9.6), stickiness (§4.2.3), check-quorum (§6.2) |
+//! | `timeout` | longer election timeouts for slow disks and links |
 //! | `replication` | the leader's pipeline (§3.5, §10.2.1) and the commit rule (§3.6.2) |
 //! | `append` | the follower's side of replication (§3.5) |
 //! | `apply` | passes committed entries to the state machine, from memory or from the log on disk |
@@ -27,7 +28,7 @@
 //! | `install` | snapshots for members whose log or state is too far behind (§5.3) |
 //! | `damage` | how a node votes after its disk lost acknowledged entries (§3.6.1) |
 //! | `durability` | from [`Ready`] to [`Raft::persisted`]: nothing counts before it is on disk (§3.8, §10.2.1) |
-//! | `log`, `terms`, `configuration`, `progress`, `quorum`, `clock` | data structures, each tested against a simple model |
+//! | `log`, `terms`, `configuration`, `progress`, `latency`, `quorum`, `clock` | data structures, each tested against a simple model |
 //! | [`invariants`] | checked after every input in tests and in the simulator |
 //!
 //! # Use
@@ -128,6 +129,7 @@ mod error;
 mod failover;
 mod install;
 pub mod invariants;
+mod latency;
 mod lease;
 mod log;
 mod membership;
@@ -146,6 +148,7 @@ mod space;
 mod status;
 mod step;
 mod terms;
+mod timeout;
 mod transfer;
 mod types;
 
@@ -217,6 +220,7 @@ impl Raft {
             hard_state: boot.hard_state,
             hard_state_offered: boot.hard_state,
             hard_state_durable: boot.hard_state,
+            leaderless_terms: 0,
             log,
             damage: None,
             configurations,
@@ -384,12 +388,7 @@ impl Raft {
     /// Replaces the random election timeout of the current role, for tests and models. The next role draws a new one. A
     /// timeout that was already shortened (`failover`) stays.
     pub fn set_election_timeout(&mut self, ticks: u32) {
-        let timer = match &mut self.role {
-            Role::Follower(follower) => &mut follower.timer,
-            Role::PreCandidate(campaign) | Role::Candidate(campaign) => &mut campaign.timer,
-            Role::Leader(_) => return,
-        };
-        if !timer.is_shortened {
+        if let Some(timer) = self.role.timer().filter(|timer| !timer.is_shortened) {
             timer.timeout = ticks;
         }
     }

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use super::latency::Latency;
 use super::types::{Index, LogId, Space};
 
 /// The unacknowledged appends to one follower.
@@ -103,6 +104,7 @@ pub(super) struct Progress {
     pub(super) space: Space,
     /// The follower last reported that its state machine is too far behind to serve clients.
     pub(super) state_behind: bool,
+    pub(super) latency: Latency,
 }
 
 impl Progress {
@@ -122,6 +124,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             space: Space::Ample,
             state_behind: false,
+            latency: Latency::default(),
         }
     }
 
@@ -171,6 +174,9 @@ impl Progress {
     pub(super) fn sent_append(&mut self, last: Index, bytes: u64, commit: Index) {
         self.append_due = false;
         self.sent_commit = self.sent_commit.max(commit.min(last));
+        if last > self.matched {
+            self.latency.awaits(last);
+        }
         if self.state == ProgressState::Replicate && last >= self.next {
             self.inflights.add(last, bytes);
             self.next = last.next();
@@ -189,6 +195,11 @@ impl Progress {
     /// index.
     pub(super) fn tick(&mut self, commit: Index) {
         self.silent_ticks = self.silent_ticks.saturating_add(1);
+        // Entries that were sent while another one was timed.
+        if self.next.prev() > self.matched {
+            self.latency.awaits(self.next.prev());
+        }
+        self.latency.tick();
         self.announce_commit(commit);
     }
 
@@ -207,6 +218,7 @@ impl Progress {
     ///
     /// `reachable` is the compaction point: a follower that has reached it needs no snapshot.
     pub(super) fn accepted(&mut self, matched: Index, reachable: Index) -> bool {
+        self.latency.acknowledged(matched);
         let is_new = matched > self.matched;
         let settles_probe = self.state == ProgressState::Probe && matched >= self.matched;
         let settles_snapshot = self.state == ProgressState::Snapshot && matched >= reachable;

@@ -31,10 +31,11 @@ use super::types::{Entry, Growth, Index, LogId, NodeId, Payload, Space};
 
 impl Raft {
     /// Starts leading, with a no-op as the first entry. It commits what earlier terms left (§3.6.2), and tells the
-    /// leader what is committed (§6.4).
-    pub(super) fn become_leader(&mut self) {
+    /// leader what is committed (§6.4). `vote_ticks` is how long it has waited for the votes of the others.
+    pub(super) fn become_leader(&mut self, vote_ticks: u32) {
         let next = self.shared.log.last_index().next();
         let mut leader = Leader::new(BTreeMap::new(), next);
+        leader.grace_ticks = vote_ticks.saturating_mul(2);
         // A former leader may have stopped sending to removed members that do not know it yet. The members tell them.
         leader.follow_configuration(&self.shared, next);
         let term = self.shared.term();

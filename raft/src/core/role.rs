@@ -27,6 +27,15 @@ impl Role {
             Self::Leader(_) => RoleName::Leader,
         }
     }
+
+    /// The election timer. A leader has none.
+    pub(super) fn timer(&mut self) -> Option<&mut Timer> {
+        match self {
+            Self::Follower(follower) => Some(&mut follower.timer),
+            Self::PreCandidate(campaign) | Self::Candidate(campaign) => Some(&mut campaign.timer),
+            Self::Leader(_) => None,
+        }
+    }
 }
 
 /// Counts ticks until the next election.
@@ -37,23 +46,19 @@ pub(super) struct Timer {
     pub(super) timeout: u32,
     /// The timeout was shortened (`failover`). This happens once until the leader is heard or the role changes.
     pub(super) is_shortened: bool,
+    /// How long the timer has stood still for the write of a term or vote (`timeout`).
+    pub(super) write_ticks: u32,
 }
 
 impl Timer {
     pub(super) fn new(timeout: u32) -> Self {
-        Self { elapsed: 0, timeout, is_shortened: false }
+        Self { elapsed: 0, timeout, is_shortened: false, write_ticks: 0 }
     }
 
     /// Lets the timeout pass after at most `ticks` more.
     pub(super) fn shorten(&mut self, ticks: u32) {
         self.timeout = self.timeout.min(self.elapsed.saturating_add(ticks));
         self.is_shortened = true;
-    }
-
-    /// Counts a tick. Returns whether the timeout has passed, extended by `later` ticks.
-    pub(super) fn tick(&mut self, later: u32) -> bool {
-        self.elapsed = self.elapsed.saturating_add(1);
-        self.elapsed >= self.timeout.saturating_add(later)
     }
 }
 
@@ -156,6 +161,8 @@ pub(super) struct Leader {
     pub(super) transfer: Option<Transfer>,
     pub(super) lease: LeaseRounds,
     pub(super) stall: Stall,
+    /// Ticks until check-quorum begins, because the first answers may take as long as the votes did.
+    pub(super) grace_ticks: u32,
     /// Ticks until this leader may try again to transfer the leadership because its disk space is low.
     pub(super) ticks_until_space_transfer: u32,
     pub(super) ticks_since_heartbeat: u32,
@@ -174,6 +181,7 @@ impl Leader {
             transfer: None,
             lease: LeaseRounds::default(),
             stall: Stall::default(),
+            grace_ticks: 0,
             ticks_until_space_transfer: 0,
             ticks_since_heartbeat: 0,
             first_index,

@@ -22,6 +22,8 @@ pub(super) struct Shared {
     pub(super) hard_state_offered: HardState,
     /// The hard state that is known to be on disk.
     pub(super) hard_state_durable: HardState,
+    /// How many terms this node has entered since it last knew a leader.
+    pub(super) leaderless_terms: u32,
     pub(super) log: Log,
     /// The last entry that the durable log may have had before it was damaged. Invariant: the durable log ends before
     /// it, and this node is a follower.

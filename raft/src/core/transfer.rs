@@ -7,8 +7,8 @@
 //!
 //! A leader also transfers the leadership when the committed configuration removes it as a voter (`membership`), and
 //! when its disk stalls: its oldest write has taken an election timeout, while another voter durably has more than the
-//! leader itself. Then the cluster still replicates, but the leader cannot apply anything. In both cases it steps down
-//! if the transfer fails.
+//! leader itself and is clearly faster. Then the cluster still replicates, but the leader cannot apply anything. In both
+//! cases it steps down if the transfer fails. If all disks are slow, another leader would be no better, so this one stays.
 //!
 //! A leader whose state machine is far behind accepts no proposals. It transfers the leadership as soon as there is a
 //! voter with a complete log and a current state. It does not step down, because it may be the only node that can be
@@ -17,7 +17,7 @@
 //! The dissertation does not say what a leader does when its own disk stalls. Also, it lets the target wait until its
 //! log is complete; here the leader asks only then.
 //!
-//! Shown in `testdata/transfer/`.
+//! Shown in `testdata/transfer/` and `tests/slow.rs`.
 
 use super::Raft;
 use super::message::MessageBody;
@@ -25,7 +25,11 @@ use super::outcome::Reason;
 use super::progress::Progress;
 use super::ready::Event;
 use super::role::{Leader, Role, Stall, Transfer};
-use super::types::{Index, NodeId};
+use super::types::NodeId;
+
+/// A voter is clearly faster if the leader's write has taken this many times as long as the voter's do. On equal disks, a write
+/// that waits behind another one already takes twice as long.
+const FASTER_FACTOR: u32 = 4;
 
 impl Raft {
     pub(super) fn on_transfer_leader(&mut self, to: Option<NodeId>) -> Result<NodeId, Reason> {
@@ -140,21 +144,30 @@ impl Raft {
         } else {
             *stall = Stall { oldest, ticks: 0 };
         }
-        if leader.transfer.is_none() && self.is_stalled() && self.on_transfer_leader(None).is_err() {
+        if leader.transfer.is_some() || !self.is_stalled() {
+            return;
+        }
+        let Role::Leader(leader) = &self.role else { return };
+        let faster = self.best_successor(leader, |progress| self.is_faster(leader, progress));
+        if self.on_transfer_leader(faster).is_err() {
             self.become_follower(self.shared.term(), None);
         }
     }
 
-    /// Whether the disk has finished no write for an election timeout, while another voter durably has more.
+    /// Whether the disk has finished no write for an election timeout, while another voter is clearly faster.
     fn is_stalled(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         if leader.stall.ticks < self.shared.config.election_timeout_ticks {
             return false;
         }
-        let durable = self.shared.log.durable();
-        let held = |id: &NodeId| leader.progress.get(id).map_or(Index::ZERO, |progress| progress.matched);
         let configuration = self.shared.configurations.current();
-        let mut voters = configuration.voters.iter().chain(&configuration.voters_outgoing);
-        voters.any(|id| held(id) > durable)
+        let voters = configuration.voters.iter().chain(&configuration.voters_outgoing);
+        voters.filter_map(|id| leader.progress.get(id)).any(|progress| self.is_faster(leader, progress))
+    }
+
+    /// Whether a follower durably has more than the leader, and needs much less time for a write.
+    fn is_faster(&self, leader: &Leader, progress: &Progress) -> bool {
+        let is_quick = progress.latency.expected_ticks().saturating_mul(FASTER_FACTOR) <= leader.stall.ticks;
+        progress.matched > self.shared.log.durable() && (is_quick || crate::mutant!("slow-hands-over"))
     }
 }
