@@ -3,6 +3,9 @@
 //! Mounting needs privileges, so each test runs itself again in a user and mount namespace (`unshare`). Where that is
 //! not allowed, the test is skipped.
 
+mod rebuild;
+mod space;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
@@ -12,7 +15,7 @@ use std::process::Command;
 use crate::common::{Cluster, code, eventually, run, sleep_ms, stderr};
 use kv::client::{Client, ClientError, Consistency, Writer};
 use kv::command::{KeyRange, Range};
-use raft::core::Reason;
+use raft::core::{Reason, SplitMix64};
 use raft::disk::{Disk, RealDisk};
 
 const MIB: u64 = 1 << 20;
@@ -86,6 +89,32 @@ fn on_disks_of(bytes: u64, limits: Limits) -> Cluster {
     cluster.start_all();
     cluster.wait_for_leader();
     cluster
+}
+
+/// Three nodes with the default limits, each on a disk of this size.
+fn with_defaults_on_disks_of(bytes: u64) -> Cluster {
+    let mut cluster = Cluster::configured();
+    for id in 1..=3 {
+        std::fs::create_dir(cluster.data_dir(id)).unwrap();
+        mount(&format!("size={bytes}"), &cluster.data_dir(id));
+    }
+    cluster.start_all();
+    cluster.wait_for_leader();
+    cluster
+}
+
+/// The used space on the disk of node `id`, which has the size [`LARGE`].
+fn used_bytes(cluster: &Cluster, id: usize) -> u64 {
+    LARGE - RealDisk.free_bytes(&cluster.data_dir(id)).unwrap()
+}
+
+/// The size of the values of [`noise`].
+const NOISE_BYTES: u64 = 256 << 10;
+
+/// A value that cannot be compressed.
+fn noise(seed: u64) -> Vec<u8> {
+    let mut random = SplitMix64::new(seed);
+    (0..NOISE_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 }
 
 fn filler(cluster: &Cluster, id: usize) -> PathBuf {
@@ -222,7 +251,7 @@ fn put_until_refused(client: &Client, expected: &mut BTreeMap<String, usize>, mo
     run(async {
         for n in 0..most {
             let key = format!("key{:04}", expected.len());
-            match client.put(key.clone(), vec![b'0' + (n % 10) as u8; 200_000]).await {
+            match client.put(key.clone(), noise(n as u64)[..200_000].to_vec()).await {
                 Ok(_) => _ = expected.insert(key, 200_000),
                 Err(error) if no_space(&error) => return n,
                 Err(error) => panic!("{key}: {error}"),
@@ -241,13 +270,7 @@ fn small_disks_are_usable_with_the_default_limits() {
     if !in_a_namespace("small_disks_are_usable_with_the_default_limits") {
         return;
     }
-    let mut cluster = Cluster::configured();
-    for id in 1..=3 {
-        std::fs::create_dir(cluster.data_dir(id)).unwrap();
-        mount(&format!("size={LARGE}"), &cluster.data_dir(id));
-    }
-    cluster.start_all();
-    cluster.wait_for_leader();
+    let mut cluster = with_defaults_on_disks_of(LARGE);
     let client = cluster.client(6);
     run(async {
         for n in 0..3_000 {

@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::core::{Configuration, Entry, Index, LogId, SnapshotMeta};
-use crate::snapshot::SnapshotWriter;
+use crate::snapshot::{Importer, SnapshotReader, SnapshotWriter};
 use crate::transport::handshake::Protocols;
 
 /// The state machine cannot continue: the disk failed, or the store contains something unreadable. The node stops
@@ -79,8 +79,8 @@ impl<F: FnMut() -> Result<LogId, StateMachineError> + Send> CheckpointJob for F 
 
 /// Removes data from the state machine's store that nobody needs any more, such as old versions of keys.
 pub trait Cleanup: Send + Sync {
-    /// Does about 1 MiB of work. Returns how many bytes it was, or `None` if there is nothing to do until the next
-    /// checkpoint. The files on disk may grow by `spare_bytes` in the meantime. That can be less than at the last step:
+    /// Does about 1 MiB of work. Returns how many bytes it was, or `None` if there is nothing to do. The node then asks
+    /// again after the next checkpoint, or after 100 ticks. The files on disk may grow by `spare_bytes` in the meantime. That can be less than at the last step:
     /// work that does not fit any more must be given up, before the disk is full.
     ///
     /// The node never calls this while a checkpoint is being written.
@@ -137,6 +137,19 @@ pub trait InstallJob<S>: Send {
     /// # Errors
     /// As for [`StateMachine::install`].
     fn step(&mut self, machine: &mut S, state: &mut dyn Read) -> Result<ControlFlow<()>, StateMachineError>;
+
+    /// What the node calls instead of [`step`](Self::step). It can also link the snapshot's [files](SnapshotReader::linked_file)
+    /// into the store. The node expects that of a state machine whose snapshots link files, and reserves no space for them.
+    ///
+    /// # Errors
+    /// As for [`StateMachine::install`].
+    fn step_linking(
+        &mut self,
+        machine: &mut S,
+        state: &mut SnapshotReader,
+    ) -> Result<ControlFlow<()>, StateMachineError> {
+        self.step(machine, state)
+    }
 
     /// Does all steps.
     ///
@@ -217,6 +230,17 @@ pub trait StateMachine: Send + 'static {
     /// Roughly how many bytes a snapshot would have now, without linked files. If this is unknown, the node uses the size of
     /// the last one.
     fn snapshot_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Roughly how many bytes a snapshot would [link](SnapshotWriter::link) now. When the state has become much smaller than the
+    /// last snapshot and the log, the node writes a new snapshot to free their space.
+    fn linked_bytes(&self) -> u64 {
+        0
+    }
+
+    /// How to store a snapshot from another member, if not as it is sent. Called once, at the start.
+    fn importer(&self) -> Option<Importer> {
         None
     }
 

@@ -41,6 +41,8 @@ pub(crate) struct Local {
     pub(crate) net: SharedNet,
     /// The members in the options of the node.
     pub(crate) listed: OnceLock<BTreeMap<NodeId, Member>>,
+    /// The free disk space below which writes are refused.
+    pub(crate) free_low_bytes: OnceLock<u64>,
     /// Empty until the node has formed or joined its cluster and read its log.
     node: OnceLock<Attached>,
     pub(crate) time: ClusterTime,
@@ -108,6 +110,7 @@ impl Local {
             wall_clock: OnceLock::new(),
             net: Arc::clone(&environment.net),
             listed: OnceLock::new(),
+            free_low_bytes: OnceLock::new(),
             node: OnceLock::new(),
             time: ClusterTime::new(Arc::clone(&environment.clock)),
             stopping: watch::Sender::new(false),

@@ -106,6 +106,7 @@ impl Node {
             .await
             .map_err(|source| NodeError::Listen { address, source })?;
         server.service.local.listed.get_or_init(|| options.members.clone());
+        server.service.local.free_low_bytes.get_or_init(|| options.space.low_bytes);
         options.observer = Some(server.service.usage.pipeline.observer(options.observer.take()));
         let opened = Arc::new(OnceLock::new());
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));

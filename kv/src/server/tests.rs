@@ -32,6 +32,7 @@ mod leases;
 mod membership;
 mod ranges;
 mod rights;
+mod space;
 mod stalled_disk;
 mod tokens;
 mod watches;

@@ -1,13 +1,16 @@
 //! Replaces the state with that of a snapshot.
 //!
 //! A new store is filled in steps, while the old one continues to serve reads. When it is complete and durable, the
-//! last step makes it the current one. So a crash leaves either the old state or the new one.
+//! last step makes it the current one. So a crash leaves either the old state or the new one. The new store links the
+//! value files of the snapshot, so it needs space only for the rows.
 
 use std::io::Read;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use raft::core::SnapshotMeta;
+use raft::snapshot::SnapshotReader;
 use raft::state_machine::{InstallJob, StateMachineError};
 
 use super::open::{Loaded, begin_store};
@@ -40,6 +43,29 @@ enum Stage {
     Switch(Box<Loaded>),
 }
 
+/// Where the state is read from.
+enum Source<'a> {
+    Stream(&'a mut dyn Read),
+    Snapshot(&'a mut SnapshotReader),
+}
+
+impl Source<'_> {
+    fn stream(&mut self) -> &mut dyn Read {
+        match self {
+            Self::Stream(stream) => stream,
+            Self::Snapshot(reader) => reader,
+        }
+    }
+
+    /// See [`SnapshotReader::linked_file`].
+    fn linked_file(&self, bytes: u64) -> Option<&Path> {
+        match self {
+            Self::Stream(_) => None,
+            Self::Snapshot(reader) => reader.linked_file(bytes),
+        }
+    }
+}
+
 impl Install {
     pub(crate) const fn new(meta: SnapshotMeta, step_bytes: usize) -> Self {
         Self { meta, step_bytes, incomplete: None, stage: Stage::Begin }
@@ -48,10 +74,10 @@ impl Install {
     fn next(
         &mut self,
         machine: &mut KvStateMachine,
-        state: &mut dyn Read,
+        mut state: Source<'_>,
     ) -> Result<ControlFlow<()>, StoreError> {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Begin) {
-            Stage::Begin => Stage::Fill(Box::new(self.begin(machine, state)?)),
+            Stage::Begin => Stage::Fill(Box::new(self.begin(machine, state.stream())?)),
             Stage::Fill(mut filling) => {
                 if filling.fill(state)? {
                     Stage::Fill(filling)
@@ -95,7 +121,15 @@ impl InstallJob<KvStateMachine> for Install {
         machine: &mut KvStateMachine,
         state: &mut dyn Read,
     ) -> Result<ControlFlow<()>, StateMachineError> {
-        Ok(self.next(machine, state)?)
+        Ok(self.next(machine, Source::Stream(state))?)
+    }
+
+    fn step_linking(
+        &mut self,
+        machine: &mut KvStateMachine,
+        state: &mut SnapshotReader,
+    ) -> Result<ControlFlow<()>, StateMachineError> {
+        Ok(self.next(machine, Source::Snapshot(state))?)
     }
 }
 
@@ -118,16 +152,18 @@ struct Filling {
 
 impl Filling {
     /// Reads and writes more rows. Returns false when all are written.
-    fn fill(&mut self, state: &mut dyn Read) -> Result<bool, StoreError> {
+    fn fill(&mut self, mut state: Source<'_>) -> Result<bool, StoreError> {
         while !self.writer.is_full() {
             let mut has_large = false;
-            let part = self.input.next_part(state, |row| {
+            let part = self.input.next_part(state.stream(), |row| {
                 has_large |= !row.is_separated() && self.blocks.value_dir().is_large(&row.stamp);
                 self.index.push(row.key, row.stamp);
             });
             match part? {
                 Some(Part::Block(block)) => self.writer.push_block(block, has_large),
-                Some(Part::File(content)) => self.writer.write_file(content)?,
+                Some(Part::File(content)) => {
+                    self.writer.add_file(content, state.linked_file(content.table.bytes()))?
+                }
                 None => {
                     self.writer.end();
                     return self.writer.write_run().map(|_| false);

@@ -22,6 +22,7 @@
 //! | `cleanup`, `value_cleanup` | removing compacted history |
 //! | `repair` | replacing damaged values by those of other members |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
+//! | `import` | storing another member's snapshot without the values that are here already |
 //! | `install` | replacing the state with that of a snapshot |
 //!
 //! Deliberately absent: any way to read a state that has not been published.
@@ -34,6 +35,7 @@ mod cleanup;
 pub(crate) mod cost;
 mod execute;
 pub(crate) mod history;
+mod import;
 mod install;
 pub(crate) mod leases;
 pub(crate) mod mark;
@@ -58,6 +60,7 @@ use std::sync::Arc;
 
 use raft::core::{Configuration, Entry, Index, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
+use raft::snapshot::Importer;
 use raft::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
 };
@@ -84,6 +87,7 @@ use crate::version::{ClusterVersion, decode_raise, written_later};
 use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
 use execute::{LeaseChange, Outcome};
+use import::SnapshotImport;
 use install::Install;
 use leases::{CheckpointEntry, Leases};
 use mark::VersionMark;
@@ -574,6 +578,15 @@ impl StateMachine for KvStateMachine {
     fn snapshot_bytes(&self) -> Option<u64> {
         let saved = self.shared.lock().versions.blocks.sizes().live_bytes;
         Some(saved + self.unsaved_bytes)
+    }
+
+    fn linked_bytes(&self) -> u64 {
+        self.shared.lock().versions.blocks.files().bytes()
+    }
+
+    fn importer(&self) -> Option<Importer> {
+        let (values, supported) = (self.store_dir.values.clone(), self.mark.supported());
+        Some(Arc::new(move || Box::new(SnapshotImport::new(values.clone(), supported))))
     }
 
     fn begin_snapshot(&mut self) -> Box<dyn SnapshotJob> {

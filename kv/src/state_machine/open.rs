@@ -68,6 +68,9 @@ pub(super) fn open(
         );
     }
     store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
+    if let Err(error) = store_dir.values.renew_table_copies(&loaded.versions.blocks.files()) {
+        tracing::warn!(%error, "cannot copy the tables of the value files; a rebuild of the store may need more space");
+    }
     Ok(Opened { store_dir, loaded, lost })
 }
 

@@ -212,7 +212,7 @@ impl StateWriter {
         Self::begin_with(out, (meta, sessions, leases, auth), false)
     }
 
-    fn begin_with(
+    pub(super) fn begin_with(
         out: &mut dyn Write,
         (meta, sessions, leases, auth): (&Meta, &BTreeMap<SessionId, Arc<Session>>, &StoredLeases, &Auth),
         has_files: bool,
@@ -253,7 +253,7 @@ impl StateWriter {
     }
 
     /// Writes all that comes before the content of a value file.
-    fn announce_file(&mut self, out: &mut dyn Write, table: &Table) -> Result<(), StoreError> {
+    pub(super) fn announce_file(&mut self, out: &mut dyn Write, table: &Table) -> Result<(), StoreError> {
         if let Some(last) = self.builder.finish() {
             self.block(out, &last)?;
         }
@@ -420,6 +420,32 @@ impl StateReader {
             [FILE] if self.has_files => self.file(from).map(|file| Some(Part::File(file))),
             [END] => self.end(from).map(|()| None),
             [other] => Err(damaged(format!("an unknown record kind {other} after {} blocks", self.blocks))),
+        }
+    }
+
+    /// Whether the state has format 7.
+    pub(super) const fn has_files(&self) -> bool {
+        self.has_files
+    }
+
+    /// The last value file.
+    pub(super) const fn last_file(&self) -> &Content {
+        &self.file
+    }
+
+    /// Whether `bytes` begin with a whole block or file, or with something that [`next_part`](Self::next_part) refuses.
+    pub(super) fn has_next_part(bytes: &[u8]) -> bool {
+        fn sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+            let (length, rest) = bytes.split_first_chunk()?;
+            rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+        }
+        match bytes.split_first() {
+            None | Some((&END, _)) => false,
+            Some((&BLOCK, rest)) => rest.get(size_of::<u64>() + size_of::<u32>()..).and_then(sized).is_some(),
+            Some((&FILE, rest)) => sized(rest).is_some_and(|(table, records)| {
+                !Table::decode(table).is_ok_and(|table| table.bytes() > records.len() as u64)
+            }),
+            Some(_) => true,
         }
     }
 

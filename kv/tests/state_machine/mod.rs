@@ -8,6 +8,7 @@ mod crash;
 mod damage;
 mod golden;
 mod harness;
+mod import;
 mod large;
 mod random;
 mod reference;

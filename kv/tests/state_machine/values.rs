@@ -15,23 +15,23 @@ use super::versions::raise;
 const VALUE_BYTES: usize = 3_000;
 
 /// Hexadecimal digits, which shrink to about half.
-fn value(seed: u32) -> String {
+pub(super) fn value(seed: u32) -> String {
     let mut random = SplitMix64::new(seed.into());
     (0..VALUE_BYTES / 8).map(|_| format!("{:08x}", random.next_u64() as u32)).collect()
 }
 
-fn raised(kind: Kind) -> TestNode {
+pub(super) fn raised(kind: Kind) -> TestNode {
     let mut node = TestNode::new(kind);
     node.apply(vec![raise(3)]);
     node
 }
 
 /// Writes a version of each of these keys.
-fn write(node: &mut TestNode, keys: impl IntoIterator<Item = u32>, round: u32) {
+pub(super) fn write(node: &mut TestNode, keys: impl IntoIterator<Item = u32>, round: u32) {
     keys.into_iter().for_each(|key| _ = node.put(&format!("k{key:02}"), &value(100 * round + key)));
 }
 
-fn compact(node: &mut TestNode) {
+pub(super) fn compact(node: &mut TestNode) {
     let revision = node.put("last", "1");
     node.operate(Operation::Compact { revision });
     node.save();
@@ -47,12 +47,12 @@ fn half_dead(kind: Kind) -> TestNode {
     node
 }
 
-fn files_in(dir: &Path) -> BTreeMap<PathBuf, std::fs::Metadata> {
+pub(super) fn files_in(dir: &Path) -> BTreeMap<PathBuf, std::fs::Metadata> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().map(Result::unwrap);
     entries.map(|entry| (entry.path(), entry.metadata().unwrap())).collect()
 }
 
-fn files(node: &TestNode) -> BTreeMap<PathBuf, std::fs::Metadata> {
+pub(super) fn files(node: &TestNode) -> BTreeMap<PathBuf, std::fs::Metadata> {
     files_in(&node.dir.path().join("node/store/values"))
 }
 

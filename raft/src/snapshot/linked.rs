@@ -95,19 +95,27 @@ impl Manifest {
     }
 }
 
-/// Opens a snapshot file for reading, whether it has links or not. Also returns the numbers of its links. The file holds `links`.
+/// A linked file, and its place in the state.
+pub(super) struct LinkedPart {
+    pub(super) link: u64,
+    pub(super) bytes: u64,
+    pub(super) end: u64,
+}
+
+/// Opens a snapshot file for reading, whether it has links or not. Also returns its linked parts. The file holds `links`.
 pub(super) fn open(
     disk: &SharedDisk,
     path: &Path,
     links: Arc<[Link]>,
-) -> Result<(Box<dyn File>, Vec<u64>), SnapshotError> {
+) -> Result<(Box<dyn File>, Vec<LinkedPart>), SnapshotError> {
     let file = disk.open(path, OpenMode::Read).during("open", path)?;
     let Some(manifest) = Manifest::read(&*file, path)? else { return Ok((file, Vec::new())) };
-    let numbers = manifest.pieces.iter().filter_map(|piece| piece.link).collect();
     let ends = manifest.pieces.iter().scan(0, |end, piece| {
         *end += piece.bytes;
         Some(*end)
     });
+    let part = |(piece, end): (&Piece, u64)| Some(LinkedPart { link: piece.link?, bytes: piece.bytes, end });
+    let parts = manifest.pieces.iter().zip(ends.clone()).filter_map(part).collect();
     let linked = LinkedFile {
         disk: Arc::clone(disk),
         dir: links_dir(path.parent().unwrap_or(path)),
@@ -117,7 +125,7 @@ pub(super) fn open(
         last: Mutex::default(),
         _links: links,
     };
-    Ok((Box::new(linked), numbers))
+    Ok((Box::new(linked), parts))
 }
 
 /// The frames of an ordinary snapshot, made of the pieces. It seems to end at a piece that is missing or damaged.

@@ -11,8 +11,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::SnapshotError;
 use super::error::Context;
+use super::{SYNC_EVERY, SnapshotError};
 use crate::disk::{OpenMode, SharedDisk};
 
 /// A linked file is verified in parts of this size.
@@ -86,14 +86,7 @@ impl Links {
         {
             return Ok(link);
         }
-        let link = {
-            let mut known = self.lock();
-            known.last += 1;
-            let link = Arc::new(known.last);
-            known.links.insert(*link, Arc::clone(&link));
-            link
-        };
-        self.disk.create_dir_all(&self.dir).during("create directory", &self.dir)?;
+        let link = self.next()?;
         match self.disk.link(source, &self.path_of(*link)) {
             // The check below finds that.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -103,6 +96,31 @@ impl Links {
             return Err(corrupt(source.to_owned(), reason));
         }
         self.lock().sources.insert(source.to_owned(), *link);
+        Ok(link)
+    }
+
+    /// Writes a file that has no other name yet. The name is not durable until [`sync`](Self::sync).
+    pub(super) fn create(&self, content: &[u8]) -> Result<Link, SnapshotError> {
+        let link = self.next()?;
+        let path = self.path_of(*link);
+        let file = self.disk.open(&path, OpenMode::CreateNew).during("create", &path)?;
+        file.will_grow_to(content.len() as u64);
+        for (part, offset) in content.chunks(SYNC_EVERY as usize).zip((0..).step_by(SYNC_EVERY as usize)) {
+            file.write_at(part, offset).during("write", &path)?;
+            if !crate::mutant!("received-file-nosync") {
+                file.sync_data().during("sync", &path)?;
+            }
+        }
+        Ok(link)
+    }
+
+    /// Takes a number for a new link.
+    fn next(&self) -> Result<Link, SnapshotError> {
+        self.disk.create_dir_all(&self.dir).during("create directory", &self.dir)?;
+        let mut known = self.lock();
+        known.last += 1;
+        let link = Arc::new(known.last);
+        known.links.insert(*link, Arc::clone(&link));
         Ok(link)
     }
 
@@ -139,7 +157,7 @@ impl Links {
         Ok((found != expected).then_some("its checksum is wrong"))
     }
 
-    fn path_of(&self, number: u64) -> PathBuf {
+    pub(super) fn path_of(&self, number: u64) -> PathBuf {
         self.dir.join(number.to_string())
     }
 

@@ -11,11 +11,12 @@
 //!   directory is synced. Only then are older ones removed. Temporary files that remain after a crash are removed at
 //!   the next start.
 //! - A snapshot is not committed if a file that it links is missing, or was damaged when it was linked.
-//! - Committing a snapshot that is not newer than the newest one changes nothing, unless that one is damaged.
+//! - Committing a snapshot that is not newer than the newest one changes nothing, unless that one is damaged. Only a node
+//!   also replaces an unused snapshot by one of the same entry, to free space.
 //! - A file that any reader fails to read is *damaged*. It no longer counts as the newest, and the next commit replaces
 //!   it. Until then it stays on disk with its links, and so does a snapshot of a wrong state.
 //! - A file is kept as long as anyone holds its [`SnapshotFile`] or reads it. If it is not the newest any more, the
-//!   next commit after that removes it.
+//!   next commit after that removes it, or the node does so before.
 //! - A chunk is used only after its checksum has been verified. A reader reports the end of the state only after the
 //!   footer has confirmed the length and checksum of all of it.
 //! - Chunks of different snapshots or transfers never mix, because every checksum depends on the header and the chunk's
@@ -33,6 +34,7 @@ mod format;
 mod linked;
 mod links;
 mod reader;
+mod receiver;
 mod stamp;
 #[cfg(test)]
 mod tests;
@@ -51,11 +53,15 @@ pub use backup::{open_loose, verify_loose};
 pub use error::SnapshotError;
 pub use links::links_dir;
 pub use reader::{ChunkReader, SnapshotReader};
+pub use receiver::{Import, Importer, SnapshotReceiver};
 pub use stamp::TimeStamper;
-pub use writer::{SnapshotReceiver, SnapshotWriter};
+pub use writer::SnapshotWriter;
+
+pub(crate) use receiver::Reception;
 
 use error::Context;
 use format::{CHUNK_BYTES_MAX, FOOTER_BYTES, FRAME_HEAD_BYTES, peek_footer};
+use linked::LinkedPart;
 use links::{Link, Links};
 use writer::Staged;
 
@@ -66,6 +72,13 @@ const SUFFIX: &str = ".snap";
 const STAGED_SUFFIX: &str = ".tmp";
 /// A snapshot of a wrong state. It is never read.
 const WRONG_SUFFIX: &str = ".wrong";
+/// A file is synced as it grows. A single large sync at the end would delay all other writes to the disk.
+const SYNC_EVERY: u64 = 2 << 20;
+
+/// A store can take more space than the part of a snapshot that it is filled from.
+const fn store_bytes(snapshot_bytes: u64) -> u64 {
+    snapshot_bytes + snapshot_bytes / 4
+}
 
 /// A complete and durable snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +93,10 @@ pub struct SnapshotFile {
     /// Shared by all clones. The file is not removed as long as there is one.
     path: Arc<Path>,
     links: Arc<[Link]>,
+    /// The part of `bytes` that is in no linked file.
+    own_bytes: u64,
+    /// See [`SnapshotWriter::set_estimate`]. Not stored.
+    estimate: Option<u64>,
     damage: DamageFlag,
 }
 
@@ -108,6 +125,11 @@ impl SnapshotFile {
         self.damage.0.load(Ordering::Relaxed)
     }
 
+    /// The disk space that a store needs to load this snapshot. It shares the linked files.
+    pub(crate) const fn load_bytes(&self) -> u64 {
+        store_bytes(self.own_bytes)
+    }
+
     /// The file's path, for messages.
     #[must_use]
     pub fn path(&self) -> &Path {
@@ -119,6 +141,16 @@ impl SnapshotFile {
     pub fn origin(&self) -> Origin {
         Origin { last: self.meta.last, bytes: self.bytes, checksum: self.checksum }
     }
+}
+
+/// The sizes of the newest snapshot, or zeros if there is none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct NewestSizes {
+    /// The length without linked files.
+    pub(crate) own_bytes: u64,
+    /// The size of its state, to compare with the state machine's estimates. These leave out some parts of a file, so it is at
+    /// most the estimate from when the snapshot began.
+    pub(crate) state_bytes: u64,
 }
 
 /// The directory with a node's snapshots.
@@ -134,6 +166,7 @@ struct Folder {
     /// The size of the chunks of new snapshots.
     chunk_bytes: usize,
     links: Links,
+    importer: Option<Importer>,
     /// Never locked during a disk call.
     state: Mutex<State>,
     /// Locked during a commit, so that the newer of two concurrent ones wins.
@@ -143,6 +176,10 @@ struct Folder {
 #[derive(Debug, Default)]
 struct State {
     newest: Option<SnapshotFile>,
+    /// Whether another file is taking the name of the newest one. Nobody gets that one meanwhile.
+    is_renaming: bool,
+    /// Damaged or wrong files. They stay until the next commit.
+    unusable: Vec<Arc<Path>>,
     /// Older files that may still be in use.
     replaced: Vec<Arc<Path>>,
     /// The links that damaged or wrong files may have. They stay until the next commit.
@@ -165,6 +202,15 @@ impl SnapshotDir {
     pub fn with_chunk_bytes(mut self, bytes: usize) -> Self {
         if let Some(folder) = Arc::get_mut(&mut self.folder) {
             folder.chunk_bytes = bytes.clamp(1, CHUNK_BYTES_MAX);
+        }
+        self
+    }
+
+    /// Has received snapshots [imported](Import). Must be called before the directory is used.
+    #[must_use]
+    pub fn with_importer(mut self, importer: Option<Importer>) -> Self {
+        if let Some(folder) = Arc::get_mut(&mut self.folder) {
+            folder.importer = importer;
         }
         self
     }
@@ -213,6 +259,7 @@ impl SnapshotDir {
             dir: dir.to_owned(),
             cluster,
             chunk_bytes: CHUNK_BYTES_MAX,
+            importer: None,
             state: Mutex::default(),
             committing: Mutex::default(),
         };
@@ -224,7 +271,7 @@ impl SnapshotDir {
             } else if name.ends_with(STAGED_SUFFIX) {
                 unneeded.push(path);
             } else if name.ends_with(WRONG_SUFFIX) {
-                folder.lock().replaced.push(path.into());
+                folder.lock().unusable.push(path.into());
             }
         }
         found.sort_unstable();
@@ -237,7 +284,7 @@ impl SnapshotDir {
                 Ok(file) => folder.lock().newest = Some(file),
                 Err(error) => {
                     on_unusable(error)?;
-                    folder.lock().replaced.push(path.into());
+                    folder.lock().unusable.push(path.into());
                 }
             }
         }
@@ -245,7 +292,7 @@ impl SnapshotDir {
             // Needs no sync: if the name reappears after a crash, it is removed again.
             folder.disk.remove_file(&path).during("remove", &path)?;
         }
-        if !folder.lock().replaced.is_empty() {
+        if !folder.lock().unusable.is_empty() {
             folder.keep_links();
         }
         folder.links.remove_unused()?;
@@ -255,7 +302,26 @@ impl SnapshotDir {
     /// The newest snapshot, unless a reader has found that it is damaged.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotFile> {
-        self.folder.lock().newest.clone().filter(|file| !file.is_damaged())
+        let state = self.folder.lock();
+        state.newest.clone().filter(|file| !file.is_damaged() && !state.is_renaming)
+    }
+
+    /// Whether anybody holds or reads the newest snapshot.
+    pub(crate) fn is_newest_in_use(&self) -> bool {
+        self.folder.lock().newest.as_ref().is_some_and(|file| is_in_use(&file.path))
+    }
+
+    pub(crate) fn newest_sizes(&self) -> NewestSizes {
+        self.folder.lock().newest.as_ref().map_or_else(NewestSizes::default, |file| NewestSizes {
+            own_bytes: file.own_bytes,
+            state_bytes: file.bytes.min(file.estimate.unwrap_or(u64::MAX)),
+        })
+    }
+
+    /// Removes older snapshots and links that were in use at the last commit, and are no longer.
+    pub(crate) fn remove_unused(&self) -> Result<(), SnapshotError> {
+        let _committing = self.folder.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.folder.remove_unused()
     }
 
     /// Whether the newest snapshot is damaged, so that another one should be written.
@@ -304,7 +370,7 @@ impl SnapshotDir {
                 let (path, wrong) = (folder.dir.join(name), format!("{:016x}{WRONG_SUFFIX}", last.index.0));
                 let wrong = folder.dir.join(wrong);
                 folder.disk.rename(&path, &wrong).during("rename", &path)?;
-                folder.lock().replaced.push(wrong.into());
+                folder.lock().unusable.push(wrong.into());
             }
         }
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)
@@ -333,7 +399,21 @@ impl SnapshotDir {
     /// # Errors
     /// The disk failed.
     pub fn receive(&self, meta: &SnapshotMeta) -> Result<SnapshotReceiver, SnapshotError> {
-        Ok(SnapshotReceiver::new(Folder::stage(&self.folder, meta)?))
+        self.begin_reception(meta, self.plan_reception(0))
+    }
+
+    /// Prepares to receive a snapshot of this length.
+    pub(crate) fn plan_reception(&self, bytes: u64) -> Reception {
+        let import = self.folder.importer.as_ref().map(|begin| begin());
+        Reception { import, bytes, replaced_bytes: self.newest_sizes().own_bytes }
+    }
+
+    pub(crate) fn begin_reception(
+        &self,
+        meta: &SnapshotMeta,
+        reception: Reception,
+    ) -> Result<SnapshotReceiver, SnapshotError> {
+        SnapshotReceiver::new(Folder::stage(&self.folder, meta)?, reception)
     }
 
     /// Reads the state in a snapshot.
@@ -341,7 +421,11 @@ impl SnapshotDir {
     /// # Errors
     /// Its header is damaged, a newer one has replaced it, or the disk failed.
     pub fn reader(&self, file: &SnapshotFile) -> Result<SnapshotReader, SnapshotError> {
-        self.chunks(file)?.into_state()
+        let (chunks, parts) = self.open_file(file)?;
+        let mut reader = chunks.into_state()?;
+        let path = |part: &LinkedPart| ((part.end, part.bytes), self.folder.links.path_of(part.link));
+        reader.files = parts.iter().map(path).collect();
+        Ok(reader)
     }
 
     /// Reads the frames of a snapshot, to send them.
@@ -349,14 +433,18 @@ impl SnapshotDir {
     /// # Errors
     /// A newer one has replaced it, or the disk failed.
     pub fn chunks(&self, file: &SnapshotFile) -> Result<ChunkReader, SnapshotError> {
+        self.open_file(file).map(|(chunks, _)| chunks)
+    }
+
+    fn open_file(&self, file: &SnapshotFile) -> Result<(ChunkReader, Vec<LinkedPart>), SnapshotError> {
         let Folder { disk, cluster, .. } = &*self.folder;
-        let (opened, _) =
+        let (opened, parts) =
             linked::open(disk, &file.path, Arc::clone(&file.links)).inspect_err(|error| match error {
                 // Such errors as too many open files say nothing about this file.
                 SnapshotError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {}
                 _ => file.damage.set(),
             })?;
-        Ok(ChunkReader::new(opened, Arc::clone(&file.path), *cluster, file.damage.clone()))
+        Ok((ChunkReader::new(opened, Arc::clone(&file.path), *cluster, file.damage.clone()), parts))
     }
 }
 
@@ -387,8 +475,8 @@ impl Folder {
         if meta.last != last {
             return corrupt(0, "its header does not match its name");
         }
-        let (file, links) = open()?;
-        let Some(links) = links.into_iter().map(|number| self.links.get(number)).collect() else {
+        let (file, parts) = open()?;
+        let Some(links) = parts.iter().map(|part| self.links.get(part.link)).collect() else {
             return corrupt(0, "a linked file is missing");
         };
         let bytes = file.len().during("get the length of", &path)?;
@@ -397,7 +485,17 @@ impl Folder {
         let read = file.read_at(&mut footer, at).during("read", &path)?;
         match footer.get(..read).and_then(peek_footer) {
             Some((state_bytes, checksum)) if state_bytes < bytes => {
-                Ok(SnapshotFile { meta, bytes, checksum, path: path.into(), links, damage })
+                let own_bytes = bytes.saturating_sub(parts.iter().map(|part| part.bytes).sum());
+                Ok(SnapshotFile {
+                    meta,
+                    bytes,
+                    checksum,
+                    path: path.into(),
+                    links,
+                    own_bytes,
+                    estimate: None,
+                    damage,
+                })
             }
             _ => corrupt(at, "it does not end with a footer"),
         }
@@ -419,54 +517,72 @@ impl Folder {
         staged.file.sync_data().during("sync", &staged.path)?;
         let folder = Arc::clone(&staged.folder);
         let _committing = folder.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let (old, wrong_from) = {
-            let state = folder.lock();
-            (state.newest.clone(), state.wrong_from)
-        };
-        if wrong_from.is_some_and(|from| staged.meta.last.index >= from) {
-            return Err(SnapshotError::WrongState { meta: staged.meta.last });
-        }
-        if let Some(old) = &old
-            && old.meta.last.index >= staged.meta.last.index
-            && !old.is_damaged()
-        {
-            return Ok(old.clone());
+        if let Some(newest) = folder.admit(&staged)? {
+            return Ok(newest);
         }
         let path = folder.dir.join(name_of(staged.meta.last));
         folder.disk.rename(&staged.path, &path).during("rename", &staged.path)?;
         staged.committed = true;
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)?;
-        let (meta, links) = (staged.meta.clone(), staged.links.as_slice().into());
-        let file =
-            SnapshotFile { meta, bytes, checksum, path: path.into(), links, damage: DamageFlag::default() };
-        drop(old);
-        for path in folder.replace_newest(file.clone()) {
+        let file = SnapshotFile {
+            meta: staged.meta.clone(),
+            bytes,
+            checksum,
+            path: path.into(),
+            links: staged.links.as_slice().into(),
+            own_bytes: bytes - staged.linked_bytes,
+            estimate: staged.estimate,
+            damage: DamageFlag::default(),
+        };
+        folder.replace_newest(file.clone());
+        folder.remove_unused()?;
+        Ok(file)
+    }
+
+    /// Decides whether a complete temporary file becomes the newest snapshot. If not, returns the one that stays.
+    fn admit(&self, staged: &Staged) -> Result<Option<SnapshotFile>, SnapshotError> {
+        let (last, state) = (staged.meta.last, &mut *self.lock());
+        if state.wrong_from.is_some_and(|from| last.index >= from) {
+            return Err(SnapshotError::WrongState { meta: last });
+        }
+        let rival =
+            state.newest.as_ref().filter(|old| old.meta.last.index >= last.index && !old.is_damaged());
+        let Some(rival) = rival else { return Ok(None) };
+        // Whoever holds it may yet open it by its name, and must not find another file.
+        let is_rewritten = staged.estimate.is_some() && !crate::mutant!("same-entry-kept");
+        state.is_renaming = is_rewritten && rival.meta.last == last && !is_in_use(&rival.path);
+        Ok((!state.is_renaming).then(|| rival.clone()))
+    }
+
+    fn replace_newest(&self, file: SnapshotFile) {
+        let state = &mut *self.lock();
+        let name = Arc::clone(&file.path);
+        state.kept_links.clear();
+        state.is_renaming = false;
+        state.replaced.append(&mut state.unusable);
+        state.replaced.extend(state.newest.replace(file).map(|old| old.path));
+        // An earlier file may have had the same name.
+        state.replaced.retain(|path| *path != name);
+    }
+
+    /// Removes the replaced files and the links that nobody uses any more. No commit must run meanwhile.
+    fn remove_unused(&self) -> Result<(), SnapshotError> {
+        let unused: Vec<_> = self.lock().replaced.extract_if(.., |path| !is_in_use(path)).collect();
+        for path in unused {
             // Needs no sync: if the name reappears after a crash, the next start removes it.
-            match folder.disk.remove_large_file(&path) {
+            match self.disk.remove_large_file(&path) {
                 // An operator may have removed a damaged file.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 removed => removed.during("remove", &path)?,
             }
         }
-        folder.links.remove_unused()?;
-        Ok(file)
+        self.links.remove_unused()
     }
+}
 
-    /// Makes `file` the newest, and returns the paths of older ones that nobody uses any more.
-    fn replace_newest(&self, file: SnapshotFile) -> Vec<Arc<Path>> {
-        let mut state = self.lock();
-        let name = Arc::clone(&file.path);
-        state.kept_links.clear();
-        if let Some(old) = state.newest.replace(file) {
-            state.replaced.push(old.path);
-        }
-        // A damaged file may have had the same name.
-        state.replaced.retain(|path| *path != name);
-        let (unused, used) =
-            std::mem::take(&mut state.replaced).into_iter().partition(|path| Arc::strong_count(path) == 1);
-        state.replaced = used;
-        unused
-    }
+/// Whether anybody but the folder holds the file with this path.
+fn is_in_use(path: &Arc<Path>) -> bool {
+    Arc::strong_count(path) > 1
 }
 
 /// The snapshot files in `dir`, oldest first. There are none if it does not exist. Changes nothing.

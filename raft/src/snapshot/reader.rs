@@ -1,7 +1,8 @@
 //! Reads a snapshot, as state or frame by frame for a transfer.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
@@ -143,12 +144,23 @@ impl ChunkReader {
 pub struct SnapshotReader {
     chunks: ChunkReader,
     chunk: Bytes,
+    /// How much of the state was read.
+    read_bytes: u64,
+    /// The linked files, by their end in the state and their length.
+    pub(super) files: BTreeMap<(u64, u64), PathBuf>,
 }
 
 impl SnapshotReader {
     /// Continues after the header has been read.
     pub(super) fn new(chunks: ChunkReader) -> Self {
-        Self { chunks, chunk: Bytes::new() }
+        Self { chunks, chunk: Bytes::new(), read_bytes: 0, files: BTreeMap::new() }
+    }
+
+    /// The file that consists of the last `bytes` that were read, if the snapshot links one. It is durable and never changes,
+    /// so a store can link it instead of writing a copy.
+    #[must_use]
+    pub fn linked_file(&self, bytes: u64) -> Option<&Path> {
+        self.files.get(&(self.read_bytes, bytes)).map(PathBuf::as_path)
     }
 
     pub(super) fn into_chunks(self) -> ChunkReader {
@@ -173,6 +185,7 @@ impl io::Read for SnapshotReader {
         if let Some(buf) = buf.get_mut(..n) {
             buf.copy_from_slice(&taken);
         }
+        self.read_bytes += n as u64;
         Ok(n)
     }
 }

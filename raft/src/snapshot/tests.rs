@@ -507,3 +507,42 @@ fn the_links_of_a_damaged_snapshot_stay_until_the_next_one_is_committed() {
     write(&snapshots, 2, b"two");
     assert!(names(&links_dir(&dir)).is_empty());
 }
+
+#[test]
+fn only_an_unused_snapshot_is_replaced_by_one_of_the_same_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = open(dir.path()).unwrap();
+    let rewrite = || {
+        let mut writer = snapshots.create(&meta(10)).unwrap();
+        writer.write_all(b"small").unwrap();
+        writer.set_estimate(Some(5));
+        writer.commit().unwrap()
+    };
+    let large = write(&snapshots, 10, &state(1_000));
+    assert_eq!(rewrite(), large);
+    assert_eq!(read(&snapshots).unwrap(), state(1_000));
+    drop(large);
+    rewrite();
+    assert_eq!(read(&snapshots).unwrap(), b"small");
+    assert_eq!(snapshots.newest_sizes().state_bytes, 5);
+    assert_eq!(read(&open(dir.path()).unwrap()).unwrap(), b"small");
+}
+
+#[test]
+fn an_older_snapshot_is_removed_after_its_last_use_but_a_damaged_one_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = open(dir.path()).unwrap();
+    let old = write(&snapshots, 10, b"old");
+    let newest = write(&snapshots, 20, b"new").path().to_owned();
+    snapshots.remove_unused().unwrap();
+    assert_eq!(names(dir.path()).len(), 2);
+    drop(old);
+    snapshots.remove_unused().unwrap();
+    assert_eq!(names(dir.path()), [name_of(meta(20).last)]);
+    std::fs::write(&newest, b"damaged").unwrap();
+    SnapshotDir::open_despite_damage(Arc::new(RealDisk), dir.path(), CLUSTER)
+        .unwrap()
+        .remove_unused()
+        .unwrap();
+    assert!(newest.exists());
+}

@@ -1,21 +1,16 @@
-//! Writes a snapshot, from state or from the frames of a transfer.
-//!
-//! Both use a temporary file, which is renamed when it is complete and durable.
+//! Writes a snapshot to a temporary file, which is renamed when it is complete and durable.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::error::Context;
-use super::format::{FRAME_HEAD_BYTES, Frame, Sequence};
+use super::format::{FRAME_HEAD_BYTES, Sequence};
 use super::linked::{Manifest, Piece};
 use super::links::Link;
-use super::{Folder, SnapshotError, SnapshotFile};
+use super::{Folder, SYNC_EVERY, SnapshotError, SnapshotFile};
 use crate::core::SnapshotMeta;
 use crate::disk::File;
-
-/// A snapshot is synced as it grows. A single large sync at the end would delay all other writes to the disk.
-const SYNC_EVERY: u64 = 2 << 20;
 
 /// A temporary file, removed when dropped unless it was committed.
 pub(super) struct Staged {
@@ -26,6 +21,10 @@ pub(super) struct Staged {
     pub(super) written: u64,
     /// The links that the file refers to.
     pub(super) links: Vec<Link>,
+    /// Their size.
+    pub(super) linked_bytes: u64,
+    /// See [`SnapshotWriter::set_estimate`].
+    pub(super) estimate: Option<u64>,
     synced: u64,
     pub(super) committed: bool,
     /// A call failed, so the content of the file is unknown.
@@ -41,13 +40,15 @@ impl Staged {
             meta,
             written: 0,
             links: Vec::new(),
+            linked_bytes: 0,
+            estimate: None,
             synced: 0,
             committed: false,
             failed: false,
         }
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.usable()?;
         let result = self.write(bytes);
         self.failed = result.is_err();
@@ -87,6 +88,8 @@ pub struct SnapshotWriter {
     header_bytes: u64,
     /// The state so far.
     pieces: Vec<Piece>,
+    /// The size of the linked files that this writer has created.
+    created_bytes: u64,
 }
 
 impl SnapshotWriter {
@@ -94,7 +97,7 @@ impl SnapshotWriter {
         let mut sequence = Sequence::new(staged.folder.cluster);
         staged.append(&sequence.header(&staged.meta))?;
         let (frame, header_bytes) = (vec![0; FRAME_HEAD_BYTES], staged.written);
-        Ok(Self { staged, sequence, frame, header_bytes, pieces: Vec::new() })
+        Ok(Self { staged, sequence, frame, header_bytes, pieces: Vec::new(), created_bytes: 0 })
     }
 
     fn end_frame(&mut self) -> Result<(), SnapshotError> {
@@ -115,10 +118,32 @@ impl SnapshotWriter {
     pub fn link(&mut self, path: &Path, bytes: u64, crc: u32) -> Result<(), SnapshotError> {
         self.end_frame()?;
         let link = self.staged.folder.links.add(path, bytes, crc, self.replaces_damaged());
+        self.add_link(link, bytes, crc)
+    }
+
+    /// Continues the state with `content`, in a file of its own. The store can then link that file when it loads the snapshot
+    /// ([`SnapshotReader::linked_file`](super::SnapshotReader::linked_file)).
+    ///
+    /// # Errors
+    /// The disk failed. The snapshot cannot be committed then.
+    pub fn write_file(&mut self, content: &[u8]) -> Result<(), SnapshotError> {
+        self.end_frame()?;
+        self.created_bytes += content.len() as u64;
+        let link = self.staged.folder.links.create(content);
+        self.add_link(link, content.len() as u64, crc32c::crc32c(content))
+    }
+
+    fn add_link(
+        &mut self,
+        link: Result<Link, SnapshotError>,
+        bytes: u64,
+        crc: u32,
+    ) -> Result<(), SnapshotError> {
         let link = link.inspect_err(|_| self.staged.failed = true)?;
         self.pieces.push(Piece { link: Some(*link), offset: 0, bytes, crc });
         self.sequence.count_linked(bytes, crc);
         self.staged.links.push(link);
+        self.staged.linked_bytes += bytes;
         Ok(())
     }
 
@@ -131,6 +156,17 @@ impl SnapshotWriter {
     /// How many bytes are in the file so far.
     pub(crate) const fn written(&self) -> u64 {
         self.staged.written
+    }
+
+    /// The disk space that the snapshot has taken so far.
+    pub(super) const fn used_bytes(&self) -> u64 {
+        self.staged.written + self.created_bytes
+    }
+
+    /// Records the size of the state, as the state machine estimates it. Such a snapshot also replaces one of the same entry,
+    /// unless that is in use: the store may have removed compacted data in between.
+    pub(crate) fn set_estimate(&mut self, state_bytes: Option<u64>) {
+        self.staged.estimate = state_bytes;
     }
 
     /// Completes the snapshot, makes it durable, and removes older ones. Returns the newest snapshot: this one, unless
@@ -171,77 +207,5 @@ impl io::Write for SnapshotWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// Writes the frames of a transfer, and verifies each one first. Without a [`commit`](Self::commit), nothing remains
-/// when it is dropped.
-pub struct SnapshotReceiver {
-    staged: Staged,
-    sequence: Sequence,
-    frames: u64,
-}
-
-impl SnapshotReceiver {
-    pub(super) fn new(staged: Staged) -> Self {
-        let sequence = Sequence::new(staged.folder.cluster);
-        Self { staged, sequence, frames: 0 }
-    }
-
-    /// Verifies and writes the next frame.
-    ///
-    /// # Errors
-    /// It is not the next frame of the announced snapshot, or the disk failed. The transfer cannot continue after that.
-    pub fn chunk(&mut self, frame: &[u8]) -> Result<(), SnapshotError> {
-        self.staged.usable()?;
-        let number = self.frames;
-        match self.sequence.take(frame) {
-            Ok(Frame::Header(meta)) if meta != self.staged.meta => {
-                self.staged.failed = true;
-                let (found, announced) = (meta.last, self.staged.meta.last);
-                let reason = format!("it belongs to snapshot {found}, but {announced} was announced");
-                Err(SnapshotError::BadTransfer { frame: number, reason })
-            }
-            Ok(_) => {
-                self.staged.append(frame)?;
-                self.frames += 1;
-                Ok(())
-            }
-            Err(fault) => {
-                self.staged.failed = true;
-                Err(SnapshotError::in_transfer(fault, number))
-            }
-        }
-    }
-
-    /// The number of frames written.
-    #[must_use]
-    pub const fn frames(&self) -> u64 {
-        self.frames
-    }
-
-    /// Whether the transfer can continue: no call has failed.
-    #[must_use]
-    pub const fn is_good(&self) -> bool {
-        !self.staged.failed
-    }
-
-    /// Whether the last frame has arrived.
-    #[must_use]
-    pub fn is_complete(&self) -> bool {
-        self.sequence.is_complete()
-    }
-
-    /// Like [`SnapshotWriter::commit`].
-    ///
-    /// # Errors
-    /// The transfer is incomplete or had failed, or the disk failed.
-    pub fn commit(self) -> Result<SnapshotFile, SnapshotError> {
-        self.staged.usable()?;
-        if !self.sequence.is_complete() {
-            return Err(SnapshotError::Incomplete { meta: self.staged.meta.last });
-        }
-        let bytes = self.staged.written;
-        Folder::commit(self.staged, bytes, self.sequence.state_crc())
     }
 }

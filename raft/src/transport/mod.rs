@@ -72,6 +72,7 @@ mod link;
 mod observe;
 mod outbox;
 mod receive;
+mod room;
 mod routes;
 mod search;
 mod send;

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use super::handshake::HELLO_BYTES_MAX;
 use super::incoming_handshakes::Accepted;
+use super::room::{Room, Shortage};
 use super::support::{Idle, IdleTimer, Ticker, run_on};
 use super::transfer::{FileName, Frame, KEPT_MAX, Reply, TRANSFERS_WITHOUT_PROGRESS_MAX};
 use super::{Incoming, PeerEvent, Shared};
@@ -31,6 +32,7 @@ pub(super) struct Slot {
     holder: Mutex<Option<Holder>>,
     /// Locked while a file is being written. Contains the file of a broken transfer, which the next one can continue.
     turn: tokio::sync::Mutex<Option<Kept>>,
+    room: Arc<Room>,
 }
 
 struct Holder {
@@ -66,11 +68,8 @@ enum Fault {
     Idle,
     #[error("{0}")]
     File(#[from] SnapshotError),
-    #[error(
-        "only {free} bytes are free on this disk, but a snapshot of {bytes} bytes needs twice its size; free some \
-         space, and it will be sent again"
-    )]
-    NoSpace { bytes: u64, free: u64 },
+    #[error("{0}")]
+    NoSpace(#[from] Shortage),
     #[error("unexpected frame: {0}")]
     Protocol(String),
     #[error("already receiving a snapshot from {0}")]
@@ -139,7 +138,7 @@ async fn stage(shared: &Shared, pipe: &mut Pipe, name: FileName) -> Result<Snaps
     let mut partial = pipe.during(shared, shared.receiving.turn.lock()).await?;
     let (mut staged, without_progress) = Staged::begin(shared, pipe, partial.take(), &name).await?;
     let begun = pipe.staged;
-    match staged.take(shared, pipe).await {
+    match staged.take(shared, pipe, &name).await {
         Ok(()) => {
             let Some(receiver) = staged.receiver.take() else { return Err(Fault::Stopping) };
             let commit = run_on(&shared.worker, move || receiver.commit());
@@ -196,16 +195,14 @@ impl Staged {
             other => {
                 crate::sometimes!("snapshot/transfer-started");
                 drop(other.map(|kept| kept.on(&worker)));
-                let (snapshots, wanted, bytes) =
-                    (Arc::clone(&shared.snapshots), name.meta.clone(), name.bytes);
-                let min = shared.options.free_bytes_min;
+                let (snapshots, name) = (Arc::clone(&shared.snapshots), name.clone());
+                let (room, reserve) = (Arc::clone(&shared.receiving.room), shared.options.free_bytes_min);
                 let work = run_on(&worker, move || {
-                    // Needed twice: for the file, and for the state loaded from it.
                     let free = snapshots.free_bytes()?;
-                    if free < bytes.saturating_mul(2).saturating_add(min) {
-                        return Err(Fault::NoSpace { bytes, free });
-                    }
-                    Ok(snapshots.receive(&wanted)?)
+                    room.check_again(&name, free)?;
+                    let reception = snapshots.plan_reception(name.bytes);
+                    room.check(&name, reception.needed_bytes().saturating_add(reserve), free)?;
+                    Ok::<_, Fault>(snapshots.begin_reception(&name.meta, reception)?)
                 });
                 let receiver = pipe.during(shared, work).await?.ok_or(Fault::Stopping)??;
                 (Self { receiver: Some(receiver), worker }, 0)
@@ -216,7 +213,7 @@ impl Staged {
     }
 
     /// Tells the sender where to start, and receives chunks until the end.
-    async fn take(&mut self, shared: &Shared, pipe: &mut Pipe) -> Result<(), Fault> {
+    async fn take(&mut self, shared: &Shared, pipe: &mut Pipe, name: &FileName) -> Result<(), Fault> {
         let (transfer, chunk) = (pipe.transfer.unwrap_or(0), pipe.staged);
         pipe.reply(shared, &Reply::From { transfer, chunk }).await?;
         loop {
@@ -224,7 +221,7 @@ impl Staged {
                 Frame::Chunk { transfer, number, bytes } => {
                     pipe.check(transfer, number)?;
                     shared.observe(pipe.accepted.from, PeerEvent::Received(bytes.len()));
-                    self.write(shared, pipe, bytes).await?;
+                    self.write(shared, pipe, name, bytes).await?;
                     pipe.staged += 1;
                     pipe.progress(shared).await?;
                 }
@@ -236,10 +233,21 @@ impl Staged {
     }
 
     /// Writes a chunk. If the stream breaks meanwhile, the file is still intact.
-    async fn write(&mut self, shared: &Shared, pipe: &mut Pipe, bytes: Bytes) -> Result<(), Fault> {
+    async fn write(
+        &mut self,
+        shared: &Shared,
+        pipe: &mut Pipe,
+        name: &FileName,
+        bytes: Bytes,
+    ) -> Result<(), Fault> {
         let Some(mut receiver) = self.receiver.take() else { return Err(Fault::Stopping) };
+        let (snapshots, name) = (Arc::clone(&shared.snapshots), name.clone());
+        let (room, reserve) = (Arc::clone(&shared.receiving.room), shared.options.free_bytes_min);
         let mut work = pin!(run_on(&shared.worker, move || {
-            let written = receiver.chunk(&bytes);
+            let written = receiver.chunk(&bytes).map_err(Fault::from).and_then(|()| {
+                let free = snapshots.free_bytes()?.saturating_add(receiver.used_bytes());
+                Ok(room.check(&name, receiver.needed_bytes().saturating_add(reserve), free)?)
+            });
             (receiver, written)
         }));
         let (done, broken) = match pipe.during(shared, work.as_mut()).await {

@@ -128,3 +128,31 @@ fn a_failed_disk_call_keeps_the_previous_snapshot() {
         assert_eq!(newest(&disk.durable_image(), "the next one"), Some(30));
     }
 }
+
+#[test]
+fn the_files_that_a_snapshot_creates_are_durable_with_it() {
+    for calls in 0.. {
+        let disk = new_disk(calls);
+        let snapshots = open(&disk).unwrap();
+        disk.set_crash_after(calls);
+        let committed = snapshots.create(&meta(10)).and_then(|mut writer| {
+            state(10).chunks(2_000).try_for_each(|part| writer.write_file(part))?;
+            writer.commit()
+        });
+        for seed in 0..32 {
+            let snapshots = open(&disk.power_loss_image(seed)).unwrap();
+            let found = snapshots.newest().map(|file| {
+                let mut content = Vec::new();
+                snapshots.reader(&file).unwrap().read_to_end(&mut content).unwrap();
+                content
+            });
+            assert!(
+                found == Some(state(10)) || (found.is_none() && committed.is_err()),
+                "{calls} calls, seed {seed}"
+            );
+        }
+        if committed.is_ok() {
+            return;
+        }
+    }
+}

@@ -99,12 +99,10 @@ fn label(name: &str, help: &str, label: &str, value: &str) -> MetricFamily {
 }
 
 /// The metrics from a node's status report.
-fn of_node(report: &NodeReport, counts: Counts) -> Vec<MetricFamily> {
+fn of_node(report: &NodeReport, counts: Counts, quota: u64) -> Vec<MetricFamily> {
     let is = |holds: bool| f64::from(u8::from(holds));
     let number = |number: u64| number as f64;
     let disk = report.disk_bytes.unwrap_or_default();
-    // Writes stop when the free space is used up, so that is how large the data can grow.
-    let quota = disk.saturating_add(report.free_bytes.unwrap_or_default());
     let gauges = [
         ("etcd_server_has_leader", "Whether a leader exists.", is(report.leader.is_some())),
         ("etcd_server_is_leader", "Whether this member is the leader.", is(report.leader == Some(report.id))),
@@ -130,7 +128,7 @@ fn of_node(report: &NodeReport, counts: Counts) -> Vec<MetricFamily> {
         ),
         (
             "etcd_server_quota_backend_bytes",
-            "The size up to which the data can grow on this disk.",
+            "The size of the data at which this disk is too full for writes.",
             number(quota),
         ),
         ("etcd_mvcc_db_total_size_in_bytes", "The size of all data on disk.", number(disk)),
@@ -307,7 +305,7 @@ impl Metrics {
         let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
         let help = "The cluster version of etcd that the API corresponds to.";
         families.push(label("etcd_cluster_version", help, "cluster_version", minor));
-        families.extend(of_node(&report, api.counts()));
+        families.extend(of_node(&report, api.counts(), api.quota_bytes(&report)));
         let version = "The version of etcd that the API corresponds to.";
         families.push(label("etcd_server_version", version, "server_version", ETCD_VERSION));
         families.push(label("raftkv_version", "The version of raftkv.", "version", &report.version));

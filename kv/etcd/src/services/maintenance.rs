@@ -25,9 +25,6 @@ use crate::proto::etcdserverpb::{self as pb, maintenance_server};
 /// What etcd reports as the revision of the last compaction before the first.
 const NOT_COMPACTED: i64 = -1;
 
-/// Counts as the free space where that is not measured. It is etcd's default quota.
-const FREE_BYTES_UNKNOWN: u64 = 2 << 30;
-
 /// Reports on this member, and serves backups.
 #[derive(Clone)]
 pub(crate) struct Maintenance(pub(crate) Api, pub(crate) Arc<Resources>);
@@ -142,8 +139,7 @@ impl maintenance_server::Maintenance for Maintenance {
             db_size_in_use: bytes,
             is_learner: report.learners.contains(&report.id),
             storage_version: "3.6.0".to_owned(),
-            // There is no quota, but tools compare the size with it. The data can grow until the disk is full.
-            db_size_quota: bytes.saturating_add(signed(report.free_bytes.unwrap_or(FREE_BYTES_UNKNOWN))),
+            db_size_quota: signed(self.0.quota_bytes(&report)).max(bytes),
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
     }

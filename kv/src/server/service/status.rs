@@ -22,6 +22,9 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 /// The election after a leader's crash seldom takes longer.
 const FAILOVER_MAX: Duration = Duration::from_millis(200);
 
+/// Counts as the space for writes where that is not measured. It is etcd's default quota.
+const WRITABLE_BYTES_UNKNOWN: u64 = 2 << 30;
+
 /// The pause before [`Api::has_leader`] looks again.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -119,6 +122,15 @@ impl Api {
     /// The status of this member.
     pub async fn status(&self) -> NodeReport {
         self.service.report().await
+    }
+
+    /// The size of this member's data at which it has too little disk space for writes. `report` is its [status](Self::status).
+    #[must_use]
+    pub fn quota_bytes(&self, report: &NodeReport) -> u64 {
+        let reserve =
+            self.service.local.free_low_bytes.get().filter(|_| !raft::mutant!("quota-with-reserve"));
+        let writable = report.free_bytes.map(|free| free.saturating_sub(reserve.copied().unwrap_or(0)));
+        report.disk_bytes.unwrap_or(0).saturating_add(writable.unwrap_or(WRITABLE_BYTES_UNKNOWN))
     }
 
     /// The leader's status, which includes the progress of the other members.

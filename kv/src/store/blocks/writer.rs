@@ -1,5 +1,6 @@
 //! Appends rows to the blocks of a store, and their large values to files.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::{Blocks, Place};
@@ -71,10 +72,13 @@ impl BlockWriter {
         self.add(block);
     }
 
-    /// Writes a whole value file, before its rows.
-    pub(crate) fn write_file(&mut self, content: &Content) -> Result<(), StoreError> {
+    /// Adds a whole value file, before its rows. It is linked if `existing` names a file with this content.
+    pub(crate) fn add_file(&mut self, content: &Content, existing: Option<&Path>) -> Result<(), StoreError> {
         self.run_bytes += content.records.len();
-        let file = self.blocks.value_dir.write(content)?;
+        let file = match existing.filter(|_| !raft::mutant!("load-copies-files")) {
+            Some(path) => self.blocks.value_dir.link(path, &content.table)?,
+            None => self.blocks.value_dir.write(content)?,
+        };
         self.add_files(vec![file]);
         Ok(())
     }

@@ -15,6 +15,7 @@ mod file;
 mod list;
 pub(crate) mod record;
 mod table;
+mod table_copies;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,8 @@ pub(crate) use file::{DamagedValue, OpenFile, Repair, ValueFile};
 pub(crate) use list::FileList;
 pub(crate) use table::{Content, Table};
 pub(crate) use writer::ValueWriter;
+
+use table_copies::TableCopies;
 
 use super::StoreError;
 use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Stamp};
@@ -46,6 +49,7 @@ const SYNC_BYTES: usize = 2 << 20;
 pub(crate) struct ValueDir {
     pub(crate) disk: SharedDisk,
     path: PathBuf,
+    pub(crate) table_copies: TableCopies,
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
@@ -89,6 +93,7 @@ impl ValueDir {
         let files: BTreeMap<u64, _> = numbers.map(|number| (number, Weak::new())).collect();
         let last = files.keys().next_back().copied().unwrap_or(0);
         Ok(Arc::new(Self {
+            table_copies: TableCopies::new(disk.clone(), store_dir),
             disk,
             path,
             value_bytes_min: (step_bytes / LARGE_VALUES_PER_STEP)
@@ -106,7 +111,7 @@ impl ValueDir {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn path_of(&self, number: u64) -> PathBuf {
+    pub(crate) fn path_of(&self, number: u64) -> PathBuf {
         self.path.join(format!("{number}.values"))
     }
 
@@ -145,18 +150,35 @@ impl ValueDir {
 
     /// Writes a new file, durably.
     pub(crate) fn write(self: &Arc<Self>, content: &Content) -> Result<Arc<ValueFile>, StoreError> {
-        let file = self.file(None, content.table.clone());
+        self.add(&content.table, |path| self.write_records(path, &content.records))
+    }
+
+    /// Links a durable file of a snapshot as a new file, durably.
+    pub(crate) fn link(self: &Arc<Self>, source: &Path, table: &Table) -> Result<Arc<ValueFile>, StoreError> {
+        self.add(table, |path| self.disk.link(source, path))
+    }
+
+    fn add(
+        self: &Arc<Self>,
+        table: &Table,
+        create: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<Arc<ValueFile>, StoreError> {
+        let file = self.file(None, table.clone());
         let path = file.path();
-        let written = self.write_records(&path, &content.records);
-        written.map(|()| file).map_err(|error| StoreError::io(format!("write {}", path.display()), error))
+        let add = || {
+            if !self.lock().exists {
+                self.disk.create_dir_all(&self.path)?;
+                self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))?;
+                self.lock().exists = true;
+            }
+            create(&path)?;
+            self.table_copies.write(file.number, table)?;
+            self.disk.sync_dir(&self.path)
+        };
+        add().map(|()| file).map_err(|error| StoreError::io(format!("write {}", path.display()), error))
     }
 
     fn write_records(&self, path: &Path, records: &[u8]) -> io::Result<()> {
-        if !self.lock().exists {
-            self.disk.create_dir_all(&self.path)?;
-            self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))?;
-            self.lock().exists = true;
-        }
         let file = self.disk.open(path, OpenMode::CreateNew)?;
         file.will_grow_to(records.len() as u64);
         for (part, offset) in records.chunks(SYNC_BYTES).zip((0..).step_by(SYNC_BYTES)) {
@@ -165,7 +187,25 @@ impl ValueDir {
                 file.sync_data()?;
             }
         }
-        self.disk.sync_dir(&self.path)
+        Ok(())
+    }
+
+    /// Writes the copies of these files' tables that are missing or damaged, and removes those that have no file.
+    pub(crate) fn renew_table_copies(&self, files: &FileList) -> io::Result<()> {
+        let copies = &self.table_copies;
+        let mut orphans = copies.numbers();
+        orphans.retain(|number| !self.lock().files.contains_key(number));
+        orphans.into_iter().try_for_each(|number| copies.remove(number))?;
+        let mut lacking = files.iter().filter(|file| copies.read(file.number).as_ref() != Some(&file.table));
+        lacking.try_for_each(|file| copies.write(file.number, &file.table))
+    }
+
+    /// Reads a whole file, if it is intact and has this table.
+    pub(crate) fn read_whole(&self, number: u64, table: Table) -> Option<Content> {
+        let mut content = Content { records: vec![0; table.bytes() as usize], table };
+        let file = self.disk.open(&self.path_of(number), OpenMode::Read).ok()?;
+        let read = file.read_at(&mut content.records, 0).ok()?;
+        (read == content.records.len() && content.is_intact()).then_some(content)
     }
 
     /// Keeps all files until the next start, because a failed write has left it unknown which ones the store has.
@@ -191,7 +231,7 @@ impl ValueDir {
         let Some((number, _)) = unused else { return Ok(false) };
         let path = self.path_of(number);
         // Needs no sync: if the name reappears after a crash, the next start removes it.
-        match self.disk.remove_large_file(&path) {
+        match self.table_copies.remove(number).and_then(|()| self.disk.remove_large_file(&path)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(StoreError::io(format!("remove {}", path.display()), error))
             }

@@ -5,7 +5,7 @@
 //! format: u8  crc32c of the file: u32  { revision - previous revision, order, length of the record }*
 //! ```
 
-use std::ops::Range;
+use std::ops::{Range, RangeBounds};
 
 use bytes::Bytes;
 
@@ -140,6 +140,18 @@ impl Content {
 
     pub(crate) fn is_intact(&self) -> bool {
         self.records.len() as u64 == self.table.bytes() && crc32c::crc32c(&self.records) == self.table.crc
+    }
+
+    /// The records whose positions are in a range.
+    pub(crate) fn part(&self, range: impl RangeBounds<Position>) -> Self {
+        let mut part = Self::default();
+        for slot in (0..self.table.len()).filter(|slot| range.contains(&self.table.position(*slot))) {
+            part.push(
+                self.table.position(slot),
+                self.records.get(self.table.place(slot)).unwrap_or_default(),
+            );
+        }
+        part
     }
 
     /// The value at a position in an intact file.

@@ -109,6 +109,7 @@ pub(super) fn open_storage<S: StateMachine>(
     }
     let formed = record.configuration();
     let machine = open()?;
+    let dir = dir.with_importer(machine.importer());
     let applied = machine.applied();
     let newest = |recovered: Option<&(Index, Configuration)>| {
         newest_configuration(recovered, &applied).unwrap_or_else(|| formed.clone())

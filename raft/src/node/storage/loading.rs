@@ -66,20 +66,20 @@ impl Loading {
         }
     }
 
-    /// The file to load now, if there is one and `fits` returns true for its size.
+    /// The file to load now, if there is one and `fits` returns true for the space that it needs.
     pub(crate) fn begin(&mut self, fits: impl Fn(u64) -> bool) -> Option<(SnapshotFile, AbortFlag)> {
         let is_due = |next: &Next| next.after.is_none() || crate::mutant!("load-early");
-        let next = self.next.take_if(|next| is_due(next) && fits(next.file.bytes))?;
+        let next = self.next.take_if(|next| is_due(next) && fits(next.file.load_bytes()))?;
         let abort = AbortFlag::default();
         self.running = Some(abort.clone());
         Some((next.file, abort))
     }
 
-    /// The size of the file that is due and has not begun. Returns it only once for each file.
+    /// The space needed by the file that is due and has not begun. Returns it only once for each file.
     pub(crate) fn newly_waiting(&mut self) -> Option<u64> {
         let next = self.next.as_mut().filter(|next| next.after.is_none() && !next.is_reported)?;
         next.is_reported = true;
-        Some(next.file.bytes)
+        Some(next.file.load_bytes())
     }
 
     /// A load has ended. Returns whether it was the newest one.

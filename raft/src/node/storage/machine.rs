@@ -23,6 +23,7 @@ use crate::state_machine::{
 };
 
 use super::completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
+use super::garbage::StateSize;
 use super::loading::AbortFlag;
 use crate::node::handle::ProposalWaiter;
 
@@ -196,6 +197,25 @@ impl<S: StateMachine> MachineWorker<S> {
         }));
     }
 
+    /// Removes the snapshots that nobody uses any more, and measures the state.
+    pub(crate) fn survey(&self) {
+        let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
+        let (apply, snapshots) = (Arc::clone(&self.apply), Arc::clone(&self.snapshots));
+        self.snapshot.submit(Box::new(move || {
+            if completions.is_closed() {
+                return;
+            }
+            if let Err(error) = snapshots.remove_unused() {
+                let _ = completions.send(Completion::Failed(snapshot_failed(&error)));
+                return;
+            }
+            apply.submit(Box::new(move || {
+                let size = state_size(&*machine.lock().unwrap_or_else(PoisonError::into_inner));
+                let _ = completions.send(Completion::Surveyed { size });
+            }));
+        }));
+    }
+
     /// Takes a snapshot and writes it to a file.
     pub(crate) fn snapshot(&self) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
@@ -207,7 +227,8 @@ impl<S: StateMachine> MachineWorker<S> {
             let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
             let job = machine.begin_snapshot();
             let meta = snapshot_meta(machine.applied(), &formed);
-            let mut taking = Taking { snapshots, meta, job, writer: None, written };
+            let size = state_size(&*machine);
+            let mut taking = Taking { snapshots, meta, size, job, writer: None, written };
             drop(machine);
             in_steps(worker, completions, move || {
                 taking.step().unwrap_or_else(|error| Some(Completion::Failed(error)))
@@ -361,6 +382,10 @@ fn answer<R>(waiters: Vec<Waiter<R>>, responses: Vec<R>) {
     }
 }
 
+fn state_size(machine: &impl StateMachine) -> Option<StateSize> {
+    Some(StateSize { own_bytes: machine.snapshot_bytes()?, linked_bytes: machine.linked_bytes() })
+}
+
 /// Describes a snapshot of this state.
 fn snapshot_meta(applied: Applied, formed: &Configuration) -> SnapshotMeta {
     let configuration = applied.configuration.unwrap_or_else(|| formed.clone());
@@ -371,6 +396,7 @@ fn snapshot_meta(applied: Applied, formed: &Configuration) -> SnapshotMeta {
 struct Taking {
     snapshots: Arc<SnapshotDir>,
     meta: SnapshotMeta,
+    size: Option<StateSize>,
     job: Box<dyn SnapshotJob>,
     writer: Option<SnapshotWriter>,
     written: Arc<AtomicU64>,
@@ -400,6 +426,7 @@ impl Taking {
             self.writer = Some(writer);
             return Ok(None);
         }
+        writer.set_estimate(self.size.map(StateSize::bytes));
         Ok(Some(match writer.commit() {
             Ok(file) => Completion::SnapshotTaken { file: Some(file) },
             Err(SnapshotError::WrongState { .. }) => Completion::SnapshotTaken { file: None },
@@ -435,7 +462,7 @@ fn load_step<S: StateMachine>(
             begun.insert((machine.begin_install(&file.meta), state))
         }
     };
-    let next = job.step(machine, state)?;
+    let next = job.step_linking(machine, state)?;
     if next.is_break() {
         let now: LogId = machine.applied().last;
         assert_eq!(now, file.meta.last, "a loaded state must end at the snapshot's last entry");

@@ -6,9 +6,11 @@
 //! | file | what it does |
 //! |---|---|
 //! | `log.rs` | writes the log with group commit, and reads back entries that have left memory |
+//! | `marks.rs` | decides when an idle log records how far it is durable |
 //! | `machine.rs` | runs the state machine: apply, checkpoints, cleanup, snapshots, loading |
 //! | `blocked.rs` | decides what to do while an entry waits for a repair of the store |
 //! | `checkpoints.rs` | decides when a checkpoint or a cleanup is due, and when applying must wait |
+//! | `garbage.rs` | decides when a snapshot frees enough space |
 //! | `loading.rs` | decides which snapshot the state machine loads, and when |
 //! | `snapshots.rs` | decides when a snapshot is due, which followers get one, and how much log they need |
 //! | `space.rs` | measures the free disk space and reserves some of it |
@@ -16,9 +18,11 @@
 mod blocked;
 mod checkpoints;
 mod completion;
+mod garbage;
 mod loading;
 mod log;
 mod machine;
+mod marks;
 mod snapshots;
 pub(crate) mod space;
 
@@ -34,6 +38,7 @@ use crate::state_machine::StateMachine;
 use crate::wal::WalStats;
 
 pub(crate) use completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
+pub(crate) use garbage::StateSize;
 pub(crate) use loading::AbortFlag;
 pub(crate) use log::{LogReads, LogWriter, Write};
 pub(crate) use machine::{MachineWorker, Waiter};
@@ -43,9 +48,11 @@ pub(crate) use space::SpaceWatch;
 use super::options::NodeOptions;
 use blocked::{Blocked, Unblocking};
 use checkpoints::{Checkpoints, StoreJob};
+use garbage::SurveyTimer;
 use loading::Loading;
 use log::LogWork;
 use machine::Group;
+use marks::Marks;
 
 /// The log is verified in pieces of at least this size.
 const SCRUB_BYTES_MIN: u64 = 64 << 10;
@@ -53,11 +60,6 @@ const SCRUB_BYTES_MIN: u64 = 64 << 10;
 const SCRUB_BYTES_MAX: u64 = 256 << 10;
 /// If a group adds this much more to the state than to the log, that counts toward the next measurement of free space.
 const BEYOND_LOG_BYTES_MIN: u64 = 16 << 10;
-
-/// A store can take more space than the snapshot that it is filled from.
-const fn store_bytes(snapshot_bytes: u64) -> u64 {
-    snapshot_bytes + snapshot_bytes / 4
-}
 
 /// The storage workers, and the progress of each.
 pub(crate) struct Storage<S: StateMachine> {
@@ -74,11 +76,9 @@ pub(crate) struct Storage<S: StateMachine> {
     held_back: VecDeque<Group<S::Response>>,
     blocked: Option<Blocked>,
     checkpoints: Checkpoints,
+    survey: SurveyTimer,
     wal: WalStats,
-    /// Whether entries were appended since the log last recorded how far it is durable.
-    unmarked: bool,
-    /// Whether the log was written since the last tick.
-    is_busy: bool,
+    marks: Marks,
     /// How many bytes of the log may be verified now.
     scrub_bytes: u64,
     /// How many ticks this node has led.
@@ -135,9 +135,9 @@ impl<S: StateMachine> Storage<S> {
             held_back: VecDeque::new(),
             blocked: None,
             checkpoints,
+            survey: SurveyTimer::default(),
             wal,
-            unmarked: false,
-            is_busy: false,
+            marks: Marks::default(),
             scrub_bytes: 0,
             ticks_led: 0,
         }
@@ -172,6 +172,9 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn tick(&mut self, is_quiet: bool) {
         self.space.tick();
         self.checkpoints.tick();
+        if self.survey.tick() {
+            self.machine.survey();
+        }
         if self.machine.is_cleanup_urgent() {
             self.checkpoints.request_cleanup();
         }
@@ -181,15 +184,10 @@ impl<S: StateMachine> Storage<S> {
         self.write_store();
         let limits = &self.limits;
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
-        let was_busy = std::mem::take(&mut self.is_busy);
-        if !is_quiet {
-            return;
-        }
-        // A mark takes an fsync. In a busy log, the next write brings one along.
-        if !was_busy && std::mem::take(&mut self.unmarked) {
+        if self.marks.tick(is_quiet) {
             self.log.submit(LogWork::MarkSynced);
         }
-        if self.scrub_bytes >= SCRUB_BYTES_MIN && self.wal.segments > 1 {
+        if is_quiet && self.scrub_bytes >= SCRUB_BYTES_MIN && self.wal.segments > 1 {
             let bytes_max = std::mem::take(&mut self.scrub_bytes);
             self.log.submit(LogWork::Scrub { bytes_max });
         }
@@ -200,7 +198,7 @@ impl<S: StateMachine> Storage<S> {
     /// Writes what a Ready makes durable.
     pub(crate) fn write(&mut self, write: Write) {
         self.space.written(write.entries.iter().map(Entry::size_bytes).sum());
-        self.is_busy = true;
+        self.marks.writing();
         self.log.submit(LogWork::Write(Box::new(write)));
     }
 
@@ -210,7 +208,9 @@ impl<S: StateMachine> Storage<S> {
 
     /// The log was written, or old segments were removed.
     pub(crate) fn log_changed(&mut self, stats: WalStats) {
-        self.unmarked |= self.wal.last != stats.last || self.wal.hard_state != stats.hard_state;
+        if self.wal.last != stats.last || self.wal.hard_state != stats.hard_state {
+            self.marks.appended();
+        }
         self.wal = stats;
     }
 
@@ -223,7 +223,9 @@ impl<S: StateMachine> Storage<S> {
         if status.space == Space::Ample {
             through = through.min(self.snapshots.log_needed_from(status, self.limits.silent_ticks_max));
         }
-        self.log.submit(LogWork::Compact { through });
+        if through > self.wal.prev.index {
+            self.log.submit(LogWork::Compact { through });
+        }
     }
 
     /// Counts a tick of a leader. Now and then, returns the last entry that no member needs from the log, for the other
@@ -363,6 +365,8 @@ impl<S: StateMachine> Storage<S> {
 
     /// A step of the cleanup has ended. It has processed this much, or found nothing to do.
     pub(crate) fn cleaned_up(&mut self, bytes: Option<u64>) {
+        // A rewrite takes space before it frees any.
+        self.space.written(bytes.unwrap_or(0));
         self.checkpoints.cleaned(bytes);
         self.write_store();
         self.continue_applying();
@@ -477,11 +481,11 @@ impl<S: StateMachine> Storage<S> {
 
     /// Starts to load the waiting snapshot, if there is one and enough disk space.
     pub(crate) fn continue_loading(&mut self) {
-        if let Some((file, abort)) = self.loading.begin(|bytes| self.space.fits(store_bytes(bytes))) {
+        if let Some((file, abort)) = self.loading.begin(|bytes| self.space.fits(bytes)) {
             self.machine.load(file, abort);
         } else if let Some(bytes) = self.loading.newly_waiting() {
             tracing::error!(
-                needed_bytes = store_bytes(bytes),
+                needed_bytes = bytes,
                 spare_bytes = self.space.spare_bytes(),
                 "a snapshot waits for disk space, and the old store stays until it is loaded; enlarge the disk"
             );
@@ -490,7 +494,7 @@ impl<S: StateMachine> Storage<S> {
 
     /// Whether the disk has space to load this snapshot.
     pub(crate) fn can_load(&self, file: &SnapshotFile) -> bool {
-        self.space.fits(store_bytes(file.bytes))
+        self.space.fits(file.load_bytes())
     }
 
     /// A load has ended. `is_awaited`: the core waits for this snapshot.
@@ -536,6 +540,22 @@ impl<S: StateMachine> Storage<S> {
     }
 
     // Space.
+
+    /// A survey has ended. Frees what has become garbage since the last one: a reader may have ended that kept old versions, a
+    /// job may fit now, or the members may need less of the log.
+    pub(crate) fn surveyed(&mut self, size: Option<StateSize>, status: &Status) {
+        self.survey.ended();
+        if self.machine.has_cleanup() && !crate::mutant!("cleanup-sleeps") {
+            self.checkpoints.request_cleanup();
+        }
+        if size.is_some_and(|size| self.snapshots.is_due_for_space(self.applied.index, size, &self.space)) {
+            crate::sometimes!("snapshot/frees-space");
+            self.machine.snapshot();
+        }
+        if !crate::mutant!("idle-log-kept") {
+            self.compact_log(status);
+        }
+    }
 
     /// The free space was measured. Returns what it means for the core, unless measuring failed.
     ///

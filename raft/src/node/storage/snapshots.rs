@@ -7,6 +7,7 @@ use crate::core::{Entry, Index, NodeId, PeerStatus, ProgressState, Reason, RoleN
 use crate::snapshot::{SnapshotDir, SnapshotFile};
 
 use super::completion::SnapshotWaiter;
+use super::garbage::{Replaceable, StateSize};
 use super::space::SpaceWatch;
 
 /// The number of positions in [`RecentLog`].
@@ -203,11 +204,14 @@ impl Snapshots {
     }
 
     /// Forgets which file a member was sent if that failed long ago: when more log was applied since then than the file is
-    /// large, a newer file costs less than the log. A member without enough disk space may never take any file.
+    /// large, a newer file costs less than the log. A member without enough disk space may never take any file, but
+    /// one of half the size may fit.
     fn forget_failed_transfers(&mut self) {
         let (log_bytes, least) = (self.recent_log.bytes, self.log_bytes_min);
+        let (_, newest_bytes) = self.dir.newest_size();
         self.sending.retain(|_, sending| {
-            sending.is_running || log_bytes - sending.log_bytes <= sending.file.bytes.max(least)
+            let is_recent = log_bytes - sending.log_bytes <= sending.file.bytes.max(least);
+            sending.is_running || (is_recent && newest_bytes >= sending.file.bytes / 2)
         });
     }
 
@@ -244,16 +248,34 @@ impl Snapshots {
         let next_bytes = self.next_bytes.unwrap_or(file_bytes).min(log_bytes_max);
         let is_log_long = applied.0 >= newest.0 + self.entries_min
             && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes));
-        // A received file has copies of what this node's own would only link.
+        // A restored file has copies of what this node's own would only link.
         let saves_space = newest == self.loaded
             && applied > newest
-            && file_bytes > next_bytes.saturating_mul(2).saturating_add(SAVED_BYTES_MIN);
+            && self.dir.newest_sizes().own_bytes
+                > next_bytes.saturating_mul(2).saturating_add(SAVED_BYTES_MIN);
         (is_log_long || saves_space) && self.begin(space)
+    }
+
+    /// Whether to write a snapshot now to free space ([`garbage`](super::garbage)). If so, it counts as started.
+    pub(crate) fn is_due_for_space(&mut self, applied: Index, state: StateSize, space: &SpaceWatch) -> bool {
+        self.next_bytes = Some(state.own_bytes);
+        let old = Replaceable {
+            snapshot_bytes: self.dir.newest_sizes().state_bytes,
+            log_bytes: self.unsaved_bytes,
+            log_bytes_min: self.log_bytes_min,
+        };
+        if !old.is_worth(state, space.is_low()) || crate::mutant!("garbage-kept") {
+            return false;
+        }
+        self.sending.retain(|_, sending| sending.is_running);
+        let (newest, _) = self.dir.newest_size();
+        let can_replace = newest < applied || (newest == applied && !self.dir.is_newest_in_use());
+        can_replace && self.begin_if(|bytes| space.fits_to_free(bytes))
     }
 
     /// The state machine has loaded the file that ends at `last`.
     pub(crate) fn loaded(&mut self, last: Index) {
-        self.loaded = last;
+        (self.loaded, self.unsaved_bytes) = (last, 0);
     }
 
     /// Whether the state is about to be replaced.
@@ -276,9 +298,13 @@ impl Snapshots {
     /// Marks a snapshot as started. Returns false if one is already being written, the state is about to be replaced,
     /// the store is being repaired, or it would not fit on the disk.
     pub(crate) fn begin(&mut self, space: &SpaceWatch) -> bool {
+        self.begin_if(|bytes| space.fits(bytes))
+    }
+
+    fn begin_if(&mut self, fits: impl Fn(u64) -> bool) -> bool {
         let bytes = self.next_file_bytes();
         let is_paused = self.repair_ticks.is_some_and(|ticks| ticks > 0);
-        if self.taking.is_some() || self.loading || is_paused || !space.fits(bytes) {
+        if self.taking.is_some() || self.loading || is_paused || !fits(bytes) {
             return false;
         }
         if self.is_damaged() && self.repair_ticks.is_none() {

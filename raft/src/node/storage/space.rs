@@ -233,6 +233,17 @@ impl SpaceWatch {
         self.free_bytes.is_none_or(|free| free >= bytes.saturating_add(self.options.critical_bytes))
     }
 
+    /// The same for a file that frees space. It may take half of what is left, so that a full disk does not stay full.
+    pub(crate) fn fits_to_free(&self, bytes: u64) -> bool {
+        let is_half = |free| bytes <= free / 2 && !crate::mutant!("full-stays-full");
+        self.fits(bytes) || self.free_bytes.is_some_and(is_half)
+    }
+
+    /// Whether the last measurement was below the low limit.
+    pub(crate) fn is_low(&self) -> bool {
+        self.free_bytes.is_some_and(|free| self.options.space(free) != Space::Ample)
+    }
+
     /// How much can be written without going below the critical limit. Nothing until the space was measured.
     pub(crate) fn spare_bytes(&self) -> u64 {
         let unmeasured = if self.options.low_bytes == 0 { u64::MAX } else { 0 };

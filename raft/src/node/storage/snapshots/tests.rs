@@ -350,3 +350,19 @@ fn a_snapshot_that_would_be_damaged_is_repeated_after_a_pause() {
     snapshots.would_be_damaged("a bit");
     assert!(answer.try_recv().unwrap().unwrap_err().to_string().contains("a bit"));
 }
+
+#[test]
+fn a_snapshot_that_frees_space_may_use_the_reserve_and_needs_no_new_entry() {
+    let at = tempfile::tempdir().unwrap();
+    let dir = dir(&at);
+    let mut snapshots = Snapshots::new(Arc::clone(&dir), 10, 100, 0);
+    let mut is_due = |free| {
+        let state = StateSize { own_bytes: 100, linked_bytes: 0 };
+        snapshots.is_due_for_space(Index(10), state, &SpaceWatch::having(Some(free), 1_000))
+    };
+    let file = write(&dir, 10, 5_000);
+    assert!(!is_due(2_000), "the file cannot be replaced while it is in use");
+    drop(file);
+    assert!(!is_due(199));
+    assert!(is_due(200));
+}

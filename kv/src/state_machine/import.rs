@@ -1,0 +1,239 @@
+//! Stores a snapshot from another member without the values that are on this disk already.
+//!
+//! The old store stays until the new one is durable, and a disk seldom has room for two. But the value at a position is the same on
+//! all members, although they divide the values into files differently. So the [state](super::snapshot) is rewritten while it
+//! arrives. Where an intact local file covers a row, the snapshot links that file. The other values go into new files. The new
+//! store [links](super::install) all of them in turn.
+//!
+//! Nothing is removed or changed here. Each value of a local file that the snapshot uses is compared with the received one, because
+//! the file may come from a wrong state.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Write};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use raft::snapshot::{Import, SnapshotWriter};
+
+use super::snapshot::{Head, Part, StateReader, StateWriter};
+use crate::command::Revision;
+use crate::store::StoreError;
+use crate::store::block::Block;
+use crate::store::row::{Position, RowRef};
+use crate::store::values::{Content, Table, ValueDir};
+use crate::version::ClusterVersion;
+
+/// A snapshot that is being received.
+pub(super) struct SnapshotImport {
+    supported: ClusterVersion,
+    local: LocalFiles,
+    /// What has arrived of the next part.
+    pending: Vec<u8>,
+    stage: Stage,
+}
+
+enum Stage {
+    /// Waits for the part before the rows. It is parsed again when this much has arrived.
+    Head {
+        bytes_min: usize,
+    },
+    /// The state has no value files, or is one that the load will refuse.
+    Copy,
+    Rows(Box<Rows>),
+}
+
+impl SnapshotImport {
+    pub(super) fn new(dir: Arc<ValueDir>, supported: ClusterVersion) -> Self {
+        Self {
+            supported,
+            local: LocalFiles::find(dir),
+            pending: Vec::new(),
+            stage: Stage::Head { bytes_min: 0 },
+        }
+    }
+
+    /// Passes on all whole parts. `is_complete`: nothing more will arrive.
+    fn advance(&mut self, out: &mut SnapshotWriter, is_complete: bool) -> Result<(), StoreError> {
+        if matches!(self.stage, Stage::Head { bytes_min } if is_complete || self.pending.len() >= bytes_min) {
+            self.stage = self.read_head(out, is_complete)?;
+        }
+        let mut rest = self.pending.as_slice();
+        match &mut self.stage {
+            Stage::Head { .. } => {}
+            Stage::Copy => {
+                self.local.files.clear();
+                out.write_all(std::mem::take(&mut rest)).map_err(failed)?;
+            }
+            Stage::Rows(rows) => {
+                while StateReader::has_next_part(rest) {
+                    if let Some(Part::Block(block)) = rows.input.next_part(&mut rest, |_| {})? {
+                        rows.write(&block, &mut self.local, out)?;
+                    }
+                }
+            }
+        }
+        self.pending.drain(..self.pending.len() - rest.len());
+        Ok(())
+    }
+
+    fn read_head(&mut self, out: &mut SnapshotWriter, is_complete: bool) -> Result<Stage, StoreError> {
+        let mut rest = self.pending.as_slice();
+        let (Head { meta, sessions, leases, auth }, input) =
+            match StateReader::open_up_to(self.supported, &mut rest) {
+                Ok((head, input)) if input.has_files() => (head, input),
+                Err(_) if rest.is_empty() && !is_complete => {
+                    return Ok(Stage::Head { bytes_min: 2 * self.pending.len() });
+                }
+                _ => return Ok(Stage::Copy),
+            };
+        self.pending.drain(..self.pending.len() - rest.len());
+        let output = StateWriter::begin_with(out, (&meta, &sessions, &leases, &auth), true)?;
+        let (revision, file) = (meta.revision, Content::default());
+        Ok(Stage::Rows(Box::new(Rows { input, output, revision, file, reused: None })))
+    }
+
+    fn end(&mut self, out: &mut SnapshotWriter) -> Result<(), StoreError> {
+        self.advance(out, true)?;
+        let Stage::Rows(mut rows) = std::mem::replace(&mut self.stage, Stage::Copy) else { return Ok(()) };
+        // No whole part is left, so this verifies the end, or fails.
+        rows.input.next_part(&mut std::mem::take(&mut self.pending).as_slice(), |_| {})?;
+        rows.output.end(out)
+    }
+}
+
+impl Import for SnapshotImport {
+    fn write(&mut self, state: &[u8], out: &mut SnapshotWriter) -> io::Result<()> {
+        self.pending.extend_from_slice(state);
+        self.advance(out, false).map_err(|error| error.source)
+    }
+
+    fn finish(&mut self, out: &mut SnapshotWriter) -> io::Result<()> {
+        self.end(out).map_err(|error| error.source)
+    }
+
+    fn unwritten_bytes(&self, unread_bytes: u64) -> u64 {
+        let reused_bytes = match &self.stage {
+            Stage::Rows(rows) if rows.reused.is_some() => rows.file.table.bytes(),
+            _ => 0,
+        };
+        let reusable_bytes: u64 = self.local.files.iter().map(|(_, table)| table.bytes()).sum();
+        unread_bytes.saturating_add(self.pending.len() as u64).saturating_sub(reusable_bytes + reused_bytes)
+    }
+}
+
+fn failed(error: impl Into<io::Error>) -> StoreError {
+    StoreError::io("write a snapshot", error.into())
+}
+
+/// The value files on this disk that the rows have not reached yet: those of the current store, and of lost ones.
+struct LocalFiles {
+    dir: Arc<ValueDir>,
+    /// Their numbers and tables, in the order of their positions. They do not overlap.
+    files: VecDeque<(u64, Table)>,
+}
+
+impl LocalFiles {
+    /// Of two files that overlap, the newer one is taken.
+    fn find(dir: Arc<ValueDir>) -> Self {
+        let mut files: BTreeMap<Position, (u64, Table)> = BTreeMap::new();
+        for number in
+            dir.table_copies.numbers().into_iter().rev().filter(|_| !raft::mutant!("values-not-reused"))
+        {
+            let Some(table) = dir.table_copies.read(number) else { continue };
+            let before = files.range(..=table.last()).next_back();
+            if before.is_none_or(|(_, (_, other))| other.last() < table.first()) {
+                files.insert(table.first(), (number, table));
+            }
+        }
+        Self { dir, files: files.into_values().collect() }
+    }
+
+    /// Takes the file that covers a position, if it is intact and ends within a state of this revision.
+    fn take(&mut self, position: Position, revision: Revision) -> Option<(u64, Content)> {
+        let reached = std::iter::from_fn(|| self.files.pop_front_if(|(_, table)| table.first() <= position));
+        let is_usable =
+            |(_, table): &(u64, Table)| position <= table.last() && table.last().revision <= revision;
+        let (number, table) = reached.last().filter(is_usable)?;
+        Some((number, self.dir.read_whole(number, table)?))
+    }
+
+    /// Where the next file begins.
+    fn next(&self) -> Bound<Position> {
+        self.files.front().map_or(Bound::Unbounded, |(_, table)| Bound::Excluded(table.first()))
+    }
+
+    /// A file has a wrong value, and the later ones come from the same state. The next transfer does without them.
+    fn distrust(&self, number: u64) -> StoreError {
+        raft::sometimes!("snapshot/local-value-differs");
+        for number in self.files.iter().map(|(number, _)| *number).chain([number]) {
+            if let Err(error) = self.dir.table_copies.remove(number) {
+                return failed(error);
+            }
+        }
+        let what = format!("{} has another value than the sender", self.dir.path_of(number).display());
+        StoreError::corrupt("write a snapshot", what)
+    }
+}
+
+/// Rewrites the rows and value files of a state.
+struct Rows {
+    input: StateReader,
+    output: StateWriter,
+    revision: Revision,
+    /// The last value file in the output, and its number if it is a local one.
+    file: Content,
+    reused: Option<u64>,
+}
+
+impl Rows {
+    fn write(
+        &mut self,
+        block: &Block,
+        local: &mut LocalFiles,
+        out: &mut SnapshotWriter,
+    ) -> Result<(), StoreError> {
+        for row in block.rows().unwrap_or_default() {
+            let position = row.stamp.position();
+            if self.file.table.last() < position {
+                self.begin_file(row, local, out)?;
+            }
+            if self.file.table.find(position).is_none() {
+                self.output.row(out, RowRef { value: &self.input.value(block, row)?, ..row })?;
+                continue;
+            }
+            if let Some(number) = self.reused.filter(|_| !raft::mutant!("reused-unchecked"))
+                && self.file.value(position, row.stamp.value_bytes) != Some(self.input.value(block, row)?)
+            {
+                return Err(local.distrust(number));
+            }
+            self.output.row(out, RowRef { value: &row.checksum(), ..row })?;
+        }
+        Ok(())
+    }
+
+    /// Adds the file that covers a row: a local one, or the received values up to the next local one.
+    fn begin_file(
+        &mut self,
+        row: RowRef<'_>,
+        local: &mut LocalFiles,
+        out: &mut SnapshotWriter,
+    ) -> Result<(), StoreError> {
+        let position = row.stamp.position();
+        (self.reused, self.file) = match local.take(position, self.revision) {
+            Some((number, file)) => (Some(number), file),
+            None if row.is_separated() => {
+                (None, self.input.last_file().part((Bound::Included(position), local.next())))
+            }
+            None => return Ok(()),
+        };
+        let Content { table, records } = &self.file;
+        self.output.announce_file(out, table)?;
+        match self.reused {
+            Some(number) => {
+                raft::sometimes!("snapshot/local-file-reused");
+                out.link(&local.dir.path_of(number), table.bytes(), table.crc()).map_err(failed)
+            }
+            None => out.write_file(records).map_err(failed),
+        }
+    }
+}

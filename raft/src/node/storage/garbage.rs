@@ -1,0 +1,94 @@
+//! Decides when a snapshot is worth writing because it frees disk space.
+//!
+//! The newest snapshot and the log after it keep what the state machine has removed since: a snapshot has its own copy of rows,
+//! and links to files. Only a newer snapshot frees that. No entry needs to follow a compaction, and nothing tells the node when a
+//! reader lets go of old data. So the node *surveys* its state at intervals, also when it is idle.
+
+/// Ticks between two surveys.
+const SURVEY_TICKS: u32 = 100;
+/// Less than this part of the log between two snapshots is never worth a snapshot.
+const LOG_PART_MIN: u64 = 16;
+
+/// When the next survey is due.
+#[derive(Default)]
+pub(super) struct SurveyTimer {
+    ticks: u32,
+    is_running: bool,
+}
+
+impl SurveyTimer {
+    /// Counts a tick. Returns whether a survey begins.
+    pub(super) fn tick(&mut self) -> bool {
+        self.ticks = self.ticks.saturating_add(1);
+        let begins = self.ticks >= SURVEY_TICKS && !self.is_running;
+        self.is_running |= begins;
+        begins
+    }
+
+    pub(super) fn ended(&mut self) {
+        *self = Self::default();
+    }
+}
+
+/// The size that a snapshot would have now, as the state machine estimates it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StateSize {
+    /// What must be written.
+    pub(crate) own_bytes: u64,
+    pub(crate) linked_bytes: u64,
+}
+
+impl StateSize {
+    pub(crate) const fn bytes(self) -> u64 {
+        self.own_bytes.saturating_add(self.linked_bytes)
+    }
+}
+
+/// What a new snapshot would replace.
+#[derive(Clone, Copy)]
+pub(super) struct Replaceable {
+    /// The state in the newest snapshot.
+    pub(super) snapshot_bytes: u64,
+    /// The log after it.
+    pub(super) log_bytes: u64,
+    /// The usual length of the log between two snapshots. With 0, the number of its entries bounds the log.
+    pub(super) log_bytes_min: u64,
+}
+
+impl Replaceable {
+    /// Whether to write a snapshot of `state`. It must free more than it writes, unless the disk space is low.
+    pub(super) fn is_worth(self, state: StateSize, is_space_low: bool) -> bool {
+        let log_bytes = if self.log_bytes_min == 0 { 0 } else { self.log_bytes };
+        let in_snapshot = self.snapshot_bytes.saturating_sub(state.bytes());
+        let with_log = self.snapshot_bytes.saturating_add(log_bytes).saturating_sub(state.bytes());
+        let least = self.log_bytes_min / LOG_PART_MIN;
+        (is_space_low && with_log > least)
+            || in_snapshot > least.max(state.own_bytes)
+            || with_log > self.log_bytes_min.max(state.own_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_must_free_more_than_it_writes_unless_space_is_low() {
+        // Snapshot, log, rows, files; whether it is due with ample and with low space.
+        for (snapshot_bytes, log_bytes, own_bytes, linked_bytes, expected) in [
+            (1_000, 0, 50, 950, [false, false]),
+            (1_000, 5_000, 50, 5_950, [false, false]),
+            (1_000, 0, 5, 990, [false, false]),
+            (1_000, 0, 50, 920, [false, true]),
+            (1_000, 0, 50, 800, [true, true]),
+            (0, 100, 5, 0, [false, true]),
+            (0, 200, 5, 0, [true, true]),
+            (1_000, 1_000, 50, 950, [true, true]),
+        ] {
+            let old = Replaceable { snapshot_bytes, log_bytes, log_bytes_min: 160 };
+            let state = StateSize { own_bytes, linked_bytes };
+            let due = [false, true].map(|is_low| old.is_worth(state, is_low));
+            assert_eq!(due, expected, "{snapshot_bytes} and {log_bytes} for {state:?}");
+        }
+    }
+}
