@@ -107,6 +107,9 @@ impl Disk for FailingDisk {
         self.0.unsynced.lock().unwrap().insert(to.parent().unwrap().to_owned());
         self.0.call(|| RealDisk.rename(from, to))
     }
+    fn link(&self, from: &Path, to: &Path) -> std::io::Result<()> {
+        self.0.call(|| RealDisk.link(from, to))
+    }
     fn remove_file(&self, path: &Path) -> std::io::Result<()> {
         self.0.call(|| RealDisk.remove_file(path))
     }
