@@ -190,7 +190,7 @@ impl StoreCleanup {
         let fits = left_bytes + left_bytes / 4 <= spare_bytes;
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
-            || dead_bytes >= live_bytes.max(self.dead_bytes_min);
+            || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1);
         if !fits || !is_due {
             return Ok(progress.give_up_copy("the disk has too little free space"));
         }
@@ -309,7 +309,7 @@ impl Progress {
             .trim
             .get_or_insert_with(|| Trim { limit: Limit { floor, keep_deletions }, from: Some(Vec::new()) });
         let mut dropped = Dropped::default();
-        for _ in 0..TRIMS_PER_STEP {
+        for _ in 0..raft::drawn!(TRIMS_PER_STEP) {
             dropped += versions.index.trim(&mut trim.from, trim.limit);
         }
         versions.blocks.add_dead(dropped);

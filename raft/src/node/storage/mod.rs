@@ -187,7 +187,7 @@ impl<S: StateMachine> Storage<S> {
         if self.marks.tick(is_quiet) {
             self.log.submit(LogWork::MarkSynced);
         }
-        if is_quiet && self.scrub_bytes >= SCRUB_BYTES_MIN && self.wal.segments > 1 {
+        if is_quiet && self.scrub_bytes >= crate::drawn!(SCRUB_BYTES_MIN, 300) && self.wal.segments > 1 {
             let bytes_max = std::mem::take(&mut self.scrub_bytes);
             self.log.submit(LogWork::Scrub { bytes_max });
         }
