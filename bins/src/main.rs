@@ -87,6 +87,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,
         Command::Recover(args) => commands::recover::recover(&args, global.json).await,
+        Command::Check(args) => commands::check::check(&args, global.json),
         Command::Bench(args) => bench::bench(args, global).await,
     }
 }

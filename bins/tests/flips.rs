@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::common::single::Single;
+use crate::common::values::{files, flip_values};
 use crate::common::{Cluster, PATIENCE, code, env, eventually, raftkv, run, sleep_ms, stderr};
 use kv::client::{Client, ClientOptions, Consistency, Writer};
 use kv::command::{DeleteRange, KeyRange, Operation, OperationResult, Range};
@@ -49,20 +49,6 @@ const LIMITS: [(&str, u64); 4] = [
 ];
 /// The node whose files are damaged. It may or may not be the leader.
 const DAMAGED: usize = 2;
-
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else {
-            found.push(path);
-        }
-    }
-    found.sort();
-    found
-}
 
 /// The length of a file without trailing zeros; the whole length if there is nothing else.
 fn used(bytes: &[u8]) -> usize {
@@ -287,16 +273,6 @@ fn with_a_value_for_each_member() -> (Cluster, Vec<Vec<u8>>) {
     (cluster, values)
 }
 
-fn flip_value(data_dir: &Path, value: &[u8]) {
-    let is_flipped = files(&data_dir.join("store/values")).into_iter().any(|path| {
-        let mut bytes = std::fs::read(&path).unwrap();
-        let Some(at) = bytes.windows(value.len()).position(|part| part == value) else { return false };
-        bytes[at] ^= 1;
-        std::fs::write(path, bytes).is_ok()
-    });
-    assert!(is_flipped, "{} has the value in no file", data_dir.display());
-}
-
 /// Waits until each member has deleted the old keys, and checks that none has stopped or lost its store.
 fn expect_all_deleted(cluster: &mut Cluster) {
     for id in 1..=3 {
@@ -314,7 +290,7 @@ fn expect_all_deleted(cluster: &mut Cluster) {
 #[test]
 fn a_write_that_needs_a_different_damaged_value_on_each_member_waits_for_their_repair() {
     let (mut cluster, values) = with_a_value_for_each_member();
-    (1..).zip(&values).for_each(|(id, value)| flip_value(&cluster.data_dir(id), value));
+    (1..).zip(&values).for_each(|(id, value)| flip_values(&cluster.data_dir(id), [value]));
     let delete = DeleteRange { range: KeyRange::Prefix("old/".into()), prev_kv: true };
     let done = run(cluster.client(2).operate(Operation::DeleteRange(delete))).unwrap();
     let OperationResult::Deleted { prev_kvs, .. } = done.result else { panic!("{done:?}") };
@@ -323,39 +299,14 @@ fn a_write_that_needs_a_different_damaged_value_on_each_member_waits_for_their_r
 }
 
 #[test]
-fn a_member_gets_a_snapshot_if_the_others_have_compacted_the_value_that_it_needs() {
+fn a_member_repairs_a_value_that_it_needs_after_the_others_have_compacted_it() {
     let (mut cluster, values) = with_a_value_for_each_member();
     cluster.stop(DAMAGED);
-    flip_value(&cluster.data_dir(DAMAGED), &values[0]);
+    flip_values(&cluster.data_dir(DAMAGED), [&values[0]]);
     cluster.wait_for_leader();
     let client = cluster.client(2);
     run(client.delete(KeyRange::Prefix("old/".into()), true)).unwrap();
     run(client.compact(run(client.put("kept", "2")).unwrap())).unwrap();
     cluster.start(DAMAGED);
     expect_all_deleted(&mut cluster);
-    assert!(cluster.log(DAMAGED).contains("loaded a snapshot"), "{}", cluster.log(DAMAGED));
-}
-
-#[test]
-fn a_single_member_stops_with_advice_if_a_write_needs_its_damaged_value() {
-    let mut node = Single::started(&[]);
-    let (client, mut random) = (crate::common::client(&[node.client.clone()], 1), SplitMix64::new(1));
-    run(eventually("the cluster has value files", || async {
-        code(&raftkv(&["upgrade", "finish", "--endpoints", &node.client], "")) == 0
-    }));
-    let value: Vec<u8> = (0..2_000).map(|_| random.next_u64() as u8).collect();
-    run(client.put("damaged", value.clone())).unwrap();
-    // A shutdown writes the value to a file.
-    let child = &mut node.process.as_mut().unwrap().child;
-    child.stdin = None;
-    assert!(child.wait().unwrap().success());
-    flip_value(Path::new(&node.path("data")), &value);
-    node.start(&[]);
-    // "damaged", in base64.
-    let deleted = node.post("kv/deleterange", "", r#"{"key": "ZGFtYWdlZA==", "prev_kv": true}"#);
-    assert_ne!(deleted.status, 200, "{deleted:?}");
-    let child = &mut node.process.as_mut().unwrap().child;
-    run(eventually("the member stops", || std::future::ready(child.try_wait().unwrap().is_some())));
-    assert!(node.log().contains("there is no other member; keep the data directory"), "{}", node.log());
-    assert_ne!(files(&Path::new(&node.path("data")).join("store/values")), Vec::<PathBuf>::new());
 }

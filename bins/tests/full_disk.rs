@@ -3,6 +3,8 @@
 //! Mounting needs privileges, so each test runs itself again in a user and mount namespace (`unshare`). Where that is
 //! not allowed, the test is skipped.
 
+mod restore;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};

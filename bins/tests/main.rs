@@ -8,6 +8,7 @@ mod catch_up;
 mod cluster;
 mod common;
 mod damaged_log;
+mod damaged_values;
 mod divergence;
 mod flips;
 mod front_door;

@@ -13,6 +13,8 @@
 //! - **Leases** are restored with their keys, and have their full time to live again.
 //! - **Users and roles** are restored, and whether authentication is enabled.
 //! - **Alarms** are dropped.
+//! - **Lost values** are in a backup only by their keys and revisions. Restoring deletes these keys, if the caller accepts that.
+//! - **The cluster version** is the newest of this release.
 //! - **Sessions** are dropped. A session promises that each of its commands is done exactly once, but the restored
 //!   cluster lacks the commands that came after the backup. Its clients get the error that their session has expired,
 //!   so they know that they must check what was done.
@@ -21,12 +23,16 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod first_state;
+mod losses;
+pub(crate) mod space;
+
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft::core::{Configuration, LogId, SnapshotMeta};
+use raft::core::LogId;
 use raft::disk::{DirLock, LOCK_FILE, SharedDisk};
 use raft::identity::{self, IDENTITY_FILE};
 use raft::snapshot::{
@@ -37,24 +43,23 @@ use crate::auth::Auth;
 use crate::command::{KeyValue, LeaseId, Revision};
 use crate::limits::KEY_BYTES_MAX;
 use crate::migration::{OldBackup, OldSummary};
-use crate::state_machine::meta::{Chain, Meta};
-use crate::state_machine::snapshot::{Head, Part, StateReader, StateWriter};
+use crate::state_machine::snapshot::{Head, Part, StateReader};
 pub use crate::store::StoreError;
 use crate::store::block::Block;
 use crate::store::index::IndexBuilder;
 use crate::store::row::{Position, RowRef, Stamp};
-use crate::store::rows::StoredLease;
 use crate::timeline::Timeline;
+use crate::version::ClusterVersion;
+pub(crate) use first_state::FirstState;
+pub use losses::DamagedVersion;
+use losses::Losses;
+pub use space::check_space;
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// A fresh volume has this directory at its root, and still counts as empty.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
-
-/// The greatest revision and log index that can be restored, so that they can still grow. Clients of etcd read revisions as
-/// signed numbers.
-const POSITION_MAX: u64 = 1 << 62;
 
 /// A summary of a backup's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,7 +214,7 @@ pub struct Version {
 }
 
 impl Version {
-    const fn position(&self) -> Position {
+    pub(crate) const fn position(&self) -> Position {
         Position { revision: self.kv.mod_revision, order: self.order }
     }
 
@@ -247,6 +252,8 @@ pub struct Versions<R> {
     input: StateReader,
     block: std::vec::IntoIter<Version>,
     has_ended: bool,
+    /// `None` if a lost value is an error.
+    losses: Option<Losses>,
 }
 
 /// Reads a state. The content is verified while it is read.
@@ -258,26 +265,66 @@ pub fn read<R: Read>(from: R) -> Result<(State, Versions<R>), StoreError> {
     Ok((head.into(), versions))
 }
 
-fn versions(input: &StateReader, block: &Block) -> Result<Vec<Version>, StoreError> {
-    let version = |row @ RowRef { key, stamp, .. }: RowRef<'_>| {
-        let kv = KeyValue {
-            key: block.bytes.slice_ref(key),
-            value: input.value(block, row)?,
-            create_revision: stamp.create_revision,
-            mod_revision: stamp.revision,
-            version: stamp.version,
-            lease: stamp.lease,
-        };
-        Ok(Version { order: stamp.order, kv })
-    };
-    block.rows().unwrap_or_default().into_iter().map(version).collect()
-}
-
 impl<R: Read> Versions<R> {
     fn open(mut from: R) -> Result<(Head, Self), StoreError> {
         let (head, input) = StateReader::open(&mut from)?;
-        Ok((head, Self { from, input, block: Vec::new().into_iter(), has_ended: false }))
+        Ok((head, Self { from, input, block: Vec::new().into_iter(), has_ended: false, losses: None }))
     }
+
+    /// Returns a version whose value is lost as a deletion, instead of an error. [`lost`](Self::lost) lists them.
+    #[must_use]
+    pub fn despite_loss(self) -> Self {
+        Self { losses: Some(Losses::default()), ..self }
+    }
+
+    /// Does the same for the values that are damaged in a value file.
+    pub(crate) fn despite_damage(mut self) -> Self {
+        self.input.accepts_damaged_files = true;
+        self.despite_loss()
+    }
+
+    /// The versions without a value so far.
+    #[must_use]
+    pub fn lost(&self) -> &[DamagedVersion] {
+        self.losses.as_ref().map_or(&[], |losses| &losses.found)
+    }
+
+    /// Whether a value file had the wrong checksum so far.
+    pub(crate) const fn has_damaged_files(&self) -> bool {
+        self.input.has_damaged_files
+    }
+
+    fn of_block(&mut self, block: &Block) -> Result<Vec<Version>, StoreError> {
+        let version = |row: RowRef<'_>| {
+            let (key, value) = (block.bytes.slice_ref(row.key), self.input.value(block, row));
+            match &mut self.losses {
+                Some(losses) => losses.add(row, value.is_some()),
+                None if value.is_some() => {}
+                None => {
+                    return Err(is_lost(&DamagedVersion {
+                        key,
+                        revision: row.stamp.revision,
+                        is_current: true,
+                    }));
+                }
+            }
+            let stamp = if value.is_some() { row.stamp } else { Stamp::deletion(row.stamp.position()) };
+            let kv = KeyValue {
+                key,
+                value: value.unwrap_or_default(),
+                create_revision: stamp.create_revision,
+                mod_revision: stamp.revision,
+                version: stamp.version,
+                lease: stamp.lease,
+            };
+            Ok(Version { order: stamp.order, kv })
+        };
+        block.rows().unwrap_or_default().into_iter().map(version).collect()
+    }
+}
+
+fn is_lost(version: &DamagedVersion) -> StoreError {
+    StoreError::corrupt("read a snapshot", format!("{version} is lost"))
 }
 
 impl<R: Read> Iterator for Versions<R> {
@@ -289,7 +336,7 @@ impl<R: Read> Iterator for Versions<R> {
                 return Some(Ok(version));
             }
             let next = match self.input.next_part(&mut self.from, |_| {}) {
-                Ok(Some(Part::Block(block))) => versions(&self.input, &block).map(Some),
+                Ok(Some(Part::Block(block))) => self.of_block(&block).map(Some),
                 Ok(Some(Part::File(_))) => continue,
                 ended => ended.map(|_| None),
             };
@@ -451,15 +498,27 @@ pub fn visit<T>(
 /// # Errors
 /// See [`BackupError`].
 pub fn inspect(disk: &SharedDisk, path: &Path) -> Result<Backup, BackupError> {
+    let (backup, lost) = inspect_despite_loss(disk, path)?;
+    lost.first().map_or(Ok(backup), |version| Err(in_state(path)(is_lost(version))))
+}
+
+/// Does the same for a backup that may lack values, and lists them. They count as deletions.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn inspect_despite_loss(
+    disk: &SharedDisk,
+    path: &Path,
+) -> Result<(Backup, Vec<DamagedVersion>), BackupError> {
     if let Some((summary, _, old)) = open_format_1(disk, path)? {
         let (keys, versions) = old.count().map_err(in_format_1(path))?;
-        return Ok(Backup { keys, versions, ..summary });
+        return Ok((Backup { keys, versions, ..summary }, Vec::new()));
     }
-    let (summary, state, versions) = open(disk, path)?;
-    let at = in_state(path);
+    let (summary, state, all) = open(disk, path)?;
+    let (at, mut all) = (in_state(path), all.despite_loss());
     let Backup { keys, versions, .. } =
-        Backup::of_file(path, &state, versions.map(|version| version.map_err(&at)))?;
-    Ok(Backup { keys, versions, ..summary })
+        Backup::of_file(path, &state, all.by_ref().map(|it| it.map_err(&at)))?;
+    Ok((Backup { keys, versions, ..summary }, all.lost().to_vec()))
 }
 
 /// Creates the data directory of a member of a new cluster that starts from the backup, with its revision raised by
@@ -473,9 +532,24 @@ pub fn restore(
     data_dir: &Path,
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
+    restore_despite_loss(disk, path, data_dir, bump, |_| false)
+}
+
+/// Does the same for a backup that may lack values. `accept` gets those that the restored cluster would have had, if there are any,
+/// and says whether to go on. Their keys are then deleted, and all history is compacted.
+///
+/// # Errors
+/// As for [`restore`].
+pub fn restore_despite_loss(
+    disk: &SharedDisk,
+    path: &Path,
+    data_dir: &Path,
+    bump: u64,
+    accept: impl FnOnce(&[DamagedVersion]) -> bool,
+) -> Result<(Backup, Origin), BackupError> {
     // Nothing is written for a damaged backup.
-    verify_backup(disk, path)?;
     if let Some((summary, state, old)) = open_format_1(disk, path)? {
+        verify_backup(disk, path)?;
         // The versions are sorted when the first one is needed. The directory is locked by then.
         let sorted = std::iter::once_with(|| old.versions(disk, restore_dir(data_dir).join("values.tmp")));
         let versions = sorted.flat_map(|sorted| {
@@ -489,10 +563,21 @@ pub fn restore(
             restore_state(disk, path, state, versions, data_dir, bump)?;
         return Ok((Backup { keys, versions, ..summary }, origin));
     }
-    let (summary, state, versions) = open(disk, path)?;
-    let at = in_state(path);
-    let versions = versions.map(|version| version.map_err(&at));
-    let (Backup { keys, versions, .. }, origin) = restore_state(disk, path, state, versions, data_dir, bump)?;
+    let (at, (summary, mut state, all)) = (&in_state(path), open(disk, path)?);
+    let mut all = all.despite_loss();
+    all.try_for_each(|version| version.map(drop)).map_err(at)?;
+    // A bump compacts the history anyway.
+    let lost: Vec<_> = all.lost().iter().filter(|it| it.is_current || bump == 0).cloned().collect();
+    if let Some(first) = lost.first() {
+        if !accept(&lost) {
+            return Err(at(is_lost(first)));
+        }
+        state.compacted = state.revision;
+    }
+    let versions = || Ok(open(disk, path)?.2.despite_loss().map(|version| version.map_err(at)));
+    check_space(disk, data_dir, summary.bytes, versions)?;
+    let (Backup { keys, versions, .. }, origin) =
+        restore_state(disk, path, state, versions()?, data_dir, bump)?;
     Ok((Backup { keys, versions, ..summary }, origin))
 }
 
@@ -509,57 +594,20 @@ pub fn restore_state(
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
     let (_lock, staged) = stage(disk, data_dir)?;
-    write_staged(&staged, path, state, versions, bump)
-}
-
-/// Writes the state with which a new cluster starts. `path` is its source, for errors.
-pub(crate) fn write_staged(
-    staged: &SnapshotDir,
-    path: &Path,
-    mut state: State,
-    versions: impl IntoIterator<Item = Result<Version, BackupError>>,
-    bump: u64,
-) -> Result<(Backup, Origin), BackupError> {
-    let (summary, mut counter) = (Backup::without_keys(&state), Counter::default());
-    let mut meta = Meta {
-        applied: state.last,
-        cluster_time_ms: state.cluster_time_ms,
-        revision: state.revision,
-        compacted: state.compacted,
-        chain: Chain(state.state_hash),
-        // The new cluster raises its version when it has formed.
-        ..Meta::default()
-    };
-    Arc::make_mut(&mut state.auth).renew_secret();
-    if bump > 0 {
-        // Clients that continue from an older revision are told that it is compacted, and read the keys again.
-        meta.revision = meta.revision.saturating_add(bump);
-        meta.compacted = meta.revision;
-    }
-    let at = in_state(path);
-    if meta.revision.max(state.last.index.0) > POSITION_MAX {
-        let what = format!("revision {} or log entry {} is too large", meta.revision, state.last);
-        return Err(at(StoreError::corrupt("restore a backup", what)));
-    }
-    // The new cluster determines its own members when it forms.
-    let mut writer =
-        staged.create(&SnapshotMeta { last: state.last, configuration: Configuration::default() })?;
-    let no_sessions = BTreeMap::new();
-    let leases =
-        state.leases.iter().map(|(id, &ttl_ms)| (*id, StoredLease { ttl_ms, checkpoint_ms: None })).collect();
-    let mut out = StateWriter::begin(&mut writer, &meta, &no_sessions, &leases, &state.auth).map_err(&at)?;
+    let (summary, mut counter, at) = (Backup::without_keys(&state), Counter::default(), in_state(path));
+    let mut first =
+        FirstState::begin((disk, data_dir, &staged), state, ClusterVersion::NEWEST, bump).map_err(&at)?;
     let mut last = Position::default();
     for version in versions {
         let version = version?;
-        if let Some(fault) = version.fault(last, state.revision) {
+        if let Some(fault) = version.fault(last, summary.revision) {
             return Err(at(StoreError::corrupt("restore a backup", fault)));
         }
         last = version.position();
         counter.add(version.row());
-        out.row(&mut writer, version.row()).map_err(&at)?;
+        first.push(version.row()).map_err(&at)?;
     }
-    out.end(&mut writer).map_err(&at)?;
-    Ok((counter.finish(summary), writer.commit()?.origin()))
+    Ok((counter.finish(summary), first.commit().map_err(&at)?))
 }
 
 /// Checks that `data_dir` is empty or does not exist. Files of an interrupted attempt to restore may be replaced.
@@ -624,6 +672,7 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
 mod tests {
     use raft::disk::{Disk, RealDisk};
 
+    use super::first_state::POSITION_MAX;
     use super::*;
 
     fn state(revision: Revision, index: u64) -> State {

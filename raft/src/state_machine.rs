@@ -202,6 +202,12 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Whether the state machine verifies the content of the files that its snapshots [link](SnapshotWriter::link), and repairs it.
+    /// The node then loads its own snapshot even if such a file is damaged, and passes on what is left of it.
+    fn repairs_linked_files(&self) -> bool {
+        false
+    }
+
     /// Roughly how many bytes a checkpoint would write now. The node begins one when this exceeds its limit. If it
     /// is always 0, the node begins one after each snapshot.
     fn unsaved_bytes(&self) -> u64;

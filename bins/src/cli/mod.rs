@@ -37,7 +37,7 @@ pub(crate) use member::{
 };
 
 pub(crate) use snapshot::{
-    RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
+    CheckArgs, RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
 };
 pub(crate) use top::{Sort, TopArgs};
 pub(crate) use undo::{Moment, UndoArgs};
@@ -271,6 +271,8 @@ pub(crate) enum Command {
     Upgrade(UpgradeArgs),
     /// Inspect a node's log
     Wal(WalArgs),
+    /// Verify a whole data directory and list what is damaged; changes nothing
+    Check(CheckArgs),
     /// Save, verify and restore backups
     Snapshot(SnapshotArgs),
     /// Make a new cluster from the data directories that are left after a majority was lost
@@ -291,7 +293,7 @@ impl Command {
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
             Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
-            Self::Recover(_) => false,
+            Self::Recover(_) | Self::Check(_) => false,
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
             Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
             _ => true,

@@ -1,4 +1,4 @@
-//! Arguments of `raftkv snapshot` and `raftkv recover`.
+//! Arguments of `raftkv snapshot`, `raftkv recover` and `raftkv check`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,6 +32,9 @@ pub(crate) struct SaveArgs {
     /// How long a node may take to prepare the backup
     #[arg(long, alias = "patience", default_value = "600", value_parser = seconds, value_name = "SECONDS")]
     pub(crate) prepare_timeout: Duration,
+    /// Save the backup even if it lacks values of which the cluster has no copy left
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
 }
 
 #[derive(Debug, Args)]
@@ -66,6 +69,9 @@ pub(crate) struct RestoreArgs {
     /// Accept a file without a checksum: a copy of etcd's member/snap/db
     #[arg(long, value_parser = units::boolean, num_args = 0..=1, require_equals = true, default_value = "false", hide_default_value = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub(crate) skip_hash_check: bool,
+    /// Restore a backup that lacks values, without their keys
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
     /// This member's name in --initial-cluster [default: default]
     #[arg(long)]
     pub(crate) name: Option<String>,
@@ -106,4 +112,22 @@ pub(crate) struct RecoverArgs {
     /// Carry out the plan: the survivor that has most becomes the only member of a new cluster
     #[arg(long)]
     pub(crate) apply: bool,
+    /// Go on without the keys whose values are damaged on every survivor
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+    /// Where to put the temporary copy of a store, without its large values [default: beside the store]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) temp_dir: Option<PathBuf>,
+}
+
+/// Stop the member first. Exit code: 0 intact, 1 damaged, 2 not checked.
+#[derive(Debug, Args)]
+pub(crate) struct CheckArgs {
+    #[command(flatten)]
+    pub(crate) offline: OfflineArgs,
+    /// The member's data directory
+    pub(crate) dir: PathBuf,
+    /// Where to put the temporary copy of the store, without its large values [default: TMPDIR or /tmp]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) temp_dir: Option<PathBuf>,
 }

@@ -1,6 +1,8 @@
 //! The commands other than `serve` and `bench`, and the client that they share.
 
 pub(crate) mod answers;
+pub(crate) mod check;
+pub(crate) mod condition;
 pub(crate) mod diagnosis;
 pub(crate) mod keys;
 pub(crate) mod lease;

@@ -20,11 +20,13 @@ use raft::identity::ClusterId;
 use raft::net::SharedNet;
 use raft::transport::{PeerOptions, Probe};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::cli::RecoverArgs;
+use crate::commands::snapshot::part::at;
 use crate::failure::Failure;
 use crate::net::{NodeNet, PeerNet};
-use crate::output::json::json_id;
+use crate::output::json::{damaged_version, json_id};
 use crate::output::table::aligned;
 use crate::output::{print, print_json};
 
@@ -48,15 +50,32 @@ pub(crate) fn throttled(show: impl Fn(fmt::Arguments<'_>)) -> impl FnMut(fmt::Ar
     }
 }
 
+pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
+    let found = std::fs::metadata(dir);
+    found.map(drop).map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))
+}
+
+/// A new directory in `parent`, which is removed when the result is dropped.
+pub(crate) fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
+    TempDir::with_prefix_in("raftkv-", parent).map_err(at(parent))
+}
+
+pub(crate) fn failed(error: RecoveryError) -> Failure {
+    let advice =
+        if error.is_lack_of_space() { "; make space, or give a --temp-dir on another disk" } else { "" };
+    Failure::NotDone(format!("{error}{advice}"))
+}
+
 pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCode, Failure> {
-    let failed = |error: RecoveryError| Failure::NotDone(error.to_string());
-    for dir in &args.dirs {
-        let found = std::fs::metadata(dir);
-        found.map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))?;
+    let (mut dirs, mut temporary) = (Vec::new(), Vec::new());
+    for path in &args.dirs {
+        expect_dir(path)?;
+        let own = args.temp_dir.as_deref().map(temporary_dir).transpose()?;
+        dirs.push(own.iter().fold(data_dir(path), |dir, own| dir.with_temporary_dir(own.path().to_owned())));
+        temporary.extend(own);
     }
     let mut progress = throttled(|step| eprintln!("{step}"));
-    let dirs: Vec<DataDir> = args.dirs.iter().map(|dir| data_dir(dir)).collect();
-    let recovery = Recovery::prepare(&dirs, &mut progress).map_err(failed)?;
+    let mut recovery = Recovery::prepare(&dirs, &mut progress).map_err(failed)?;
     let plan = recovery.plan().clone();
     if !as_json {
         print(text(&plan).as_bytes())?;
@@ -64,18 +83,28 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
     let mut cluster = None;
     if args.apply {
         let (mut seed, dir) = ([0; 8], chosen_dir(&plan));
+        if args.accept_loss {
+            recovery.accept_loss();
+        } else if plan.has_loss() {
+            return Err(Failure::NotDone(format!(
+                "{}; give the directories of more survivors, or add --accept-loss to go on without these values",
+                RecoveryError::Loss
+            )));
+        }
         expect_owner(dir)?;
         expect_majority_lost(&plan).await?;
         let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut seed));
         drawn.map_err(|error| Failure::NotDone(format!("cannot draw a random number: {error}")))?;
         let applied = recovery.apply(u64::from_le_bytes(seed), &mut progress);
-        let again =
-            |error| Failure::NotDone(format!("{error}; no data is lost: correct that, and run this again"));
+        let again = |error| {
+            Failure::NotDone(format!("{}; no data is lost: correct that, and run this again", failed(error)))
+        };
         cluster = Some(ClusterId(applied.map_err(again)?));
     }
     let (member, dir) = (plan.chosen.0, chosen_dir(&plan).display());
     match cluster {
         _ if as_json => print_json(&json(&plan, cluster))?,
+        None if plan.has_loss() => print(b"Nothing was changed. To carry this out, add --apply and --accept-loss.")?,
         None => print(b"Nothing was changed. To carry this out, add --apply.")?,
         Some(cluster) => print(
             format!(
@@ -193,7 +222,10 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     if plan.is_complete {
         lines.push((
             "safe",
-            "every acknowledged write, because no majority could commit without a survivor".to_owned(),
+            format!(
+                "every acknowledged write{}, because no majority could commit without a survivor",
+                if plan.has_loss() { " but those below" } else { "" }
+            ),
         ));
     } else {
         lines.push(("safe", format!("everything up to revision {safe}")));
@@ -208,6 +240,12 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     }
     lines.extend(
         plan.destroyed.map(|entry| ("lost", format!("entries up to {} were in damaged files", entry.index))),
+    );
+    lines.extend(plan.lost.iter().map(|version| ("lost", format!("{version} is damaged on every survivor"))));
+    lines.extend(
+        plan.skipped
+            .iter()
+            .map(|index| ("skipped", format!("entry {index}, whose effect depends on a lost value"))),
     );
     for SurvivorReport { member, dropped, damage, .. } in &plan.survivors {
         let text = format!("{dropped} entries of member {} that do not continue the kept log", member.0);
@@ -239,6 +277,8 @@ fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
         "kept": point(plan.last),
         "complete": plan.is_complete,
         "lost_up_to_index": plan.destroyed.map(|entry| entry.index.0),
+        "lost_values": plan.lost.iter().map(damaged_version).collect::<Value>(),
+        "skipped_entries": plan.skipped.iter().map(|index| index.0).collect::<Value>(),
         "new_revision": plan.new_revision(),
         "applied": new_cluster.is_some(),
         "new_cluster": new_cluster.map(|cluster| cluster.to_string()),

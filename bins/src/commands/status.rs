@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
+use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers};
 use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::upgrade::{self, Releases};
@@ -27,17 +28,19 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     }
     answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
     let releases = upgrade::releases(&answers, global).await?;
+    let conditions = condition::conditions(&answers, global).await?;
     let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
     let names = Names::of_members(&client.members().await.unwrap_or_default(), cluster);
     if global.json {
-        print_json(&json(&answers, &releases, &names))?;
+        print_json(&json(&answers, &releases, &conditions, &names))?;
     } else {
-        print(table(&answers, &releases, &names).trim_end().as_bytes())?;
+        print(table(&answers, &releases, &conditions, &names).trim_end().as_bytes())?;
         if leader(&answers).is_none() {
             print(no_leader(&answers, &client.members().await?, global).await.as_bytes())?;
         }
     }
-    Ok(yes_if(leader(&answers).is_some() && answers.iter().all(|answer| answer.report.is_ok())))
+    let all_answer = answers.iter().all(|answer| answer.report.is_ok());
+    Ok(yes_if(leader(&answers).is_some() && all_answer && !condition::has_damage(&conditions)))
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.
@@ -56,7 +59,7 @@ fn role(report: &NodeReport) -> &'static str {
     report.role.name()
 }
 
-fn json(answers: &[Answer], releases: &Releases, names: &Names) -> Value {
+fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names: &Names) -> Value {
     let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
     let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
     let node = |answer: &Answer| match &answer.report {
@@ -77,6 +80,10 @@ fn json(answers: &[Answer], releases: &Releases, names: &Names) -> Value {
             "applied": r.applied,
             "last": r.last,
             "damaged": r.damaged,
+            "damaged_values": conditions.get(&r.id).map(|it| it.damaged_values),
+            "lost_values": conditions.get(&r.id).map(|it| it.lost_values),
+            "blocked": conditions.get(&r.id).map(|it| it.blocked),
+            "backups_failing": conditions.get(&r.id).map(|it| it.backups_failing),
             "log_bytes": r.log_bytes,
             "log_segments": r.log_segments,
             "snapshot": r.snapshot,
@@ -101,12 +108,12 @@ fn json(answers: &[Answer], releases: &Releases, names: &Names) -> Value {
     };
     json!({
         "leader": leader(answers).map(|r| json_id(r.id)),
-        "may_fail": quorum(answers).and_then(|quorum| quorum.may_fail()),
+        "may_fail": quorum(answers, conditions).and_then(|quorum| quorum.may_fail()),
         "nodes": answers.iter().map(|answer| names.add_to(node(answer), id(answer))).collect::<Value>(),
     })
 }
 
-fn table(answers: &[Answer], releases: &Releases, names: &Names) -> String {
+fn table(answers: &[Answer], releases: &Releases, conditions: &Conditions, names: &Names) -> String {
     let header = [
         "node",
         "endpoint",
@@ -157,11 +164,11 @@ fn table(answers: &[Answer], releases: &Releases, names: &Names) -> String {
         }
         rows.push(row);
     }
-    aligned(&rows) + &notes(answers, releases)
+    aligned(&rows) + &notes(answers, releases, conditions)
 }
 
 /// The lines below the table.
-fn notes(answers: &[Answer], releases: &Releases) -> String {
+fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> String {
     let mut text = String::new();
     for report in answers.iter().filter_map(|a| a.report.as_ref().ok()) {
         if let Some(index) = report.diverged {
@@ -178,24 +185,26 @@ fn notes(answers: &[Answer], releases: &Releases) -> String {
         }
         text.extend(short_of_space(report));
     }
-    for line in leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade::remark(releases))
-    {
+    let of_cluster =
+        leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade::remark(releases));
+    for line in condition::remarks(conditions).into_iter().chain(of_cluster) {
         text.push_str(&line);
         text.push('\n');
     }
-    text.extend(quorum(answers).map(|quorum| format!("{quorum}\n")));
+    text.extend(quorum(answers, conditions).map(|quorum| format!("{quorum}\n")));
     text
 }
 
-/// The leader's voters. One counts as answering unless the leader or this command misses it.
-fn quorum(answers: &[Answer]) -> Option<QuorumState> {
+/// The leader's voters. One counts as answering unless the leader or this command misses it, or it waits for a repair.
+fn quorum(answers: &[Answer], conditions: &Conditions) -> Option<QuorumState> {
     let leader = leader(answers).filter(|leader| !leader.voters.is_empty())?;
     let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     let (voters, voters_outgoing) = (ids(&leader.voters), ids(&leader.voters_outgoing));
     let heard = leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id).chain([leader.id]);
     let reports = |id: &u64| answers.iter().any(|it| it.report.as_ref().is_ok_and(|report| report.id == *id));
     let is_missed = |id: &u64| !reports(id) && answers.iter().any(|answer| answer.id == Some(*id));
-    let answering = heard.filter(|id| !is_missed(id)).map(NodeId).collect();
+    let is_blocked = |id: &u64| conditions.get(id).is_some_and(|it| it.blocked);
+    let answering = heard.filter(|id| !is_missed(id) && !is_blocked(id)).map(NodeId).collect();
     Some(QuorumState::of(&Configuration { voters, voters_outgoing, ..Configuration::default() }, &answering))
 }
 
@@ -267,11 +276,11 @@ mod tests {
     use super::*;
 
     fn json(answers: &[Answer]) -> Value {
-        super::json(answers, &Releases::new(), &Names::default())
+        super::json(answers, &Releases::new(), &Conditions::new(), &Names::default())
     }
 
     fn table(answers: &[Answer]) -> String {
-        super::table(answers, &Releases::new(), &Names::default())
+        super::table(answers, &Releases::new(), &Conditions::new(), &Names::default())
     }
 
     fn report(id: u64, role: RoleName, term: u64) -> Answer {

@@ -20,6 +20,14 @@ pub(crate) fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &
     };
 }
 
+pub(crate) fn damaged_version(version: &kv::backup::DamagedVersion) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &version.key);
+    object.insert("revision".to_owned(), version.revision.into());
+    object.insert("current".to_owned(), version.is_current.into());
+    object.into()
+}
+
 /// An id as a number, or as a string above 2^53, where many JSON parsers round numbers.
 pub(crate) fn json_id(id: u64) -> Value {
     if id <= 1 << 53 { id.into() } else { id.to_string().into() }

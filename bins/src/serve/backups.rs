@@ -5,32 +5,38 @@
 //! save one backup per interval together, whichever of them run.
 //!
 //! Only files that a schedule of this cluster has written are counted and removed. A cluster that starts empty after a
-//! disaster must not push out the backups of the lost one.
+//! disaster must not push out the backups of the lost one. For the same reason, a backup that lacks a value removes none.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use kv::backup::DamagedVersion;
 use kv::command::{Response, Revision};
 use kv::server::{BackupState, Node};
 use raft::blocking::{Blocking, RealBlocking, Worker, run_on};
-use raft::clock::{self, RealClock};
+use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::disk::{Disk, RealDisk, SharedDisk};
 use raft::identity::ClusterId;
 use raft::node::RaftHandle;
 use raft::snapshot::{SnapshotFile, open_backup};
 
 use crate::commands::snapshot::part::{PART_SUFFIX, Part, at};
+use crate::commands::status::size;
 use crate::config::{BackupSchedule, NodeConfig};
 use crate::failure::Failure;
 
 /// The pause after a failure doubles between these. The directory is read at least as often, for the metric.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Another member may hold the lock for an interval while a backup is due, but within these limits. Then that counts as a failure.
+const LOCKED_MIN: Duration = Duration::from_secs(5);
+const LOCKED_MAX: Duration = Duration::from_secs(600);
 
 /// A backup from further in the future was saved with a wrong clock, and must not delay the next one.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
@@ -40,6 +46,8 @@ pub(super) struct Backups {
     schedule: BackupSchedule,
     /// When the newest backup was saved, in ms since the Unix epoch; 0 if there is none.
     newest_ms: Arc<AtomicI64>,
+    /// Whether the last attempt has failed.
+    is_failing: Arc<AtomicBool>,
     count_failure: Box<dyn Fn() + Send + Sync>,
     worker: Arc<dyn Worker>,
 }
@@ -63,7 +71,12 @@ pub(super) async fn run(backups: Option<&Backups>, node: &Node) -> Infallible {
     match backups.zip(node.raft().cluster()) {
         Some((backups, cluster)) => {
             let (interval, newest_ms) = (backups.schedule.interval, Arc::clone(&backups.newest_ms));
-            node.set_backup_state(move || BackupState::new(interval, newest(&newest_ms).map(age)));
+            let is_failing = Arc::clone(&backups.is_failing);
+            node.set_backup_state(move || {
+                let mut state = BackupState::new(interval, newest(&newest_ms).map(age));
+                state.is_failing = is_failing.load(Ordering::Relaxed);
+                state
+            });
             backups.run(node.raft().clone(), cluster).await
         }
         None => std::future::pending().await,
@@ -93,13 +106,22 @@ impl Backups {
         });
         let help = "The number of scheduled backups that have failed.";
         let count_failure = Box::new(metrics.add_counter("raftkv_backup_failures_total", help));
-        Ok(Some(Self { schedule, newest_ms, count_failure, worker: RealBlocking.worker("backups") }))
+        Ok(Some(Self {
+            schedule,
+            newest_ms,
+            is_failing: Arc::default(),
+            count_failure,
+            worker: RealBlocking.worker("backups"),
+        }))
     }
 
     async fn run(&self, raft: RaftHandle<Response>, cluster: u128) -> Infallible {
         let (folder, mut pause) = (Folder { dir: self.schedule.dir.clone(), cluster }, PAUSE_MIN);
+        let mut locked_since = None;
         loop {
-            let wait = match self.save_if_due(&raft, &folder).await {
+            let saved = self.save_if_due(&raft, &folder, &mut locked_since).await;
+            self.is_failing.store(saved.is_err(), Ordering::Relaxed);
+            let wait = match saved {
                 Ok(wait) => {
                     pause = PAUSE_MIN;
                     wait
@@ -115,8 +137,14 @@ impl Backups {
         }
     }
 
-    /// Returns when to look again.
-    async fn save_if_due(&self, raft: &RaftHandle<Response>, folder: &Folder) -> Result<Duration, Failure> {
+    /// Returns when to look again. `locked_since`: for how long a backup has been due while another process had the lock.
+    async fn save_if_due(
+        &self,
+        raft: &RaftHandle<Response>,
+        folder: &Folder,
+        locked_since: &mut Option<Monotonic>,
+    ) -> Result<Duration, Failure> {
+        let since = locked_since.take().unwrap_or_else(|| RealClock.now());
         let wait = self.until_due(folder).await?;
         if !wait.is_zero() {
             return Ok(wait);
@@ -125,15 +153,31 @@ impl Backups {
         if raft.leadership().borrow().leader.is_none() {
             return Ok(PAUSE_MIN);
         }
-        let Some(_lock) = self.on_worker(folder, Folder::lock).await? else { return Ok(PAUSE_MIN) };
+        let Some(_lock) = self.on_worker(folder, Folder::lock).await? else {
+            *locked_since = Some(since);
+            let waited = RealClock.now().since(since);
+            if waited < self.schedule.interval.clamp(LOCKED_MIN, LOCKED_MAX) {
+                return Ok(PAUSE_MIN);
+            }
+            let (lock, seconds) = (folder.dir.join(raft::disk::LOCK_FILE), waited.as_secs());
+            return Err(failed(format!(
+                "another process has held {} for {seconds} s without saving a backup; check the members that share the directory",
+                lock.display()
+            )));
+        };
         // Another member may have just saved one.
         if self.until_due(folder).await?.is_zero() {
             let (saved_at, keep) = (Timestamp::now(), self.schedule.keep);
             let (file, raft) = (raft.snapshot().await.map_err(failed)?, raft.clone());
             let save = move |folder: &Folder| {
-                let (path, revision) = folder.save(&raft, &file, saved_at)?;
+                let (path, Verified { revision, lost }) = folder.save(&raft, &file, saved_at)?;
                 tracing::info!(file = %path.display(), revision, "saved a backup");
-                folder.remove_oldest(keep, &path)
+                for version in &lost {
+                    tracing::error!(
+                        "the backup lacks {version}; older backups may have it, so none is removed"
+                    );
+                }
+                if lost.is_empty() { folder.remove_oldest(keep, &path) } else { Ok(()) }
             };
             self.on_worker(folder, save).await?;
         }
@@ -214,16 +258,24 @@ impl Folder {
         raft: &RaftHandle<Response>,
         file: &SnapshotFile,
         saved_at: Timestamp,
-    ) -> Result<(PathBuf, Revision), Failure> {
+    ) -> Result<(PathBuf, Verified), Failure> {
+        let free = RealDisk.free_bytes(&self.dir).map_err(at(&self.dir))?;
+        if free < file.bytes {
+            let (dir, needed, free) = (self.dir.display(), size(file.bytes), size(free));
+            return Err(failed(format!(
+                "{dir} is full: a backup needs {needed}, and {free} are free. An old one is removed only after a new one is saved; \
+                 enlarge the disk, or move the oldest backups elsewhere and keep fewer"
+            )));
+        }
         let path = self.path(saved_at);
         let (mut part, mut frames) =
             (Part::create(&path, saved_at)?, raft.snapshot_frames(file).map_err(failed)?);
         while let Some(frame) = frames.next_chunk().map_err(failed)? {
             part.write(&frame)?;
         }
-        let revision = verify(&part.path)?;
+        let verified = verify(&part.path)?;
         part.finish()?;
-        Ok((path, revision))
+        Ok((path, verified))
     }
 
     /// Keeps `new` in any case, even if the clock has gone back.
@@ -233,11 +285,19 @@ impl Folder {
     }
 }
 
+struct Verified {
+    revision: Revision,
+    /// The keys whose current values the backup lacks.
+    lost: Vec<DamagedVersion>,
+}
+
 /// Reads every version back from the file. Unlike `snapshot status`, it needs no memory for an index.
-fn verify(path: &Path) -> Result<Revision, Failure> {
+fn verify(path: &Path) -> Result<Verified, Failure> {
     let in_file = |error| failed(format!("{}: {error}", path.display()));
     let (_, reader) = open_backup(&(Arc::new(RealDisk) as SharedDisk), path).map_err(failed)?;
-    let (state, mut versions) = kv::backup::read(reader).map_err(in_file)?;
+    let (state, versions) = kv::backup::read(reader).map_err(in_file)?;
+    let mut versions = versions.despite_loss();
     versions.try_for_each(|version| version.map(drop)).map_err(in_file)?;
-    Ok(state.revision)
+    let lost = versions.lost().iter().filter(|version| version.is_current).cloned().collect();
+    Ok(Verified { revision: state.revision, lost })
 }

@@ -103,10 +103,13 @@ async fn force(config: &NodeConfig, peers: &SharedNet, seed: u64) -> Result<(), 
     let prepared = run_on(&*worker, move || Recovery::prepare(&[dir], &mut progress())).await;
     let recovery = prepared.ok_or_else(gone)?.map_err(failed)?;
     let plan = recovery.plan().clone();
-    if plan.destroyed.is_some() || plan.survivors.iter().any(|survivor| survivor.last.is_none()) {
+    if plan.destroyed.is_some()
+        || plan.has_loss()
+        || plan.survivors.iter().any(|survivor| survivor.last.is_none())
+    {
         let dir = config.data_dir.display();
         return Err(refused(&format!(
-            "entries are lost to damage; `raftkv recover {dir}` shows what can be kept"
+            "values or entries are lost to damage; `raftkv recover {dir}` shows what can be kept"
         )));
     }
     expect_majority_lost(config, &plan, peers).await?;

@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each test uses its own part of it")]
 
 pub(crate) mod single;
+pub(crate) mod values;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

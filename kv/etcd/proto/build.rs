@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rpc.proto",
         "lock.proto",
         "election.proto",
+        "condition.proto",
         "health.proto",
         "history.proto",
         "journal.proto",

@@ -68,6 +68,9 @@ impl Rule {
             // Without a leader nobody can log in, and this says why there is none.
             ("raftkvpb.Peers", "List") => Self::Anyone,
 
+            // Like the status, it names no key.
+            ("raftkvpb.Condition", "Report") => Self::Anyone,
+
             ("raftkvpb.Upgrade", "Release") => Self::Anyone,
             ("raftkvpb.Upgrade", "Finish") => Self::RootOfMember,
 

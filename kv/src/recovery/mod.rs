@@ -12,6 +12,9 @@
 //!    sessions expire, and leases get their full time. The new cluster's id tells the old members that they were removed
 //!    ([`raft::lineage`]). Other members join it as new ones.
 //!
+//! Each damaged value is taken from whichever survivor has it. Keys of which no copy is left are [listed](Plan::lost), and the
+//! operator must [accept](Recovery::accept_loss) that they are deleted. [`check`] only lists the damage in one directory.
+//!
 //! # Crashes
 //!
 //! The new state is written beside the old files. Replacing the identity file then commits the recovery. Before that, the
@@ -19,28 +22,32 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod check;
 mod containment;
+mod new_state;
 mod rebuild;
 mod scratch;
 mod survivor;
 mod switch;
+mod values;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
-use raft::core::{Configuration, LogId, NodeId};
+use raft::core::{Configuration, Index, LogId, NodeId};
 use raft::disk::{DirLock, SharedDisk};
 use raft::identity::{ClusterId, IdentityError};
 use raft::snapshot::SnapshotError;
 use raft::state_machine::StateMachineError;
 use raft::wal::WalError;
 
-use crate::backup::{BackupError, REVISION_BUMP};
+use crate::backup::{BackupError, DamagedVersion, REVISION_BUMP};
 use crate::command::Revision;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
+pub use check::{Finding, check};
 pub(crate) use containment::is_contained;
 use rebuild::Rebuilt;
 use survivor::Survivor;
@@ -55,13 +62,21 @@ pub struct DataDir {
     disk: SharedDisk,
     path: PathBuf,
     kv: KvOptions,
+    temporary: Option<PathBuf>,
 }
 
 impl DataDir {
     /// `kv` are the options with which the member ran.
     #[must_use]
     pub const fn new(disk: SharedDisk, path: PathBuf, kv: KvOptions) -> Self {
-        Self { disk, path, kv }
+        Self { disk, path, kv, temporary: None }
+    }
+
+    /// Puts the temporary copy of the store's engine into this directory, which nothing else may use. By default, it is beside the
+    /// store.
+    #[must_use]
+    pub fn with_temporary_dir(self, path: PathBuf) -> Self {
+        Self { temporary: Some(path), ..self }
     }
 
     fn failed(&self) -> impl Fn(io::Error) -> RecoveryError {
@@ -97,6 +112,10 @@ pub struct Plan {
     /// Whether every majority includes a survivor, so that no acknowledged write is missing. Otherwise the lost members
     /// may have committed entries after `safe` that no survivor has.
     pub is_complete: bool,
+    /// The keys whose value is damaged on every survivor. The new cluster does not have them.
+    pub lost: Vec<DamagedVersion>,
+    /// The entries that are left out, because their effect depends on a value that is damaged on every survivor.
+    pub skipped: Vec<Index>,
 }
 
 /// An entry of the log, and the revision after it.
@@ -127,6 +146,12 @@ pub struct SurvivorReport {
 }
 
 impl Plan {
+    /// Whether damaged values cost keys or entries. The operator must then [accept](Recovery::accept_loss) that.
+    #[must_use]
+    pub const fn has_loss(&self) -> bool {
+        !self.lost.is_empty() || !self.skipped.is_empty()
+    }
+
     /// The first revision of the new cluster. It is above every revision that a client of the old one has seen.
     #[must_use]
     pub const fn new_revision(&self) -> Revision {
@@ -181,6 +206,9 @@ pub enum RecoveryError {
         /// The damaged files.
         damage: Vec<String>,
     },
+    /// The plan [has a loss](Plan::has_loss) that was not accepted.
+    #[error("values are damaged on every survivor, and their loss was not accepted; nothing was changed")]
+    Loss,
     /// The directory cannot be used.
     #[error("{}: {source}", .path.display())]
     Directory {
@@ -213,6 +241,15 @@ impl From<StoreError> for RecoveryError {
 }
 
 impl RecoveryError {
+    /// Whether a step does not fit on the disk.
+    #[must_use]
+    pub fn is_lack_of_space(&self) -> bool {
+        let (Self::Directory { source, .. } | Self::State(StateMachineError { source, .. })) = self else {
+            return false;
+        };
+        source.kind() == ErrorKind::StorageFull
+    }
+
     /// Describes the damage, if a file was read and found damaged. A recovery does without such a file. After any other
     /// error it ends, because the data may still be good.
     fn damage(&self) -> Option<String> {
@@ -241,11 +278,12 @@ pub struct Recovery {
     rebuilt: Rebuilt,
     chosen: Survivor,
     _others: Vec<Survivor>,
+    accepts_loss: bool,
 }
 
 impl Recovery {
-    /// Reads the survivors and rebuilds the newest state. That takes space for one more store, below the store directory of
-    /// one of them. Blocks.
+    /// Reads the survivors and rebuilds the newest state. That takes space for one more store without its large values, below
+    /// the store directory of one of them. Blocks.
     ///
     /// # Errors
     /// See [`RecoveryError`].
@@ -255,8 +293,13 @@ impl Recovery {
         let chosen = survivors.remove(rebuilt.survivor);
         let mut all: Vec<&Survivor> = survivors.iter().collect();
         all.insert(rebuilt.survivor, &chosen);
-        let plan = plan(&all, &chosen, &rebuilt);
-        Ok(Self { plan, rebuilt, chosen, _others: survivors })
+        let plan = plan(&all, &chosen, &rebuilt)?;
+        Ok(Self { plan, rebuilt, chosen, _others: survivors, accepts_loss: false })
+    }
+
+    /// Lets [`apply`](Self::apply) go on without what is [lost](Plan::lost) and [skipped](Plan::skipped).
+    pub const fn accept_loss(&mut self) {
+        self.accepts_loss = true;
     }
 
     /// What [`apply`](Self::apply) would do.
@@ -269,14 +312,17 @@ impl Recovery {
     /// as they are. `seed` must be random. Blocks.
     ///
     /// # Errors
-    /// The disk failed or is full. Nothing is lost then: recover again. If that says [`RecoveryError::Recovered`], call
+    /// [`RecoveryError::Loss`], or the disk failed or is full. Nothing is lost then: recover again. If that says [`RecoveryError::Recovered`], call
     /// [`finish`].
     pub fn apply(self, seed: u64, progress: Progress<'_>) -> Result<u128, RecoveryError> {
+        if self.plan.has_loss() && !self.accepts_loss {
+            return Err(RecoveryError::Loss);
+        }
         switch::to_new_cluster(&self.chosen, self.rebuilt, seed, progress)
     }
 }
 
-fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Plan {
+fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result<Plan, StoreError> {
     let Rebuilt { safe, last, ref configurations, .. } = *rebuilt;
     let kept = |index| chosen.term_at(index).filter(|_| index <= last.entry.index);
     let report = |survivor: &&Survivor| SurvivorReport {
@@ -295,7 +341,7 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Plan {
     // is joint with it, or is its new half (§4.3).
     let mut halves = configurations.iter().flat_map(|it| [&it.voters, &it.voters_outgoing]);
     let needs_witness = |voters: &BTreeSet<NodeId>| voters.difference(&witnesses).count() <= voters.len() / 2;
-    Plan {
+    Ok(Plan {
         cluster: chosen.record.cluster,
         configuration: configurations.last().cloned().unwrap_or_default(),
         survivors: survivors.iter().map(report).collect(),
@@ -305,5 +351,7 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Plan {
         destroyed,
         is_complete: destroyed.is_none()
             && (halves.all(needs_witness) || raft::mutant!("recover-overclaims")),
-    }
+        lost: rebuilt.lost()?,
+        skipped: rebuilt.skipped.clone(),
+    })
 }

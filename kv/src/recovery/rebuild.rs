@@ -2,19 +2,20 @@
 //!
 //! A *route* is a base of one survivor, and a log that continues it. That may be the log of another survivor, whose own
 //! snapshot and store are damaged. The best route is tried first. Damage in a base shows only when it is read, and then the
-//! next route is tried.
+//! next route is tried. Damage to single values does not end a route: they are [taken from elsewhere](super::values), or are lost.
 
 use std::cmp::Reverse;
 use std::io::{self, Read};
 
-use raft::core::{Configuration, Index, LogId, Payload};
-use raft::snapshot::open_backup;
+use raft::core::{Configuration, Entry, Index, LogId, Payload};
+use raft::snapshot::open_despite_damaged_links;
 use raft::state_machine::{StateMachine, StateMachineError};
 use raft::wal::StoredLog;
 
 use super::scratch::Scratch;
 use super::survivor::{Base, Source, Survivor};
-use super::{Point, Progress, RecoveryError};
+use super::{Point, Progress, RecoveryError, values};
+use crate::backup::DamagedVersion;
 use crate::state_machine::{KvReader, KvStateMachine};
 use crate::store::StoreError;
 
@@ -29,8 +30,10 @@ pub(super) struct Rebuilt {
     pub(super) last: Point,
     /// The configuration at `safe`, and all later ones.
     pub(super) configurations: Vec<Configuration>,
+    /// The entries that were left out, because their effect depends on a lost value.
+    pub(super) skipped: Vec<Index>,
     pub(super) machine: KvStateMachine,
-    reader: KvReader,
+    pub(super) reader: KvReader,
     /// Dropped last, when the store is closed.
     scratch: Scratch,
 }
@@ -74,11 +77,20 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
     while let Some(route) = routes.pop() {
         let Some(owner) = survivors.get_mut(route.owner) else { continue };
         let loaded = load(owner, &route, progress);
+        // A store takes less space than a snapshot that is loaded, because its value files are linked.
+        let has_equal = routes.last().is_some_and(|next| (next.safe, next.last) == (route.safe, route.last));
+        if has_equal && loaded.as_ref().is_err_and(RecoveryError::is_lack_of_space) {
+            continue;
+        }
         let Some(rebuilt) = owner.unless_damaged(loaded)? else {
             raft::sometimes!("recovery/damaged-base");
             routes.retain(|other| (other.owner, &other.base) != (route.owner, &route.base));
             continue;
         };
+        let damaged = values::repair(&rebuilt.reader, survivors, route.owner, progress)?;
+        if let Some(owner) = survivors.get_mut(route.owner).filter(|_| damaged > 0) {
+            owner.note(format!("{} has damaged values: {damaged}", owner.dir.path.display()));
+        }
         let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
         // A store may have more than it has recorded, and more than a damaged log.
         let Some((number, holder)) = holder.filter(|(_, holder)| holder.holds(rebuilt.last.entry)) else {
@@ -96,20 +108,20 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
 /// Loads the base of a route into a temporary store.
 fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebuilt, RecoveryError> {
     let dir = &owner.dir;
+    let snapshot = match &route.base.source {
+        Source::Snapshot(path) => Some((path, open_despite_damaged_links(&dir.disk, path)?)),
+        Source::Empty | Source::Store => None,
+    };
     let scratch = match route.base.source {
         Source::Store => Scratch::copy_of(dir, progress)?,
-        Source::Empty | Source::Snapshot(_) => Scratch::empty(dir)?,
+        _ => Scratch::empty(dir, snapshot.as_ref().map_or(0, |(_, (label, _))| label.bytes))?,
     };
-    let (mut machine, reader) = KvStateMachine::open(dir.disk.clone(), scratch.kv.clone())?;
+    let (mut machine, reader) = KvStateMachine::open(dir.disk.clone(), scratch.options())?;
     if let Some(why) = machine.lost() {
         return Err(StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why).into());
     }
-    if !reader.value_files().1.is_empty() {
-        progress(format_args!("verifying the values in the store"));
-        reader.audit()?;
-    }
-    if let Source::Snapshot(path) = &route.base.source {
-        let (label, state) = open_backup(&dir.disk, path)?;
+    machine.expect_repairs();
+    if let Some((path, (label, state))) = snapshot {
         let (mut job, mut state) = (machine.begin_install(&label.meta), state.take(u64::MAX));
         let in_file = |error: StateMachineError| match error.source.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
@@ -125,10 +137,43 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
     let point = Point { entry: reader.applied(), revision: reader.revision() };
     let configurations =
         vec![machine.applied().configuration.unwrap_or_else(|| owner.record.configuration())];
-    Ok(Rebuilt { survivor: route.owner, safe: point, last: point, configurations, machine, reader, scratch })
+    let skipped = Vec::new();
+    Ok(Rebuilt {
+        survivor: route.owner,
+        safe: point,
+        last: point,
+        configurations,
+        skipped,
+        machine,
+        reader,
+        scratch,
+    })
 }
 
 impl Rebuilt {
+    /// The keys whose newest value is lost. The history is dropped anyway.
+    pub(super) fn lost(&self) -> Result<Vec<DamagedVersion>, StoreError> {
+        let (versions, _) = self.reader.versions();
+        let lost = values::lacking(&self.reader, self.last.revision)?.into_iter().map(|value| value.row);
+        let current = lost.filter(|row| versions.index.get(&row.key, self.last.revision) == Some(row.stamp));
+        Ok(current
+            .map(|row| DamagedVersion { key: row.key, revision: row.stamp.revision, is_current: true })
+            .collect())
+    }
+
+    /// Applies entries, and leaves out those that wait for a value. None will come.
+    fn apply_or_skip(&mut self, entries: &[Entry]) -> Result<(), StateMachineError> {
+        let mut rest = entries;
+        loop {
+            self.machine.apply_unread(rest)?;
+            let done = rest.partition_point(|entry| entry.index <= self.reader.applied().index);
+            let Some((blocked, later)) = rest.get(done..).and_then(<[_]>::split_first) else { return Ok(()) };
+            self.skipped.push(blocked.index);
+            self.machine.apply_unread(&[Entry { payload: Payload::Noop, ..*blocked }])?;
+            rest = later;
+        }
+    }
+
     /// Applies the rest of a log, which is committed up to `safe`.
     fn replay(mut self, log: &StoredLog, safe: Index, progress: Progress<'_>) -> Result<Self, RecoveryError> {
         self.apply(log, safe, progress)?;
@@ -147,10 +192,10 @@ impl Rebuilt {
         through: Index,
         progress: Progress<'_>,
     ) -> Result<(), RecoveryError> {
-        let step_bytes = self.scratch.kv.step_bytes as u64;
+        let step_bytes = self.scratch.options().step_bytes as u64;
         for entries in log.batches(self.last.entry.index, through, step_bytes) {
             let entries = entries?;
-            self.machine.apply_unread(&entries)?;
+            self.apply_or_skip(&entries)?;
             for entry in entries {
                 if let Payload::Configuration(configuration) = entry.payload {
                     self.configurations.push(configuration);

@@ -6,50 +6,122 @@ use std::path::{Path, PathBuf};
 use raft::disk::{Disk, OpenMode, RealDisk, remove_tree};
 
 use super::{DataDir, Progress, RecoveryError};
-use crate::state_machine::KvOptions;
-use crate::store::values;
-use crate::store::{MemoryDisk, SledOptions, StoreKind};
+use crate::backup::space::{expect_space, store_bytes};
+use crate::state_machine::{KvOptions, open_read_only};
+use crate::store::directory::{self, Current};
+use crate::store::versions::Versions;
+use crate::store::{MemoryDisk, SledOptions, StoreError, StoreKind, values};
+use crate::version::ClusterVersion;
 
 const NAME: &str = "recovery.tmp";
 const COPY_BYTES: usize = 1 << 20;
-
-/// The directory of a temporary store. Dropping it removes the files.
-pub(super) struct Scratch {
-    dir: DataDir,
-    pub(super) kv: KvOptions,
-}
+const WHAT: &str = "a temporary store";
 
 /// Where the temporary store of `dir` is. It remains only if a recovery is killed.
 pub(super) fn path(dir: &DataDir) -> PathBuf {
     dir.kv.dir.join(NAME)
 }
 
+/// The same for its engine, if that has files. sled does its own I/O.
+fn engine_path(dir: &DataDir) -> Option<PathBuf> {
+    let StoreKind::Sled(options) = &dir.kv.store else { return None };
+    Some(dir.temporary.as_ref().unwrap_or(&options.root).join(NAME))
+}
+
+fn remove_engine(dir: &DataDir) -> io::Result<()> {
+    engine_path(dir).map_or(Ok(()), |path| remove_tree(&RealDisk, &path))
+}
+
 pub(super) fn remove(dir: &DataDir) -> io::Result<()> {
     remove_tree(&*dir.disk, &path(dir))?;
-    match &dir.kv.store {
-        // sled does its own I/O.
-        StoreKind::Sled(options) => remove_tree(&RealDisk, &options.root.join(NAME)),
-        StoreKind::Memory(_) => Ok(()),
+    remove_engine(dir)
+}
+
+fn current(dir: &DataDir) -> Result<Current, StoreError> {
+    let found = directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)?;
+    let found = found.unwrap_or_else(|| Err("its file CURRENT is missing".to_owned()));
+    found.map_err(|why| StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why))
+}
+
+/// A temporary engine. Dropping it removes its files.
+struct TemporaryEngine {
+    dir: DataDir,
+    kind: StoreKind,
+}
+
+impl TemporaryEngine {
+    /// An empty one, for which this much space must be free.
+    fn new(dir: &DataDir, bytes: u64) -> Result<Self, RecoveryError> {
+        remove_engine(dir).map_err(dir.failed())?;
+        let kind = match (&dir.kv.store, engine_path(dir)) {
+            (StoreKind::Sled(options), Some(root)) => {
+                let failed = |source| RecoveryError::Directory { path: root.with_file_name(""), source };
+                expect_space(&RealDisk, &root, WHAT, bytes).map_err(failed)?;
+                StoreKind::Sled(SledOptions { root, after_flush: None, ..options.clone() })
+            }
+            _ => StoreKind::Memory(MemoryDisk::default()),
+        };
+        Ok(Self { dir: dir.clone(), kind })
+    }
+
+    /// Copies the current store of `dir`.
+    fn copy_of(dir: &DataDir, current: Current, progress: Progress<'_>) -> Result<Self, RecoveryError> {
+        let options = match &dir.kv.store {
+            StoreKind::Sled(options) => options,
+            StoreKind::Memory(memory) => {
+                return Ok(Self { dir: dir.clone(), kind: StoreKind::Memory(memory.durable_copy()) });
+            }
+        };
+        let name = format!("store.{}", current.number);
+        let from = options.root.join(&name);
+        let engine = Self::new(
+            dir,
+            RealDisk.open(&from.join("db"), OpenMode::Read).and_then(|it| it.len()).unwrap_or(0),
+        )?;
+        if let Some(to) = engine_path(dir).filter(|_| from.is_dir()) {
+            copy(&RealDisk, &from, &to.join(name), progress).map_err(dir.failed())?;
+        }
+        Ok(engine)
     }
 }
 
+impl Drop for TemporaryEngine {
+    fn drop(&mut self) {
+        // If this fails, the next recovery or start removes the files.
+        let _ = remove_engine(&self.dir);
+    }
+}
+
+/// Passes the versions in the store of `dir` to `read`. All rows are verified before. The values are read where they are.
+pub(super) fn read_store<T>(
+    dir: &DataDir,
+    progress: Progress<'_>,
+    read: impl FnOnce(&Versions, Progress<'_>) -> Result<T, StoreError>,
+) -> Result<T, RecoveryError> {
+    let current = current(dir)?;
+    let engine = TemporaryEngine::copy_of(dir, current, progress)?;
+    progress(format_args!("verifying the store in {}", dir.path.display()));
+    let versions = open_read_only(dir.disk.clone(), &dir.kv.dir, current, &engine.kind)?;
+    Ok(read(&versions, progress)?)
+}
+
+/// The directory of a temporary store that can be changed. Dropping it removes the files.
+pub(super) struct Scratch {
+    engine: TemporaryEngine,
+}
+
 impl Scratch {
-    pub(super) fn empty(dir: &DataDir) -> Result<Self, RecoveryError> {
+    /// An empty store, for a snapshot of this size.
+    pub(super) fn empty(dir: &DataDir, snapshot_bytes: u64) -> Result<Self, RecoveryError> {
         remove(dir).map_err(dir.failed())?;
-        let store = match &dir.kv.store {
-            StoreKind::Sled(options) => StoreKind::Sled(SledOptions {
-                root: options.root.join(NAME),
-                after_flush: None,
-                ..options.clone()
-            }),
-            StoreKind::Memory(_) => StoreKind::Memory(MemoryDisk::default()),
-        };
-        Ok(Self { dir: dir.clone(), kv: KvOptions { dir: path(dir), store, ..dir.kv.clone() } })
+        expect_space(&*dir.disk, &dir.path, WHAT, store_bytes(snapshot_bytes)).map_err(dir.failed())?;
+        Ok(Self { engine: TemporaryEngine::new(dir, 0)? })
     }
 
-    /// Copies the store of `dir`, without its saved index. So opening the copy verifies every block.
+    /// Copies the store of `dir`, without its saved index. So opening the copy verifies every block. Value files are linked.
     pub(super) fn copy_of(dir: &DataDir, progress: Progress<'_>) -> Result<Self, RecoveryError> {
-        let mut scratch = Self::empty(dir)?;
+        remove(dir).map_err(dir.failed())?;
+        let scratch = Self { engine: TemporaryEngine::copy_of(dir, current(dir)?, progress)? };
         let (disk, to) = (&*dir.disk, path(dir));
         disk.create_dir_all(&to).map_err(dir.failed())?;
         for name in ["CURRENT", "CONDEMNED"] {
@@ -64,23 +136,20 @@ impl Scratch {
                 disk.link(&shared.join(&name), &linked.join(&name)).map_err(dir.failed())?;
             }
         }
-        match &dir.kv.store {
-            StoreKind::Sled(options) => {
-                for name in dir.kv.store.numbers()?.into_iter().map(|number| format!("store.{number}")) {
-                    let (from, to) = (options.root.join(&name), options.root.join(NAME).join(&name));
-                    copy(&RealDisk, &from, &to, progress).map_err(dir.failed())?;
-                }
-            }
-            StoreKind::Memory(memory) => scratch.kv.store = StoreKind::Memory(memory.durable_copy()),
-        }
         Ok(scratch)
+    }
+
+    /// The options with which to open it.
+    pub(super) fn options(&self) -> KvOptions {
+        let TemporaryEngine { dir, kind } = &self.engine;
+        KvOptions { dir: path(dir), store: kind.clone(), ..dir.kv.clone() }
     }
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
         // If this fails, the next recovery or start removes the files.
-        let _ = remove(&self.dir);
+        let _ = remove(&self.engine.dir);
     }
 }
 

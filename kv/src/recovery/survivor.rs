@@ -130,11 +130,14 @@ impl Survivor {
             Ok(value) => return Ok(Some(value)),
             Err(error) => error,
         };
-        let damage = error.damage().ok_or(error)?;
+        self.note(error.damage().ok_or(error)?);
+        Ok(None)
+    }
+
+    pub(super) fn note(&mut self, damage: String) {
         if !self.damage.contains(&damage) {
             self.damage.push(damage);
         }
-        Ok(None)
     }
 
     /// The last entry of its log.

@@ -1,7 +1,6 @@
 //! Turns a survivor into the only member of a new cluster. Every step can be interrupted.
 
-use std::collections::VecDeque;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use raft::core::{Member, SplitMix64};
@@ -9,17 +8,18 @@ use raft::disk::{Disk, remove_tree};
 use raft::identity::{self, ClusterRecord, Identity};
 use raft::lineage;
 use raft::snapshot::{self, NO_CLUSTER, Origin, SnapshotDir, restore_dir};
-use raft::state_machine::{SnapshotJob, StateMachine};
 
+use super::new_state::NewState;
 use super::rebuild::Rebuilt;
 use super::survivor::{Survivor, is_unstarted};
 use super::{DataDir, Progress, RecoveryError, scratch};
-use crate::backup::{self, BackupError, LOST_AND_FOUND, REVISION_BUMP, Version};
+use crate::backup::LOST_AND_FOUND;
+use crate::backup::space::expect_space;
 
 /// Returns the id of the new cluster.
 pub(super) fn to_new_cluster(
     survivor: &Survivor,
-    mut rebuilt: Rebuilt,
+    rebuilt: Rebuilt,
     seed: u64,
     progress: Progress<'_>,
 ) -> Result<u128, RecoveryError> {
@@ -27,7 +27,7 @@ pub(super) fn to_new_cluster(
     if raft::mutant!("recover-removes-first") {
         remove_old_files(dir)?;
     }
-    let origin = write_state(dir, &mut rebuilt, progress)?;
+    let origin = write_state(dir, &rebuilt, progress)?;
     let known = rebuilt.configurations.iter().rev().find_map(|it| it.nodes.get(member));
     let known = known.or(survivor.record.members.get(member)).cloned().unwrap_or_default();
     drop(rebuilt);
@@ -44,49 +44,13 @@ pub(super) fn to_new_cluster(
 }
 
 /// Writes the state where a restored backup waits for the first start. The old member would only remove it.
-fn write_state(
-    dir: &DataDir,
-    rebuilt: &mut Rebuilt,
-    progress: Progress<'_>,
-) -> Result<Origin, RecoveryError> {
-    let to = restore_dir(&dir.path);
+fn write_state(dir: &DataDir, rebuilt: &Rebuilt, progress: Progress<'_>) -> Result<Origin, RecoveryError> {
+    let (to, state) = (restore_dir(&dir.path), NewState::of(&rebuilt.reader));
     empty(&*dir.disk, &to).map_err(dir.failed())?;
+    // The first start needs no more than the old files and the temporary store give back.
+    expect_space(&*dir.disk, &dir.path, "the new state", state.bytes()?).map_err(dir.failed())?;
     let staged = SnapshotDir::open(dir.disk.clone(), &to, NO_CLUSTER)?;
-    let stream = SnapshotStream { job: Some(rebuilt.machine.begin_snapshot()), written: VecDeque::new() };
-    let (state, versions) = backup::read(stream)?;
-    let (newest, mut bytes) = (state.revision, 0);
-    let versions = versions.map(|version| {
-        let version = version.map_err(|source| BackupError::State { path: dir.path.clone(), source })?;
-        let Version { kv, .. } = &version;
-        bytes += kv.key.len() + kv.value.len();
-        if bytes >= 1 << 20 {
-            bytes = 0;
-            progress(format_args!("writing the new state: revision {} of {newest}", kv.mod_revision));
-        }
-        Ok(version)
-    });
-    let bump = if raft::mutant!("recover-same-revision") { 0 } else { REVISION_BUMP };
-    Ok(backup::write_staged(&staged, &dir.path, state, versions, bump)?.1)
-}
-
-/// The bytes of a snapshot, written as they are read.
-struct SnapshotStream {
-    /// `None` after its last step.
-    job: Option<Box<dyn SnapshotJob>>,
-    written: VecDeque<u8>,
-}
-
-impl Read for SnapshotStream {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.written.is_empty()
-            && let Some(job) = &mut self.job
-        {
-            if job.step(&mut self.written).map_err(io::Error::other)?.is_break() {
-                self.job = None;
-            }
-        }
-        self.written.read(buffer)
-    }
+    Ok(state.write((&dir.disk, &dir.path, &staged), progress)?)
 }
 
 /// Completes a recovery that a crash has interrupted after it was committed, and removes the temporary files of any other.

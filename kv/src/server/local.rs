@@ -16,6 +16,7 @@ use crate::client::{ClientError, ClientReason};
 use crate::command::{Command, CommandBody, Response, SessionId};
 use crate::state_machine::KvReader;
 use crate::store::StoreError;
+use crate::store::values::Outlook;
 use crate::watch::WatchHub;
 use crate::wire::ServerReason;
 
@@ -233,10 +234,10 @@ impl Local {
     }
 
     /// The store cannot be read, so the node must stop (rule 2). Returns the reason for the client. A damaged value
-    /// only sends the client to another member, until it is repaired.
+    /// only fails the request.
     pub(crate) fn fail(&self, error: &StoreError) -> ServerReason {
-        if error.is_damaged_value() {
-            return Reason::Stopped.into();
+        if let Some(value) = error.damaged_value() {
+            return ServerReason::damaged_value(value, value.outlook != Outlook::Lost);
         }
         self.stop();
         self.failed.send_if_modified(|failed| {

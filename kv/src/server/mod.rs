@@ -62,7 +62,7 @@ pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
     Api, BackupState, ConnectionQuota, Counts, MemberChangeError, MemberHealth, MemberState, RangePages,
-    RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError, WatchPermit,
+    RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError, ValueDamage, WatchPermit,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

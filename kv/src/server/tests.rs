@@ -27,6 +27,7 @@ use crate::wire::{
 use testkit::in_memory::{TestNet, net};
 
 mod backup;
+mod damage;
 mod forwarding;
 mod leases;
 mod membership;

@@ -3,7 +3,11 @@
 //! An operation reads the state at the current revision R. If it changes anything, it creates the state at R + 1. Its
 //! changes are collected first and dropped if any step is refused, so a refused operation changes nothing. Each key
 //! changes only once per revision. All changes of an operation share the revision, and keep their order.
+//!
+//! The effect of an operation never depends on whether this member has a value. If one is damaged and not expected back, the
+//! operation goes on where it can do without: see [`BLANKED`] and [`Run::order_of_value`]. Otherwise it fails.
 
+use std::cell::OnceCell;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -13,6 +17,7 @@ use super::access;
 use super::meta::Meta;
 use super::overlap;
 use super::range::{Page, ReadError, State, pair, readable_revision};
+use super::repair::is_like;
 use super::sessions::pairs_bytes;
 use super::view::{Pinned, Published, Shared};
 use crate::auth::Auth;
@@ -24,7 +29,12 @@ use crate::command::{
 use crate::limits;
 use crate::store::StoreError;
 use crate::store::row::{Position, Row, Stamp};
+use crate::store::values::Outlook;
 use crate::store::versions::{Staged, Versions};
+
+/// The revision in a response that has zeros in place of a damaged value. Such a response has the size of the true one, so its
+/// session stays like those on the other members. No client gets it.
+pub(super) const BLANKED: Revision = Revision::MAX;
 
 /// The effect of an operation.
 pub(crate) struct Outcome {
@@ -82,7 +92,8 @@ pub(crate) fn execute(
     let mut run = Run::new(versions, shared, (revision, compacted), ranges_bytes_max);
     let (mut compact, mut lease, mut alarm) = (None, None, None);
     let result = match operation {
-        Operation::Put(put) => return put_alone(versions, shared, revision, put),
+        Operation::Put(put) if !put.prev_kv => return Ok(put_alone(versions, shared, revision, put)),
+        Operation::Put(put) => run.put(&put).map(|prev_kv| OperationResult::Put { prev_kv }),
         Operation::DeleteRange(delete) => {
             let deleted = run.delete_range(&delete);
             deleted.map(|(count, prev_kvs)| OperationResult::Deleted { count, prev_kvs })
@@ -121,7 +132,8 @@ pub(crate) fn execute(
     };
     match result {
         Ok(result) => {
-            let revision = run.revision_now();
+            let is_blanked = run.blanked.get().is_some() && !raft::mutant!("blank-value-served");
+            let revision = if is_blanked { BLANKED } else { run.revision_now() };
             let response = Response::Done { revision, result };
             let is_complete = run.ranges_bytes <= ranges_bytes_max;
             Ok(Outcome { is_complete, compact, lease, alarm, ..Outcome::of(response, run.staged.rows) })
@@ -155,6 +167,9 @@ pub(crate) fn read(
     let mut run = Run::new(&view.versions, shared, (revision, compacted), ranges_bytes_max);
     let Operation::Txn(txn) = operation else { unreachable!("only a transaction may change nothing") };
     let result = run.txn(txn)?;
+    if let Some(error) = run.blanked.take() {
+        return Err(error.into());
+    }
     Ok(Some(result).filter(|_| run.ranges_bytes <= ranges_bytes_max))
 }
 
@@ -166,26 +181,16 @@ fn check_lease(shared: &Shared, lease: Option<LeaseId>) -> Result<(), Refusal> {
     }
 }
 
-/// Executes a put outside a transaction. This is by far the most frequent command, so it avoids the cost of [`Run`].
-fn put_alone(
-    versions: &Versions,
-    shared: &Shared,
-    revision: Revision,
-    put: Put,
-) -> Result<Outcome, StoreError> {
-    let Put { key, value, prev_kv, lease } = put;
+/// Executes a put that returns no previous value. This is by far the most frequent command, so it avoids the cost of [`Run`].
+fn put_alone(versions: &Versions, shared: &Shared, revision: Revision, put: Put) -> Outcome {
+    let Put { key, value, lease, .. } = put;
     if let Err(refusal) = check_lease(shared, lease) {
-        return Ok(Outcome::refused(refusal));
+        return Outcome::refused(refusal);
     }
     let before = versions.index.get(&key, revision).filter(|stamp| !stamp.is_deletion());
-    let prev_kv = match before.filter(|_| prev_kv) {
-        Some(stamp) => Some(pair(key.clone(), &stamp, versions.value(&stamp)?)),
-        None => None,
-    };
     let revision = revision + 1;
     let row = next_version(before.as_ref(), Position { revision, order: 0 }, key, value, lease);
-    let response = Response::Done { revision, result: OperationResult::Put { prev_kv } };
-    Ok(Outcome::of(response, vec![row]))
+    Outcome::of(Response::Done { revision, result: OperationResult::Put { prev_kv: None } }, vec![row])
 }
 
 /// The version that a put creates. `before` is the key's current version, if the key exists.
@@ -216,6 +221,8 @@ struct Run<'a> {
     /// The size of the ranges in the result, as sessions count it. Beyond the limit, ranges are left out.
     ranges_bytes: u64,
     ranges_bytes_max: u64,
+    /// Why the result has zeros in place of a value, if it has.
+    blanked: OnceCell<StoreError>,
 }
 
 impl<'a> Run<'a> {
@@ -225,8 +232,8 @@ impl<'a> Run<'a> {
         (revision, compacted): (Revision, Revision),
         ranges_bytes_max: u64,
     ) -> Self {
-        let staged = Staged::default();
-        Self { versions, shared, revision, compacted, staged, ranges_bytes: 0, ranges_bytes_max }
+        let (staged, blanked) = Default::default();
+        Self { versions, shared, revision, compacted, staged, ranges_bytes: 0, ranges_bytes_max, blanked }
     }
 
     /// The store's revision if the operation ended now.
@@ -239,11 +246,36 @@ impl<'a> Run<'a> {
         State { versions: self.versions, revision: self.revision, staged: &self.staged }
     }
 
+    /// Reads a value that only the result needs.
+    fn value_for_result(&self, state: &State<'_>, stamp: &Stamp) -> Result<Bytes, StoreError> {
+        match state.value(stamp) {
+            Err(error) if error.is_absent_value() && !raft::mutant!("lost-value-blocks") => {
+                raft::sometimes!("apply/without-a-value");
+                let _ = self.blanked.set(error);
+                Ok(vec![0; if raft::mutant!("blank-value-empty") { 0 } else { stamp.value_bytes as usize }]
+                    .into())
+            }
+            value => value,
+        }
+    }
+
+    /// Does the same for several.
+    fn values_for_result(&self, state: &State<'_>, stamps: &[Stamp]) -> Result<Vec<Bytes>, StoreError> {
+        match state.values(stamps) {
+            Err(error) if error.is_absent_value() => {
+                stamps.iter().map(|it| self.value_for_result(state, it)).collect()
+            }
+            values => values,
+        }
+    }
+
     fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, ReadError> {
         check_lease(self.shared, put.lease)?;
         let before = self.state().get(&put.key);
         let prev_kv = match before.filter(|_| put.prev_kv) {
-            Some(before) => Some(pair(put.key.clone(), &before, self.state().value(&before)?)),
+            Some(before) => {
+                Some(pair(put.key.clone(), &before, self.value_for_result(&self.state(), &before)?))
+            }
             None => None,
         };
         let position = self.staged.position(&put.key, self.revision + 1);
@@ -282,7 +314,10 @@ impl<'a> Run<'a> {
     fn delete_range(&mut self, delete: &DeleteRange) -> Result<(u64, Vec<KeyValue>), ReadError> {
         let found: Vec<(Bytes, Stamp)> = self.state().keys(&delete.range, None).collect();
         let count = found.len() as u64;
-        let prev_kvs = if delete.prev_kv { self.state().pairs(found.clone())? } else { Vec::new() };
+        let stamps: Vec<Stamp> = found.iter().filter(|_| delete.prev_kv).map(|(_, stamp)| *stamp).collect();
+        let values = self.values_for_result(&self.state(), &stamps)?;
+        let prev_kvs =
+            found.iter().zip(values).map(|((key, stamp), value)| pair(key.clone(), stamp, value)).collect();
         found.iter().for_each(|(key, _)| self.delete(key));
         Ok((count, prev_kvs))
     }
@@ -301,12 +336,15 @@ impl<'a> Run<'a> {
         }
         let found = state.find_all(range, &Page::default());
         // Which pairs a range in the order of its values returns is known only when they are read.
-        let bytes = if range.order.by == OrderBy::Value { 0 } else { found.bytes() as u64 };
+        let is_by_value = range.order.by == OrderBy::Value;
+        let bytes = if is_by_value { 0 } else { found.bytes() as u64 };
         if self.ranges_bytes + bytes > self.ranges_bytes_max {
             self.ranges_bytes += bytes;
             return Ok(RangeResult::default());
         }
-        let values = state.values(&found.stamps(range))?;
+        let stamps = found.stamps(range);
+        let values =
+            if is_by_value { state.values(&stamps)? } else { self.values_for_result(&state, &stamps)? };
         let result = found.result(range, shown, values);
         self.ranges_bytes += pairs_bytes(&result.kvs);
         Ok(result)
@@ -381,6 +419,30 @@ impl<'a> Run<'a> {
         Ok(true)
     }
 
+    /// Compares a stored value with `target`. If the value is absent, a test for equality uses its length and checksum. A difference
+    /// there is certain. A match is not, so it counts only if no member can compare the bytes.
+    fn order_of_value(
+        &self,
+        stamp: &Stamp,
+        target: &Bytes,
+        relation: Relation,
+    ) -> Result<Ordering, StoreError> {
+        let error = match self.versions.value(stamp) {
+            Err(error)
+                if error.is_absent_value() && matches!(relation, Relation::Equal | Relation::NotEqual) =>
+            {
+                error
+            }
+            value => return Ok(value?.cmp(target)),
+        };
+        let is_lost = error.damaged_value().is_some_and(|value| value.outlook == Outlook::Lost);
+        match self.versions.blocks.row(stamp.position())?.map(|row| is_like(&row, target)) {
+            Some(false) => Ok(Ordering::Less),
+            Some(true) if is_lost => Ok(Ordering::Equal),
+            _ => Err(error),
+        }
+    }
+
     fn holds_for(&self, found: Option<&Stamp>, compare: &Compare) -> Result<bool, StoreError> {
         let number = |of: fn(&Stamp) -> u64| found.map_or(0, of);
         let order = match &compare.target {
@@ -393,7 +455,7 @@ impl<'a> Run<'a> {
                 id(found.and_then(|stamp| stamp.lease)).cmp(&id(*target))
             }
             CompareTarget::Value(target) => match found {
-                Some(stamp) => self.versions.value(stamp)?.cmp(target),
+                Some(stamp) => self.order_of_value(stamp, target, compare.relation)?,
                 None => return Ok(false),
             },
         };

@@ -87,7 +87,8 @@ impl History {
         Ok(pair(Bytes::copy_from_slice(row.key), &row.stamp, value))
     }
 
-    /// The pair that a key had before a revision. `None` if there was none, or if it has been compacted.
+    /// The pair that a key had before a revision. `None` if there was none, if it has been compacted, or if its value is
+    /// damaged and not expected back.
     pub(crate) fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, StoreError> {
         let before = revision.saturating_sub(1);
         if before < self.view.floor {
@@ -95,7 +96,9 @@ impl History {
         }
         let stamp = self.view.versions.index.get(key, before).filter(|stamp| !stamp.is_deletion());
         let Some(stamp) = stamp else { return Ok(None) };
-        let value = self.view.versions.value(&stamp)?;
-        Ok(Some(pair(Bytes::copy_from_slice(key), &stamp, value)))
+        match self.view.versions.value(&stamp) {
+            Err(error) if error.is_absent_value() => Ok(None),
+            value => Ok(Some(pair(Bytes::copy_from_slice(key), &stamp, value?))),
+        }
     }
 }

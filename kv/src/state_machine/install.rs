@@ -71,7 +71,8 @@ impl Install {
     fn begin(&mut self, machine: &KvStateMachine, state: &mut dyn Read) -> Result<Filling, StoreError> {
         let engine = Arc::new(machine.store_dir.create()?);
         self.incomplete = Some(engine.clone());
-        let (mut head, input) = StateReader::open_up_to(machine.mark.supported(), state)?;
+        let (mut head, mut input) = StateReader::open_up_to(machine.mark.supported(), state)?;
+        input.accepts_damaged_files = machine.expects_repairs;
         let (found, last) = (head.meta.applied, self.meta.last);
         if found != last {
             let what = format!("its header names entry {last}, but its state is at {found}");
@@ -140,6 +141,9 @@ impl Filling {
 
     /// Completes the store and makes it durable.
     fn seal(self) -> Result<Loaded, StoreError> {
+        if self.input.has_damaged_files {
+            self.writer.files.iter().for_each(|file| file.verify());
+        }
         let Self { head: Head { meta, sessions, leases, auth }, blocks, index, writer, .. } = self;
         let (index, dropped) = index.finish(meta.compacted);
         blocks.add_dead(dropped);

@@ -20,7 +20,8 @@
 //! | `open` | reading the state from its store at the start |
 //! | `checkpoint` | making the state durable |
 //! | `cleanup`, `value_cleanup` | removing compacted history |
-//! | `repair` | replacing damaged values by those of other members |
+//! | `repair`, `salvage` | replacing damaged values by their copies |
+//! | `deciding` | the stored values without which an operation cannot be applied |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
 //! | `install` | replacing the state with that of a snapshot |
 //!
@@ -32,6 +33,7 @@ mod access;
 mod checkpoint;
 mod cleanup;
 pub(crate) mod cost;
+mod deciding;
 mod execute;
 pub(crate) mod history;
 mod install;
@@ -45,7 +47,8 @@ pub(crate) mod pinned_range;
 mod range;
 mod reader;
 pub(crate) mod reading;
-mod repair;
+pub(crate) mod repair;
+pub(crate) mod salvage;
 mod sessions;
 pub(crate) mod snapshot;
 mod statistics;
@@ -55,6 +58,7 @@ mod view;
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use raft::core::{Configuration, Entry, Index, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
@@ -63,10 +67,10 @@ use raft::state_machine::{
 };
 use raft::transport::handshake::Protocols;
 
+pub(crate) use open::open_read_only;
 pub(crate) use range::Page;
 pub use range::ReadError;
 pub use reader::{HistoryHash, KvReader, StoreStats};
-pub(crate) use repair::LostValue;
 pub use repair::ValueStats;
 pub use sessions::SessionLimits;
 
@@ -83,7 +87,7 @@ use crate::timeline::Mark;
 use crate::version::{ClusterVersion, decode_raise, written_later};
 use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
-use execute::{LeaseChange, Outcome};
+use execute::{BLANKED, LeaseChange, Outcome};
 use install::Install;
 use leases::{CheckpointEntry, Leases};
 use mark::VersionMark;
@@ -96,6 +100,10 @@ use view::{Published, Shared};
 /// The target of log messages that tell where a state comes from and what became of its history. The simulator explains
 /// failures with them (`sim/src/explain/storage.rs`).
 pub(crate) const STORAGE: &str = "kv::storage";
+
+/// The response to an operation that was carried out, but whose result would contain a damaged value. No request has this number.
+pub(crate) const RESULT_DAMAGED: Response =
+    Response::Refused(Refusal::ResponseForgotten { request: u64::MAX });
 
 /// Added to [`StateMachine::unsaved_bytes`] for each entry, besides its own size: the overhead of its row in memory.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
@@ -171,8 +179,6 @@ pub struct KvStateMachine {
     lost: Option<String>,
     /// Whether a server repairs damaged values, so that an entry can wait for one.
     expects_repairs: bool,
-    /// See [`StateMachine::is_blocked`].
-    is_blocked: bool,
     /// The state hash after each of the last entries.
     hashes: Arc<StateHashes>,
 }
@@ -225,7 +231,6 @@ impl KvStateMachine {
             unsaved_bytes: 0,
             lost,
             expects_repairs: false,
-            is_blocked: false,
         };
         Ok((machine, KvReader::new(shared, mark)))
     }
@@ -250,7 +255,7 @@ impl KvStateMachine {
         mut respond: impl FnMut(Response),
     ) -> Result<(), StoreError> {
         let versions = self.shared.lock().versions.clone();
-        self.is_blocked = false;
+        let mut is_blocked = false;
         for entry in entries {
             let before = (self.meta.chain, self.meta.cluster_time_ms);
             match self.apply_entry(&versions, entry, ranges_bytes_max) {
@@ -264,13 +269,14 @@ impl KvStateMachine {
                     if !raft::mutant!("blocked-hashed") {
                         (self.meta.chain, self.meta.cluster_time_ms) = before;
                     }
-                    self.is_blocked = true;
+                    is_blocked = true;
                     break;
                 }
                 response => respond(response?),
             }
             self.hashes.record(entry.index, self.meta.chain.0);
         }
+        self.shared.is_blocked.store(is_blocked, Ordering::Relaxed);
         let published = self.published();
         self.shared.lock().published = published;
         if raft::mutant!("view-overwritten") {
@@ -333,8 +339,12 @@ impl KvStateMachine {
         // Its rows are counted already. A short entry can write many, or keep a large value.
         self.unsaved_bytes =
             self.unsaved_bytes.max(unsaved_before + entry.size_bytes() + ENTRY_OVERHEAD_BYTES);
-        // Not before it is hashed, because members have different limits.
-        Ok(if is_complete { response } else { Response::Refused(Refusal::AnswerTooLarge) })
+        // Not before it is hashed, because members have different limits and different damage.
+        Ok(match response {
+            _ if !is_complete => Response::Refused(Refusal::AnswerTooLarge),
+            Response::Done { revision: BLANKED, .. } => RESULT_DAMAGED,
+            response => response,
+        })
     }
 
     /// Decodes an entry. If that fails, the node stops. Skipping the entry would be deterministic only if all members ran the
@@ -512,6 +522,9 @@ impl KvStateMachine {
         };
         self.shared.announce();
         self.cleanup.remove_later(replaced.blocks);
+        self.shared.is_blocked.store(false, Ordering::Relaxed);
+        // The new files may have holes that another member can fill.
+        self.store_dir.values.raise_alarm();
         Ok(())
     }
 }
@@ -536,7 +549,11 @@ impl StateMachine for KvStateMachine {
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_blocked
+        self.shared.is_blocked.load(Ordering::Relaxed)
+    }
+
+    fn repairs_linked_files(&self) -> bool {
+        self.expects_repairs
     }
 
     fn unsaved_bytes(&self) -> u64 {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raft::core::LogId;
 use raft::disk::SharedDisk;
 
 use super::checkpoint;
@@ -15,7 +16,7 @@ use super::sessions::Session;
 use crate::auth::Auth;
 use crate::command::SessionId;
 use crate::store::blocks::Blocks;
-use crate::store::directory::{self, Found, StoreDir};
+use crate::store::directory::{self, Current, Found, StoreDir};
 use crate::store::engine::Engine;
 use crate::store::index::Index;
 use crate::store::values::{FileList, Table, ValueDir};
@@ -54,7 +55,9 @@ pub(super) fn open(
     };
     // Not earlier: a store of an unknown format stays as it is.
     let index = store_dir.take_index()?;
-    let loaded = found.map(|found| found.and_then(|(engine, meta)| load(&store_dir, engine, meta, index)));
+    let (values, durable) = (&store_dir.values, store_dir.current().durable);
+    let loaded =
+        found.map(|found| found.and_then(|(engine, meta)| load(values, durable, engine, meta, index)));
     let (loaded, lost) = match loaded {
         Ok(Ok(loaded)) => (loaded, None),
         Ok(Err(error)) if error.is_damage() => (empty(&store_dir)?, Some(error.to_string())),
@@ -69,6 +72,21 @@ pub(super) fn open(
     }
     store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
     Ok(Opened { store_dir, loaded, lost })
+}
+
+/// Opens the store in `dir` without changing a file there, and verifies all of its rows. An engine writes even when it is only read,
+/// so `copy` must have a copy of it.
+pub(crate) fn open_read_only(
+    disk: SharedDisk,
+    dir: &Path,
+    current: Current,
+    copy: &StoreKind,
+) -> Result<Versions, StoreError> {
+    copy.prepare()?;
+    let missing = || damaged(format!("store.{} is missing or damaged", current.number));
+    let engine = copy.open(current.number)?.ok_or_else(missing)?;
+    let meta = read_meta(&engine, ClusterVersion::NEWEST)?;
+    Ok(load(&ValueDir::open(disk, dir, super::STEP_BYTES)?, current.durable, engine, meta, None)?.versions)
 }
 
 /// Makes an empty store the current one.
@@ -109,12 +127,12 @@ fn read_meta(engine: &Engine, supported: ClusterVersion) -> Result<Meta, StoreEr
 /// Reads the rest of a store. It counts as damaged if it is older than the entry that was recorded as durable. `index` is that of the
 /// store at this entry, if it was saved.
 fn load(
-    store_dir: &StoreDir,
+    values: &Arc<ValueDir>,
+    durable: LogId,
     engine: Engine,
     meta: Meta,
     index: Option<Vec<u8>>,
 ) -> Result<Loaded, StoreError> {
-    let durable = store_dir.current().durable;
     if meta.applied.index <= durable.index && meta.applied != durable {
         return Err(damaged(format!("its state is at {}, but {durable} was durable", meta.applied)));
     }
@@ -126,7 +144,7 @@ fn load(
         encoded => Auth::decode(encoded).map_err(damaged)?,
     };
     let index = index.filter(|_| meta.applied == durable);
-    let values = (store_dir.values.clone(), load_value_files(&engine, &store_dir.values)?);
+    let values = (values.clone(), load_value_files(&engine, values)?);
     let (blocks, index) =
         Blocks::open(Arc::new(engine), values, meta.revision, meta.compacted, index.as_deref())?;
     if !summary::matches(&blocks)? {

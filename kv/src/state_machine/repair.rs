@@ -1,16 +1,16 @@
-//! Finds out which versions the damaged records of a value file belong to, and puts other members' values in their place.
+//! Finds out which versions the damaged records of a value file belong to, and what this member can tell others about a value.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raft::disk::OpenMode;
 
 use super::reader::KvReader;
+use crate::command::Revision;
 use crate::store::StoreError;
-use crate::store::row::{CHECKSUM_BYTES, Position, value_checksum};
-use crate::store::values::{FileList, Repair, ValueDir, ValueFile, record};
+use crate::store::row::{Position, Row, RowRef, value_checksum};
+use crate::store::values::{FileList, Repair, Search, ValueDir, ValueFile, record};
+use crate::store::versions::Versions;
 
 /// The value files of a member, for status pages and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,16 +24,82 @@ pub struct ValueStats {
     pub damaged_files: usize,
     /// The number of damaged values that were found since the node started.
     pub damaged_values_total: u64,
+    /// The number of damaged values of which a copy is being looked for.
+    pub damaged_values: u64,
+    /// The number of values of which no member has a copy, until they are compacted.
+    pub lost_values: u64,
 }
 
-/// A damaged value that can still be asked for.
-pub(crate) struct LostValue {
-    file: Arc<ValueFile>,
-    slot: usize,
-    pub(crate) key: Bytes,
-    pub(crate) position: Position,
-    value_bytes: u32,
-    checksum: [u8; CHECKSUM_BYTES],
+/// A version that can be read, but lacks its value.
+pub(crate) struct WantedValue {
+    pub(crate) file: Arc<ValueFile>,
+    pub(crate) slot: usize,
+    /// It has the checksum in place of the value.
+    pub(crate) row: Row,
+    /// `None` if the value is lost.
+    pub(crate) search: Option<Search>,
+    /// Whether a place on this member's disk could not be read, and may have a copy.
+    pub(crate) may_be_here: bool,
+}
+
+impl WantedValue {
+    pub(crate) const fn position(&self) -> Position {
+        self.row.stamp.position()
+    }
+
+    /// Whether a value has the length and the checksum of this one.
+    pub(crate) fn is_like(&self, value: &[u8]) -> bool {
+        is_like(&self.row, value)
+    }
+
+    /// Takes a copy of the value, if it [is like](Self::is_like) it. Returns whether it is.
+    pub(crate) fn restore(&self, value: &[u8]) -> bool {
+        let is_like = self.is_like(value);
+        if is_like {
+            self.file.repair(self.slot, Repair::Done(record::encode(self.position(), value).into()));
+        }
+        is_like
+    }
+}
+
+/// Whether a value has the length and the checksum that a row names.
+pub(super) fn is_like(row: &Row, value: &[u8]) -> bool {
+    value.len() == row.stamp.value_bytes as usize && value_checksum(value) == RowRef::from(row).checksum()
+}
+
+/// The values that a file is known to lack. Those that nobody can read from `floor` on need no repair, and are settled here.
+pub(crate) fn wanted_values(
+    versions: &Versions,
+    floor: Revision,
+    file: &Arc<ValueFile>,
+) -> Result<Vec<WantedValue>, StoreError> {
+    let mut wanted = Vec::new();
+    // A snapshot may have replaced the store, and a checkpoint may not have written its rows yet.
+    let is_current = versions.blocks.files().iter().any(|other| other.number == file.number);
+    if !is_current || file.table.last().revision > versions.saved {
+        return Ok(wanted);
+    }
+    for (slot, repair) in file.lacking() {
+        let row = versions.blocks.row(file.table.position(slot))?;
+        let search = if let Repair::Wanted(search) = repair { Some(search) } else { None };
+        match row.filter(|row| versions.index.is_readable(&row.key, &row.stamp, floor)) {
+            Some(row) => {
+                wanted.push(WantedValue { file: file.clone(), slot, row, search, may_be_here: false })
+            }
+            None => file.repair(slot, Repair::Unneeded),
+        }
+    }
+    Ok(wanted)
+}
+
+/// What a member has of a value that another one lacks.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Holding {
+    Value(Bytes),
+    /// It has no copy, and has looked everywhere.
+    Nothing,
+    /// It may have one, or may have used one before it compacted the version.
+    Unknown,
 }
 
 impl KvReader {
@@ -41,20 +107,31 @@ impl KvReader {
     #[must_use]
     pub fn value_stats(&self) -> ValueStats {
         let (dir, files) = self.value_files();
+        let lacking = files.iter().flat_map(|file| file.lacking());
+        let (lost, damaged): (Vec<_>, Vec<_>) =
+            lacking.partition(|(_, repair)| matches!(repair, Repair::Lost));
         ValueStats {
             files: files.len(),
             bytes: files.bytes(),
             damaged_files: files.iter().filter(|file| file.is_damaged()).count(),
             damaged_values_total: dir.damaged_total.load(Ordering::Relaxed),
+            damaged_values: damaged.len() as u64,
+            lost_values: lost.len() as u64,
         }
     }
 
     /// Reads all value files, and notes their damage in [`value_stats`](Self::value_stats).
     ///
     /// # Errors
-    /// The disk failed.
+    /// None at present: a value that cannot be read counts as damaged.
     pub fn verify_values(&self) -> Result<(), StoreError> {
-        self.value_files().1.iter().try_for_each(|file| file.verify())
+        self.value_files().1.iter().for_each(|file| file.verify());
+        Ok(())
+    }
+
+    /// Whether the next entry waits for a damaged value.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.shared.is_blocked.load(Ordering::Relaxed)
     }
 
     pub(crate) fn value_files(&self) -> (Arc<ValueDir>, FileList) {
@@ -62,72 +139,48 @@ impl KvReader {
         (blocks.value_dir().clone(), blocks.files())
     }
 
-    /// Verifies a file, and returns its damaged values. Those that nobody can read any more need no repair.
-    pub(crate) fn lost_values(&self, file: &Arc<ValueFile>) -> Result<Vec<LostValue>, StoreError> {
-        file.verify()?;
-        let (versions, floor) = {
-            let view = self.shared.lock();
-            (view.versions.clone(), view.floor())
-        };
-        let mut lost = Vec::new();
-        // A snapshot may have replaced the store, and a checkpoint may not have written its rows yet.
-        let is_current = versions.blocks.files().iter().any(|other| other.number == file.number);
-        if !is_current || file.table.last().revision > versions.saved {
-            return Ok(lost);
-        }
-        for slot in file.wanted() {
-            let position = file.table.position(slot);
-            let block = versions.blocks.covering(position)?;
-            let rows = block.as_ref().and_then(|block| block.rows()).unwrap_or_default();
-            let row = rows.into_iter().find(|row| row.stamp.position() == position);
-            match row.filter(|row| versions.index.is_readable(row.key, &row.stamp, floor)) {
-                Some(row) => {
-                    let (key, checksum) = (Bytes::copy_from_slice(row.key), row.checksum());
-                    let value_bytes = row.stamp.value_bytes;
-                    lost.push(LostValue { file: file.clone(), slot, key, position, value_bytes, checksum });
-                }
-                None => file.repair(slot, Repair::Unneeded),
-            }
-        }
-        Ok(lost)
+    /// The versions of the current store, and the oldest revision that anybody may still read.
+    pub(crate) fn versions(&self) -> (Versions, Revision) {
+        let view = self.shared.lock();
+        (view.versions.clone(), view.floor())
     }
 
-    /// Takes the lost values of one file from the snapshots' `links`, and returns the others. A link has them if the store has
-    /// lost only its name of the file, or if the link is a copy.
-    pub(crate) fn restore_from_links(&self, mut lost: Vec<LostValue>, links: &Path) -> Vec<LostValue> {
-        let (dir, _) = self.value_files();
-        for name in dir.disk.list(links).unwrap_or_default() {
-            let Some(bytes) = lost.first().map(|value| value.file.table.bytes()) else { break };
-            let link = dir.disk.open(&links.join(name), OpenMode::Read).ok();
-            let Some(link) = link.filter(|link| link.len().is_ok_and(|length| length == bytes)) else {
-                continue;
-            };
-            lost.retain(|lost| {
-                let value = lost.file.value_in(&*link, lost.slot, lost.value_bytes);
-                !value.is_some_and(|value| self.restore(lost, &value))
-            });
-        }
-        lost
+    /// Wakes the watches, which may wait for a damaged previous value.
+    pub(crate) fn announce_repairs(&self) {
+        self.shared.announce();
     }
 
-    /// Takes another member's value, if it has the checksum in the row. Returns whether it has.
-    pub(crate) fn restore(&self, lost: &LostValue, value: &[u8]) -> bool {
-        let is_same = !value.is_empty() && value_checksum(value) == lost.checksum;
-        if is_same {
-            lost.file.repair(lost.slot, Repair::Done(record::encode(lost.position, value).into()));
-            // Watches may wait for it as a previous value.
-            self.shared.announce();
-        }
-        is_same
-    }
-
-    /// The value of a version, for another member. `None` if it is not applied yet, or compacted.
-    pub(crate) fn value_at(&self, key: &[u8], position: Position) -> Result<Option<Bytes>, StoreError> {
+    /// Looks for the value of a version, for another member. A slower member may need one that is compacted here, so that is
+    /// served for as long as it is on disk.
+    pub(crate) fn holding(&self, key: &[u8], position: Position) -> Result<Holding, StoreError> {
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
-        let index = &view.versions.index;
-        let stamp = index.get(key, position.revision.min(view.published.revision));
-        let stamp =
-            stamp.filter(|stamp| stamp.position() == position && index.is_readable(key, stamp, view.floor));
-        stamp.map(|stamp| view.versions.value(&stamp)).transpose()
+        let (index, blocks) = (&view.versions.index, &view.versions.blocks);
+        if position.revision > view.published.revision {
+            return Ok(if blocks.value_dir().has_kept_files() { Holding::Unknown } else { Holding::Nothing });
+        }
+        let files = blocks.files();
+        let Some((file, slot)) = files.find(position).filter(|_| position.revision <= view.versions.saved)
+        else {
+            let stamp = index.get(key, position.revision);
+            let stamp =
+                stamp.filter(|it| it.position() == position && index.is_readable(key, it, view.floor));
+            return Ok(stamp
+                .map(|it| view.versions.value(&it))
+                .transpose()?
+                .map_or(Holding::Unknown, Holding::Value));
+        };
+        let Some(row) = blocks.row(position)?.filter(|row| row.key == key) else {
+            return Ok(Holding::Unknown);
+        };
+        Ok(match (file.value(slot, row.stamp.value_bytes, &mut None), file.state(slot)) {
+            (Ok(value), _) => Holding::Value(value),
+            (_, Some(Repair::Lost | Repair::Wanted(Search { is_exhausted_here: true, .. }))) => {
+                Holding::Nothing
+            }
+            _ => Holding::Unknown,
+        })
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -115,7 +115,7 @@ impl SnapshotJob for SnapshotOfState {
                 return Ok(());
             };
             if error.is_damage() {
-                file.verify()?;
+                file.verify();
                 file.suspect_others();
             }
             Err(StoreError::io("write a snapshot", error.into()))
@@ -212,7 +212,7 @@ impl StateWriter {
         Self::begin_with(out, (meta, sessions, leases, auth), false)
     }
 
-    fn begin_with(
+    pub(crate) fn begin_with(
         out: &mut dyn Write,
         (meta, sessions, leases, auth): (&Meta, &BTreeMap<SessionId, Arc<Session>>, &StoredLeases, &Auth),
         has_files: bool,
@@ -253,7 +253,7 @@ impl StateWriter {
     }
 
     /// Writes all that comes before the content of a value file.
-    fn announce_file(&mut self, out: &mut dyn Write, table: &Table) -> Result<(), StoreError> {
+    pub(crate) fn announce_file(&mut self, out: &mut dyn Write, table: &Table) -> Result<(), StoreError> {
         if let Some(last) = self.builder.finish() {
             self.block(out, &last)?;
         }
@@ -313,6 +313,10 @@ pub(crate) struct StateReader {
     has_files: bool,
     /// The last value file.
     file: Content,
+    /// Whether a value file with the wrong checksum is passed on. Each of its records is verified when it is read.
+    pub(crate) accepts_damaged_files: bool,
+    /// Whether there was such a file.
+    pub(crate) has_damaged_files: bool,
 }
 
 /// What follows the [`Head`].
@@ -372,7 +376,16 @@ impl StateReader {
         let format = read_format(from, supported)?;
         let crc = crc32c::crc32c_append(crc32c::crc32c(MAGIC), &format.to_le_bytes());
         let (has_files, file) = (format == FORMAT_WITH_FILES, Content::default());
-        let mut input = Self { crc, blocks: 0, last: Position::default(), revision: 0, has_files, file };
+        let mut input = Self {
+            crc,
+            blocks: 0,
+            last: Position::default(),
+            revision: 0,
+            has_files,
+            file,
+            accepts_damaged_files: false,
+            has_damaged_files: false,
+        };
         let meta = Meta::decode(&input.sized(from, HEAD_BYTES_MAX)?, supported, "read a snapshot")?;
         if !formats_at(meta.version).contains(&format) {
             return Err(damaged(format!(
@@ -423,13 +436,12 @@ impl StateReader {
         }
     }
 
-    /// The value of a row in the last block.
-    pub(crate) fn value(&self, block: &Block, row: RowRef<'_>) -> Result<Bytes, StoreError> {
+    /// The value of a row in the last block. `None` if it is lost or damaged.
+    pub(crate) fn value(&self, block: &Block, row: RowRef<'_>) -> Option<Bytes> {
         if !row.is_separated() {
-            return Ok(block.bytes.slice_ref(row.value));
+            return Some(block.bytes.slice_ref(row.value));
         }
-        let value = self.file.value(row.stamp.position(), row.stamp.value_bytes);
-        value.ok_or_else(|| damaged(format!("the value of revision {} is invalid", row.stamp.revision)))
+        self.file.value(row.stamp.position(), row.stamp.value_bytes)
     }
 
     fn file(&mut self, from: &mut dyn Read) -> Result<&Content, StoreError> {
@@ -441,7 +453,8 @@ impl StateReader {
         let read = from.take(table.bytes()).read_to_end(&mut self.file.records);
         read.map_err(|e| StoreError::io("read a snapshot", e))?;
         self.file.table = table;
-        if !self.file.is_intact() {
+        self.has_damaged_files |= !self.file.is_intact();
+        if self.has_damaged_files && !self.accepts_damaged_files {
             return Err(damaged(format!("checksum mismatch in the value file after block {}", self.blocks)));
         }
         Ok(&self.file)

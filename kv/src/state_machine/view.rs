@@ -7,6 +7,7 @@
 //! together with the applied position.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use raft::blocking::preemption_point;
@@ -84,6 +85,8 @@ pub(crate) struct Shared {
     leases: Mutex<Leases>,
     alarm: OnceLock<Alarm>,
     pub(super) operations: OperationCounts,
+    /// Whether the next entry waits for a damaged value.
+    pub(super) is_blocked: AtomicBool,
 }
 
 impl Shared {
@@ -94,6 +97,7 @@ impl Shared {
             leases: Mutex::new(leases),
             alarm: OnceLock::new(),
             operations: OperationCounts::default(),
+            is_blocked: AtomicBool::new(false),
         })
     }
 

@@ -37,6 +37,11 @@ const INDEX: &str = "INDEX";
 /// While this file exists, the current store must not be used, because its state differs from that of a quorum, or
 /// because sled cannot open it. The file holds the reason, for the operator.
 const CONDEMNED: &str = "CONDEMNED";
+/// The files that say that a store cannot be used, and what they mean.
+pub(crate) const MARKS: [(&str, &str); 2] = [
+    (CONDEMNED, "the store was found to be wrong or damaged"),
+    (super::lost::NAME, "a store was lost, and is not rebuilt yet"),
+];
 const MAGIC: &[u8; 4] = b"rkvC";
 /// The format before any mark.
 const UNMARKED: u32 = 1;

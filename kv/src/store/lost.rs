@@ -15,7 +15,7 @@ use std::path::Path;
 use raft::core::Index;
 use raft::disk::{Disk, OpenMode};
 
-const NAME: &str = "LOST";
+pub(super) const NAME: &str = "LOST";
 const STAGED: &str = "LOST.new";
 const LENGTH: usize = 3 * 8 + 4;
 

@@ -34,7 +34,7 @@ pub mod engine;
 pub(crate) mod index;
 pub(crate) mod lost;
 pub mod memory;
-mod panics;
+pub(crate) mod panics;
 pub mod power_safe;
 pub(crate) mod recent;
 pub(crate) mod row;
@@ -91,7 +91,16 @@ impl StoreError {
 
     /// Whether a single value in a file is damaged. The rest of the store can be used.
     pub(crate) fn is_damaged_value(&self) -> bool {
-        self.source.get_ref().is_some_and(|cause| cause.is::<values::DamagedValue>())
+        self.damaged_value().is_some()
+    }
+
+    pub(crate) fn damaged_value(&self) -> Option<values::DamagedValue> {
+        self.source.get_ref()?.downcast_ref().copied()
+    }
+
+    /// Whether a single value is damaged, and its repair should not be waited for.
+    pub(crate) fn is_absent_value(&self) -> bool {
+        self.damaged_value().is_some_and(|value| value.outlook != values::Outlook::Sought)
     }
 
     /// Whether the data is corrupt or cut off. Otherwise the disk has failed, and the data may still be good.

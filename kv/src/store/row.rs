@@ -123,6 +123,12 @@ impl<'a> From<&'a Row> for RowRef<'a> {
     }
 }
 
+impl From<RowRef<'_>> for Row {
+    fn from(RowRef { key, stamp, value }: RowRef<'_>) -> Self {
+        Self { key: Bytes::copy_from_slice(key), stamp, value: Bytes::copy_from_slice(value) }
+    }
+}
+
 impl<'a> RowRef<'a> {
     /// Whether the value is in a [file](super::values).
     pub(crate) const fn is_separated(&self) -> bool {

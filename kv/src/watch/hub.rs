@@ -20,6 +20,7 @@ use crate::command::{Refusal, Revision};
 use crate::state_machine::history::History;
 use crate::state_machine::{KvReader, STORAGE};
 use crate::store::StoreError;
+use crate::store::values::{DamagedValue, Outlook};
 
 /// The number of changes that the hub looks at before it lets other tasks run. The worker looks at revisions with more.
 const CHANGES: usize = 1024;
@@ -207,7 +208,13 @@ impl Inner {
 
     fn failed(&self, error: &StoreError) -> WatchError {
         (self.fail)(error);
-        WatchError::Stopped
+        match error.damaged_value() {
+            // No member can send the event, so the client must read the keys again.
+            Some(DamagedValue { revision, outlook: Outlook::Lost }) => {
+                WatchError::Compacted { compacted: revision + 1 }
+            }
+            _ => WatchError::Stopped,
+        }
     }
 
     /// The history after a revision.

@@ -490,8 +490,8 @@ impl<S: StateMachine> EventLoop<S> {
         if due.is_overdue && self.is_alone() {
             // It would look healthy, and serve nobody.
             return self.storage.fail(
-                "an entry needs damaged data, and there is no other member; keep the data directory, and recover from a \
-                 copy of it, which works if the log still has that data. Otherwise restore a backup into another directory",
+                "an entry needs damaged data, and there is no other member; keep the data directory, and recover \
+                 from it, which lists what is lost and keeps the rest",
             );
         }
         if due.may_retry {

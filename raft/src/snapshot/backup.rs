@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::Context;
 use super::format::{FRAME_HEAD_BYTES, Fault, Sequence, peek_cluster};
+use super::linked::DamagedLinks;
 use super::reader::{ChunkReader, SnapshotReader};
 use super::{DamageFlag, SnapshotError, linked};
 use crate::core::{LogId, SnapshotMeta};
@@ -37,7 +38,27 @@ impl SnapshotLabel {
 /// # Errors
 /// It is not a snapshot, its header is damaged, or the disk failed.
 pub fn open_backup(disk: &SharedDisk, path: &Path) -> Result<(SnapshotLabel, SnapshotReader), SnapshotError> {
-    let (file, _) = linked::open(disk, path, std::sync::Arc::default())?;
+    open_with(disk, path, DamagedLinks::Fail)
+}
+
+/// Like [`open_backup`], but the content of [linked](super::SnapshotWriter::link) files is not verified. The reader gets what is
+/// left of a damaged one, with zeros for the rest, and must find the intact parts itself.
+///
+/// # Errors
+/// As for [`open_backup`].
+pub fn open_despite_damaged_links(
+    disk: &SharedDisk,
+    path: &Path,
+) -> Result<(SnapshotLabel, SnapshotReader), SnapshotError> {
+    open_with(disk, path, DamagedLinks::PassOn)
+}
+
+fn open_with(
+    disk: &SharedDisk,
+    path: &Path,
+    damaged_links: DamagedLinks,
+) -> Result<(SnapshotLabel, SnapshotReader), SnapshotError> {
+    let (file, links) = linked::open(disk, path, std::sync::Arc::default(), damaged_links)?;
     let bytes = file.len().during("get the length of", path)?;
     let mut head = [0; FRAME_HEAD_BYTES + 64];
     let read = file.read_at(&mut head, 0).during("read", path)?;
@@ -45,6 +66,9 @@ pub fn open_backup(disk: &SharedDisk, path: &Path) -> Result<(SnapshotLabel, Sna
         return Err(SnapshotError::in_file(Fault::Damaged("this is not a snapshot"), path, 0, 0));
     };
     let mut chunks = ChunkReader::new(file, path.into(), cluster, DamageFlag::default());
+    if damaged_links == DamagedLinks::PassOn && !links.is_empty() {
+        chunks = chunks.ignoring_totals();
+    }
     let meta = chunks.header()?;
     Ok((SnapshotLabel { cluster, meta, bytes }, SnapshotReader::new(chunks)))
 }

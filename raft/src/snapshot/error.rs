@@ -96,14 +96,15 @@ impl SnapshotError {
     }
 }
 
-/// Adds the operation and the path to an I/O error.
+/// Adds the operation and the path to an I/O error, unless it has them.
 pub(super) trait Context<T> {
     fn during(self, operation: &'static str, path: &Path) -> Result<T, SnapshotError>;
 }
 
 impl<T> Context<T> for io::Result<T> {
     fn during(self, operation: &'static str, path: &Path) -> Result<T, SnapshotError> {
-        self.map_err(|source| SnapshotError::Io { operation, path: path.to_owned(), source })
+        let named = |source| SnapshotError::Io { operation, path: path.to_owned(), source };
+        self.map_err(|error| error.downcast().unwrap_or_else(named))
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) struct Sequence {
     state_bytes: u64,
     state_crc: u32,
     complete: bool,
-    /// Whether some frames were skipped.
+    /// Whether the totals in the footer cannot be verified, for example because some frames were skipped.
     skipped: bool,
 }
 
@@ -103,6 +103,11 @@ impl Sequence {
         self.number += frames;
         self.skipped |= frames > 0;
         self.complete = complete;
+    }
+
+    /// Verifies each frame from now on, but not the state as a whole.
+    pub(super) const fn ignore_totals(&mut self) {
+        self.skipped = true;
     }
 
     /// The checksum of the state so far.

@@ -95,11 +95,21 @@ impl Manifest {
     }
 }
 
+/// What a reader gets for a linked file that is damaged, missing or unreadable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DamagedLinks {
+    /// An error.
+    Fail,
+    /// The bytes that the file has, and zeros for the others.
+    PassOn,
+}
+
 /// Opens a snapshot file for reading, whether it has links or not. Also returns the numbers of its links. The file holds `links`.
 pub(super) fn open(
     disk: &SharedDisk,
     path: &Path,
     links: Arc<[Link]>,
+    damaged_links: DamagedLinks,
 ) -> Result<(Box<dyn File>, Vec<u64>), SnapshotError> {
     let file = disk.open(path, OpenMode::Read).during("open", path)?;
     let Some(manifest) = Manifest::read(&*file, path)? else { return Ok((file, Vec::new())) };
@@ -110,7 +120,8 @@ pub(super) fn open(
     });
     let linked = LinkedFile {
         disk: Arc::clone(disk),
-        dir: links_dir(path.parent().unwrap_or(path)),
+        path: path.to_owned(),
+        damaged_links,
         own: file,
         ends: ends.collect(),
         manifest,
@@ -120,10 +131,39 @@ pub(super) fn open(
     Ok((Box::new(linked), numbers))
 }
 
-/// The frames of an ordinary snapshot, made of the pieces. It seems to end at a piece that is missing or damaged.
+/// The pieces of the snapshot at `path`. Returns `None` if it has no links.
+pub(super) fn pieces(disk: &SharedDisk, path: &Path) -> Result<Option<Vec<Piece>>, SnapshotError> {
+    let file = disk.open(path, OpenMode::Read).during("open", path)?;
+    Ok(Manifest::read(&*file, path)?.map(|manifest| manifest.pieces))
+}
+
+impl Piece {
+    /// The file that has this piece of the snapshot at `snapshot`.
+    pub(super) fn path(&self, snapshot: &Path) -> PathBuf {
+        let links = || links_dir(snapshot.parent().unwrap_or(snapshot));
+        self.link.map_or_else(|| snapshot.to_owned(), |link| links().join(link.to_string()))
+    }
+
+    /// Reads and verifies the piece in `file`, which is at `path`.
+    pub(super) fn read(&self, file: &dyn File, path: &Path) -> Result<Vec<u8>, SnapshotError> {
+        let mut bytes = vec![0; self.bytes.min(file.len().during("get the length of", path)?) as usize];
+        let read = file.read_at(&mut bytes, self.offset).during("read", path)?;
+        let reason = if read as u64 != self.bytes {
+            "it is truncated"
+        } else if crc32c(&bytes) != self.crc {
+            "its checksum is wrong"
+        } else {
+            return Ok(bytes);
+        };
+        Err(SnapshotError::in_file(Fault::Damaged(reason), path, self.offset, 0))
+    }
+}
+
+/// The frames of an ordinary snapshot, made of the pieces. Its errors contain a [`SnapshotError`] that names the piece's file.
 struct LinkedFile {
     disk: SharedDisk,
-    dir: PathBuf,
+    path: PathBuf,
+    damaged_links: DamagedLinks,
     own: Box<dyn File>,
     manifest: Manifest,
     /// Where each piece ends in the state.
@@ -140,17 +180,23 @@ struct LastRead {
 }
 
 impl LinkedFile {
-    /// Reads and verifies a piece. Returns `None` if it is missing or damaged.
-    fn piece(&self, piece: &Piece) -> io::Result<Option<Vec<u8>>> {
-        let linked = piece.link.map(|link| self.disk.open(&self.dir.join(link.to_string()), OpenMode::Read));
-        let linked = match linked.transpose() {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            linked => linked?,
-        };
-        let file = linked.as_deref().unwrap_or(&*self.own);
-        let mut bytes = vec![0; piece.bytes.min(file.len()?) as usize];
-        let read = file.read_at(&mut bytes, piece.offset)?;
-        Ok((read as u64 == piece.bytes && crc32c(&bytes) == piece.crc).then_some(bytes))
+    fn piece(&self, piece: &Piece) -> Result<Vec<u8>, SnapshotError> {
+        let path = piece.path(&self.path);
+        if piece.link.is_none() {
+            return piece.read(&*self.own, &path);
+        }
+        match self.disk.open(&path, OpenMode::Read) {
+            file if self.damaged_links == DamagedLinks::PassOn => {
+                let mut bytes = vec![0; piece.bytes as usize];
+                // The reader finds out which parts are wrong.
+                let _ = file.and_then(|file| file.read_at(&mut bytes, piece.offset));
+                Ok(bytes)
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Err(SnapshotError::in_file(Fault::Damaged("it is missing"), &path, 0, 0))
+            }
+            file => piece.read(&*file.during("open", &path)?, &path),
+        }
     }
 
     /// Makes the data frame with this number, counted from 0.
@@ -165,7 +211,7 @@ impl LinkedFile {
                 return Ok(None);
             };
             if last.as_ref().is_none_or(|(last, _)| *last != index) {
-                *last = self.piece(piece)?.map(|bytes| (index, bytes));
+                *last = Some((index, self.piece(piece)?));
             }
             let (begin, until) = (piece_end - piece.bytes, end.min(*piece_end));
             let part = (at - begin) as usize..(until - begin) as usize;

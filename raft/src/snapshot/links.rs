@@ -133,7 +133,7 @@ impl Links {
         let (mut part, mut found) = (Vec::new(), 0);
         for at in (0..bytes).step_by(READ_BYTES as usize) {
             part.resize(READ_BYTES.min(bytes - at) as usize, 0);
-            let read = file.read_at(&mut part, at).during("read", &path)?;
+            let Ok(read) = file.read_at(&mut part, at) else { return Ok(Some("it cannot be read")) };
             found = crc32c::crc32c_append(found, part.get(..read).unwrap_or_default());
         }
         Ok((found != expected).then_some("its checksum is wrong"))

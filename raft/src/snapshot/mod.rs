@@ -45,7 +45,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::core::{Index, LogId, SnapshotMeta};
 use crate::disk::{OpenMode, SharedDisk};
 
-pub use backup::{FrameCheck, NO_CLUSTER, Origin, SnapshotLabel, open_backup, restore_dir, verify_backup};
+pub use backup::{
+    FrameCheck, NO_CLUSTER, Origin, SnapshotLabel, open_backup, open_despite_damaged_links, restore_dir,
+    verify_backup,
+};
 #[expect(deprecated, reason = "their old paths")]
 pub use backup::{open_loose, verify_loose};
 pub use error::SnapshotError;
@@ -56,6 +59,7 @@ pub use writer::{SnapshotReceiver, SnapshotWriter};
 
 use error::Context;
 use format::{CHUNK_BYTES_MAX, FOOTER_BYTES, FRAME_HEAD_BYTES, peek_footer};
+use linked::DamagedLinks;
 use links::{Link, Links};
 use writer::Staged;
 
@@ -344,14 +348,25 @@ impl SnapshotDir {
         self.chunks(file)?.into_state()
     }
 
+    /// Does the same without verifying linked files: see [`open_despite_damaged_links`]. The caller must hold `file`.
+    pub(crate) fn reader_despite_damaged_links(
+        &self,
+        file: &SnapshotFile,
+    ) -> Result<SnapshotReader, SnapshotError> {
+        if file.links.is_empty() || crate::mutant!("damaged-link-not-loaded") {
+            return self.reader(file);
+        }
+        Ok(open_despite_damaged_links(&self.folder.disk, &file.path)?.1)
+    }
+
     /// Reads the frames of a snapshot, to send them.
     ///
     /// # Errors
     /// A newer one has replaced it, or the disk failed.
     pub fn chunks(&self, file: &SnapshotFile) -> Result<ChunkReader, SnapshotError> {
         let Folder { disk, cluster, .. } = &*self.folder;
-        let (opened, _) =
-            linked::open(disk, &file.path, Arc::clone(&file.links)).inspect_err(|error| match error {
+        let (opened, _) = linked::open(disk, &file.path, Arc::clone(&file.links), DamagedLinks::Fail)
+            .inspect_err(|error| match error {
                 // Such errors as too many open files say nothing about this file.
                 SnapshotError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {}
                 _ => file.damage.set(),
@@ -378,7 +393,8 @@ impl Folder {
 
     /// Verifies the header, footer and length of a snapshot.
     fn inspect(&self, path: PathBuf, last: LogId) -> Result<SnapshotFile, SnapshotError> {
-        let (open, damage) = (|| linked::open(&self.disk, &path, Arc::default()), DamageFlag::default());
+        let (open, damage) =
+            (|| linked::open(&self.disk, &path, Arc::default(), DamagedLinks::Fail), DamageFlag::default());
         let meta =
             ChunkReader::new(open()?.0, path.as_path().into(), self.cluster, damage.clone()).header()?;
         let corrupt = |offset, reason: &str| {

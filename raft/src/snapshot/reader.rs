@@ -30,6 +30,12 @@ impl ChunkReader {
         Self { file, path, cluster, at: 0, sequence: Sequence::new(cluster), damage }
     }
 
+    /// For a file that [passes on](super::linked::DamagedLinks) the damage of its links. Its other pieces have checksums of their own.
+    pub(super) fn ignoring_totals(mut self) -> Self {
+        self.sequence.ignore_totals();
+        self
+    }
+
     /// Reads the state instead of the frames. Must be called first, and reads the header.
     ///
     /// # Errors

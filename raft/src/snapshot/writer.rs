@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::error::Context;
 use super::format::{FRAME_HEAD_BYTES, Frame, Sequence};
-use super::linked::{Manifest, Piece};
+use super::linked::{self, Manifest, Piece};
 use super::links::Link;
 use super::{Folder, SnapshotError, SnapshotFile};
 use crate::core::SnapshotMeta;
-use crate::disk::File;
+use crate::disk::{File, OpenMode};
 
 /// A snapshot is synced as it grows. A single large sync at the end would delay all other writes to the disk.
 const SYNC_EVERY: u64 = 2 << 20;
@@ -119,6 +119,22 @@ impl SnapshotWriter {
         self.pieces.push(Piece { link: Some(*link), offset: 0, bytes, crc });
         self.sequence.count_linked(bytes, crc);
         self.staged.links.push(link);
+        Ok(())
+    }
+
+    /// Continues the state with that of the snapshot at `path`. The files that it links are linked, not copied.
+    pub(crate) fn append_state_of(&mut self, path: &Path) -> io::Result<()> {
+        let disk = Arc::clone(&self.staged.folder.disk);
+        let Some(pieces) = linked::pieces(&disk, path)? else {
+            return io::copy(&mut super::open_backup(&disk, path)?.1, self).map(drop);
+        };
+        let own = disk.open(path, OpenMode::Read)?;
+        for piece in pieces {
+            match piece.link {
+                Some(_) => self.link(&piece.path(path), piece.bytes, piece.crc)?,
+                None => io::Write::write_all(self, &piece.read(&*own, path)?)?,
+            }
+        }
         Ok(())
     }
 

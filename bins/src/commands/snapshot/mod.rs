@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use jiff::Timestamp;
-use kv::backup::{self, Backup, BackupError};
+use kv::backup::{self, Backup, BackupError, DamagedVersion};
 use kv::client::BackupStream;
 use raft::disk::{RealDisk, SharedDisk};
 use raft::identity::ClusterId;
@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use crate::cli::{
     GlobalArgs, RestoreArgs, RestoredMembers, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
 };
-use crate::commands::{client, process_seed};
+use crate::commands::{client, process_seed, yes_if};
 use crate::failure::Failure;
-use crate::output::json::json_id;
+use crate::output::json::{damaged_version, json_id};
 use crate::output::{print, print_json};
 use part::{Part, at, directory};
 
@@ -55,10 +55,13 @@ async fn save(args: SaveArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> 
     receive(&mut stream, &mut part).await?;
     let endpoint = stream.endpoint().to_owned();
     // Verifies what is on disk, not what was sent.
-    let found = backup::inspect(&disk(), &part.path).map_err(|e| Failure::NotDone(e.to_string()))?;
+    let (found, lost) =
+        backup::inspect_despite_loss(&disk(), &part.path).map_err(|e| Failure::NotDone(e.to_string()))?;
+    // A restore drops the history anyway.
+    accept(&lost.iter().filter(|it| it.is_current).cloned().collect::<Vec<_>>(), args.accept_loss)?;
     part.finish()?;
     if global.json {
-        let mut answer = json(&found, saved_at(&args.file));
+        let mut answer = json(&found, &lost, saved_at(&args.file));
         answer["file"] = args.file.display().to_string().into();
         answer["endpoint"] = endpoint.into();
         print_json(&answer)?;
@@ -73,6 +76,19 @@ async fn save(args: SaveArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> 
         print(line.as_bytes())?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Lists the values that a backup lacks, and fails unless there are none or the operator has accepted that.
+fn accept(lost: &[DamagedVersion], is_accepted: bool) -> Result<(), Failure> {
+    lost.iter().for_each(|version| eprintln!("{version} is lost"));
+    if lost.is_empty() || is_accepted {
+        return Ok(());
+    }
+    let count = lost.len();
+    Err(Failure::NotDone(format!(
+        "the backup lacks values of which its cluster had no copy left: {count}; keep older backups, which may have them. To go on \
+         without these keys, add --accept-loss"
+    )))
 }
 
 async fn receive(stream: &mut BackupStream, part: &mut Part) -> Result<(), Failure> {
@@ -101,14 +117,15 @@ pub(crate) fn check_file(file: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Reads a backup of raftkv or etcd.
-fn inspect(file: &Path, may_be_copy: bool) -> Result<Backup, BackupError> {
+/// Reads a backup of raftkv or etcd. Returns also the values that it lacks.
+fn inspect(file: &Path, may_be_copy: bool) -> Result<(Backup, Vec<DamagedVersion>), BackupError> {
     let disk = disk();
-    match etcd::database::is_database(&disk, file) {
+    let whole = match etcd::database::is_database(&disk, file) {
         true if may_be_copy => etcd::database::inspect_copy(&disk, file),
         true => etcd::database::inspect(&disk, file),
-        false => backup::inspect(&disk, file),
-    }
+        false => return backup::inspect_despite_loss(&disk, file),
+    };
+    Ok((whole?, Vec::new()))
 }
 
 /// Whether a file is a copy of etcd's `member/snap/db`, and so has no checksum.
@@ -140,7 +157,7 @@ fn describe_time(file: &Path) -> String {
 
 fn status(args: &SnapshotStatusArgs, as_json: bool) -> Result<ExitCode, Failure> {
     check_file(&args.file)?;
-    let found = match inspect(&args.file, args.skip_hash_check) {
+    let (found, lost) = match inspect(&args.file, args.skip_hash_check) {
         Ok(found) => found,
         Err(error) if error.is_damage() => {
             return Err(Failure::Negative(error.to_string()));
@@ -148,14 +165,15 @@ fn status(args: &SnapshotStatusArgs, as_json: bool) -> Result<ExitCode, Failure>
         Err(error) => return Err(Failure::NotDone(error.to_string())),
     };
     if as_json {
-        print_json(&json(&found, saved_at(&args.file)))?;
+        print_json(&json(&found, &lost, saved_at(&args.file)))?;
     } else {
         print(text(&found, &args.file).as_bytes())?;
+        lost.iter().try_for_each(|version| print(format!("lost       {version}").as_bytes()))?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(yes_if(!lost.iter().any(|version| version.is_current)))
 }
 
-fn json(found: &Backup, saved_at: Option<Timestamp>) -> Value {
+fn json(found: &Backup, lost: &[DamagedVersion], saved_at: Option<Timestamp>) -> Value {
     json!({
         "saved_at": saved_at.map(|saved_at| saved_at.to_string()),
         "cluster": ClusterId(found.cluster).to_string(),
@@ -166,6 +184,7 @@ fn json(found: &Backup, saved_at: Option<Timestamp>) -> Value {
         "compacted": found.compacted,
         "keys": found.keys,
         "versions": found.versions,
+        "lost_values": lost.iter().map(damaged_version).collect::<Value>(),
         "sessions": found.sessions,
         "leases": found.leases,
         "bytes": found.bytes,
@@ -217,6 +236,20 @@ fn check_flags_of_etcd(args: &RestoreArgs) -> Result<Option<RestoredMembers>, Fa
         .transpose()?)
 }
 
+fn restore_into(dir: &Path, args: &RestoreArgs) -> Result<Backup, Failure> {
+    let (disk, file, bump, mut accepted) = (disk(), &args.file, args.bump_revision, Ok(()));
+    let restored = match etcd::database::is_database(&disk, file) {
+        true if args.skip_hash_check => etcd::database::restore_copy(&disk, file, dir, bump),
+        true => etcd::database::restore(&disk, file, dir, bump),
+        false => backup::restore_despite_loss(&disk, file, dir, bump, |lost| {
+            accepted = accept(lost, args.accept_loss);
+            accepted.is_ok()
+        }),
+    };
+    accepted?;
+    restored.map(|(backup, _)| backup).map_err(|error| Failure::NotDone(error.to_string()))
+}
+
 fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     let (data_dir, members) = (args.data_dir(), check_flags_of_etcd(args)?);
     let dirs: Vec<PathBuf> = match args.local {
@@ -228,14 +261,9 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     let definite = |error: BackupError| Failure::NotDone(error.to_string());
     // Check all directories first, so that none is restored if another cannot be.
     dirs.iter().try_for_each(|dir| backup::check_data_dir(&disk, dir)).map_err(definite)?;
-    let restore = match etcd::database::is_database(&disk, &args.file) {
-        true if args.skip_hash_check => etcd::database::restore_copy,
-        true => etcd::database::restore,
-        false => backup::restore,
-    };
     let mut found = None;
     for dir in &dirs {
-        let (backup, _) = restore(&disk, &args.file, dir, args.bump_revision).map_err(definite)?;
+        let backup = restore_into(dir, args)?;
         members.iter().try_for_each(|members| members.store(dir)).map_err(at(dir))?;
         found = Some(backup);
     }

@@ -344,6 +344,12 @@ impl Inner {
             }
             Attempt::Answered(Answer { outcome: Err(RequestError::Unknown(reason)), .. }) => {
                 request.mark_maybe_done();
+                // A retry would get the same answer.
+                if reason.is_damaged_value() {
+                    return Next::Return(Err(
+                        request.fail(ClientReason::Server { endpoint: endpoint(), reason })
+                    ));
+                }
                 request.last = Some(ClientReason::Server { endpoint: endpoint(), reason });
                 self.after_failure(request, address)
             }

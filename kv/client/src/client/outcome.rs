@@ -81,6 +81,16 @@ impl ClientReason {
             _ => None,
         }
     }
+
+    /// The node's reason, if the request or its last attempt needed a damaged value.
+    #[must_use]
+    pub fn damaged_value(&self) -> Option<&ServerReason> {
+        match self {
+            Self::Server { reason, .. } if reason.is_damaged_value() => Some(reason),
+            Self::TimedOut { last, .. } => last.as_ref()?.damaged_value(),
+            _ => None,
+        }
+    }
 }
 
 /// The error for an answer that does not match the request.

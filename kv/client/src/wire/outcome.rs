@@ -11,6 +11,10 @@ use crate::limits::LimitError;
 /// revision, the refusal is part of the [`Reply`].
 pub type Outcome = Result<Reply, RequestError<ServerReason>>;
 
+/// Begins the text of a reason that is about a damaged value. The protocol has no variant for that, and older clients must still
+/// know whether to try again.
+const DAMAGED: &str = "damaged value: ";
+
 /// Why a request was not done, or why its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ServerReason {
@@ -24,7 +28,7 @@ pub enum ServerReason {
     #[error("{0}")]
     Auth(AuthError),
     /// Too many requests are running on this server.
-    #[error("overloaded: {what}; try again later")]
+    #[error("{}{what}; try again later", if .what.starts_with(DAMAGED) { "" } else { "overloaded: " })]
     Overloaded {
         /// The limit that was reached.
         what: String,
@@ -53,6 +57,19 @@ pub enum ServerReason {
 }
 
 impl ServerReason {
+    /// The request needs a damaged value. It is [temporary](Self::is_temporary) if the value may still be repaired.
+    #[must_use]
+    pub fn damaged_value(what: impl std::fmt::Display, is_temporary: bool) -> Self {
+        let what = format!("{DAMAGED}{what}");
+        if is_temporary { Self::Overloaded { what } } else { Reason::Encoding(what).into() }
+    }
+
+    /// Whether this is a reason of [`damaged_value`](Self::damaged_value).
+    #[must_use]
+    pub fn is_damaged_value(&self) -> bool {
+        matches!(self, Self::Overloaded { what } | Self::Raft(Reason::Encoding(what)) if what.starts_with(DAMAGED))
+    }
+
     /// Whether a retry may succeed, soon or on another node, without a change to the request or the cluster.
     #[must_use]
     pub const fn is_temporary(&self) -> bool {

@@ -116,6 +116,7 @@ fn restore_import(
     data_dir: &Path,
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
+    backup::check_space(disk, data_dir, import.bytes, || import.versions())?;
     let (state, versions) = (import.state()?, import.versions()?);
     // Some versions of etcd kept keys whose lease had ended. They must not belong to a later lease with the same id.
     let leases: BTreeSet<_> = state.leases.keys().copied().collect();

@@ -157,6 +157,14 @@ impl From<Error> for Status {
 /// Clients repeat a request after errors such as "leader changed". So one that may have been done always "timed out", whatever
 /// its last attempt was told.
 pub(crate) fn status(error: &ClientError) -> Status {
+    // etcd has no such error.
+    match (error, error.reason().damaged_value()) {
+        (_, Some(lost)) if !lost.is_temporary() => return Status::data_loss(format!("etcdserver: {lost}")),
+        (ClientError::NotDone(_), Some(damaged)) => {
+            return Status::unavailable(format!("etcdserver: {damaged}"));
+        }
+        _ => {}
+    }
     match (error, Error::of(error.reason())) {
         (ClientError::NotDone(_), error) => error,
         _ if raft::mutant!("unknown-as-refused") => Error::NO_LEADER,

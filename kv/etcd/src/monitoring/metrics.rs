@@ -14,7 +14,7 @@ use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
 use kv::server::usage::Totals;
-use kv::server::{Api, Counts};
+use kv::server::{Api, Counts, ValueDamage};
 use kv::version::ClusterVersion;
 use kv::wire::NodeReport;
 use prometheus::process_collector::ProcessCollector;
@@ -149,6 +149,15 @@ fn of_node(report: &NodeReport, counts: Counts) -> Vec<MetricFamily> {
     let gauges = gauges.map(|(name, help, value)| family(name, help, MetricType::GAUGE, value));
     let counters = counters.map(|(name, help, value)| family(name, help, MetricType::COUNTER, value));
     gauges.into_iter().chain(counters).collect()
+}
+
+fn of_damage(damage: ValueDamage) -> [MetricFamily; 3] {
+    [
+        ("raftkv_damaged_values", "The number of damaged values that are not repaired yet.", damage.damaged),
+        ("raftkv_lost_values", "The number of values of which no member has a copy.", damage.lost),
+        ("raftkv_apply_blocked", "Whether an entry waits for a damaged value.", damage.is_blocked.into()),
+    ]
+    .map(|(name, help, value)| family(name, help, MetricType::GAUGE, value as f64))
 }
 
 /// The metrics about keys, watches and slow requests.
@@ -298,7 +307,7 @@ impl Metrics {
             families.retain(|family| family.name() != name);
             families.push(family(name, help, MetricType::COUNTER, cpu_us as f64 / 1e6));
         }
-        families.extend(of_totals(&api.totals().await));
+        families.extend(of_totals(&api.totals().await).chain(of_damage(api.value_damage())));
         // The id depends on the cluster.
         if cluster != 0 {
             let id = format!("{:x}", member_id(cluster, report.id));

@@ -89,10 +89,18 @@ impl Probes {
         if has_alarm { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
     }
 
+    fn damage(&self) -> Option<String> {
+        self.api.value_damage().describe().map(|damage| format!("this member {damage}"))
+    }
+
     async fn health(&self, query: &str) -> Response<Body> {
         let serializable = query.contains("serializable=true");
         let consistency = crate::messages::convert::consistency(serializable);
-        let reason = if self.api.member_state().leader.is_none() && !serializable {
+        let damage = self.api.value_damage();
+        let reason = if damage.is_blocked {
+            // The serializable check is a liveness probe, and a restart would not help.
+            self.damage().filter(|_| !serializable)
+        } else if self.api.member_state().leader.is_none() && !serializable {
             Some("RAFT NO LEADER".to_owned())
         } else if query.contains("exclude=NOSPACE") {
             self.reads(consistency).await.err()
@@ -100,7 +108,9 @@ impl Probes {
             self.reads_without_alarm(consistency).await.err()
         };
         let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let health = json!({ "health": reason.is_none().to_string(), "reason": reason.unwrap_or_default() });
+        // All members may lack the same value. If that failed the check, no client would get the others.
+        let (is_healthy, reason) = (reason.is_none(), reason.or_else(|| self.damage()));
+        let health = json!({ "health": is_healthy.to_string(), "reason": reason.unwrap_or_default() });
         text(status, health.to_string())
     }
 
@@ -112,10 +122,16 @@ impl Probes {
         for check in checks.iter().filter(|check| path.ends_with(*check) || !has(&format!("exclude={check}")))
         {
             let checked = match *check {
+                // A restart would only begin the repair or the catching up again.
+                "serializable_read" if path.starts_with("/livez") && self.api.is_behind() => Ok(()),
+                "linearizable_read" | "serializable_read" | "data_corruption"
+                    if self.api.value_damage().is_blocked =>
+                {
+                    self.damage().map_or(Ok(()), Err)
+                }
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
                 "non_learner" if !self.api.is_voter() => Err("this member does not vote".to_owned()),
-                // A member with damaged data stops.
                 _ => Ok(()),
             };
             match checked {

@@ -16,6 +16,7 @@ use tonic::codegen::{Service, StdError};
 use super::access;
 use super::auth::Auth;
 use super::cluster::Cluster;
+use super::condition::Condition;
 use super::election::Election;
 use super::grpc::deadline;
 use super::grpc::request_budget::message_bytes_max;
@@ -41,6 +42,7 @@ use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
+use crate::proto::raftkvpb::condition_server::ConditionServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
 use crate::proto::raftkvpb::journal_server::JournalServer;
 use crate::proto::raftkvpb::peers_server::PeersServer;
@@ -161,6 +163,7 @@ where
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api, resources))),
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("etcdserverpb.Watch") => watch::call(&api, resources, request).unwrap_or_else(Status::into_http),
+        Some("raftkvpb.Condition") => call!(ConditionServer::new(Condition(api))),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Journal") => call!(JournalServer::new(Journal(api))),
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),

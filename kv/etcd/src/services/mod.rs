@@ -12,6 +12,7 @@ pub(crate) mod access;
 mod auth;
 mod backup;
 mod cluster;
+mod condition;
 mod connection;
 pub(crate) mod dispatch;
 mod election;

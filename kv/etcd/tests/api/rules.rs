@@ -103,6 +103,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Peers.List", None, "{}", Nobody),
     ("Upgrade.Release", None, "{}", Nobody),
     ("Upgrade.Finish", None, "{}", Root),
+    ("Condition.Report", None, "{}", Nobody),
     ("Usage.Top", None, "{}", Root),
     ("Health.Check", None, "{}", Nobody),
     ("Health.Watch", None, "{}", Nobody),

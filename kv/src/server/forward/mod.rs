@@ -171,7 +171,8 @@ impl Forwarder {
         let (reason, is_final) = match error {
             ClientError::Unknown(reason) => {
                 request.maybe_done |= kind != Kind::Read && !raft::mutant!("forward-ambiguous");
-                (reason, kind == Kind::AtMostOnce)
+                let is_final = kind == Kind::AtMostOnce || reason.damaged_value().is_some();
+                (reason, is_final)
             }
             ClientError::NotDone(reason) => {
                 let is_final = match &reason {

@@ -9,6 +9,7 @@
 
 mod addresses;
 mod backup;
+mod damage;
 mod lease;
 mod limits;
 mod members;
@@ -39,6 +40,7 @@ use raft::core::{Reason, RequestError};
 
 use crate::client::{Client, ClientError, ClientReason};
 use crate::command::{Caller, CommandBody};
+use crate::state_machine::RESULT_DAMAGED;
 use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
 use crate::wire::{Outcome, Reply, RequestBody, ServerReason};
@@ -53,6 +55,7 @@ use tokens::Tokens;
 use write::Writes;
 
 pub use backup::SavedState;
+pub use damage::ValueDamage;
 pub(crate) use limits::{Limiter, Permit, Reservation};
 pub use limits::{Unread, UnreadAnswer};
 pub(crate) use members::{check_changes, next_id};
@@ -121,8 +124,13 @@ impl Future for Running {
         match &mut *self {
             Self::Proposal { proposed, .. } => proposed.poll_unpin(cx).map(|answered| {
                 // The event loop may have ended before it could answer.
-                let result = answered.unwrap_or(Err(RequestError::Unknown(Reason::Stopped)));
-                result.map(Reply::Command).map_err(|error| error.map(ServerReason::Raft))
+                match answered.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))) {
+                    Ok(response) if response == RESULT_DAMAGED => {
+                        let what = "the request was done, but a value in its answer is damaged";
+                        Err(RequestError::Unknown(ServerReason::damaged_value(what, false)))
+                    }
+                    result => result.map(Reply::Command).map_err(|error| error.map(ServerReason::Raft)),
+                }
             }),
             Self::Other(outcome) => outcome.as_mut().poll(cx),
         }

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use raft::clock;
 use serde::{Deserialize, Serialize};
 
-use super::{Api, Service};
+use super::{Api, Service, ValueDamage};
 use crate::version::ClusterVersion;
 use crate::wire::{Member, NodeReport};
 
-/// Asks a member for its [`MemberHealth`].
+/// Asks a member for its [`MemberHealth`]. Its [`ValueDamage`] follows in the answer, which release 0.2.0 neither reads nor sends.
 pub(super) const QUESTION: &[u8] = b"health\x01";
 
 /// How long a leader that answers no survey may take to send its status.
@@ -27,13 +27,16 @@ pub struct BackupState {
     pub interval: Duration,
     /// The age of the newest backup, if there is one.
     pub age: Option<Duration>,
+    /// Whether the last attempt to save one has failed. Only the member itself knows that.
+    #[serde(skip)]
+    pub is_failing: bool,
 }
 
 impl BackupState {
     /// See the fields.
     #[must_use]
     pub const fn new(interval: Duration, age: Option<Duration>) -> Self {
-        Self { interval, age }
+        Self { interval, age, is_failing: false }
     }
 }
 
@@ -45,9 +48,25 @@ pub struct MemberHealth {
     pub report: NodeReport,
     /// `None` if it has no schedule.
     pub backups: Option<BackupState>,
+    /// The damage in its values.
+    #[serde(skip)]
+    pub values: ValueDamage,
+}
+
+impl MemberHealth {
+    fn decode(answer: &[u8]) -> Option<Self> {
+        let (health, rest) = postcard::take_from_bytes::<Self>(answer).ok()?;
+        Some(Self { values: postcard::from_bytes(rest).unwrap_or_default(), ..health })
+    }
 }
 
 impl Api {
+    /// The state of this member's scheduled backups, if it has a schedule.
+    #[must_use]
+    pub fn backup_state(&self) -> Option<BackupState> {
+        self.service.backup_state.get().map(|read| read())
+    }
+
     /// The members in this member's newest configuration. It asks no other member.
     #[must_use]
     pub fn known_members(&self) -> Vec<Member> {
@@ -63,7 +82,7 @@ impl Api {
         for member in service.members() {
             let mut health = match answers.iter().find(|(id, _)| *id == member.id) {
                 Some((_, Ok(answer))) => {
-                    postcard::from_bytes(answer).map_err(|_| "its answer cannot be decoded".to_owned())
+                    MemberHealth::decode(answer).ok_or_else(|| "its answer cannot be decoded".to_owned())
                 }
                 Some((_, Err(reason))) => Err(reason.clone()),
                 None => Err("it was not asked".to_owned()),
@@ -74,7 +93,7 @@ impl Api {
                 if let Ok(Ok(report)) = status.await
                     && report.id == member.id.0
                 {
-                    health = Ok(MemberHealth { report, backups: None });
+                    health = Ok(MemberHealth { report, backups: None, values: ValueDamage::default() });
                 }
             }
             overview.push((member, health));
@@ -86,7 +105,7 @@ impl Api {
 impl Service {
     pub(super) async fn encoded_health(&self) -> Bytes {
         let backups = self.backup_state.get().map(|read| read());
-        let health = MemberHealth { report: self.report().await, backups };
-        postcard::to_stdvec(&health).unwrap_or_default().into()
+        let health = MemberHealth { report: self.report().await, backups, values: self.value_damage() };
+        postcard::to_stdvec(&(&health, health.values)).unwrap_or_default().into()
     }
 }

@@ -209,15 +209,20 @@ impl Api {
         part: (Range, Page),
         bytes_max: usize,
     ) -> Result<Option<RangeResult>, ReadFailure> {
-        let (local, reader, caller) = (&self.service.local, reader.clone(), self.caller.clone());
-        let mut step = run_on(&local.worker, move || reader.begin(&caller, part, bytes_max)).await?;
-        loop {
-            match step.map_err(|error| self.service.read_failure(error))? {
-                Step::Next(reading) => step = local.range_workers.run(|| reading.step()).await?,
-                Step::Done(result) => return Ok(Some(result)),
-                Step::TooLarge => return Ok(None),
+        let (local, part) = (&self.service.local, &part);
+        let scan = || async move {
+            let (reader, caller, part) = (reader.clone(), self.caller.clone(), part.clone());
+            let mut step = run_on(&local.worker, move || reader.begin(&caller, part, bytes_max)).await?;
+            loop {
+                match step {
+                    Ok(Step::Next(reading)) => step = local.range_workers.run(|| reading.step()).await?,
+                    Ok(Step::Done(result)) => return Ok(Ok(Some(result))),
+                    Ok(Step::TooLarge) => return Ok(Ok(None)),
+                    Err(error) => return Ok(Err(error)),
+                }
             }
-        }
+        };
+        self.service.after_repairs(scan).await?.map_err(|error| self.service.read_failure(error))
     }
 
     /// Executes a transaction exactly once. One that changes nothing is a linearizable read, without a log entry.
@@ -249,14 +254,19 @@ impl Api {
             meter.enter(Stage::Queue);
             let _permit = service.permit_for_range(size).await;
             meter.enter(Stage::Reading);
-            let (reader, caller, operation) = (reader.clone(), self.caller.clone(), Arc::clone(&operation));
             let bytes_max = TXN_RANGES_BYTES_MAX.min(size.bytes_max() as u64);
-            let read = move || reader.execute(&caller, &operation, bytes_max);
-            let done = match size {
-                AnswerSize::Small => run_on(&service.local.worker, read).await,
-                AnswerSize::Large => service.local.range_workers.run(read).await,
+            let read = || {
+                let (reader, caller, operation) =
+                    (reader.clone(), self.caller.clone(), Arc::clone(&operation));
+                let read = move || reader.execute(&caller, &operation, bytes_max);
+                async move {
+                    match size {
+                        AnswerSize::Small => run_on(&service.local.worker, read).await,
+                        AnswerSize::Large => service.local.range_workers.run(read).await,
+                    }
+                }
             };
-            let done = done.map_err(local_error)?;
+            let done = service.after_repairs(read).await.map_err(local_error)?;
             if let Some((revision, result)) = done.map_err(|error| self.read_failed(error))? {
                 meter.executed(&result);
                 return Ok(Done { revision, result });

@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 
 use super::{Service, survey};
 use crate::server::local::{Attached, run_on};
-use crate::server::tasks::value_repair;
+use crate::server::tasks::value_requests;
 use crate::version::{ClusterVersion, encode_raise};
 use crate::wire::{Contact, ServerReason};
 
@@ -260,9 +260,9 @@ pub(crate) async fn answer_calls(
             tokio::spawn(survey::answer(service.clone(), request));
             continue;
         }
-        if request.request.starts_with(value_repair::MAGIC) {
+        if request.request.starts_with(value_requests::MAGIC) {
             let Some(service) = service.upgrade() else { return };
-            tokio::spawn(value_repair::answer(Arc::clone(&service.local), request));
+            tokio::spawn(value_requests::answer(Arc::clone(&service.local), request));
             continue;
         }
         let Some(call) = request.request.strip_prefix(MAGIC).map(postcard::from_bytes::<Call>) else {

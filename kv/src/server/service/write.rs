@@ -99,11 +99,15 @@ impl Service {
                 _permit,
             })
         };
-        if let Some(permit) = self.writes.proposals.try_acquire() {
+        let must_verify = self.must_verify(body);
+        if !must_verify && let Some(permit) = self.writes.proposals.try_acquire() {
             return start(self, body, permit);
         }
         let (service, body) = (Arc::clone(self), body.clone());
         Ok(Running::new(async move {
+            if must_verify {
+                service.local.in_time(timeout, service.verify_deciding(&body)).await??;
+            }
             let permit = service.local.in_time(timeout, service.writes.proposals.acquire()).await?;
             start(&service, &body, permit)?.await
         }))

@@ -7,5 +7,7 @@ mod lease_checkpoints;
 pub(super) mod lease_expiry;
 pub(super) mod new_members;
 pub(super) mod rights_gate;
+mod scrub;
 pub(super) mod time_marks;
 pub(super) mod value_repair;
+pub(super) mod value_requests;

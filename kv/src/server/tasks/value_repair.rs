@@ -1,7 +1,7 @@
-//! Verifies the value files in the background, and fetches damaged values from the snapshot's links or the other members.
+//! Looks for copies of damaged values, and decides when one is lost.
 //!
-//! Any member that has a version can send it, without a quorum: the value at a position never changes, and the row has its
-//! checksum.
+//! The places are tried in this order: other names of the value's file, the other members, and the log. A value is lost only if all
+//! places here could be read, and every other member has said the same of its own. See `docs/adr/0028-lost-values.md`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,47 +9,49 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft::clock;
-use raft::core::{Index, NodeId};
-use raft::transport::PeerRequest;
+use futures_util::FutureExt;
+use raft::clock::{self, Monotonic};
+use raft::core::{Entry, Index, Reason};
+use raft::node::RaftHandle;
 use tokio::sync::Notify;
 
+use super::{scrub, value_requests};
+use crate::command::Response;
 use crate::server::local::{Attached, Local, run_on};
-use crate::state_machine::{KvReader, LostValue};
+use crate::state_machine::repair::{Holding, WantedValue, wanted_values};
+use crate::state_machine::{KvReader, salvage};
 use crate::store::StoreError;
 use crate::store::row::Position;
-use crate::store::values::{FileList, ValueDir, ValueFile};
+use crate::store::values::{Repair, Search, ValueDir, ValueFile};
 use crate::wire::ServerReason;
 
-/// The first bytes of a request for a value. The last one is its format. The revision, the order and the key follow. The answer
-/// is the value, or empty.
-pub(crate) const MAGIC: &[u8] = b"raftkv/value\x01";
-
-/// How long a member may take to answer.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest pause between two files, and between two attempts to repair.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// No further file is repaired while this much waits in memory to be written.
-const REPAIRED_BYTES_MAX: usize = 64 << 20;
+/// The pause between two attempts to repair.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The same if all values that the store lacks are lost. A member that joins later may still have one.
+const LOST_PAUSE: Duration = Duration::from_secs(10);
+/// After this time, entries and watches do without a value where they can.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// This much is looked for at a time. No more is repaired while as much waits in memory to be written.
+const BATCH_BYTES: usize = 64 << 20;
+/// How much of the log is in memory at a time.
+const LOG_BYTES: u64 = 1 << 20;
 
 /// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected. `links` is the folder in
 /// which the snapshots link value files.
 pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, links: PathBuf, bytes_per_second: u64) {
-    let repaired = Notify::new();
-    let scrub = Scrub {
-        bytes_per_second,
-        links,
-        pass: Pass::default(),
-        repaired_total: 0,
-        reported: BTreeSet::new(),
-        repaired: &repaired,
-    };
+    let (alarm, repaired) = (Arc::new(Notify::new()), Notify::new());
+    let notified = Arc::clone(&alarm);
+    dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
+    while !dir.is_used() {
+        alarm.notified().await;
+    }
+    let repairs = Repairs { links, repaired_total: 0, reported: BTreeSet::new(), repaired: &repaired };
     // A snapshot may have to wait for a repair, so the repairs must not wait for a snapshot.
     tokio::select! {
         biased;
-        () = scrub.run(&local, &dir) => {}
+        _ = repairs.run(&local, &alarm) => {}
         () = renew_snapshots(&local, &repaired) => {}
+        _ = async { scrub::run(&local, &dir, bytes_per_second).await }, if bytes_per_second > 0 => {}
     }
 }
 
@@ -62,130 +64,229 @@ async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
         // A request verifies the newest snapshot. But it can be answered with one that was committed in the meantime, and that
         // began before the repair. The second request verifies that one.
         if raft.snapshot_from(Index::ZERO).await.is_err() || raft.snapshot_from(Index::ZERO).await.is_err() {
-            clock.sleep_until(clock.now() + PAUSE_MIN).await;
+            clock.sleep_until(clock.now() + PAUSE).await;
             repaired.notify_one();
         }
     }
 }
 
-/// One pass over the files that a store had when the pass began. If it took in later ones, it would never end while clients write
-/// faster than it reads.
-#[derive(Default)]
-struct Pass {
-    /// The file that reaches this position is verified next.
-    from: Position,
-    /// The last position of the pass.
-    end: Position,
-}
-
-impl Pass {
-    /// The next file to verify. After the last one, another pass begins.
-    fn next<'a>(&mut self, files: &'a FileList) -> Option<&'a Arc<ValueFile>> {
-        let file = match files.reaching(self.from).filter(|file| file.table.first() <= self.end) {
-            Some(file) => file,
-            None => {
-                self.end = files.last()?.table.last();
-                files.first()?
-            }
-        };
-        let Position { revision, order } = file.table.last();
-        self.from = Position { revision, order: order.saturating_add(1) };
-        Some(file)
-    }
-}
-
-struct Scrub<'a> {
-    bytes_per_second: u64,
+struct Repairs<'a> {
     links: PathBuf,
-    pass: Pass,
     /// The number of damaged values that had been found when the store last had no damage.
     repaired_total: u64,
-    /// The numbers of the files whose missing values were logged.
-    reported: BTreeSet<u64>,
+    /// The lost values that were logged.
+    reported: BTreeSet<Position>,
     /// Notified when the last damaged file is gone.
     repaired: &'a Notify,
 }
 
-impl Scrub<'_> {
-    async fn run(mut self, local: &Weak<Local>, dir: &ValueDir) {
-        let alarm = Arc::new(Notify::new());
-        let notified = Arc::clone(&alarm);
-        dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
-        while !dir.is_used() {
-            alarm.notified().await;
-        }
-        while let Some(local) = local.upgrade() {
-            let (Ok(node), mut stopping) = (local.ready(), local.stopping()) else { return };
+impl Repairs<'_> {
+    async fn run(mut self, local: &Weak<Local>, alarm: &Notify) -> Option<()> {
+        loop {
+            let local = local.upgrade()?;
+            let (node, mut stopping) = (local.ready().ok()?, local.stopping());
             let pause = tokio::select! {
                 biased;
-                _ = stopping.wait_for(|is_stopping| *is_stopping) => return,
-                pause = self.round(&local, node) => pause,
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => return None,
+                pause = self.round(&local, node) => pause.ok()?,
             };
-            let (Ok(pause), clock) = (pause, Arc::clone(&local.clock)) else { return };
+            let clock = Arc::clone(&local.clock);
             drop(local);
-            let _ = clock::timeout(&*clock, pause.max(PAUSE_MIN), alarm.notified()).await;
+            match pause {
+                Some(pause) => clock::timeout(&*clock, pause, alarm.notified()).map(drop).await,
+                None => alarm.notified().await,
+            }
         }
     }
 
-    /// Verifies the next file, repairs what is known to be damaged, and returns the pause until the next round.
-    async fn round(&mut self, local: &Local, node: &Attached) -> Result<Duration, ServerReason> {
+    /// Looks once for each value that the store lacks. Returns the pause until the next round, if one is needed.
+    async fn round(&mut self, local: &Local, node: &Attached) -> Result<Option<Duration>, ServerReason> {
         let (dir, files) = node.reader.value_files();
+        let damaged_total = || dir.damaged_total.load(Ordering::Relaxed);
         if dir.is_suspected.swap(false, Ordering::Relaxed) {
-            let mut total = 0;
             for file in files.iter() {
-                let file = Arc::clone(file);
-                read(local, node, move |_| file.verify()).await?;
+                let (file, total) = (Arc::clone(file), damaged_total());
+                run_on(&local.slow_worker, move || file.verify()).await?;
                 // What has been found does not wait for the rest.
-                if std::mem::replace(&mut total, dir.damaged_total.load(Ordering::Relaxed)) != total {
+                if damaged_total() != total {
                     self.repair_all(local, node).await?;
                 }
             }
         }
-        let mut pause = Duration::ZERO;
-        if let Some(file) = self.pass.next(&files).filter(|_| self.bytes_per_second > 0) {
-            pause = Duration::from_millis(file.table.bytes() * 1_000 / self.bytes_per_second);
-            let file = Arc::clone(file);
-            read(local, node, move |_| file.verify()).await?;
-        }
         drop(files);
-        let total = dir.damaged_total.load(Ordering::Relaxed);
-        if self.repair_all(local, node).await? {
-            return Ok(Duration::ZERO);
+        let total = damaged_total();
+        self.repair_all(local, node).await?;
+        let stats = node.reader.value_stats();
+        if stats.damaged_files > 0 {
+            return Ok(Some(PAUSE));
         }
         if std::mem::replace(&mut self.repaired_total, total) != total {
-            self.reported.clear();
             self.repaired.notify_one();
         }
-        Ok(pause)
+        Ok((stats.lost_values > 0).then_some(LOST_PAUSE))
     }
 
-    /// Tries once to repair each damaged file. Returns whether there is one.
-    async fn repair_all(&mut self, local: &Local, node: &Attached) -> Result<bool, ServerReason> {
-        let damaged: Vec<_> =
-            node.reader.value_files().1.iter().filter(|file| file.is_damaged()).cloned().collect();
-        for file in &damaged {
-            let waiting_bytes: usize = damaged.iter().map(|file| file.repaired_bytes()).sum();
-            if file.wanted().is_empty() || waiting_bytes >= REPAIRED_BYTES_MAX {
-                continue;
+    async fn repair_all(&mut self, local: &Local, node: &Attached) -> Result<(), ServerReason> {
+        let files = node.reader.value_files().1;
+        let lacking: Vec<_> = files.iter().filter(|file| !file.lacking().is_empty()).cloned().collect();
+        let mut lacking = lacking.into_iter().peekable();
+        while lacking.peek().is_some()
+            && files.iter().map(|it| it.repaired_bytes()).sum::<usize>() < BATCH_BYTES
+        {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while let Some(file) = lacking.next_if(|_| bytes < BATCH_BYTES) {
+                let wanted = read(local, node, move |reader| examine(reader, &file)).await?;
+                bytes += wanted.iter().map(|value| value.row.stamp.value_bytes as usize).sum::<usize>();
+                batch.extend(wanted);
             }
-            let (links, wanted) = (self.links.clone(), Arc::clone(file));
-            let from_links =
-                move |reader: &KvReader| Ok(reader.restore_from_links(reader.lost_values(&wanted)?, &links));
-            let lost = fetch(local, node, read(local, node, from_links).await?).await;
-            if !lost.is_empty() && self.reported.insert(file.number) {
-                lost.iter().for_each(report);
-            }
+            self.repair(local, node, batch).await?;
+            node.reader.announce_repairs();
         }
-        Ok(!damaged.is_empty())
+        Ok(())
+    }
+
+    async fn repair(
+        &mut self,
+        local: &Local,
+        node: &Attached,
+        batch: Vec<WantedValue>,
+    ) -> Result<(), ServerReason> {
+        let links = self.links.clone();
+        let from_files = move |reader: &KvReader| {
+            let (dir, files) = reader.value_files();
+            let look =
+                |wanted: &mut _| salvage::from_files(wanted, &*dir.disk, &files, &[dir.path.clone(), links]);
+            Ok(search(batch, |value| value.search.is_some_and(|it| !it.is_exhausted_here), look))
+        };
+        let left = read(local, node, from_files).await?;
+        let (left, elsewhere) = fetch(local, node, left).await;
+        if left.is_empty() {
+            return Ok(());
+        }
+        let start = node.raft.status().await.ok_or(Reason::Stopped)?.core.prev.index;
+        let (raft, now) = (node.raft.clone(), local.clock.now());
+        let from_log = move |reader: &KvReader| {
+            // In this order, the entry is not earlier than the revision.
+            let (revision, index) = (reader.revision(), reader.applied().index);
+            let look =
+                |wanted: &mut _| salvage::from_log(wanted, (index, revision), log(&raft, start, index));
+            let is_due = |value: &WantedValue| {
+                value
+                    .search
+                    .is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
+            };
+            let (mut left, dir) = (search(left, is_due, look), reader.value_files().0);
+            left.retain(|value| conclude(&dir, value, elsewhere.contains(&value.position()), now));
+            Ok(left)
+        };
+        for value in
+            read(local, node, from_log).await?.iter().filter(|it| self.reported.insert(it.position()))
+        {
+            tracing::error!(
+                key = %value.row.key.escape_ascii(), revision = value.position().revision,
+                "a value is lost: no member has a copy. All other values are served. If it is the key's current one, write the key \
+                 again or delete it. This ends with a compaction beyond the revision"
+            );
+        }
+        Ok(())
     }
 }
 
-fn report(value: &LostValue) {
-    tracing::error!(
-        key = %value.key.escape_ascii(), revision = value.position.revision,
-        "no member has sent this damaged value; the node keeps asking, and its log grows meanwhile. If no copy is left, compact \
-         beyond this revision. If it is the key's current value, first overwrite or delete the key, without prev_kv or a comparison"
-    );
+/// The values that a file lacks. Verifies the rest of a file with new damage, and logs it.
+fn examine(reader: &KvReader, file: &Arc<ValueFile>) -> Result<Vec<WantedValue>, StoreError> {
+    if file.lacking().iter().any(|(_, repair)| matches!(repair, Repair::Wanted(Search { since: None, .. }))) {
+        file.verify();
+    }
+    let (versions, floor) = reader.versions();
+    let wanted = wanted_values(&versions, floor, file)?;
+    for value in wanted.iter().filter(|value| value.search.is_some_and(|it| it.since.is_none())) {
+        tracing::error!(
+            key = %value.row.key.escape_ascii(), revision = value.position().revision, file = %file.path().display(),
+            "a value is damaged; it is not served until a copy is found; check the disk"
+        );
+    }
+    Ok(wanted)
+}
+
+/// Has `look` search for the values that are due. Returns all that are still wanted.
+fn search(
+    wanted: Vec<WantedValue>,
+    is_due: impl Fn(&WantedValue) -> bool,
+    look: impl FnOnce(&mut Vec<WantedValue>),
+) -> Vec<WantedValue> {
+    let (mut due, mut others): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_due);
+    look(&mut due);
+    others.append(&mut due);
+    others
+}
+
+/// The entries of this member's log, in batches. Blocks.
+fn log(
+    raft: &RaftHandle<Response>,
+    mut after: Index,
+    through: Index,
+) -> impl Iterator<Item = Result<Vec<Entry>, ()>> {
+    std::iter::from_fn(move || {
+        (after < through).then(|| {
+            let entries = raft.read_log(after, through, LOG_BYTES).ok().flatten().ok_or(())?;
+            after = entries.last().ok_or(())?.index;
+            Ok(entries)
+        })
+    })
+}
+
+/// Asks one member after the other. Returns the values that none has sent, and the positions of those that one may have.
+async fn fetch(
+    local: &Local,
+    node: &Attached,
+    mut wanted: Vec<WantedValue>,
+) -> (Vec<WantedValue>, BTreeSet<Position>) {
+    let (members, mut elsewhere) = (node.membership.borrow().configuration.members(), BTreeSet::new());
+    for member in members.into_iter().filter(|member| *member != local.options.id) {
+        let (mut left, mut answers) = (Vec::new(), true);
+        for value in wanted {
+            let answer = if answers { value_requests::ask(local, node, member, &value).await } else { None };
+            answers = answer.is_some();
+            match answer {
+                Some(Holding::Value(found)) if value.restore(&found) => continue,
+                Some(Holding::Nothing) => {}
+                None if raft::mutant!("silent-member-has-nothing") => {}
+                _ => _ = elsewhere.insert(value.position()),
+            }
+            left.push(value);
+        }
+        wanted = left;
+    }
+    (wanted, elsewhere)
+}
+
+/// Records that an attempt has found no copy of a value. Returns whether the value is lost. Blocks.
+fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Monotonic) -> bool {
+    let Some(before) = value.search else { return true };
+    let keep_remains = || match value.file.read(value.file.table.place(value.slot), &mut None)? {
+        record if record.is_empty() => Ok(()),
+        record => dir.keep_remains(value.position(), &record),
+    };
+    if !value.may_be_here
+        && !may_be_elsewhere
+        && (keep_remains().is_ok() || raft::mutant!("unreadable-value-lost"))
+    {
+        raft::sometimes!("values/lost");
+        value.file.repair(value.slot, Repair::Lost);
+        return true;
+    }
+    let since = before.since.unwrap_or(now);
+    let is_overdue = now.since(since) >= PATIENCE;
+    if is_overdue && !before.is_overdue {
+        tracing::error!(
+            key = %value.row.key.escape_ascii(), revision = value.position().revision,
+            "no member has sent this damaged value; a copy may be on one that does not answer, or in a file that cannot be read. \
+             The node keeps looking, and its log grows meanwhile; start all members, and check the disks"
+        );
+    }
+    let search = Search { since: Some(since), is_overdue, is_exhausted_here: !value.may_be_here };
+    value.file.repair(value.slot, Repair::Wanted(search));
+    false
 }
 
 /// Runs a job that reads the store.
@@ -196,67 +297,4 @@ async fn read<T: Send + 'static>(
 ) -> Result<T, ServerReason> {
     let reader = node.reader.clone();
     run_on(&local.slow_worker, move || job(&reader)).await?.map_err(|error| local.fail(&error))
-}
-
-/// Asks one member after the other for damaged values. Returns those that none has sent.
-async fn fetch(local: &Local, node: &Attached, mut lost: Vec<LostValue>) -> Vec<LostValue> {
-    let members = node.membership.borrow().configuration.members();
-    for member in members.into_iter().filter(|member| *member != local.options.id) {
-        let (mut left, mut answers) = (Vec::new(), true);
-        for value in lost {
-            let answer = if answers { ask(local, node, member, &value).await } else { None };
-            answers = answer.is_some();
-            if !answer.is_some_and(|answer| node.reader.restore(&value, &answer)) {
-                left.push(value);
-            }
-        }
-        lost = left;
-    }
-    lost
-}
-
-async fn ask(local: &Local, node: &Attached, member: NodeId, value: &LostValue) -> Option<Bytes> {
-    let Position { revision, order } = value.position;
-    let request = [MAGIC, &revision.to_le_bytes(), &order.to_le_bytes(), &value.key].concat();
-    clock::timeout(&*local.clock, CALL_TIMEOUT, node.raft.ask(member, request.into())).await.ok()?.ok()
-}
-
-/// Answers a request that begins with [`MAGIC`].
-pub(crate) async fn answer(local: Arc<Local>, request: PeerRequest) {
-    let value = async {
-        let (revision, rest) = request.request.strip_prefix(MAGIC)?.split_first_chunk()?;
-        let (order, key) = rest.split_first_chunk()?;
-        let position =
-            Position { revision: u64::from_le_bytes(*revision), order: u32::from_le_bytes(*order) };
-        let key = key.to_vec();
-        read(&local, local.ready().ok()?, move |reader| reader.value_at(&key, position)).await.ok()?
-    };
-    let value = value.await;
-    request.answer(value.unwrap_or_default());
-}
-
-#[cfg(test)]
-mod tests {
-    use raft::disk::RealDisk;
-
-    use super::*;
-    use crate::store::values::Content;
-
-    #[test]
-    fn the_check_returns_to_old_files_while_new_ones_come_faster() {
-        let root = tempfile::tempdir().unwrap();
-        let dir = ValueDir::open(Arc::new(RealDisk), root.path(), 1_000).unwrap();
-        // One revision can fill several files.
-        let file = |order| {
-            let mut content = Content::default();
-            content.push(Position { revision: 1, order }, b"record");
-            dir.file(None, content.table)
-        };
-        let (all, mut pass): (Vec<_>, _) = ((0..20).map(file).collect(), Pass::default());
-        let verified = (1..=6).map(|round| {
-            let files = FileList::of(all[..2 * round].to_vec()).unwrap();
-            pass.next(&files).unwrap().number
-        });
-        assert_eq!(verified.collect::<Vec<_>>(), [1, 2, 1, 2, 3, 4]);
-    }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::block::Block;
 use super::engine::{ClosedStore, Engine};
 use super::index::{Dropped, Index, IndexBuilder};
-use super::row::{Position, RowRef, Stamp};
+use super::row::{Position, Row, RowRef, Stamp};
 use super::values::{FileList, OpenFile, ValueDir};
 use super::{RowChange, Store, StoreError, rows, varint};
 use crate::command::Revision;
@@ -274,6 +274,13 @@ impl Blocks {
     /// Reads the last block that begins at `position` or before.
     pub(crate) fn covering(&self, position: Position) -> Result<Option<Block>, StoreError> {
         self.place_of(position).map(|place| self.load(place)).transpose()
+    }
+
+    /// Reads the row at a position, if it is still there. In place of a separated value, it has the checksum.
+    pub(crate) fn row(&self, position: Position) -> Result<Option<Row>, StoreError> {
+        let block = self.covering(position)?;
+        let rows = block.as_ref().and_then(Block::rows).unwrap_or_default();
+        Ok(rows.into_iter().find(|row| row.stamp.position() == position).map(Row::from))
     }
 
     /// Reads the block that has the next row after `position`, in order. It may also have earlier rows.

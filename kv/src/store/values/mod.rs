@@ -11,6 +11,7 @@
 //!
 //! There are value files from cluster version 3 on. The reasons are in `docs/adr/0025-value-files.md`.
 
+mod damage;
 mod file;
 mod list;
 pub(crate) mod record;
@@ -20,21 +21,24 @@ mod writer;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use raft::disk::{OpenMode, SharedDisk};
 
-pub(crate) use file::{DamagedValue, OpenFile, Repair, ValueFile};
+pub(crate) use damage::{DamagedValue, Outlook, Repair, Search};
+pub(crate) use file::{OpenFile, ValueFile};
 pub(crate) use list::FileList;
 pub(crate) use table::{Content, Table};
 pub(crate) use writer::ValueWriter;
 
 use super::StoreError;
-use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Stamp};
+use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Position, Stamp};
 
 /// The folder of the value files, in the store directory.
 pub(crate) const FOLDER: &str = "values";
+/// The folder beside it, with what was left of each lost value.
+const REMAINS: &str = "remains";
 /// A file ends after this many steps of a job.
 const STEPS_PER_FILE: u64 = 8;
 /// With small steps, a value counts as large if this many fill a step.
@@ -45,7 +49,7 @@ const SYNC_BYTES: usize = 2 << 20;
 /// The folder with the value files of all stores of a node.
 pub(crate) struct ValueDir {
     pub(crate) disk: SharedDisk,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
@@ -125,6 +129,24 @@ impl ValueDir {
         self.lock().kept = number;
     }
 
+    /// Whether files of a lost store are kept.
+    pub(crate) fn has_kept_files(&self) -> bool {
+        self.lock().kept > 0
+    }
+
+    /// Saves the damaged record of a lost value, durably, before a hole replaces it. A person may still make sense of it.
+    pub(crate) fn keep_remains(&self, position: Position, record: &[u8]) -> io::Result<()> {
+        let dir = self.path.with_file_name(REMAINS);
+        let path = dir.join(format!("{}-{}", position.revision, position.order));
+        self.disk.create_dir_all(&dir)?;
+        let mode = if self.disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew };
+        let file = self.disk.open(&path, mode)?;
+        file.write_at(record, 0)?;
+        file.sync_data()?;
+        self.disk.sync_dir(&dir)?;
+        self.disk.sync_dir(dir.parent().unwrap_or(&dir))
+    }
+
     /// Whether the value of this version belongs into a file.
     pub(crate) const fn is_large(&self, stamp: &Stamp) -> bool {
         stamp.value_bytes as usize >= self.value_bytes_min
@@ -173,7 +195,13 @@ impl ValueDir {
         self.lock().is_frozen = true;
     }
 
-    fn raise_alarm(&self) {
+    /// Has all files verified soon.
+    pub(crate) fn suspect_all(&self) {
+        self.is_suspected.store(true, Ordering::Relaxed);
+        self.raise_alarm();
+    }
+
+    pub(crate) fn raise_alarm(&self) {
         if let Some(alarm) = self.alarm.get() {
             alarm();
         }

@@ -16,6 +16,9 @@ use zstd::bulk::{Compressor, Decompressor};
 use crate::store::row::Position;
 
 const CRC_BYTES: usize = 4;
+/// Stands for a value that is lost. A file with it is intact as a whole, so snapshots can link it. No record is so short, so the table
+/// alone shows where the holes are. Release 0.2.0 takes it for a damaged record.
+pub(crate) const HOLE: &[u8] = &[0];
 /// Higher levels save little more on values of some kilobytes, and are slower.
 const LEVEL: i32 = 1;
 

@@ -142,10 +142,11 @@ impl Content {
         self.records.len() as u64 == self.table.bytes() && crc32c::crc32c(&self.records) == self.table.crc
     }
 
-    /// The value at a position in an intact file.
+    /// The value at a position, if its record is intact.
     pub(crate) fn value(&self, position: Position, value_bytes: u32) -> Option<Bytes> {
         let record = self.records.get(self.table.place(self.table.find(position)?))?;
-        record::decode(Bytes::copy_from_slice(record), value_bytes)
+        record::is_intact(position, record)
+            .then(|| record::decode(Bytes::copy_from_slice(record), value_bytes))?
     }
 }
 

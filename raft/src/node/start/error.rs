@@ -57,7 +57,7 @@ pub enum StartError {
     /// The store of a single-node cluster lacks entries that neither the log nor a snapshot contains.
     #[error(
         "the store contains entries up to {store} only, the log starts after {log}, and no snapshot fills the gap; \
-         no other member has the missing entries: restore a backup into an empty directory"
+         no other member has the missing entries: keep this directory, and recover from it or restore a backup into an empty directory"
     )]
     StoreBehindLog {
         /// The last entry in the store.

@@ -14,11 +14,10 @@
 //! logs of all these members start at the same entry. A node without them, which was added later, cannot win the vote
 //! of a node that has them (§3.6.1).
 
-use std::io;
 use std::path::Path;
 
 use crate::core::{HardState, LogId, SnapshotMeta};
-use crate::disk::{Disk, SharedDisk};
+use crate::disk::{Disk, SharedDisk, remove_tree};
 use crate::identity::{ClusterRecord, Identity};
 use crate::snapshot::{NO_CLUSTER, Origin, SnapshotDir, restore_dir};
 use crate::wal::{Wal, WalError, WalIdentity};
@@ -61,7 +60,7 @@ pub(crate) fn adopt(
     let file = staged.newest().filter(|file| file.origin() == origin).ok_or_else(missing)?;
     let meta = SnapshotMeta { last: origin.last, configuration: record.configuration() };
     let mut writer = snapshots.create(&meta)?;
-    let copied = io::copy(&mut staged.reader(&file)?, &mut writer);
+    let copied = writer.append_state_of(file.path());
     copied.map_err(|source| StartError::DataDir { path: dir.clone(), source })?;
     writer.commit()?;
     Ok(())
@@ -100,7 +99,7 @@ pub(crate) fn clear(disk: &dyn Disk, data_dir: &Path) -> Result<(), StartError> 
         return Ok(());
     }
     for name in disk.list(&dir).map_err(at)? {
-        disk.remove_file(&dir.join(name)).map_err(at)?;
+        remove_tree(disk, &dir.join(name)).map_err(at)?;
     }
     Ok(())
 }

@@ -428,7 +428,12 @@ fn load_step<S: StateMachine>(
     let (job, state) = match begun {
         Some(begun) => begun,
         None => {
-            let state = snapshots.reader(file).map_err(|error| StateMachineError {
+            let state = if machine.repairs_linked_files() {
+                snapshots.reader_despite_damaged_links(file)
+            } else {
+                snapshots.reader(file)
+            };
+            let state = state.map_err(|error| StateMachineError {
                 context: "open a snapshot".to_owned(),
                 source: error.into(),
             })?;

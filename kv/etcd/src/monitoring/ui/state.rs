@@ -122,6 +122,7 @@ fn describe_member(
         "free_bytes": report.and_then(|report| report.free_bytes),
         "is_short_of_space": report.is_some_and(|report| report.space != Space::Ample),
         "is_damaged": report.is_some_and(|report| report.damaged.is_some()),
+        "value_damage": health.as_ref().ok().and_then(|health| health.values.describe()),
         "diverged": report.and_then(|report| report.diverged),
         "backups": backups.map(|backups| json!({
             "interval_s": backups.interval.as_secs_f64(),

@@ -30,6 +30,7 @@
  * @property {number | null} free_bytes
  * @property {boolean} is_short_of_space
  * @property {boolean} is_damaged
+ * @property {string | null} value_damage What is wrong with its values, to follow its name.
  * @property {number | null} diverged
  * @property {{interval_s: number, age_s: number | null} | null} backups
  */

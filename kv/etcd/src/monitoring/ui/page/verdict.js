@@ -30,6 +30,7 @@ function problemsOf(state, member) {
   else if ((member.lag ?? 0) > LAG_MAX) problems.push(`${name} is ${count(member.lag ?? 0, "entry", "entries")} behind.`);
   if (member.is_short_of_space) problems.push(`${name} is short of disk space: ${size(member.free_bytes)} free.`);
   if (member.is_damaged) problems.push(`${name} lost entries to disk damage, and cannot lead until it has fetched them again.`);
+  if (member.value_damage) problems.push(`${name} ${member.value_damage}.`);
   if (member.diverged !== null) problems.push(`${name} found that states differ, first at entry ${member.diverged}.`);
   return problems;
 }

@@ -1,0 +1,44 @@
+//! What is wrong with the members beyond their status: damaged values, and backups that fail.
+
+use std::collections::BTreeMap;
+
+use etcd::proto::raftkvpb::condition_client::ConditionClient;
+use etcd::proto::raftkvpb::{ConditionRequest, ConditionResponse};
+use kv::server::ValueDamage;
+
+use crate::cli::GlobalArgs;
+use crate::commands::answers::Answer;
+use crate::commands::login::channel;
+use crate::failure::Failure;
+
+/// The condition of each node that has answered, by its id. Releases before 0.3.0 report none.
+pub(crate) type Conditions = BTreeMap<u64, ConditionResponse>;
+
+pub(crate) async fn conditions(answers: &[Answer], global: &GlobalArgs) -> Result<Conditions, Failure> {
+    let mut asked = tokio::task::JoinSet::new();
+    for Answer { endpoint, report, .. } in answers {
+        let Ok(id) = report.as_ref().map(|report| report.id) else { continue };
+        let mut client = ConditionClient::new(channel(global, endpoint, global.timeout)?);
+        asked.spawn(async move { Some((id, client.report(ConditionRequest {}).await.ok()?.into_inner())) });
+    }
+    Ok(asked.join_all().await.into_iter().flatten().collect())
+}
+
+pub(crate) fn has_damage(conditions: &Conditions) -> bool {
+    conditions.values().any(|it| it.damaged_values > 0 || it.lost_values > 0)
+}
+
+/// A line for each problem.
+pub(crate) fn remarks(conditions: &Conditions) -> Vec<String> {
+    let mut remarks = Vec::new();
+    for (id, condition) in conditions {
+        let mut damage = ValueDamage::default();
+        (damage.damaged, damage.lost, damage.is_blocked) =
+            (condition.damaged_values, condition.lost_values, condition.blocked);
+        remarks.extend(damage.describe().map(|damage| format!("node {id} {damage}")));
+        if condition.backups_failing {
+            remarks.push(format!("node {id} cannot save its scheduled backups; its log says why"));
+        }
+    }
+    remarks
+}

@@ -1,0 +1,83 @@
+//! Restores, recoveries and backups on disks that have little space for them.
+
+use std::path::Path;
+
+use kv::client::Writer;
+use raft::disk::{Disk, RealDisk};
+
+use super::{MIB, in_a_namespace, mount};
+use crate::common::single::Single;
+use crate::common::values::{files, random_value};
+use crate::common::{client, code, eventually, raftkv, run, stderr, stdout};
+
+const DISK_BYTES: u64 = 100 * MIB;
+
+fn on_disk_of(bytes: u64, name: &str) -> Single {
+    let node = Single::new();
+    std::fs::create_dir(node.path(name)).unwrap();
+    mount(&format!("size={bytes}"), Path::new(&node.path(name)));
+    node
+}
+
+/// It shrinks to half.
+fn value(n: u64) -> Vec<u8> {
+    [random_value(n, 256 << 10), vec![0; 256 << 10]].concat()
+}
+
+#[test]
+fn a_member_that_fills_60_percent_of_its_disk_is_restored_and_recovered_there() {
+    if !in_a_namespace("restore::a_member_that_fills_60_percent_of_its_disk_is_restored_and_recovered_there")
+    {
+        return;
+    }
+    let (source, keys) = (Single::started(&[]), DISK_BYTES * 6 / 10 / (256 << 10));
+    let (writer, file) = (client(std::slice::from_ref(&source.client), 1), source.path("backup"));
+    run(async {
+        for n in 0..keys {
+            writer.put(format!("k{n}"), value(n)).await.unwrap();
+        }
+    });
+    let saved = raftkv(&["snapshot", "save", &file, "--endpoints", &source.client], "");
+    assert_eq!(code(&saved), 0, "{}", stderr(&saved));
+
+    let small = on_disk_of(DISK_BYTES / 2, "data");
+    let refused = raftkv(&["snapshot", "restore", &file, "--data-dir", &small.path("data")], "");
+    assert!(
+        stderr(&refused).contains("needs about 69 MiB, but only 50 MiB are free"),
+        "{}",
+        stderr(&refused)
+    );
+    assert_eq!((code(&refused), files(Path::new(&small.path("data"))).len()), (2, 0));
+
+    let mut node = on_disk_of(DISK_BYTES, "data");
+    let dir = node.path("data");
+    for command in [&["snapshot", "restore", &file, "--data-dir", &dir][..], &["recover", &dir, "--apply"]] {
+        let output = raftkv(command, "");
+        assert_eq!(code(&output), 0, "{}", stderr(&output));
+        node.start(&[]);
+        run(async {
+            let client = client(std::slice::from_ref(&node.client), 1);
+            for n in [0, keys - 1] {
+                assert_eq!(client.get(format!("k{n}")).await.unwrap().unwrap().value, value(n));
+            }
+            client.put("new", "1").await.unwrap();
+        });
+        node.process = None;
+        assert!(RealDisk.free_bytes(Path::new(&dir)).unwrap() <= DISK_BYTES * 4 / 10);
+    }
+}
+
+#[test]
+fn a_full_backup_directory_is_reported_and_keeps_its_backups() {
+    if !in_a_namespace("restore::a_full_backup_directory_is_reported_and_keeps_its_backups") {
+        return;
+    }
+    let mut node = on_disk_of(MIB, "backups");
+    let dir = node.path("backups");
+    node.start(&["--backup-dir", &dir, "--backup-interval", "1s"]);
+    run(client(std::slice::from_ref(&node.client), 1).put("k", random_value(1, 600 << 10))).unwrap();
+    run(eventually("the log says why", || async { node.log().contains("is full: a backup needs 600") }));
+    let status = stdout(&raftkv(&["status", "--endpoints", &node.client], ""));
+    assert!(status.contains("cannot save its scheduled backups"), "{status}");
+    assert!(files(Path::new(&dir)).iter().any(|path| path.metadata().unwrap().len() > 600 << 10));
+}

@@ -1,0 +1,21 @@
+//! raftkv's own service beside etcd's: says whether this member has damaged values, or cannot save its backups.
+
+use kv::server::Api;
+use tonic::{Request, Response, Status};
+
+use crate::proto::raftkvpb::{ConditionRequest, ConditionResponse, condition_server};
+
+pub(crate) struct Condition(pub(crate) Api);
+
+#[tonic::async_trait]
+impl condition_server::Condition for Condition {
+    async fn report(&self, _: Request<ConditionRequest>) -> Result<Response<ConditionResponse>, Status> {
+        let values = self.0.value_damage();
+        Ok(Response::new(ConditionResponse {
+            damaged_values: values.damaged,
+            lost_values: values.lost,
+            blocked: values.is_blocked,
+            backups_failing: self.0.backup_state().is_some_and(|backups| backups.is_failing),
+        }))
+    }
+}

@@ -1,0 +1,183 @@
+//! Verifies a whole data directory, and changes nothing in it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use raft::identity::{self, IDENTITY_FILE, IdentityError};
+use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
+use raft::wal::{self, WalError};
+
+use super::{DataDir, Progress, RecoveryError, scratch};
+use crate::backup::{self, DamagedVersion};
+use crate::state_machine::repair::wanted_values;
+use crate::store::panics::OnSledPanic;
+use crate::store::versions::Versions;
+use crate::store::{StoreError, directory};
+
+/// Damage in a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// The file or folder.
+    pub path: PathBuf,
+    /// What is wrong with it, in one line.
+    pub what: String,
+    /// The version, if the damage is in a single value.
+    pub version: Option<DamagedVersion>,
+}
+
+/// Verifies the identity, the log, the snapshots, the store and all values of a member that does not run. Blocks.
+///
+/// The store's engine is read from a copy, so give `dir` a [temporary directory](DataDir::with_temporary_dir). sled panics for some
+/// damaged files, which may end the process. `on_panic` gets the findings before that.
+///
+/// # Errors
+/// The directory is no member's, is in use, or has a format of another release, or the copy cannot be written.
+pub fn check(
+    dir: &DataDir,
+    progress: Progress<'_>,
+    on_panic: impl FnOnce(Vec<Finding>) + 'static,
+) -> Result<Vec<Finding>, RecoveryError> {
+    let (mut check, logs) = (Check { dir, findings: Vec::new() }, dir.path.join("logs"));
+    let is_restored = check.exists(&restore_dir(&dir.path))?;
+    if !check.exists(&dir.path.join(IDENTITY_FILE))? && !check.exists(&logs)? && !is_restored {
+        return Err(RecoveryError::NoMember { path: dir.path.clone() });
+    }
+    let _lock = match dir.lock() {
+        // No node runs on a directory that is read-only.
+        Err(RecoveryError::Directory { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => {
+            None
+        }
+        lock => Some(lock?),
+    };
+    let has_run = check.identity(&logs)?;
+    if has_run {
+        progress(format_args!("verifying the log"));
+        let verified = check.log(&logs);
+        check.unless_damaged(&logs, verified)?;
+    }
+    for folder in [dir.path.join("snapshots"), restore_dir(&dir.path)] {
+        for path in snapshot::files(&dir.disk, &folder)? {
+            let verified = check.snapshot(&path, progress);
+            check.unless_damaged(&path, verified)?;
+        }
+    }
+    if has_run {
+        let (mut findings, store) = (check.findings.clone(), dir.kv.dir.clone());
+        let _on_panic = OnSledPanic::new(move |why| {
+            findings.push(Finding {
+                path: store,
+                what: format!("sled cannot read the store: {why}"),
+                version: None,
+            });
+            on_panic(findings);
+        });
+        let verified = check.store(progress);
+        check.unless_damaged(&dir.kv.dir, verified)?;
+    }
+    Ok(check.findings)
+}
+
+struct Check<'a> {
+    dir: &'a DataDir,
+    findings: Vec<Finding>,
+}
+
+impl Check<'_> {
+    fn exists(&self, path: &Path) -> Result<bool, RecoveryError> {
+        self.dir.disk.exists(path).map_err(self.dir.failed())
+    }
+
+    fn found(&mut self, path: &Path, what: impl Into<String>) {
+        self.findings.push(Finding { path: path.to_owned(), what: what.into(), version: None });
+    }
+
+    fn found_value(&mut self, path: &Path, version: DamagedVersion, state: &str) {
+        let what = format!("{version} is {state}");
+        self.findings.push(Finding { path: path.to_owned(), what, version: Some(version) });
+    }
+
+    /// Notes damage, and returns other errors.
+    fn unless_damaged(
+        &mut self,
+        path: &Path,
+        result: Result<(), RecoveryError>,
+    ) -> Result<(), RecoveryError> {
+        let Err(error) = result else { return Ok(()) };
+        self.found(path, error.damage().ok_or(error)?);
+        Ok(())
+    }
+
+    /// Returns whether the member has run, and so must have a log and a store.
+    fn identity(&mut self, logs: &Path) -> Result<bool, RecoveryError> {
+        let path = self.dir.path.join(IDENTITY_FILE);
+        match identity::load(&*self.dir.disk, &self.dir.path) {
+            Ok(Some(identity)) => return Ok(identity.log_created),
+            Ok(None) if !self.exists(logs)? => return Ok(false),
+            Ok(None) | Err(IdentityError::Missing { .. }) => self.found(&path, "it is missing"),
+            Err(IdentityError::Damaged { what, .. }) => self.found(&path, format!("it is damaged ({what})")),
+            Err(error) => return Err(error.into()),
+        }
+        self.exists(logs)
+    }
+
+    fn log(&mut self, logs: &Path) -> Result<(), RecoveryError> {
+        if !self.exists(logs)? {
+            return Err(WalError::Missing { dir: logs.to_owned() }.into());
+        }
+        let seen = wal::inspect(&self.dir.disk, logs)?;
+        if let Some(fault) = seen.fault {
+            self.found(&fault.path, format!("it is damaged at offset {} ({})", fault.offset, fault.reason));
+        }
+        if let Some(lost) = seen.lost {
+            self.found(logs, format!("entries up to {} are lost, unless the store has them", lost.index));
+        }
+        Ok(())
+    }
+
+    fn snapshot(&mut self, path: &Path, progress: Progress<'_>) -> Result<(), RecoveryError> {
+        let (state, versions) = backup::read(open_despite_damaged_links(&self.dir.disk, path)?.1)?;
+        let mut versions = versions.despite_damage();
+        for version in versions.by_ref() {
+            let (revision, newest) = (version?.kv.mod_revision, state.revision);
+            progress(format_args!("verifying the snapshot: revision {revision} of {newest}"));
+        }
+        versions.lost().iter().for_each(|version| self.found_value(path, version.clone(), "missing"));
+        // This names a file, even if all of its damage is in compacted values.
+        if versions.has_damaged_files() { Ok(verify_backup(&self.dir.disk, path).map(drop)?) } else { Ok(()) }
+    }
+
+    fn store(&mut self, progress: Progress<'_>) -> Result<(), RecoveryError> {
+        let dir = self.dir;
+        for (name, what) in directory::MARKS {
+            if self.exists(&dir.kv.dir.join(name))? {
+                self.found(&dir.kv.dir.join(name), what);
+            }
+        }
+        scratch::read_store(dir, progress, |versions, progress| self.values(versions, progress))
+    }
+
+    fn values(&mut self, versions: &Versions, progress: Progress<'_>) -> Result<(), StoreError> {
+        let files = versions.blocks.files();
+        for (done, file) in files.iter().enumerate() {
+            progress(format_args!("verifying the values: file {} of {}", done + 1, files.len()));
+            file.verify();
+            let damaged = file.wanted().len();
+            let wanted = wanted_values(versions, versions.saved_floor, file)?;
+            if file.wanted().len() < damaged {
+                self.found(&file.path(), "it has damage in compacted values, which nobody reads");
+            }
+            for value in wanted {
+                let (key, stamp) = (value.row.key, value.row.stamp);
+                let is_current = versions.index.get(&key, versions.saved) == Some(stamp);
+                let state = if value.search.is_none() { "lost" } else { "damaged" };
+                self.found_value(
+                    &file.path(),
+                    DamagedVersion { key, revision: stamp.revision, is_current },
+                    state,
+                );
+            }
+        }
+        Ok(())
+    }
+}

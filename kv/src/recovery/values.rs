@@ -1,0 +1,99 @@
+//! Takes each damaged value of a rebuilt state from whichever survivor has it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use raft::snapshot::{links_dir, open_despite_damaged_links};
+
+use super::survivor::{Source, Survivor};
+use super::{DataDir, Progress, RecoveryError, scratch};
+use crate::backup;
+use crate::state_machine::repair::{WantedValue, wanted_values};
+use crate::state_machine::{KvReader, salvage};
+use crate::store::StoreError;
+use crate::store::values::{self, Repair};
+
+/// How much of a log is in memory at a time.
+const LOG_BYTES: u64 = 1 << 20;
+
+/// The values that the state is known to lack, and that can be read from revision `floor` on.
+pub(super) fn lacking(reader: &KvReader, floor: u64) -> Result<Vec<WantedValue>, StoreError> {
+    let (versions, _) = reader.versions();
+    let mut wanted = Vec::new();
+    for file in versions.blocks.files().iter() {
+        wanted.extend(wanted_values(&versions, floor, file)?);
+    }
+    Ok(wanted)
+}
+
+/// Verifies all values of a state that was just loaded from a base of the survivor `owner`. Those that no survivor has are lost
+/// afterwards. Returns how many were damaged.
+pub(super) fn repair(
+    reader: &KvReader,
+    survivors: &mut [Survivor],
+    owner: usize,
+    progress: Progress<'_>,
+) -> Result<usize, RecoveryError> {
+    let files = reader.value_files().1;
+    for (done, file) in files.iter().enumerate() {
+        progress(format_args!("verifying the values: file {} of {}", done + 1, files.len()));
+        file.verify();
+    }
+    // The entries in the log may read any version that is not compacted.
+    let mut wanted = lacking(reader, reader.compacted())?;
+    let damaged = wanted.len();
+    for (number, survivor) in survivors.iter_mut().enumerate() {
+        if wanted.is_empty() || (number != owner && raft::mutant!("recover-one-survivor")) {
+            continue;
+        }
+        let DataDir { path, kv, .. } = &survivor.dir;
+        progress(format_args!("looking for {} damaged values in {}", wanted.len(), path.display()));
+        let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join("snapshots"))];
+        salvage::from_files(&mut wanted, &*survivor.dir.disk, &files, &folders);
+        for base in survivor.bases.clone() {
+            let searched = match &base.source {
+                _ if wanted.is_empty() => break,
+                Source::Snapshot(path) => from_snapshot(&mut wanted, &survivor.dir, path),
+                // The owner's temporary store is in use, and its value files were searched above.
+                Source::Store if number != owner => from_store(&mut wanted, &survivor.dir, progress),
+                Source::Store | Source::Empty => Ok(()),
+            };
+            survivor.unless_damaged(searched)?;
+        }
+        if let Some(log) = &survivor.log {
+            let state = (reader.applied().index, reader.revision());
+            salvage::from_log(
+                &mut wanted,
+                state,
+                log.batches(log.start().index, log.last().index, LOG_BYTES),
+            );
+        }
+    }
+    wanted.iter().for_each(|value| value.file.repair(value.slot, Repair::Lost));
+    Ok(damaged)
+}
+
+fn from_snapshot(wanted: &mut Vec<WantedValue>, dir: &DataDir, path: &Path) -> Result<(), RecoveryError> {
+    let versions = backup::read(open_despite_damaged_links(&dir.disk, path)?.1)?.1;
+    let mut left: BTreeMap<_, _> = wanted.drain(..).map(|value| (value.position(), value)).collect();
+    let searched = versions.despite_damage().try_for_each(|version| {
+        let version = version?;
+        if left.get(&version.position()).is_some_and(|value| value.restore(&version.kv.value)) {
+            left.remove(&version.position());
+        }
+        Ok(())
+    });
+    wanted.extend(left.into_values());
+    searched
+}
+
+fn from_store(
+    wanted: &mut Vec<WantedValue>,
+    dir: &DataDir,
+    progress: Progress<'_>,
+) -> Result<(), RecoveryError> {
+    scratch::read_store(dir, progress, |versions, _| {
+        wanted.retain(|value| !versions.value(&value.row.stamp).is_ok_and(|found| value.restore(&found)));
+        Ok(())
+    })
+}

@@ -1,0 +1,300 @@
+//! Damaged values on running nodes: where their copies come from, and what is left if there is none.
+
+mod disk;
+
+use std::path::PathBuf;
+
+use raft::core::{LogId, SplitMix64};
+
+use super::*;
+use crate::backup::{self, State, Version};
+use crate::command::{KeyValue, Update};
+use crate::watch::WatchRequest;
+use disk::BadSectors;
+
+fn value(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut random = SplitMix64::new(seed);
+    (0..bytes).map(|_| random.next_u64() as u8).collect()
+}
+
+/// The value of the key `k{n}`, at revision `n + 2`.
+fn stored(n: u64) -> Vec<u8> {
+    value(n, 2_000)
+}
+
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let holds = async {
+        while !condition() {
+            clock::sleep(&clock::RealClock, Duration::from_millis(5)).await;
+        }
+    };
+    assert!(clock::timeout(&clock::RealClock, Duration::from_secs(20), holds).await.is_ok(), "{what}");
+}
+
+/// Members that were restored with the keys `k0` to `k2`. So these are in a value file, and in no log.
+struct Members {
+    net: Arc<TestNet>,
+    disk: BadSectors,
+    setups: Vec<NodeSetup>,
+    nodes: Vec<Option<Node>>,
+    _dir: tempfile::TempDir,
+}
+
+impl Members {
+    async fn new(count: u64) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut setups: Vec<_> = (1..=count).map(|id| setup(dir.path(), id, count)).collect();
+        for setup in &mut setups {
+            setup.raft.scrub_bytes_per_second = 0;
+            let (leases, auth) = Default::default();
+            let state = State {
+                last: LogId::new(1, 9),
+                revision: 4,
+                compacted: 0,
+                cluster_time_ms: 0,
+                state_hash: 0,
+                leases,
+                auth,
+            };
+            let version = |n| {
+                let (key, value) = (format!("k{n}").into(), stored(n).into());
+                let kv = KeyValue {
+                    key,
+                    value,
+                    create_revision: n + 2,
+                    mod_revision: n + 2,
+                    version: 1,
+                    lease: None,
+                };
+                Ok(Version { order: 0, kv })
+            };
+            let disk = Arc::new(RealDisk) as raft::disk::SharedDisk;
+            backup::restore_state(&disk, Path::new(""), state, (0..3).map(version), &setup.raft.data_dir, 0)
+                .unwrap();
+        }
+        let mut members =
+            Self { net: net(), disk: BadSectors::default(), setups, nodes: Vec::new(), _dir: dir };
+        members.nodes =
+            futures_util::future::join_all((0..count as usize).map(|at| members.started(at))).await;
+        members.are_ready().await;
+        members
+    }
+
+    async fn started(&self, at: usize) -> Option<Node> {
+        let environment = Environment { disk: Arc::new(self.disk.clone()), ..environment(&self.net) };
+        Some(Node::start(self.setups[at].clone(), environment).await.unwrap())
+    }
+
+    async fn stop(&mut self, at: usize) {
+        self.nodes[at].take().unwrap().shutdown().await;
+    }
+
+    async fn restart(&mut self, at: usize) {
+        self.stop(at).await;
+        self.nodes[at] = self.started(at).await;
+    }
+
+    fn node(&self, at: usize) -> &Node {
+        self.nodes[at].as_ref().unwrap()
+    }
+
+    fn api(&self, at: usize) -> Api {
+        Api::new(&self.node(at).server.service)
+    }
+
+    /// The files in a folder of a member that have a value, each with its offset.
+    fn copies(&self, at: usize, folder: &str, value: &[u8]) -> Vec<(PathBuf, usize)> {
+        let paths = std::fs::read_dir(self.setups[at].raft.data_dir.join(folder))
+            .unwrap()
+            .map(|it| it.unwrap().path());
+        let find = |path: PathBuf| {
+            let offset = std::fs::read(&path).ok()?.windows(64).position(|part| part == &value[..64])?;
+            Some((path, offset))
+        };
+        paths.filter_map(find).collect()
+    }
+
+    /// Damages all copies of a value in the value files of a member.
+    fn flip(&self, at: usize, value: &[u8]) {
+        let copies =
+            ["store/values", "snapshots/links"].map(|folder| self.copies(at, folder, value)).concat();
+        assert!(!copies.is_empty());
+        for (path, offset) in copies {
+            let file = std::fs::File::options().write(true).open(path).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&file, &[!value[99]], offset as u64 + 99).unwrap();
+        }
+    }
+
+    async fn get(&self, at: usize, key: &'static str) -> Result<Vec<u8>, ClientError> {
+        let found =
+            self.api(at).range(Range::of(KeyRange::Key(key.into())), Consistency::Serializable).await?;
+        Ok(found.kvs[0].value.to_vec())
+    }
+
+    async fn is_repaired(&self, at: usize) {
+        eventually("the files are rewritten", || self.node(at).reader().value_stats().damaged_files == 0)
+            .await;
+    }
+
+    async fn are_ready(&self) {
+        for node in self.nodes.iter().flatten() {
+            node.ready().await;
+        }
+    }
+}
+
+/// Whether an error names a damaged value, and says that a retry may help.
+fn is_temporary(error: &ClientError) -> bool {
+    error.reason().damaged_value().unwrap_or_else(|| panic!("{error}")).is_temporary()
+}
+
+#[test]
+fn a_single_member_loses_only_the_damaged_value() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.flip(0, &stored(1));
+        assert!(!is_temporary(&members.get(0, "k1").await.unwrap_err()));
+        members.is_repaired(0).await;
+        assert_eq!(members.copies(0, "store/remains", &stored(1)).len(), 1);
+        let client = client(&members.net, &["client1"]);
+        client.put("other", "1").await.unwrap();
+        let saved = members.api(0).save().await.unwrap();
+        let mut versions = saved.read().unwrap().1.despite_loss();
+        assert_eq!(versions.by_ref().map(Result::unwrap).filter(|it| it.kv.version > 0).count(), 3);
+        assert_eq!(versions.lost()[0].to_string(), "the value of \"k1\" (revision 3)");
+        drop((saved, versions));
+
+        members.restart(0).await;
+        members.are_ready().await;
+        assert_eq!(members.api(0).value_damage().lost, 1);
+        assert_eq!(members.get(0, "k2").await.unwrap(), stored(2));
+        let keep = Update { put: Put::new("k1", ""), keep_value: true, keep_lease: false };
+        let refused = members.api(0).operate(Operation::Update(keep)).await.unwrap_err();
+        assert!(matches!(refused, ClientError::NotDone(_)) && !is_temporary(&refused), "{refused}");
+
+        let request = WatchRequest { prev_kv: true, ..WatchRequest::new(KeyRange::Key("k1".into())) };
+        let mut watch = client.watch(request).await.unwrap();
+        let deleted = client.delete(KeyRange::Key("k1".into()), true).await.unwrap_err();
+        assert!(
+            matches!(deleted, ClientError::Unknown(_)) && deleted.to_string().contains("was done"),
+            "{deleted}"
+        );
+        assert_eq!(watch.next().await.unwrap()[0].prev_kv, None);
+        assert_eq!(client.get("k1").await.unwrap(), None);
+        client.compact(client.put("other", "2").await.unwrap()).await.unwrap();
+        members.restart(0).await;
+        eventually("the loss ends with the compaction", || {
+            members.api(0).value_damage().describe().is_none()
+        })
+        .await;
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn a_single_member_takes_a_damaged_value_from_its_log() {
+    run(async {
+        let (mut members, new) = (Members::new(1).await, value(9, 2_000));
+        client(&members.net, &["client1"]).put("new", new.clone()).await.unwrap();
+        members.restart(0).await;
+        members.are_ready().await;
+        members.flip(0, &new);
+        assert_eq!(members.get(0, "new").await.unwrap(), new);
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn a_value_that_cannot_be_read_comes_from_another_member() {
+    run(async {
+        let mut members = Members::new(3).await;
+        members.disk.fail(members.copies(0, "store/values", &stored(1)));
+        members.disk.fail(members.copies(0, "snapshots/links", &stored(1)));
+        assert_eq!(members.get(0, "k1").await.unwrap(), stored(1));
+        members.is_repaired(0).await;
+        assert_eq!(members.node(0).reader().value_stats().damaged_values_total, 1);
+        members.api(0).save().await.unwrap().read().unwrap().1.for_each(|version| _ = version.unwrap());
+        for at in 0..3 {
+            members.stop(at).await;
+        }
+    });
+}
+
+#[test]
+fn the_last_copy_of_a_value_is_not_given_up_while_it_cannot_be_read() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.disk.fail(members.copies(0, "store/values", &stored(1)));
+        members.disk.fail(members.copies(0, "snapshots/links", &stored(1)));
+        assert!(is_temporary(&members.get(0, "k1").await.unwrap_err()));
+        assert_eq!(members.get(0, "k2").await.unwrap(), stored(2));
+        members.disk.heal();
+        members.is_repaired(0).await;
+        assert_eq!(members.get(0, "k1").await.unwrap(), stored(1));
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn a_value_is_lost_only_when_every_member_has_said_so() {
+    run(async {
+        let mut members = Members::new(3).await;
+        members.stop(2).await;
+        for at in 0..2 {
+            members.flip(at, &stored(1));
+        }
+        (0..3).for_each(|at| members.flip(at, &stored(2)));
+        for key in ["k1", "k2"] {
+            assert!(is_temporary(&members.get(0, key).await.unwrap_err()));
+        }
+        members.nodes[2] = members.started(2).await;
+        for at in 0..3 {
+            let damage = || members.api(at).value_damage();
+            eventually("one value is repaired, and one is lost", || {
+                (damage().damaged, damage().lost) == (0, 1)
+            })
+            .await;
+            assert_eq!(members.get(at, "k1").await.unwrap(), stored(1));
+        }
+        for at in 0..3 {
+            members.is_repaired(at).await;
+            members.stop(at).await;
+        }
+    });
+}
+
+#[test]
+fn a_lost_store_is_rebuilt_from_a_snapshot_with_a_damaged_value() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        members.flip(0, &stored(1));
+        members.setups[0].kv.store = StoreKind::Memory(MemoryDisk::default());
+        members.nodes[0] = members.started(0).await;
+        assert!(members.node(0).lost_store().is_some());
+        eventually("the damage is found", || members.api(0).value_damage().lost == 1).await;
+        members.are_ready().await;
+        assert_eq!(members.get(0, "k2").await.unwrap(), stored(2));
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn the_background_check_continues_after_a_restart() {
+    run(async {
+        let (mut members, new) = (Members::new(1).await, value(9, 2_000));
+        client(&members.net, &["client1"]).put("new", new.clone()).await.unwrap();
+        // Each start verifies one file, and then pauses for longer than the test runs.
+        members.setups[0].raft.scrub_bytes_per_second = 1;
+        members.restart(0).await;
+        let place = members.setups[0].kv.dir.join("SCRUB");
+        eventually("the first file is verified", || place.metadata().is_ok_and(|it| it.len() > 0)).await;
+        members.flip(0, &new);
+        members.restart(0).await;
+        eventually("the second is verified", || {
+            members.node(0).reader().value_stats().damaged_values_total == 1
+        })
+        .await;
+        members.stop(0).await;
+    });
+}

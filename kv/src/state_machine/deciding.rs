@@ -1,0 +1,71 @@
+//! Finds the stored values that decide the effect of an operation.
+//!
+//! An entry cannot be applied without such a value, and cannot be refused either, because another member may have applied it. So the
+//! leader reads these values before it proposes the operation, and refuses the request if one is damaged.
+
+use super::access;
+use super::range::State;
+use super::reader::KvReader;
+use crate::command::{Caller, CompareTarget, KeyRange, Operation, OrderBy, Txn, TxnOperation, Update};
+use crate::store::StoreError;
+use crate::store::versions::Staged;
+
+impl KvReader {
+    /// Whether a value that decides the effect of an operation may be in a value file. Reads nothing from disk.
+    pub(crate) fn may_depend_on_files(&self, operation: &Operation) -> bool {
+        let ranges = deciding(operation);
+        if ranges.is_empty() || raft::mutant!("deciding-value-unread") {
+            return false;
+        }
+        let (versions, _) = self.versions();
+        let files = versions.blocks.files();
+        ranges.iter().any(|range| match range {
+            KeyRange::Key(key) => {
+                versions.index.get(key, u64::MAX).is_some_and(|stamp| files.find(stamp.position()).is_some())
+            }
+            _ => !files.is_empty(),
+        })
+    }
+
+    /// Reads those of these values that are in value files, in the newest state. Reads none if the store will refuse `caller`.
+    pub(crate) fn verify_deciding(&self, caller: &Caller, operation: &Operation) -> Result<(), StoreError> {
+        let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
+        if access::check(&view.published.auth, &self.shared, caller, operation).is_err() {
+            return Ok(());
+        }
+        let (revision, files) = (view.published.revision, view.versions.blocks.files());
+        let state = State { versions: &view.versions, revision, staged: &Staged::default() };
+        for range in deciding(operation) {
+            for (_, stamp) in state.keys(&range, None).filter(|(_, it)| files.find(it.position()).is_some()) {
+                state.value(&stamp)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The keys whose values an operation compares, keeps or sorts by, in any branch.
+fn deciding(operation: &Operation) -> Vec<KeyRange> {
+    match operation {
+        Operation::Update(update) => kept(update),
+        Operation::Txn(txn) => of_txn(txn),
+        _ => Vec::new(),
+    }
+}
+
+fn kept(update: &Update) -> Vec<KeyRange> {
+    update.keep_value.then(|| KeyRange::Key(update.put.key.clone())).into_iter().collect()
+}
+
+fn of_txn(txn: &Txn) -> Vec<KeyRange> {
+    let compared = txn.compares.iter().filter(|compare| matches!(compare.target, CompareTarget::Value(_)));
+    let of_step = |step: &TxnOperation| match step {
+        TxnOperation::Update(update) => kept(update),
+        // The size of the answer decides whether its session keeps it.
+        TxnOperation::Range(range) if range.order.by == OrderBy::Value => vec![range.range.clone()],
+        TxnOperation::Txn(txn) => of_txn(txn),
+        _ => Vec::new(),
+    };
+    let steps = txn.success.iter().chain(&txn.failure).flat_map(of_step);
+    compared.map(|compare| compare.range.clone()).chain(steps).collect()
+}

@@ -1,0 +1,149 @@
+//! A member that lacks a value must stay in the same state as one that has it.
+
+use raft::core::{Entry, Index, Payload, Term};
+use raft::disk::RealDisk;
+use raft::state_machine::StateMachine;
+
+use super::*;
+use crate::command::{
+    Caller, Command, CommandBody, Compare, CompareTarget, DeleteRange, KeyRange, Operation, Put, Range,
+    Relation, Response, SessionId, SessionStamp, Txn, TxnOperation, Update,
+};
+use crate::state_machine::{KvOptions, KvStateMachine, RESULT_DAMAGED, salvage};
+use crate::store::{MemoryDisk, StoreKind};
+use crate::version::{ClusterVersion, encode_raise};
+
+const VALUE: &[u8] = &[b'v'; 2_000];
+const MISSING: Repair = Repair::Wanted(Search { since: None, is_overdue: true, is_exhausted_here: true });
+
+struct Member {
+    machine: KvStateMachine,
+    reader: KvReader,
+    _dir: tempfile::TempDir,
+}
+
+fn entry(index: u64, body: CommandBody) -> Entry {
+    let payload = Payload::Command(Command { cluster_time_ms: 0, body }.encode());
+    Entry { term: Term(1), index: Index(index), payload }
+}
+
+fn put(value: &[u8]) -> Put {
+    Put::new("k", value.to_vec())
+}
+
+impl Member {
+    /// It has session 2, which keeps responses of up to `kept_bytes`, and the key `k` in a value file, in this state.
+    fn new(kept_bytes: u64, state: Option<Repair>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
+        options.sessions.response_bytes_max = kept_bytes;
+        let (mut machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+        machine.expect_repairs();
+        let raise = Entry {
+            term: Term(1),
+            index: Index(1),
+            payload: Payload::Command(encode_raise(ClusterVersion::V3)),
+        };
+        let session = entry(2, CommandBody::OpenSession { ttl_ms: 1_000 });
+        machine.apply(&[raise, session, entry(3, CommandBody::of(Operation::Put(put(VALUE))))]).unwrap();
+        machine.begin_checkpoint().run().unwrap();
+        if let Some(state) = state {
+            let file = Arc::clone(&reader.value_files().1[0]);
+            std::fs::write(file.path(), "damaged").unwrap();
+            file.repair(0, state);
+        }
+        Self { machine, reader, _dir: dir }
+    }
+
+    /// Applies an operation in the session, and its retry.
+    fn apply_twice(&mut self, operation: &Operation) -> Vec<Response> {
+        let stamp = Some(SessionStamp { session: SessionId(2), request: 1, acked_below: 0 });
+        let body = CommandBody::Operate { stamp, caller: Caller::Anonymous, operation: operation.clone() };
+        self.machine.apply(&[entry(4, body.clone()), entry(5, body)]).unwrap()
+    }
+}
+
+fn compare(relation: Relation, target: &[u8]) -> Operation {
+    let compares = vec![Compare::of("k", relation, CompareTarget::Value(target.to_vec().into()))];
+    Operation::Txn(Txn { compares, success: vec![TxnOperation::Put(put(b"new"))], failure: Vec::new() })
+}
+
+#[test]
+fn an_entry_that_only_returns_an_absent_value_has_its_usual_effect_and_no_answer() {
+    let key = || KeyRange::Key("k".into());
+    let steps = vec![TxnOperation::Range(Range::of(key())), TxnOperation::Put(put(b"new"))];
+    let operations = [
+        Operation::Put(Put { prev_kv: true, ..put(b"new") }),
+        Operation::DeleteRange(DeleteRange { range: key(), prev_kv: true }),
+        Operation::Txn(Txn { compares: Vec::new(), success: steps, failure: Vec::new() }),
+    ];
+    for (operation, kept_bytes) in operations.iter().flat_map(|it| [(it, 1_000), (it, 10_000)]) {
+        let mut intact = Member::new(kept_bytes, None);
+        let expected = intact.apply_twice(operation);
+        for state in [MISSING, Repair::Lost] {
+            let mut damaged = Member::new(kept_bytes, Some(state));
+            let retry = if expected[0] == expected[1] { RESULT_DAMAGED } else { expected[1].clone() };
+            assert_eq!(damaged.apply_twice(operation), [RESULT_DAMAGED, retry], "{operation:?}");
+            assert_eq!(damaged.reader.state_hash(), intact.reader.state_hash(), "{operation:?}");
+        }
+        let mut sought = Member::new(kept_bytes, Some(Repair::Wanted(Search::default())));
+        assert_eq!((sought.apply_twice(operation), sought.reader.is_blocked()), (Vec::new(), true));
+    }
+}
+
+#[test]
+fn an_entry_whose_effect_depends_on_an_absent_value_goes_on_only_if_that_effect_is_known() {
+    let (other, keep) = ([b'w'; 2_000], Update { put: put(b""), keep_value: true, keep_lease: false });
+    // Whether it is applied while the value is missing, and when it is lost.
+    for (operation, expected) in [
+        (compare(Relation::Equal, &other), [true, true]),
+        (compare(Relation::NotEqual, &other), [true, true]),
+        (compare(Relation::Equal, VALUE), [false, true]),
+        (compare(Relation::Less, &other), [false, false]),
+        (Operation::Update(keep), [false, false]),
+    ] {
+        let mut intact = Member::new(1_000, None);
+        let responses = intact.apply_twice(&operation);
+        for (state, is_applied) in [MISSING, Repair::Lost].into_iter().zip(expected) {
+            let mut damaged = Member::new(1_000, Some(state));
+            let found = damaged.apply_twice(&operation);
+            assert_eq!(damaged.reader.is_blocked(), !is_applied, "{operation:?}");
+            assert!(
+                !is_applied
+                    || (&found, damaged.reader.state_hash()) == (&responses, intact.reader.state_hash())
+            );
+        }
+    }
+}
+
+#[test]
+fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
+    let (mut member, at) = (Member::new(0, None), |revision| Position { revision, order: 0 });
+    let later = [Operation::Put(put(b"new")), Operation::Compact { revision: 3 }];
+    member
+        .machine
+        .apply(&(4..).zip(later).map(|(index, it)| entry(index, CommandBody::of(it))).collect::<Vec<_>>())
+        .unwrap();
+    member.machine.begin_checkpoint().run().unwrap();
+    assert_eq!(member.reader.holding(b"k", at(2)).unwrap(), Holding::Value(VALUE.into()));
+    while member.machine.cleanup().unwrap().step(u64::MAX).unwrap().is_some() {}
+    assert_eq!(member.reader.holding(b"k", at(2)).unwrap(), Holding::Unknown);
+    assert_eq!(member.reader.holding(b"k", at(4)).unwrap(), Holding::Nothing);
+}
+
+#[test]
+fn a_put_in_the_log_is_taken_only_if_no_other_one_looks_the_same() {
+    // Adding the generator polynomial does not change a CRC.
+    let mut twin = VALUE.to_vec();
+    twin.iter_mut().zip([0xF1, 0x76, 0xEC, 0x05, 0x01]).for_each(|(byte, bits)| *byte ^= bits);
+    assert_eq!(value_checksum(&twin), value_checksum(VALUE));
+    for (values, is_found) in [([VALUE, b"other"], true), ([VALUE, &twin], false)] {
+        let member = Member::new(0, Some(MISSING));
+        let mut wanted =
+            wanted_values(&member.reader.versions().0, 0, &member.reader.value_files().1[0]).unwrap();
+        let entries =
+            (2..).zip(values).map(|(index, value)| entry(index, CommandBody::of(Operation::Put(put(value)))));
+        salvage::from_log(&mut wanted, (Index(3), 2), [Ok::<_, ()>(entries.collect())].into_iter());
+        assert_eq!(wanted.is_empty(), is_found);
+    }
+}

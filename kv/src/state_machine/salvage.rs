@@ -1,0 +1,146 @@
+//! Looks for copies of damaged values in the other files of a data directory.
+//!
+//! Each search restores what it finds and removes it from the list. If it cannot read a place, it marks the values that
+//! [may be there](WantedValue::may_be_here).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use raft::core::{Entry, Index, Payload};
+use raft::disk::{Disk, File, OpenMode};
+
+use super::repair::WantedValue;
+use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
+use crate::store::values::{FileList, record};
+
+/// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
+/// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.
+pub(crate) fn from_files(
+    wanted: &mut Vec<WantedValue>,
+    disk: &dyn Disk,
+    files: &FileList,
+    folders: &[PathBuf],
+) {
+    if wanted.is_empty() {
+        return;
+    }
+    let mut by_length = BTreeMap::new();
+    let listed: Vec<_> = folders.iter().map(|folder| add_lengths(disk, folder, &mut by_length)).collect();
+    // These are truncated, or belong to an earlier store.
+    let lengths: BTreeSet<u64> = files.iter().map(|file| file.table.bytes()).collect();
+    let strays = by_length.iter().filter(|(length, _)| !lengths.contains(length));
+    let strays: Vec<&PathBuf> = strays.flat_map(|(_, paths)| paths).collect();
+    wanted.retain_mut(|value| {
+        let own = value.file.path();
+        let alike = by_length.get(&value.file.table.bytes()).into_iter().flatten();
+        value.may_be_here |= listed.iter().any(Result::is_err);
+        for path in [&own].into_iter().chain(alike).chain(strays.iter().copied()) {
+            match value_in(disk, path, value) {
+                Ok(Some(found)) if value.restore(&found) => return false,
+                Ok(_) => {}
+                Err(_) => value.may_be_here |= !raft::mutant!("unreadable-value-lost"),
+            }
+        }
+        true
+    });
+}
+
+/// Adds all files in a folder. Fails if one is left out.
+fn add_lengths(
+    disk: &dyn Disk,
+    folder: &Path,
+    by_length: &mut BTreeMap<u64, Vec<PathBuf>>,
+) -> io::Result<()> {
+    let names = if disk.exists(folder)? { disk.list(folder)? } else { Vec::new() };
+    let add = |name: &String| {
+        let path = folder.join(name);
+        if let Some(file) = open(disk, &path)? {
+            by_length.entry(file.len()?).or_default().push(path);
+        }
+        Ok(())
+    };
+    names.iter().map(add).fold(Ok(()), Result::and)
+}
+
+fn open(disk: &dyn Disk, path: &Path) -> io::Result<Option<Box<dyn File>>> {
+    match disk.open(path, OpenMode::Read) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        file => file.map(Some),
+    }
+}
+
+/// The value, if the file at `path` has its intact record in the same place.
+fn value_in(disk: &dyn Disk, path: &Path, value: &WantedValue) -> io::Result<Option<Bytes>> {
+    let Some(file) = open(disk, path)? else { return Ok(None) };
+    let place = value.file.table.place(value.slot);
+    let mut bytes = vec![0; place.len()];
+    file.read_at(&mut bytes, place.start as u64)?;
+    let is_intact = record::is_intact(value.position(), &bytes);
+    Ok(record::decode(bytes.into(), value.row.stamp.value_bytes).filter(|_| is_intact))
+}
+
+/// Looks through a log for the puts that wrote the values. `state` is any later entry, with the revision after it.
+///
+/// An entry does not say which revision it made. So a put counts if it has the value's key, length and checksum, and comes early
+/// enough. If several different ones do, as with values that end with their own checksum, none is taken.
+pub(crate) fn from_log<E>(
+    wanted: &mut Vec<WantedValue>,
+    (index, revision): (Index, Revision),
+    batches: impl Iterator<Item = Result<Vec<Entry>, E>>,
+) {
+    // Each entry raises the revision by one at most.
+    let latest =
+        |value: &WantedValue| index.0.saturating_sub(revision.saturating_sub(value.position().revision));
+    let Some(end) = wanted.iter().map(latest).max().filter(|_| !raft::mutant!("log-not-searched")) else {
+        return;
+    };
+    let mut by_key: BTreeMap<&[u8], Vec<&WantedValue>> = BTreeMap::new();
+    wanted.iter().for_each(|value| by_key.entry(&value.row.key).or_default().push(value));
+    let (mut found, mut is_whole) = (BTreeMap::<_, BTreeSet<Bytes>>::new(), true);
+    for entries in batches {
+        let Ok(entries) = entries else {
+            is_whole = false;
+            break;
+        };
+        for entry in &entries {
+            for put in puts(entry) {
+                let of_key = by_key.get(&*put.key).into_iter().flatten();
+                for value in of_key.filter(|it| entry.index.0 <= latest(it) && it.is_like(&put.value)) {
+                    found.entry(value.position()).or_default().insert(Bytes::copy_from_slice(&put.value));
+                }
+            }
+        }
+        if entries.last().is_none_or(|last| last.index.0 >= end) {
+            break;
+        }
+    }
+    wanted.retain_mut(|value| {
+        value.may_be_here |= !is_whole;
+        let only = found.get(&value.position()).filter(|all| all.len() == 1).and_then(BTreeSet::first);
+        !only.is_some_and(|only| value.restore(only))
+    });
+}
+
+/// All puts that an entry may have carried out.
+fn puts(entry: &Entry) -> Vec<Put> {
+    let Payload::Command(payload) = &entry.payload else { return Vec::new() };
+    let Ok(Command { body: CommandBody::Operate { operation, .. }, .. }) = Command::decode(payload) else {
+        return Vec::new();
+    };
+    match operation {
+        Operation::Put(put) | Operation::Update(Update { put, .. }) => vec![put],
+        Operation::Txn(txn) => puts_of(txn),
+        _ => Vec::new(),
+    }
+}
+
+fn puts_of(txn: Txn) -> Vec<Put> {
+    let of_step = |step| match step {
+        TxnOperation::Put(put) | TxnOperation::Update(Update { put, .. }) => vec![put],
+        TxnOperation::Txn(txn) => puts_of(*txn),
+        TxnOperation::DeleteRange(_) | TxnOperation::Range(_) => Vec::new(),
+    };
+    txn.success.into_iter().chain(txn.failure).flat_map(of_step).collect()
+}
