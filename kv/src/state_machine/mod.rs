@@ -98,7 +98,7 @@ use snapshot::SnapshotOfState;
 use view::{Published, Shared};
 
 /// The target of log messages that tell where a state comes from and what became of its history. The simulator explains
-/// failures with them (`sim/src/explain/storage.rs`).
+/// failures with them (`sim/engine/src/explain/storage.rs`).
 pub(crate) const STORAGE: &str = "kv::storage";
 
 /// The response to an operation that was carried out, but whose result would contain a damaged value. No request has this number.
