@@ -5,9 +5,10 @@
 //! next route is tried. Damage to single values does not end a route: they are [taken from elsewhere](super::values), or are lost.
 
 use std::cmp::Reverse;
-use std::io::{self, Read};
+use std::io;
 
 use raft::core::{Configuration, Entry, Index, LogId, Payload};
+use raft::disk::OpenMode;
 use raft::snapshot::open_despite_damaged_links;
 use raft::state_machine::{StateMachine, StateMachineError};
 use raft::wal::StoredLog;
@@ -77,11 +78,6 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
     while let Some(route) = routes.pop() {
         let Some(owner) = survivors.get_mut(route.owner) else { continue };
         let loaded = load(owner, &route, progress);
-        // A store takes less space than a snapshot that is loaded, because its value files are linked.
-        let has_equal = routes.last().is_some_and(|next| (next.safe, next.last) == (route.safe, route.last));
-        if has_equal && loaded.as_ref().is_err_and(RecoveryError::is_lack_of_space) {
-            continue;
-        }
         let Some(rebuilt) = owner.unless_damaged(loaded)? else {
             raft::sometimes!("recovery/damaged-base");
             routes.retain(|other| (other.owner, &other.base) != (route.owner, &route.base));
@@ -108,29 +104,30 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
 /// Loads the base of a route into a temporary store.
 fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebuilt, RecoveryError> {
     let dir = &owner.dir;
-    let snapshot = match &route.base.source {
-        Source::Snapshot(path) => Some((path, open_despite_damaged_links(&dir.disk, path)?)),
-        Source::Empty | Source::Store => None,
-    };
-    let scratch = match route.base.source {
+    let scratch = match &route.base.source {
         Source::Store => Scratch::copy_of(dir, progress)?,
-        _ => Scratch::empty(dir, snapshot.as_ref().map_or(0, |(_, (label, _))| label.bytes))?,
+        Source::Empty => Scratch::empty(dir, 0)?,
+        Source::Snapshot(path) => {
+            let own_bytes = dir.disk.open(path, OpenMode::Read).and_then(|file| file.len());
+            Scratch::empty(dir, own_bytes.map_err(dir.failed())?)?
+        }
     };
     let (mut machine, reader) = KvStateMachine::open(dir.disk.clone(), scratch.options())?;
     if let Some(why) = machine.lost() {
         return Err(StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why).into());
     }
     machine.expect_repairs();
-    if let Some((path, (label, state))) = snapshot {
-        let (mut job, mut state) = (machine.begin_install(&label.meta), state.take(u64::MAX));
+    if let Source::Snapshot(path) = &route.base.source {
+        let (label, mut state) = open_despite_damaged_links(&dir.disk, path)?;
+        let mut job = machine.begin_install(&label.meta);
         let in_file = |error: StateMachineError| match error.source.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
                 StateMachineError { context: format!("load {}", path.display()), ..error }
             }
             _ => error,
         };
-        while job.step(&mut machine, &mut state).map_err(in_file)?.is_continue() {
-            let read = u64::MAX - state.limit();
+        while job.step_linking(&mut machine, &mut state).map_err(in_file)?.is_continue() {
+            let read = state.read_bytes();
             progress(format_args!("loading the snapshot: {} of {} MiB", read >> 20, label.bytes >> 20));
         }
     }

@@ -15,7 +15,6 @@ use crate::version::ClusterVersion;
 
 const NAME: &str = "recovery.tmp";
 const COPY_BYTES: usize = 1 << 20;
-const WHAT: &str = "a temporary store";
 
 /// Where the temporary store of `dir` is. It remains only if a recovery is killed.
 pub(super) fn path(dir: &DataDir) -> PathBuf {
@@ -56,7 +55,7 @@ impl TemporaryEngine {
         let kind = match (&dir.kv.store, engine_path(dir)) {
             (StoreKind::Sled(options), Some(root)) => {
                 let failed = |source| RecoveryError::Directory { path: root.with_file_name(""), source };
-                expect_space(&RealDisk, &root, WHAT, bytes).map_err(failed)?;
+                expect_space(&RealDisk, &root, "a temporary store", bytes).map_err(failed)?;
                 StoreKind::Sled(SledOptions { root, after_flush: None, ..options.clone() })
             }
             _ => StoreKind::Memory(MemoryDisk::default()),
@@ -111,11 +110,10 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// An empty store, for a snapshot of this size.
+    /// An empty store, for a snapshot that has this size without its linked files.
     pub(super) fn empty(dir: &DataDir, snapshot_bytes: u64) -> Result<Self, RecoveryError> {
         remove(dir).map_err(dir.failed())?;
-        expect_space(&*dir.disk, &dir.path, WHAT, store_bytes(snapshot_bytes)).map_err(dir.failed())?;
-        Ok(Self { engine: TemporaryEngine::new(dir, 0)? })
+        Ok(Self { engine: TemporaryEngine::new(dir, store_bytes(snapshot_bytes))? })
     }
 
     /// Copies the store of `dir`, without its saved index. So opening the copy verifies every block. Value files are linked.

@@ -60,6 +60,12 @@ impl WantedValue {
         }
         is_like
     }
+
+    /// Does the same with the value in a record, if that is intact.
+    pub(crate) fn restore_record(&self, bytes: Bytes) -> bool {
+        record::is_intact(self.position(), &bytes)
+            && record::decode(bytes, self.row.stamp.value_bytes).is_some_and(|value| self.restore(&value))
+    }
 }
 
 /// Whether a value has the length and the checksum that a row names.
@@ -95,6 +101,7 @@ pub(crate) fn wanted_values(
 /// What a member has of a value that another one lacks.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Holding {
+    /// The value, or its whole record. Without its row, a member cannot tell whether the record is compressed.
     Value(Bytes),
     /// It has no copy, and has looked everywhere.
     Nothing,
@@ -156,7 +163,11 @@ impl KvReader {
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
         let (index, blocks) = (&view.versions.index, &view.versions.blocks);
         if position.revision > view.published.revision {
-            return Ok(if blocks.value_dir().has_kept_files() { Holding::Unknown } else { Holding::Nothing });
+            return Ok(match blocks.value_dir().record_of_lost_store(position) {
+                Ok(Some(record)) => Holding::Value(record.into()),
+                Ok(None) => Holding::Nothing,
+                Err(_) => Holding::Unknown,
+            });
         }
         let files = blocks.files();
         let Some((file, slot)) = files.find(position).filter(|_| position.revision <= view.versions.saved)

@@ -13,7 +13,7 @@ use raft::disk::{Disk, File, OpenMode};
 
 use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
-use crate::store::values::{FileList, record};
+use crate::store::values::FileList;
 
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
 /// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.
@@ -37,9 +37,9 @@ pub(crate) fn from_files(
         let alike = by_length.get(&value.file.table.bytes()).into_iter().flatten();
         value.may_be_here |= listed.iter().any(Result::is_err);
         for path in [&own].into_iter().chain(alike).chain(strays.iter().copied()) {
-            match value_in(disk, path, value) {
-                Ok(Some(found)) if value.restore(&found) => return false,
-                Ok(_) => {}
+            match restore_from(disk, path, value) {
+                Ok(true) => return false,
+                Ok(false) => {}
                 Err(_) => value.may_be_here |= !raft::mutant!("unreadable-value-lost"),
             }
         }
@@ -71,14 +71,13 @@ fn open(disk: &dyn Disk, path: &Path) -> io::Result<Option<Box<dyn File>>> {
     }
 }
 
-/// The value, if the file at `path` has its intact record in the same place.
-fn value_in(disk: &dyn Disk, path: &Path, value: &WantedValue) -> io::Result<Option<Bytes>> {
-    let Some(file) = open(disk, path)? else { return Ok(None) };
+/// Restores the value if the file at `path` has its intact record in the same place. Returns whether it has.
+fn restore_from(disk: &dyn Disk, path: &Path, value: &WantedValue) -> io::Result<bool> {
+    let Some(file) = open(disk, path)? else { return Ok(false) };
     let place = value.file.table.place(value.slot);
     let mut bytes = vec![0; place.len()];
     file.read_at(&mut bytes, place.start as u64)?;
-    let is_intact = record::is_intact(value.position(), &bytes);
-    Ok(record::decode(bytes.into(), value.row.stamp.value_bytes).filter(|_| is_intact))
+    Ok(value.restore_record(bytes.into()))
 }
 
 /// Looks through a log for the puts that wrote the values. `state` is any later entry, with the revision after it.

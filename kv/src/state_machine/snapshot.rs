@@ -436,6 +436,32 @@ impl StateReader {
         }
     }
 
+    /// Whether the state has format 7.
+    pub(super) const fn has_files(&self) -> bool {
+        self.has_files
+    }
+
+    /// The last value file.
+    pub(super) const fn last_file(&self) -> &Content {
+        &self.file
+    }
+
+    /// Whether `bytes` begin with a whole block or file, or with something that [`next_part`](Self::next_part) refuses.
+    pub(super) fn has_next_part(bytes: &[u8]) -> bool {
+        fn sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+            let (length, rest) = bytes.split_first_chunk()?;
+            rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+        }
+        match bytes.split_first() {
+            None | Some((&END, _)) => false,
+            Some((&BLOCK, rest)) => rest.get(size_of::<u64>() + size_of::<u32>()..).and_then(sized).is_some(),
+            Some((&FILE, rest)) => sized(rest).is_some_and(|(table, records)| {
+                !Table::decode(table).is_ok_and(|table| table.bytes() > records.len() as u64)
+            }),
+            Some(_) => true,
+        }
+    }
+
     /// The value of a row in the last block. `None` if it is lost or damaged.
     pub(crate) fn value(&self, block: &Block, row: RowRef<'_>) -> Option<Bytes> {
         if !row.is_separated() {

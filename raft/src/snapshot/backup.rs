@@ -70,7 +70,7 @@ fn open_with(
         chunks = chunks.ignoring_totals();
     }
     let meta = chunks.header()?;
-    Ok((SnapshotLabel { cluster, meta, bytes }, SnapshotReader::new(chunks)))
+    Ok((SnapshotLabel { cluster, meta, bytes }, SnapshotReader::new(chunks).with_links(path, &links)))
 }
 
 /// Verifies the frames of a snapshot from any cluster as they arrive.

@@ -104,20 +104,28 @@ pub(super) enum DamagedLinks {
     PassOn,
 }
 
-/// Opens a snapshot file for reading, whether it has links or not. Also returns the numbers of its links. The file holds `links`.
+/// A linked file, and its place in the state.
+pub(super) struct LinkedPart {
+    pub(super) link: u64,
+    pub(super) bytes: u64,
+    pub(super) end: u64,
+}
+
+/// Opens a snapshot file for reading, whether it has links or not. Also returns its linked parts. The file holds `links`.
 pub(super) fn open(
     disk: &SharedDisk,
     path: &Path,
     links: Arc<[Link]>,
     damaged_links: DamagedLinks,
-) -> Result<(Box<dyn File>, Vec<u64>), SnapshotError> {
+) -> Result<(Box<dyn File>, Vec<LinkedPart>), SnapshotError> {
     let file = disk.open(path, OpenMode::Read).during("open", path)?;
     let Some(manifest) = Manifest::read(&*file, path)? else { return Ok((file, Vec::new())) };
-    let numbers = manifest.pieces.iter().filter_map(|piece| piece.link).collect();
     let ends = manifest.pieces.iter().scan(0, |end, piece| {
         *end += piece.bytes;
         Some(*end)
     });
+    let part = |(piece, end): (&Piece, u64)| Some(LinkedPart { link: piece.link?, bytes: piece.bytes, end });
+    let parts = manifest.pieces.iter().zip(ends.clone()).filter_map(part).collect();
     let linked = LinkedFile {
         disk: Arc::clone(disk),
         path: path.to_owned(),
@@ -128,7 +136,7 @@ pub(super) fn open(
         last: Mutex::default(),
         _links: links,
     };
-    Ok((Box::new(linked), numbers))
+    Ok((Box::new(linked), parts))
 }
 
 /// The pieces of the snapshot at `path`. Returns `None` if it has no links.
@@ -137,11 +145,15 @@ pub(super) fn pieces(disk: &SharedDisk, path: &Path) -> Result<Option<Vec<Piece>
     Ok(Manifest::read(&*file, path)?.map(|manifest| manifest.pieces))
 }
 
+/// The path of a link of the snapshot at `snapshot`.
+pub(super) fn link_path(snapshot: &Path, link: u64) -> PathBuf {
+    links_dir(snapshot.parent().unwrap_or(snapshot)).join(link.to_string())
+}
+
 impl Piece {
     /// The file that has this piece of the snapshot at `snapshot`.
     pub(super) fn path(&self, snapshot: &Path) -> PathBuf {
-        let links = || links_dir(snapshot.parent().unwrap_or(snapshot));
-        self.link.map_or_else(|| snapshot.to_owned(), |link| links().join(link.to_string()))
+        self.link.map_or_else(|| snapshot.to_owned(), |link| link_path(snapshot, link))
     }
 
     /// Reads and verifies the piece in `file`, which is at `path`.

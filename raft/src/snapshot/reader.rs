@@ -1,13 +1,15 @@
 //! Reads a snapshot, as state or frame by frame for a transfer.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
 use super::error::Context;
 use super::format::{FOOTER_BYTES, FRAME_HEAD_BYTES, Fault, Frame, Sequence, payload_bytes};
+use super::linked::{LinkedPart, link_path};
 use super::{DamageFlag, SnapshotError};
 use crate::core::SnapshotMeta;
 use crate::disk::File;
@@ -149,12 +151,37 @@ impl ChunkReader {
 pub struct SnapshotReader {
     chunks: ChunkReader,
     chunk: Bytes,
+    /// How much of the state was read.
+    read_bytes: u64,
+    /// The linked files, by their end in the state and their length.
+    files: BTreeMap<(u64, u64), PathBuf>,
 }
 
 impl SnapshotReader {
     /// Continues after the header has been read.
     pub(super) fn new(chunks: ChunkReader) -> Self {
-        Self { chunks, chunk: Bytes::new() }
+        Self { chunks, chunk: Bytes::new(), read_bytes: 0, files: BTreeMap::new() }
+    }
+
+    /// Makes the linked files of the snapshot at `path` known.
+    pub(super) fn with_links(self, path: &Path, parts: &[LinkedPart]) -> Self {
+        Self {
+            files: parts.iter().map(|part| ((part.end, part.bytes), link_path(path, part.link))).collect(),
+            ..self
+        }
+    }
+
+    /// How much of the state was read.
+    #[must_use]
+    pub const fn read_bytes(&self) -> u64 {
+        self.read_bytes
+    }
+
+    /// The file that consists of the last `bytes` that were read, if the snapshot links one. It is durable and never changes,
+    /// so a store can link it instead of writing a copy.
+    #[must_use]
+    pub fn linked_file(&self, bytes: u64) -> Option<&Path> {
+        self.files.get(&(self.read_bytes, bytes)).map(PathBuf::as_path)
     }
 
     pub(super) fn into_chunks(self) -> ChunkReader {
@@ -179,6 +206,7 @@ impl io::Read for SnapshotReader {
         if let Some(buf) = buf.get_mut(..n) {
             buf.copy_from_slice(&taken);
         }
+        self.read_bytes += n as u64;
         Ok(n)
     }
 }

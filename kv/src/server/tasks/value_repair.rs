@@ -248,7 +248,11 @@ async fn fetch(
             let answer = if answers { value_requests::ask(local, node, member, &value).await } else { None };
             answers = answer.is_some();
             match answer {
-                Some(Holding::Value(found)) if value.restore(&found) => continue,
+                Some(Holding::Value(found))
+                    if value.restore(&found) || value.restore_record(found.clone()) =>
+                {
+                    continue;
+                }
                 Some(Holding::Nothing) => {}
                 None if raft::mutant!("silent-member-has-nothing") => {}
                 _ => _ = elsewhere.insert(value.position()),

@@ -16,7 +16,7 @@ use crate::state_machine::repair::{Holding, WantedValue};
 use crate::store::row::Position;
 
 /// The first bytes of a request for a value. The last one is its format. The revision, the order and the key follow. The answer
-/// is the value, [`NOTHING`], or empty if that is unknown.
+/// is the value, its record, [`NOTHING`], or empty if that is unknown.
 pub(crate) const MAGIC: &[u8] = b"raftkv/value\x01";
 /// No value in a file is so short. Release 0.2.0 ignores this answer, and never gives it.
 const NOTHING: &[u8] = &[0];

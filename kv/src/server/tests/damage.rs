@@ -256,8 +256,18 @@ fn a_value_is_lost_only_when_every_member_has_said_so() {
             .await;
             assert_eq!(members.get(at, "k1").await.unwrap(), stored(1));
         }
+        // A member without a state gets a snapshot with the hole.
+        members.is_repaired(2).await;
+        members.stop(2).await;
+        for folder in ["store", "snapshots"] {
+            std::fs::remove_dir_all(members.setups[2].raft.data_dir.join(folder)).unwrap();
+        }
+        members.setups[2].kv.store = StoreKind::Memory(MemoryDisk::default());
+        members.nodes[2] = members.started(2).await;
+        eventually("it has the hole", || members.api(2).value_damage().lost == 1).await;
+        members.are_ready().await;
+        assert_eq!(members.get(2, "k1").await.unwrap(), stored(1));
         for at in 0..3 {
-            members.is_repaired(at).await;
             members.stop(at).await;
         }
     });

@@ -132,6 +132,26 @@ fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
 }
 
 #[test]
+fn a_lost_store_serves_its_intact_values_to_other_members() {
+    let (Member { mut machine, reader, _dir: dir }, at) =
+        (Member::new(0, None), Position { revision: 2, order: 0 });
+    let path = reader.value_files().1[0].path();
+    machine.condemn("it is wrong").unwrap();
+    drop((machine, reader));
+    let options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
+    let (machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+    assert!(machine.lost().is_some());
+    let Holding::Value(record) = reader.holding(b"k", at).unwrap() else { panic!("it sends no value") };
+    let other = Member::new(0, Some(MISSING));
+    let wanted = wanted_values(&other.reader.versions().0, 0, &other.reader.value_files().1[0]).unwrap();
+    assert!(wanted[0].restore_record(record));
+    std::fs::write(path, "damaged").unwrap();
+    assert_eq!(reader.holding(b"k", at).unwrap(), Holding::Nothing);
+    std::fs::remove_dir_all(dir.path().join("tables")).unwrap();
+    assert_eq!(reader.holding(b"k", at).unwrap(), Holding::Unknown);
+}
+
+#[test]
 fn a_put_in_the_log_is_taken_only_if_no_other_one_looks_the_same() {
     // Adding the generator polynomial does not change a CRC.
     let mut twin = VALUE.to_vec();

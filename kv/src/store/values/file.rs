@@ -30,7 +30,7 @@ pub(crate) struct ValueFile {
 
 impl ValueFile {
     pub(super) fn new(dir: Arc<ValueDir>, number: u64, table: Table) -> Self {
-        let holes = (0..table.len()).filter(|slot| table.place(*slot).len() == HOLE.len()).collect();
+        let holes = table.holes();
         Self { dir, number, table, holes, damage: Mutex::default() }
     }
 

@@ -16,6 +16,7 @@ mod file;
 mod list;
 pub(crate) mod record;
 mod table;
+mod table_copies;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,8 @@ pub(crate) use file::{OpenFile, ValueFile};
 pub(crate) use list::FileList;
 pub(crate) use table::{Content, Table};
 pub(crate) use writer::ValueWriter;
+
+use table_copies::TableCopies;
 
 use super::StoreError;
 use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Position, Stamp};
@@ -50,6 +53,7 @@ const SYNC_BYTES: usize = 2 << 20;
 pub(crate) struct ValueDir {
     pub(crate) disk: SharedDisk,
     pub(crate) path: PathBuf,
+    pub(crate) table_copies: TableCopies,
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
@@ -93,6 +97,7 @@ impl ValueDir {
         let files: BTreeMap<u64, _> = numbers.map(|number| (number, Weak::new())).collect();
         let last = files.keys().next_back().copied().unwrap_or(0);
         Ok(Arc::new(Self {
+            table_copies: TableCopies::new(disk.clone(), store_dir),
             disk,
             path,
             value_bytes_min: (step_bytes / LARGE_VALUES_PER_STEP)
@@ -110,7 +115,7 @@ impl ValueDir {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn path_of(&self, number: u64) -> PathBuf {
+    pub(crate) fn path_of(&self, number: u64) -> PathBuf {
         self.path.join(format!("{number}.values"))
     }
 
@@ -129,9 +134,28 @@ impl ValueDir {
         self.lock().kept = number;
     }
 
-    /// Whether files of a lost store are kept.
-    pub(crate) fn has_kept_files(&self) -> bool {
-        self.lock().kept > 0
+    /// Looks for an intact record in the files of lost stores. Fails if there is none, but a file or its table cannot be read.
+    pub(crate) fn record_of_lost_store(&self, position: Position) -> io::Result<Option<Vec<u8>>> {
+        let numbers: Vec<u64> = {
+            let known = self.lock();
+            known.files.range(..=known.kept).map(|(number, _)| *number).collect()
+        };
+        let record_in = |number| {
+            let table = self.table_copies.read(number).ok_or(ErrorKind::NotFound)?;
+            let Some(place) = table.find(position).map(|slot| table.place(slot)) else { return Ok(None) };
+            let mut bytes = vec![0; place.len()];
+            self.disk.open(&self.path_of(number), OpenMode::Read)?.read_at(&mut bytes, place.start as u64)?;
+            Ok(record::is_intact(position, &bytes).then_some(bytes))
+        };
+        let mut result = Ok(None);
+        for number in numbers.into_iter().rev().filter(|_| !raft::mutant!("lost-store-silent")) {
+            match record_in(number) {
+                Ok(None) => {}
+                Ok(found) => return Ok(found),
+                failed => result = failed,
+            }
+        }
+        result
     }
 
     /// Saves the damaged record of a lost value, durably, before a hole replaces it. A person may still make sense of it.
@@ -167,18 +191,35 @@ impl ValueDir {
 
     /// Writes a new file, durably.
     pub(crate) fn write(self: &Arc<Self>, content: &Content) -> Result<Arc<ValueFile>, StoreError> {
-        let file = self.file(None, content.table.clone());
+        self.add(&content.table, |path| self.write_records(path, &content.records))
+    }
+
+    /// Links a durable file of a snapshot as a new file, durably.
+    pub(crate) fn link(self: &Arc<Self>, source: &Path, table: &Table) -> Result<Arc<ValueFile>, StoreError> {
+        self.add(table, |path| self.disk.link(source, path))
+    }
+
+    fn add(
+        self: &Arc<Self>,
+        table: &Table,
+        create: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<Arc<ValueFile>, StoreError> {
+        let file = self.file(None, table.clone());
         let path = file.path();
-        let written = self.write_records(&path, &content.records);
-        written.map(|()| file).map_err(|error| StoreError::io(format!("write {}", path.display()), error))
+        let add = || {
+            if !self.lock().exists {
+                self.disk.create_dir_all(&self.path)?;
+                self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))?;
+                self.lock().exists = true;
+            }
+            create(&path)?;
+            self.table_copies.write(file.number, table)?;
+            self.disk.sync_dir(&self.path)
+        };
+        add().map(|()| file).map_err(|error| StoreError::io(format!("write {}", path.display()), error))
     }
 
     fn write_records(&self, path: &Path, records: &[u8]) -> io::Result<()> {
-        if !self.lock().exists {
-            self.disk.create_dir_all(&self.path)?;
-            self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))?;
-            self.lock().exists = true;
-        }
         let file = self.disk.open(path, OpenMode::CreateNew)?;
         file.will_grow_to(records.len() as u64);
         for (part, offset) in records.chunks(SYNC_BYTES).zip((0..).step_by(SYNC_BYTES)) {
@@ -187,7 +228,25 @@ impl ValueDir {
                 file.sync_data()?;
             }
         }
-        self.disk.sync_dir(&self.path)
+        Ok(())
+    }
+
+    /// Writes the copies of these files' tables that are missing or damaged, and removes those that have no file.
+    pub(crate) fn renew_table_copies(&self, files: &FileList) -> io::Result<()> {
+        let copies = &self.table_copies;
+        let mut orphans = copies.numbers();
+        orphans.retain(|number| !self.lock().files.contains_key(number));
+        orphans.into_iter().try_for_each(|number| copies.remove(number))?;
+        let mut lacking = files.iter().filter(|file| copies.read(file.number).as_ref() != Some(&file.table));
+        lacking.try_for_each(|file| copies.write(file.number, &file.table))
+    }
+
+    /// Reads a whole file, if it is intact and has this table.
+    pub(crate) fn read_whole(&self, number: u64, table: Table) -> Option<Content> {
+        let mut content = Content { records: vec![0; table.bytes() as usize], table };
+        let file = self.disk.open(&self.path_of(number), OpenMode::Read).ok()?;
+        let read = file.read_at(&mut content.records, 0).ok()?;
+        (read == content.records.len() && content.is_intact()).then_some(content)
     }
 
     /// Keeps all files until the next start, because a failed write has left it unknown which ones the store has.
@@ -219,7 +278,7 @@ impl ValueDir {
         let Some((number, _)) = unused else { return Ok(false) };
         let path = self.path_of(number);
         // Needs no sync: if the name reappears after a crash, the next start removes it.
-        match self.disk.remove_large_file(&path) {
+        match self.table_copies.remove(number).and_then(|()| self.disk.remove_large_file(&path)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(StoreError::io(format!("remove {}", path.display()), error))
             }
