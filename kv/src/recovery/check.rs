@@ -67,7 +67,7 @@ pub fn check(
         let _on_panic = OnSledPanic::new(move |why| {
             findings.push(Finding {
                 path: store,
-                what: format!("sled cannot read the store: {why}"),
+                what: format!("its engine cannot read it: {why}"),
                 version: None,
             });
             on_panic(findings);

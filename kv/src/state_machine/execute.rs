@@ -17,7 +17,6 @@ use super::access;
 use super::meta::Meta;
 use super::overlap;
 use super::range::{Page, ReadError, State, pair, readable_revision};
-use super::repair::is_like;
 use super::sessions::pairs_bytes;
 use super::view::{Pinned, Published, Shared};
 use crate::auth::Auth;
@@ -436,7 +435,7 @@ impl<'a> Run<'a> {
             value => return Ok(value?.cmp(target)),
         };
         let is_lost = error.damaged_value().is_some_and(|value| value.outlook == Outlook::Lost);
-        match self.versions.blocks.row(stamp.position())?.map(|row| is_like(&row, target)) {
+        match self.versions.blocks.row(stamp.position())?.map(|row| row.is_like(target)) {
             Some(false) => Ok(Ordering::Less),
             Some(true) if is_lost => Ok(Ordering::Equal),
             _ => Err(error),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::reader::KvReader;
 use crate::command::Revision;
 use crate::store::StoreError;
-use crate::store::row::{Position, Row, RowRef, value_checksum};
+use crate::store::row::{Position, Row};
 use crate::store::values::{FileList, Repair, Search, ValueDir, ValueFile, record};
 use crate::store::versions::Versions;
 
@@ -47,14 +47,9 @@ impl WantedValue {
         self.row.stamp.position()
     }
 
-    /// Whether a value has the length and the checksum of this one.
-    pub(crate) fn is_like(&self, value: &[u8]) -> bool {
-        is_like(&self.row, value)
-    }
-
-    /// Takes a copy of the value, if it [is like](Self::is_like) it. Returns whether it is.
+    /// Takes a copy of the value, if it [is like](Row::is_like) it. Returns whether it is.
     pub(crate) fn restore(&self, value: &[u8]) -> bool {
-        let is_like = self.is_like(value);
+        let is_like = self.row.is_like(value);
         if is_like {
             self.file.repair(self.slot, Repair::Done(record::encode(self.position(), value).into()));
         }
@@ -66,11 +61,6 @@ impl WantedValue {
         record::is_intact(self.position(), &bytes)
             && record::decode(bytes, self.row.stamp.value_bytes).is_some_and(|value| self.restore(&value))
     }
-}
-
-/// Whether a value has the length and the checksum that a row names.
-pub(super) fn is_like(row: &Row, value: &[u8]) -> bool {
-    value.len() == row.stamp.value_bytes as usize && value_checksum(value) == RowRef::from(row).checksum()
 }
 
 /// The values that a file is known to lack. Those that nobody can read from `floor` on need no repair, and are settled here.

@@ -106,7 +106,7 @@ pub(crate) fn from_log<E>(
         for entry in &entries {
             for put in puts(entry) {
                 let of_key = by_key.get(&*put.key).into_iter().flatten();
-                for value in of_key.filter(|it| entry.index.0 <= latest(it) && it.is_like(&put.value)) {
+                for value in of_key.filter(|it| entry.index.0 <= latest(it) && it.row.is_like(&put.value)) {
                     found.entry(value.position()).or_default().insert(Bytes::copy_from_slice(&put.value));
                 }
             }

@@ -108,6 +108,14 @@ pub(crate) struct Row {
     pub(crate) value: Bytes,
 }
 
+impl Row {
+    /// Whether a value has the length and the checksum of this row's, which may be separated.
+    pub(crate) fn is_like(&self, value: &[u8]) -> bool {
+        value.len() == self.stamp.value_bytes as usize
+            && value_checksum(value) == RowRef::from(self).checksum()
+    }
+}
+
 /// A row whose key and value are borrowed from a block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RowRef<'a> {

@@ -10,6 +10,7 @@ use crate::command::{
     Relation, Response, SessionId, SessionStamp, Txn, TxnOperation, Update,
 };
 use crate::state_machine::{KvOptions, KvStateMachine, RESULT_DAMAGED, salvage};
+use crate::store::row::value_checksum;
 use crate::store::{MemoryDisk, StoreKind};
 use crate::version::{ClusterVersion, encode_raise};
 
