@@ -4,6 +4,7 @@
 //! not allowed, the test is skipped.
 
 mod rebuild;
+mod restore;
 mod space;
 
 use std::collections::BTreeMap;

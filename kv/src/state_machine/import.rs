@@ -13,13 +13,14 @@ use std::io::{self, Write};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use raft::snapshot::{Import, SnapshotWriter};
 
 use super::snapshot::{Head, Part, StateReader, StateWriter};
 use crate::command::Revision;
 use crate::store::StoreError;
 use crate::store::block::Block;
-use crate::store::row::{Position, RowRef};
+use crate::store::row::{Position, RowRef, value_checksum};
 use crate::store::values::{Content, Table, ValueDir};
 use crate::version::ClusterVersion;
 
@@ -139,7 +140,10 @@ impl LocalFiles {
         for number in
             dir.table_copies.numbers().into_iter().rev().filter(|_| !raft::mutant!("values-not-reused"))
         {
-            let Some(table) = dir.table_copies.read(number) else { continue };
+            // The sender may have a value that is lost here.
+            let Some(table) = dir.table_copies.read(number).filter(|table| table.holes().is_empty()) else {
+                continue;
+            };
             let before = files.range(..=table.last()).next_back();
             if before.is_none_or(|(_, (_, other))| other.last() < table.first()) {
                 files.insert(table.first(), (number, table));
@@ -197,14 +201,20 @@ impl Rows {
             if self.file.table.last() < position {
                 self.begin_file(row, local, out)?;
             }
-            if self.file.table.find(position).is_none() {
-                self.output.row(out, RowRef { value: &self.input.value(block, row)?, ..row })?;
+            let is_in_file = self.file.table.find(position).is_some();
+            if !is_in_file && let Some(value) = self.input.value(block, row) {
+                self.output.row(out, RowRef { value: &value, ..row })?;
                 continue;
             }
-            if let Some(number) = self.reused.filter(|_| !raft::mutant!("reused-unchecked"))
-                && self.file.value(position, row.stamp.value_bytes) != Some(self.input.value(block, row)?)
-            {
-                return Err(local.distrust(number));
+            if let Some(number) = self.reused.filter(|_| !raft::mutant!("reused-unchecked")) {
+                // If the sender has lost the value, this is its last copy.
+                let is_right = |own: Bytes| match self.input.value(block, row) {
+                    Some(sent) => own == sent,
+                    None => value_checksum(&own) == row.checksum(),
+                };
+                if !self.file.value(position, row.stamp.value_bytes).is_some_and(is_right) {
+                    return Err(local.distrust(number));
+                }
             }
             self.output.row(out, RowRef { value: &row.checksum(), ..row })?;
         }

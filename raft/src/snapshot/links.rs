@@ -151,13 +151,13 @@ impl Links {
         let (mut part, mut found) = (Vec::new(), 0);
         for at in (0..bytes).step_by(crate::drawn!(READ_BYTES, 40) as usize) {
             part.resize(crate::drawn!(READ_BYTES, 40).min(bytes - at) as usize, 0);
-            let read = file.read_at(&mut part, at).during("read", &path)?;
+            let Ok(read) = file.read_at(&mut part, at) else { return Ok(Some("it cannot be read")) };
             found = crc32c::crc32c_append(found, part.get(..read).unwrap_or_default());
         }
         Ok((found != expected).then_some("its checksum is wrong"))
     }
 
-    pub(super) fn path_of(&self, number: u64) -> PathBuf {
+    fn path_of(&self, number: u64) -> PathBuf {
         self.dir.join(number.to_string())
     }
 

@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 
 use super::error::Context;
 use super::format::{FOOTER_BYTES, FRAME_HEAD_BYTES, Fault, Frame, Sequence, payload_bytes};
+use super::linked::{LinkedPart, link_path};
 use super::{DamageFlag, SnapshotError};
 use crate::core::SnapshotMeta;
 use crate::disk::File;
@@ -29,6 +30,12 @@ pub struct ChunkReader {
 impl ChunkReader {
     pub(super) fn new(file: Box<dyn File>, path: Arc<Path>, cluster: u128, damage: DamageFlag) -> Self {
         Self { file, path, cluster, at: 0, sequence: Sequence::new(cluster), damage }
+    }
+
+    /// For a file that [passes on](super::linked::DamagedLinks) the damage of its links. Its other pieces have checksums of their own.
+    pub(super) fn ignoring_totals(mut self) -> Self {
+        self.sequence.ignore_totals();
+        self
     }
 
     /// Reads the state instead of the frames. Must be called first, and reads the header.
@@ -147,13 +154,27 @@ pub struct SnapshotReader {
     /// How much of the state was read.
     read_bytes: u64,
     /// The linked files, by their end in the state and their length.
-    pub(super) files: BTreeMap<(u64, u64), PathBuf>,
+    files: BTreeMap<(u64, u64), PathBuf>,
 }
 
 impl SnapshotReader {
     /// Continues after the header has been read.
     pub(super) fn new(chunks: ChunkReader) -> Self {
         Self { chunks, chunk: Bytes::new(), read_bytes: 0, files: BTreeMap::new() }
+    }
+
+    /// Makes the linked files of the snapshot at `path` known.
+    pub(super) fn with_links(self, path: &Path, parts: &[LinkedPart]) -> Self {
+        Self {
+            files: parts.iter().map(|part| ((part.end, part.bytes), link_path(path, part.link))).collect(),
+            ..self
+        }
+    }
+
+    /// How much of the state was read.
+    #[must_use]
+    pub const fn read_bytes(&self) -> u64 {
+        self.read_bytes
     }
 
     /// The file that consists of the last `bytes` that were read, if the snapshot links one. It is durable and never changes,

@@ -75,6 +75,8 @@ impl BlockWriter {
     /// Adds a whole value file, before its rows. It is linked if `existing` names a file with this content.
     pub(crate) fn add_file(&mut self, content: &Content, existing: Option<&Path>) -> Result<(), StoreError> {
         self.run_bytes += content.records.len();
+        // A damaged snapshot may have lost the file.
+        let existing = existing.filter(|path| !matches!(self.blocks.value_dir.disk.exists(path), Ok(false)));
         let file = match existing.filter(|_| !raft::mutant!("load-copies-files")) {
             Some(path) => self.blocks.value_dir.link(path, &content.table)?,
             None => self.blocks.value_dir.write(content)?,

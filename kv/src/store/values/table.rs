@@ -75,6 +75,11 @@ impl Table {
         end(slot.checked_sub(1))..end(Some(slot))
     }
 
+    /// The slots with a [hole](record::HOLE), in order.
+    pub(crate) fn holes(&self) -> Vec<usize> {
+        (0..self.len()).filter(|slot| self.place(*slot).len() == record::HOLE.len()).collect()
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let (mut out, mut revision) = ([&[FORMAT][..], &self.crc.to_le_bytes()].concat(), 0);
         for (at, slot) in self.slots.iter().enumerate() {
@@ -154,10 +159,11 @@ impl Content {
         part
     }
 
-    /// The value at a position in an intact file.
+    /// The value at a position, if its record is intact.
     pub(crate) fn value(&self, position: Position, value_bytes: u32) -> Option<Bytes> {
         let record = self.records.get(self.table.place(self.table.find(position)?))?;
-        record::decode(Bytes::copy_from_slice(record), value_bytes)
+        record::is_intact(position, record)
+            .then(|| record::decode(Bytes::copy_from_slice(record), value_bytes))?
     }
 }
 
