@@ -27,11 +27,13 @@ pub(super) struct NewState {
     version: ClusterVersion,
     versions: Versions,
     files: FileList,
+    /// Whether the files are in the directory that gets the state. Another one may be on another disk.
+    is_local: bool,
 }
 
 impl NewState {
     /// The damaged values of the state must be settled.
-    pub(super) fn of(reader: &KvReader) -> Self {
+    pub(super) fn of(reader: &KvReader, is_local: bool) -> Self {
         let state = State {
             last: reader.applied(),
             revision: reader.revision(),
@@ -46,6 +48,7 @@ impl NewState {
             version: reader.cluster_version(),
             versions: reader.versions().0,
             files: reader.value_files().1,
+            is_local,
         }
     }
 
@@ -61,7 +64,9 @@ impl NewState {
             let is_current =
                 self.versions.index.get(row.key, revision) == Some(row.stamp) && !row.stamp.is_deletion();
             if is_current && !matches!(state, Some(Repair::Lost)) {
-                let is_usable = |file: &&ValueFile| !file.is_damaged() && self.version >= ClusterVersion::V3;
+                let is_usable = |file: &&ValueFile| {
+                    self.is_local && !file.is_damaged() && self.version >= ClusterVersion::V3
+                };
                 visit(row, self.files.covering(position, position).map(|file| &**file).filter(is_usable))?;
             }
             Ok(ControlFlow::Continue(()))

@@ -27,6 +27,8 @@ const CHECKPOINT_STEPS: u64 = 8;
 pub(super) struct Rebuilt {
     /// The number of the survivor whose log was applied, or else whose base it is.
     pub(super) survivor: usize,
+    /// The number of the survivor in whose directory the temporary store is.
+    pub(super) owner: usize,
     pub(super) safe: Point,
     pub(super) last: Point,
     /// The configuration at `safe`, and all later ones.
@@ -137,6 +139,7 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
     let skipped = Vec::new();
     Ok(Rebuilt {
         survivor: route.owner,
+        owner: route.owner,
         safe: point,
         last: point,
         configurations,

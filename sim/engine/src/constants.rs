@@ -49,7 +49,8 @@ pub fn draw<T: Copy + Debug>(name: &'static str, usual: T, others: &[T]) -> T {
 
 /// The same for a duration in milliseconds.
 pub fn draw_ms(name: &'static str, usual_ms: u64, others_ms: &[u64]) -> Duration {
-    Duration::from_millis(draw(name, usual_ms, others_ms))
+    let others: Vec<_> = others_ms.iter().copied().map(Duration::from_millis).collect();
+    draw(name, Duration::from_millis(usual_ms), &others)
 }
 
 /// A node's constant can only become smaller. Several can have one name.

@@ -16,7 +16,7 @@ const NUMBERS: u32 = 100;
 /// Does some of these: replaces or deletes the plan's keys, revokes all leases, compacts the whole history, and asks `node` for a
 /// snapshot.
 pub async fn run(setup: WorkloadSetup, mut client: SimClient, node: u8, fault: u32) {
-    let (context, mut number) = (&setup.context, FIRST_NUMBER + fault * NUMBERS);
+    let (context, mut number) = (&setup.context, FIRST_NUMBER + fault % 1_000_000 * NUMBERS);
     let mut random = Random::stream(context.seed, &format!("interference {fault}"));
     let is_on = || !setup.over.load(Ordering::Relaxed);
     if random.chance(600) {

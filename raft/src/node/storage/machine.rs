@@ -197,21 +197,24 @@ impl<S: StateMachine> MachineWorker<S> {
         }));
     }
 
-    /// Removes the snapshots that nobody uses any more, and measures the state.
-    pub(crate) fn survey(&self) {
+    /// Measures the state, and removes the snapshots that nobody uses any more. A state that is being loaded has no size.
+    pub(crate) fn survey(&self, is_loading: bool) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
-        let (apply, snapshots) = (Arc::clone(&self.apply), Arc::clone(&self.snapshots));
-        self.snapshot.submit(Box::new(move || {
-            if completions.is_closed() {
-                return;
-            }
-            if let Err(error) = snapshots.remove_unused() {
-                let _ = completions.send(Completion::Failed(snapshot_failed(&error)));
-                return;
-            }
-            apply.submit(Box::new(move || {
-                let size = state_size(&*machine.lock().unwrap_or_else(PoisonError::into_inner));
-                let _ = completions.send(Completion::Surveyed { size });
+        let (worker, snapshots) = (Arc::clone(&self.snapshot), Arc::clone(&self.snapshots));
+        self.apply.submit(Box::new(move || {
+            let size = if is_loading {
+                None
+            } else {
+                state_size(&*machine.lock().unwrap_or_else(PoisonError::into_inner))
+            };
+            worker.submit(Box::new(move || {
+                if completions.is_closed() {
+                    return;
+                }
+                let _ = completions.send(match snapshots.remove_unused() {
+                    Ok(_) => Completion::Surveyed { size },
+                    Err(error) => Completion::Failed(snapshot_failed(&error)),
+                });
             }));
         }));
     }

@@ -173,7 +173,7 @@ impl<S: StateMachine> Storage<S> {
         self.space.tick();
         self.checkpoints.tick();
         if self.survey.tick() {
-            self.machine.survey();
+            self.machine.survey(self.snapshots.is_loading());
         }
         if self.machine.is_cleanup_urgent() {
             self.checkpoints.request_cleanup();

@@ -15,6 +15,8 @@ use crate::random::Random;
 
 /// One in so many faults strike at the first step of a kind.
 const FIRST_STEP_ODDS: u64 = 6;
+/// Healing does not end the wait of a client.
+const CLIENT_WAIT_NS_MAX: u64 = 1_000_000_000;
 
 /// The waiting faults of a run. Clones share their state.
 #[derive(Clone, Default)]
@@ -42,7 +44,7 @@ impl Ambushes {
         struck.await.ok()
     }
 
-    /// Reports a step on a node. If a fault strikes, returns how long it lasts. A client should wait that long before its next step.
+    /// Reports a step on a node. If a fault strikes, returns how long a client should wait before its next step.
     pub fn reached(&self, node: u8, step: &str) -> Option<u64> {
         let State { counts, waiting } = &mut *self.0.lock();
         let count = match counts.get_mut(step) {
@@ -52,7 +54,7 @@ impl Ambushes {
         *count += 1;
         let at = waiting.iter_mut().position(|ambush| ambush.random.below(FIRST_STEP_ODDS * *count) == 0)?;
         let Ambush { for_ns, strike, .. } = waiting.remove(at);
-        strike.send((node, step.to_owned())).ok().map(|()| for_ns)
+        strike.send((node, step.to_owned())).ok().map(|()| for_ns.min(CLIENT_WAIT_NS_MAX))
     }
 
     pub(crate) fn clear(&self) {

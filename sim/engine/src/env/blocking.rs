@@ -166,9 +166,10 @@ impl Blocking for SimBlocking {
                     faults.add(Condition::SlowDisk(workers.node), delay_ns);
                 }
                 work(&workers.time, &workers.slowness, delay_ns).await;
-                let held_until_ns = workers.held_until_ns.load(Ordering::Relaxed);
-                if held_until_ns > workers.time.now_ns() && !["wal", "apply"].contains(&name) {
-                    workers.time.sleep_until(held_until_ns).await;
+                while workers.held_until_ns.load(Ordering::Relaxed) > workers.time.now_ns()
+                    && !["wal", "apply"].contains(&name)
+                {
+                    workers.time.sleep(SLOW_STEP_NS).await;
                 }
                 // The job may have run already, in the middle of another one.
                 let Some(job) = own.take(number) else { continue };

@@ -32,6 +32,8 @@ pub const FORMAT_WITH_ETCD_API: u32 = 9;
 /// From this format on, the seed also decides the timeouts, sizes and limits that the scenario does not name.
 pub const FORMAT_WITH_CONSTANTS: u32 = 10;
 
+const DAY_NS: u64 = 86_400_000_000_000;
+
 /// A simulated run as data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
@@ -180,8 +182,14 @@ impl Plan {
             return Err(format!("{machines} machines and {} clocks", self.scenario.clocks.len()));
         }
         let unknown = |id: &u8| *id == 0 || *id > machines;
-        for (number, scheduled) in self.faults.iter().enumerate() {
-            if let Some(id) = scheduled.fault.nodes().iter().find(|id| unknown(id)) {
+        if self.scenario.raft.tick_ns == 0 {
+            return Err("tick_ns is 0".to_owned());
+        }
+        for ScheduledFault { number, at_ns, fault } in &self.faults {
+            if *at_ns > DAY_NS || matches!(fault, Fault::AtStep { for_ns, .. } if *for_ns > DAY_NS) {
+                return Err(format!("fault {number} begins after more than a day, or lasts as long"));
+            }
+            if let Some(id) = fault.nodes().iter().find(|id| unknown(id)) {
                 return Err(format!("fault {number} names node {id} of {machines}"));
             }
         }
@@ -189,7 +197,16 @@ impl Plan {
         if numbers.len() < self.faults.len() {
             return Err("two faults have one number".to_owned());
         }
+        let mut numbers = BTreeSet::new();
         for operation in &self.operations {
+            if !numbers.insert(operation.number) {
+                return Err(format!("two operations have the number {}", operation.number));
+            }
+            if let OperationKind::GetAt { node, .. } | OperationKind::GetStale { node, .. } = &operation.kind
+                && unknown(node)
+            {
+                return Err(format!("operation {} names node {node} of {machines}", operation.number));
+            }
             if operation.client == 0 || operation.client > self.scenario.workload.clients {
                 return Err(format!("operation {} names client {}", operation.number, operation.client));
             }

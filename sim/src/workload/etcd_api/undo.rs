@@ -12,6 +12,7 @@ use super::errand::{Errand, MILLISECOND};
 use crate::context::RunContext;
 use crate::random::Random;
 use crate::workload::client::connect;
+use crate::workload::model::show_pair;
 
 /// Whether the nodes of a run record times, and its clients undo.
 pub fn is_used(context: &RunContext) -> bool {
@@ -55,8 +56,11 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
     let is_complete = Box::pin(undo::apply(&client, &mut changes, |_| {})).await.is_ok();
     let found = read(&client, &prefix, None).await?;
     let value = |name: &str| found.iter().find(|pair| pair.key == key(name)).map(|pair| &pair.value[..]);
+    let left = found.iter().map(|pair| format!("\n  {}", show_pair(Some(pair)))).collect::<String>();
     let is_kept = ["c", "d", "e"].iter().all(|name| value(name) == Some(b"other"));
-    errand.require("undo keeps what others write meanwhile", is_kept, || format!("it leaves {found:?}"));
+    errand.require("undo keeps what others write meanwhile", is_kept, || {
+        format!("c, d and e were written meanwhile, but it leaves {left}")
+    });
     // A lock must not come back without its lease, nor stay away while that lives.
     let is_leased = match found.iter().find(|pair| pair.key == key("g")) {
         Some(pair) => pair.lease == Some(lease),
@@ -67,7 +71,8 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
         && is_leased
         && done.eq([true, true, false, false, false, true]);
     errand.require("undo puts the keys back", is_back || !is_complete, || {
-        format!("{changes:?} leave {found:?}")
+        let outcomes: Vec<_> = changes.iter().map(|change| change.outcome).collect();
+format!("a and b should be old, f gone, and g have lease {lease} while that lives. After {outcomes:?} there are{left}")
     });
 
     errand.pause(300 * MILLISECOND).await;

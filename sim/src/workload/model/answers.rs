@@ -58,7 +58,7 @@ pub fn show_pair(pair: Option<&KeyValue>) -> String {
     let Some(KeyValue { key, value, create_revision, mod_revision, version, lease }) = pair else {
         return "nothing".to_owned();
     };
-    let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
+    let (key, value) = (key.escape_ascii(), String::from_utf8_lossy(value));
     if *version == 0 {
         return format!("the deletion of {key} at revision {mod_revision}");
     }

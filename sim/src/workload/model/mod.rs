@@ -126,7 +126,7 @@ impl Model {
         });
         let mut lines: Vec<_> = differences.map(|failure| failure.detail).collect();
         if lines.is_empty() {
-            lines.push("the keys, history, users and alarms of all nodes equal the model's, so sessions or leases differ".to_owned());
+            lines.push("the keys, history, users and alarms of all nodes equal the model's. It cannot see their sessions, leases and times".to_owned());
         }
         lines
     }

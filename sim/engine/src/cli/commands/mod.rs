@@ -77,6 +77,12 @@ pub fn run_app_with_steps(
 }
 
 fn execute(command: Command) -> Ended {
+    let (wanted, known) = (std::env::var("RAFTKV_MUTANT").unwrap_or_default(), super::planted::all());
+    for id in wanted.split(',').filter(|id| !id.is_empty() && known.iter().all(|bug| bug.id != *id)) {
+        eprintln!(
+            "warning: RAFTKV_MUTANT names {id:?}, which docs/planted-bugs.md does not list. If it is misspelt, no bug is planted."
+        );
+    }
     match command {
         Command::Check(arguments) => Ok(check::run(&arguments)),
         _ if cfg!(not(madsim)) => Err(cannot_simulate().into()),

@@ -38,8 +38,9 @@ pub struct Arguments {
 /// Runs the command.
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, all, save_plan, history, html, why, timeout } = arguments;
+    let plan = run.plan()?;
     if let Some(path) = save_plan {
-        run.plan()?.save(path)?;
+        plan.save(path)?;
     }
     let show = match (*all, *why) {
         (true, _) => Print::Everything,
@@ -52,7 +53,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         command.arg("--history").arg(path);
     }
     let end = child::run(command, *timeout, show);
-    let failure = end.failure.clone();
+    let (failure, outcome) = (end.failure.clone(), end.outcome);
     if is_analysed {
         let timeline = end.timeline();
         if *why {
@@ -69,5 +70,9 @@ pub fn run(arguments: &Arguments) -> Ended {
         None => println!("\npassed"),
         Some(failure) => println!("\nFAILED: {failure}"),
     }
-    Ok(failure.is_some().into())
+    Ok(match outcome {
+        child::Outcome::Passed => 0,
+        child::Outcome::Violation => 1,
+        child::Outcome::Hang | child::Outcome::Harness => 3,
+    })
 }
