@@ -29,7 +29,7 @@ mod rebuild;
 mod scratch;
 mod survivor;
 mod switch;
-mod values;
+pub(crate) mod values;
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use raft::snapshot::{links_dir, open_despite_damaged_links};
+use raft::disk::SharedDisk;
+use raft::snapshot::{self, links_dir, open_despite_damaged_links};
 
 use super::survivor::{Source, Survivor};
 use super::{DataDir, Progress, RecoveryError, scratch};
@@ -50,10 +51,18 @@ pub(super) fn repair(
         progress(format_args!("looking for {} damaged values in {}", wanted.len(), path.display()));
         let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join("snapshots"))];
         salvage::from_files(&mut wanted, &*survivor.dir.disk, &files, &folders);
+        salvage::from_tables(&mut wanted, &survivor.dir.disk, &kv.dir);
+        if wanted.iter_mut().fold(false, |any, value| any | std::mem::take(&mut value.may_be_here)) {
+            let text = format!(
+                "a file in {} cannot be read, and may have a lost value; check the disk and the file's rights",
+                path.display()
+            );
+            survivor.note(text);
+        }
         for base in survivor.bases.clone() {
             let searched = match &base.source {
                 _ if wanted.is_empty() => break,
-                Source::Snapshot(path) => from_snapshot(&mut wanted, &survivor.dir, path),
+                Source::Snapshot(path) => from_snapshot(&mut wanted, &survivor.dir.disk, path),
                 // The owner's temporary store is in use, and its value files were searched above.
                 Source::Store if number != owner => from_store(&mut wanted, &survivor.dir, progress),
                 Source::Store | Source::Empty => Ok(()),
@@ -73,8 +82,22 @@ pub(super) fn repair(
     Ok(damaged)
 }
 
-fn from_snapshot(wanted: &mut Vec<WantedValue>, dir: &DataDir, path: &Path) -> Result<(), RecoveryError> {
-    let versions = backup::read(open_despite_damaged_links(&dir.disk, path)?.1)?.1;
+/// Searches the snapshots of a running member. Marks the values if one cannot be read.
+pub(crate) fn from_snapshots(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, dir: &Path) {
+    let paths = snapshot::files(disk, dir);
+    let mut is_whole = paths.is_ok();
+    for path in paths.iter().flatten() {
+        if !wanted.is_empty()
+            && let Err(error) = from_snapshot(wanted, disk, path)
+        {
+            is_whole &= error.damage().is_some() || raft::mutant!("unreadable-value-lost");
+        }
+    }
+    wanted.iter_mut().for_each(|value| value.may_be_here |= !is_whole);
+}
+
+fn from_snapshot(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, path: &Path) -> Result<(), RecoveryError> {
+    let versions = backup::read(open_despite_damaged_links(disk, path)?.1)?.1;
     let mut left: BTreeMap<_, _> = wanted.drain(..).map(|value| (value.position(), value)).collect();
     let searched = versions.despite_damage().try_for_each(|version| {
         let version = version?;

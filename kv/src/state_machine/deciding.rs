@@ -6,9 +6,14 @@
 use super::access;
 use super::range::State;
 use super::reader::KvReader;
-use crate::command::{Caller, CompareTarget, KeyRange, Operation, OrderBy, Txn, TxnOperation, Update};
+use crate::command::{
+    Caller, CompareTarget, KeyRange, Operation, OrderBy, Revision, Txn, TxnOperation, Update,
+};
 use crate::store::StoreError;
 use crate::store::versions::Staged;
+
+/// Keys at a revision, or at the newest one.
+type Read = (KeyRange, Option<Revision>);
 
 impl KvReader {
     /// Whether a value that decides the effect of an operation may be in a value file. Reads nothing from disk.
@@ -19,23 +24,29 @@ impl KvReader {
         }
         let (versions, _) = self.versions();
         let files = versions.blocks.files();
-        ranges.iter().any(|range| match range {
-            KeyRange::Key(key) => {
-                versions.index.get(key, u64::MAX).is_some_and(|stamp| files.find(stamp.position()).is_some())
-            }
+        ranges.iter().any(|(range, revision)| match range {
+            KeyRange::Key(key) => versions
+                .index
+                .get(key, revision.unwrap_or(u64::MAX))
+                .is_some_and(|stamp| files.find(stamp.position()).is_some()),
             _ => !files.is_empty(),
         })
     }
 
-    /// Reads those of these values that are in value files, in the newest state. Reads none if the store will refuse `caller`.
+    /// Reads those of these values that are in value files. Reads none if the store will refuse `caller`.
     pub(crate) fn verify_deciding(&self, caller: &Caller, operation: &Operation) -> Result<(), StoreError> {
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
         if access::check(&view.published.auth, &self.shared, caller, operation).is_err() {
             return Ok(());
         }
-        let (revision, files) = (view.published.revision, view.versions.blocks.files());
-        let state = State { versions: &view.versions, revision, staged: &Staged::default() };
-        for range in deciding(operation) {
+        let (newest, files) = (view.published.revision, view.versions.blocks.files());
+        for (range, revision) in deciding(operation) {
+            let revision = revision.map_or(newest, |revision| revision.min(newest));
+            if revision < view.published.compacted {
+                // The store refuses this read.
+                continue;
+            }
+            let state = State { versions: &view.versions, revision, staged: &Staged::default() };
             for (_, stamp) in state.keys(&range, None).filter(|(_, it)| files.find(it.position()).is_some()) {
                 state.value(&stamp)?;
             }
@@ -45,7 +56,7 @@ impl KvReader {
 }
 
 /// The keys whose values an operation compares, keeps or sorts by, in any branch.
-fn deciding(operation: &Operation) -> Vec<KeyRange> {
+fn deciding(operation: &Operation) -> Vec<Read> {
     match operation {
         Operation::Update(update) => kept(update),
         Operation::Txn(txn) => of_txn(txn),
@@ -53,19 +64,21 @@ fn deciding(operation: &Operation) -> Vec<KeyRange> {
     }
 }
 
-fn kept(update: &Update) -> Vec<KeyRange> {
-    update.keep_value.then(|| KeyRange::Key(update.put.key.clone())).into_iter().collect()
+fn kept(update: &Update) -> Vec<Read> {
+    update.keep_value.then(|| (KeyRange::Key(update.put.key.clone()), None)).into_iter().collect()
 }
 
-fn of_txn(txn: &Txn) -> Vec<KeyRange> {
+fn of_txn(txn: &Txn) -> Vec<Read> {
     let compared = txn.compares.iter().filter(|compare| matches!(compare.target, CompareTarget::Value(_)));
     let of_step = |step: &TxnOperation| match step {
         TxnOperation::Update(update) => kept(update),
         // The size of the answer decides whether its session keeps it.
-        TxnOperation::Range(range) if range.order.by == OrderBy::Value => vec![range.range.clone()],
+        TxnOperation::Range(range) if range.order.by == OrderBy::Value => {
+            vec![(range.range.clone(), range.revision)]
+        }
         TxnOperation::Txn(txn) => of_txn(txn),
         _ => Vec::new(),
     };
     let steps = txn.success.iter().chain(&txn.failure).flat_map(of_step);
-    compared.map(|compare| compare.range.clone()).chain(steps).collect()
+    compared.map(|compare| (compare.range.clone(), None)).chain(steps).collect()
 }

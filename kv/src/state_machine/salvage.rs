@@ -5,15 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raft::core::{Entry, Index, Payload};
-use raft::disk::{Disk, File, OpenMode};
+use raft::disk::{Disk, File, OpenMode, SharedDisk};
 
 use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
-use crate::store::values::FileList;
+use crate::store::values::{self, FileList, TableCopies};
+
+/// The CRC32C of every value that ends with its own CRC32C. It does not tell such values apart.
+const CRC_RESIDUE: u32 = 0x4867_4BC7;
 
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
 /// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.
@@ -37,7 +41,7 @@ pub(crate) fn from_files(
         let alike = by_length.get(&value.file.table.bytes()).into_iter().flatten();
         value.may_be_here |= listed.iter().any(Result::is_err);
         for path in [&own].into_iter().chain(alike).chain(strays.iter().copied()) {
-            match restore_from(disk, path, value) {
+            match restore_from(disk, path, value.file.table.place(value.slot), value) {
                 Ok(true) => return false,
                 Ok(false) => {}
                 Err(_) => value.may_be_here |= !raft::mutant!("unreadable-value-lost"),
@@ -45,6 +49,25 @@ pub(crate) fn from_files(
         }
         true
     });
+}
+
+/// Tries the value files of a store directory with the copies of their tables. They have a value at another place than its own file,
+/// if the cleanup has rewritten one of the two. They may belong to a lost store.
+pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, store_dir: &Path) {
+    let copies = TableCopies::new(disk.clone(), store_dir);
+    for number in copies.numbers() {
+        if wanted.is_empty() {
+            return;
+        }
+        let Some(table) = copies.read(number) else { continue };
+        let path = store_dir.join(values::FOLDER).join(values::name(number));
+        wanted.retain_mut(|value| {
+            let Some(slot) = table.find(value.position()) else { return true };
+            let restored = restore_from(&**disk, &path, table.place(slot), value);
+            value.may_be_here |= restored.is_err() && !raft::mutant!("unreadable-value-lost");
+            !restored.unwrap_or(false)
+        });
+    }
 }
 
 /// Adds all files in a folder. Fails if one is left out.
@@ -71,10 +94,10 @@ fn open(disk: &dyn Disk, path: &Path) -> io::Result<Option<Box<dyn File>>> {
     }
 }
 
-/// Restores the value if the file at `path` has its intact record in the same place. Returns whether it has.
-fn restore_from(disk: &dyn Disk, path: &Path, value: &WantedValue) -> io::Result<bool> {
+/// Restores the value if the file at `path` has its intact record in this place. Returns whether it has.
+fn restore_from(disk: &dyn Disk, path: &Path, place: Range<usize>, value: &WantedValue) -> io::Result<bool> {
     let Some(file) = open(disk, path)? else { return Ok(false) };
-    let place = value.file.table.place(value.slot);
+
     let mut bytes = vec![0; place.len()];
     file.read_at(&mut bytes, place.start as u64)?;
     Ok(value.restore_record(bytes.into()))
@@ -83,7 +106,7 @@ fn restore_from(disk: &dyn Disk, path: &Path, value: &WantedValue) -> io::Result
 /// Looks through a log for the puts that wrote the values. `state` is any later entry, with the revision after it.
 ///
 /// An entry does not say which revision it made. So a put counts if it has the value's key, length and checksum, and comes early
-/// enough. If several different ones do, as with values that end with their own checksum, none is taken.
+/// enough. If several different ones do, or the value ends with its own checksum, none is taken.
 pub(crate) fn from_log<E>(
     wanted: &mut Vec<WantedValue>,
     (index, revision): (Index, Revision),
@@ -118,7 +141,7 @@ pub(crate) fn from_log<E>(
     wanted.retain_mut(|value| {
         value.may_be_here |= !is_whole;
         let only = found.get(&value.position()).filter(|all| all.len() == 1).and_then(BTreeSet::first);
-        !only.is_some_and(|only| value.restore(only))
+        !only.is_some_and(|only| crc32c::crc32c(only) != CRC_RESIDUE && value.restore(only))
     });
 }
 

@@ -1,6 +1,6 @@
 //! Looks for copies of damaged values, and decides when one is lost.
 //!
-//! The places are tried in this order: other names of the value's file, the other members, and the log. A value is lost only if all
+//! The places are tried in this order: other value files, the other members, the log and the snapshots. A value is lost only if all
 //! places here could be read, and every other member has said the same of its own. See `docs/adr/0028-lost-values.md`.
 
 use std::collections::BTreeSet;
@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use super::{scrub, value_requests};
 use crate::command::Response;
+use crate::recovery::values::from_snapshots;
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue, wanted_values};
 use crate::state_machine::{KvReader, salvage};
@@ -154,8 +155,10 @@ impl Repairs<'_> {
         let links = self.links.clone();
         let from_files = move |reader: &KvReader| {
             let (dir, files) = reader.value_files();
-            let look =
-                |wanted: &mut _| salvage::from_files(wanted, &*dir.disk, &files, &[dir.path.clone(), links]);
+            let look = |wanted: &mut _| {
+                salvage::from_files(wanted, &*dir.disk, &files, &[dir.path.clone(), links]);
+                salvage::from_tables(wanted, &dir.disk, &dir.path.with_file_name(""));
+            };
             Ok(search(batch, |value| value.search.is_some_and(|it| !it.is_exhausted_here), look))
         };
         let left = read(local, node, from_files).await?;
@@ -164,12 +167,14 @@ impl Repairs<'_> {
             return Ok(());
         }
         let start = node.raft.status().await.ok_or(Reason::Stopped)?.core.prev.index;
-        let (raft, now) = (node.raft.clone(), local.clock.now());
+        let (raft, now, snapshots) = (node.raft.clone(), local.clock.now(), self.links.with_file_name(""));
         let from_log = move |reader: &KvReader| {
             // In this order, the entry is not earlier than the revision.
             let (revision, index) = (reader.revision(), reader.applied().index);
-            let look =
-                |wanted: &mut _| salvage::from_log(wanted, (index, revision), log(&raft, start, index));
+            let look = |wanted: &mut _| {
+                salvage::from_log(wanted, (index, revision), log(&raft, start, index));
+                from_snapshots(wanted, &reader.value_files().0.disk, &snapshots);
+            };
             let is_due = |value: &WantedValue| {
                 value
                     .search

@@ -8,7 +8,9 @@ use raft::core::{LogId, SplitMix64};
 
 use super::*;
 use crate::backup::{self, State, Version};
-use crate::command::{KeyValue, Update};
+use crate::command::{KeyValue, OrderBy, Txn, TxnOperation, Update};
+use crate::state_machine::repair::WantedValue;
+use crate::state_machine::salvage;
 use crate::watch::WatchRequest;
 use disk::BadSectors;
 
@@ -181,6 +183,12 @@ fn a_single_member_loses_only_the_damaged_value() {
         );
         assert_eq!(watch.next().await.unwrap()[0].prev_kv, None);
         assert_eq!(client.get("k1").await.unwrap(), None);
+        // The lost value is history now, but an entry that sorts by it would wait for ever.
+        let mut sorted = Range { revision: Some(4), ..Range::of(KeyRange::Prefix("k".into())) };
+        sorted.order.by = OrderBy::Value;
+        let success = vec![TxnOperation::Put(Put::new("other", "1")), TxnOperation::Range(sorted)];
+        let txn = Operation::Txn(Txn { compares: Vec::new(), success, failure: Vec::new() });
+        assert!(matches!(members.api(0).operate(txn).await, Err(ClientError::NotDone(_))));
         client.compact(client.put("other", "2").await.unwrap()).await.unwrap();
         members.restart(0).await;
         eventually("the loss ends with the compaction", || {
@@ -200,6 +208,27 @@ fn a_single_member_takes_a_damaged_value_from_its_log() {
         members.are_ready().await;
         members.flip(0, &new);
         assert_eq!(members.get(0, "new").await.unwrap(), new);
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn a_value_is_found_in_another_file_by_the_copy_of_its_table() {
+    run(async {
+        let mut members = Members::new(1).await;
+        let (store, (own, _)) =
+            (members.setups[0].kv.dir.clone(), members.copies(0, "store/values", &stored(1)).remove(0));
+        let table = own.with_extension("table");
+        std::fs::copy(&own, store.join("values/900.values")).unwrap();
+        std::fs::copy(store.join("tables").join(table.file_name().unwrap()), store.join("tables/900.table"))
+            .unwrap();
+        std::fs::remove_file(own).unwrap();
+        let reader = members.node(0).reader().clone();
+        let (file, versions) = (reader.value_files().1.iter().next().cloned().unwrap(), reader.versions().0);
+        let row = versions.blocks.row(file.table.position(1)).unwrap().unwrap();
+        let mut wanted = vec![WantedValue { file, slot: 1, row, search: None, may_be_here: false }];
+        salvage::from_tables(&mut wanted, &(Arc::new(RealDisk) as _), &store);
+        assert!(wanted.is_empty());
         members.stop(0).await;
     });
 }

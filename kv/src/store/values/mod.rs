@@ -33,13 +33,19 @@ pub(crate) use list::FileList;
 pub(crate) use table::{Content, Table};
 pub(crate) use writer::ValueWriter;
 
-use table_copies::TableCopies;
+pub(crate) use table_copies::TableCopies;
 
 use super::StoreError;
 use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Position, Stamp};
 
 /// The folder of the value files, in the store directory.
 pub(crate) const FOLDER: &str = "values";
+
+/// The name of a value file in that folder.
+pub(crate) fn name(number: u64) -> String {
+    format!("{number}.values")
+}
+
 /// The folder beside it, with what was left of each lost value.
 const REMAINS: &str = "remains";
 /// A file ends after this many steps of a job.
@@ -116,7 +122,7 @@ impl ValueDir {
     }
 
     pub(crate) fn path_of(&self, number: u64) -> PathBuf {
-        self.path.join(format!("{number}.values"))
+        self.path.join(name(number))
     }
 
     /// Whether there has been a file since the start.

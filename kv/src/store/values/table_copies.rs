@@ -26,7 +26,7 @@ pub(crate) struct TableCopies {
 }
 
 impl TableCopies {
-    pub(super) fn new(disk: SharedDisk, store_dir: &Path) -> Self {
+    pub(crate) fn new(disk: SharedDisk, store_dir: &Path) -> Self {
         Self { disk, path: store_dir.join(FOLDER) }
     }
 
