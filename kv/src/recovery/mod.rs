@@ -206,9 +206,6 @@ pub enum RecoveryError {
         /// The damaged files.
         damage: Vec<String>,
     },
-    /// The plan [has a loss](Plan::has_loss) that was not accepted.
-    #[error("values are damaged on every survivor, and their loss was not accepted; nothing was changed")]
-    Loss,
     /// The directory cannot be used.
     #[error("{}: {source}", .path.display())]
     Directory {
@@ -232,6 +229,9 @@ pub enum RecoveryError {
     /// The new state cannot be written.
     #[error(transparent)]
     Restore(#[from] BackupError),
+    /// The plan [has a loss](Plan::has_loss) that was not accepted.
+    #[error("values are damaged on every survivor, and their loss was not accepted; nothing was changed")]
+    Loss,
 }
 
 impl From<StoreError> for RecoveryError {

@@ -42,7 +42,7 @@ enum SecondFault {
     Crash,
     /// The member is cut off until the others have compacted the value that it needs.
     Compacted(u8),
-    /// The member loses its store, and its snapshot shares the damaged value.
+    /// The member loses its store, and its snapshot shares the damaged value or is damaged too.
     LostStore(u8),
 }
 
@@ -185,6 +185,10 @@ impl StoreSteps<'_> {
         let had_snapshot = self.has_snapshot(node);
         self.cluster.crash(node, false, Unsynced::Lost);
         self.cluster.damage(node, DamagedFile::Store);
+        // Otherwise it loads the snapshot, although that shares the damaged value.
+        if Random::stream(self.context.seed, "lost snapshot").chance(700) {
+            self.cluster.damage(node, DamagedFile::Snapshot);
+        }
         for _ in 0..2 {
             self.cluster.crash(node, false, Unsynced::Lost);
             self.cluster.start(node);

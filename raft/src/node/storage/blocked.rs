@@ -44,3 +44,15 @@ impl Blocked {
         self.is_trying = false;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_that_waits_too_long_asks_for_a_snapshot() {
+        let mut blocked = Blocked::default();
+        assert!((1..PATIENCE_TICKS).all(|_| !blocked.tick().wants_snapshot));
+        assert!(blocked.tick().wants_snapshot && blocked.tick().wants_snapshot);
+    }
+}
