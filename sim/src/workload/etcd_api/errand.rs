@@ -21,6 +21,7 @@ use crate::workload::grpc::{self, Channel};
 use crate::workload::model::{Difference, Model, Replay};
 use crate::workload::view::KvView;
 
+pub(super) const COMPACTED: &str = "required revision has been compacted";
 pub(super) const MILLISECOND: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1_000 * MILLISECOND;
 
@@ -152,9 +153,13 @@ impl Errand {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
         self.step(method).await;
+        let begun_ns = self.now_ns();
         let answer = grpc::within(self.context(), self.timeout_ns, call).await;
         match &answer {
             Ok(_) => self.note(&format!("{method} is answered")),
+            Err(status) if method == "Range" && grpc::has_outlasted_pin(self.context(), begun_ns) => {
+                self.failed(method, &[COMPACTED], status)
+            }
             Err(status) => self.failed(method, allowed, status),
         }
         answer

@@ -11,13 +11,11 @@ use kv::command::{
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
-use super::errand::{Errand, MILLISECOND, Shared, revision};
+use super::errand::{COMPACTED, Errand, MILLISECOND, Shared, revision};
 use crate::random::Random;
 use crate::workload::grpc::{self, Channel};
 use crate::workload::model::{self, RANGES, bounds, native_pair, put_request, txn_request};
 use crate::workload::record::Outcome;
-
-pub(super) const COMPACTED: &str = "required revision has been compacted";
 
 /// A member answers a write only when its own state has it, but waits no longer than a second by its own clock.
 const BEHIND_NS_MIN: u64 = 500 * MILLISECOND;

@@ -15,8 +15,7 @@ use kv::version::ClusterVersion;
 use raft::core::{NodeId, Term};
 use tonic::Response;
 
-use super::errand::{Errand, revision};
-use super::kv::COMPACTED;
+use super::errand::{COMPACTED, Errand, revision};
 use crate::workload::grpc::Channel;
 use crate::workload::model::put_request;
 

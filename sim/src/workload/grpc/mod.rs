@@ -15,6 +15,8 @@ mod channel;
 mod frame;
 mod server;
 
+use std::time::Duration;
+
 use tonic::{Code, Response, Status};
 
 use super::record::Outcome;
@@ -33,6 +35,15 @@ pub async fn within<T>(
         response = call => response.map(Response::into_inner),
         () = context.time.sleep(timeout_ns) => Err(Status::cancelled("the client gave up")),
     }
+}
+
+/// Whether a range that began at `begun_ns` has taken so long that a compaction may end it (docs/limits.md).
+pub fn has_outlasted_pin(context: &RunContext, begun_ns: u64) -> bool {
+    // The member's own constant, which some runs make smaller. No clock runs twice as fast as it should, unless a fault steps it.
+    const PIN_MAX: Duration = Duration::from_secs(300);
+    let pin = raft::drawn!(PIN_MAX, 8);
+    pin < PIN_MAX
+        && (context.has_clock_faults || 2 * Duration::from_nanos(context.time.now_ns() - begun_ns) >= pin)
 }
 
 /// Whether a call that failed may have had an effect. Programs repeat the others without checking.

@@ -26,7 +26,7 @@ use crate::explain::trace::{Event, Source};
 use crate::plan::Operation;
 use crate::random::Random;
 use crate::workload::client::connect_with_token;
-use crate::workload::grpc::Channel;
+use crate::workload::grpc::{self, Channel};
 use crate::workload::profile::Profile;
 
 const MILLISECOND: u64 = 1_000_000;
@@ -318,7 +318,12 @@ impl Task {
         let operation = format!("to n{node}{protocol} with {credentials:?}: {}", show(&begun.call.request));
         context.record(source, &Event::Invoke { number, operation: &operation });
         context.ambushes.reached(node, "a request of the model");
-        let answer = self.send(&begun.call).await;
+        let begun_ns = context.time.now_ns();
+        let mut answer = self.send(&begun.call).await;
+        let is_range = matches!(begun.call.request, Request::Range(_));
+        if is_range && answer == Err(Error::COMPACTED) && grpc::has_outlasted_pin(context, begun_ns) {
+            answer = Err(Error::NOT_DONE);
+        }
         let outcome = match &answer {
             Ok(_) => "ok",
             Err(error) if *error == Error::UNKNOWN => "info",
