@@ -52,6 +52,28 @@ fn an_idle_cluster_frees_its_snapshots_and_logs() {
 }
 
 #[test]
+fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
+    if !in_a_namespace("space::the_log_for_an_absent_member_is_freed_when_it_has_caught_up") {
+        return;
+    }
+    let mut cluster = with_defaults_on_disks_of(LARGE);
+    put_noise(&cluster, NOISE_BYTES, || {});
+    cluster.kill(3);
+    let (revision, client) = (put_noise(&cluster, 40 * MIB, || {}), cluster.client(2));
+    run(client.delete(KeyRange::Prefix("".into()), false)).unwrap();
+    run(client.compact(revision + 1)).unwrap();
+    // The last checkpoint and the last snapshot come before the member returns, so neither can free the log.
+    (1..=2).for_each(|id| _ = cluster.take_snapshot(id));
+    run(sleep_ms(12_000));
+    cluster.start(3);
+    for id in 1..=3 {
+        run(eventually(&format!("node {id} frees its space"), || async {
+            used_bytes(&cluster, id) <= 20 * MIB
+        }));
+    }
+}
+
+#[test]
 fn full_disks_take_writes_again_when_most_of_each_file_is_compacted() {
     if !in_a_namespace("space::full_disks_take_writes_again_when_most_of_each_file_is_compacted") {
         return;
