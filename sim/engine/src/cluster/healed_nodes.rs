@@ -14,14 +14,16 @@ use crate::check::invariants::durability::has_quorum;
 use crate::cluster::Cluster;
 use crate::random::Random;
 
-/// Chooses the nodes to heal. Returns all nodes if some request may still change the voters.
+/// Chooses the nodes to heal. Returns all nodes if some request may still change the voters, or if the cluster may not have
+/// formed yet, which needs all founders.
 pub fn choose(cluster: &Cluster, membership_may_change: bool) -> BTreeSet<u8> {
     let context = cluster.context();
     let in_play = cluster.configurations_in_play();
     // An old name; see `Random::stream`.
     let mut random = Random::stream(context.seed, "core");
     let good: BTreeSet<u8> = cluster.nodes().into_iter().collect();
-    if membership_may_change || random.chance(250) {
+    let may_be_forming = context.invariants.rules().elections == 0;
+    if membership_may_change || may_be_forming || random.chance(250) {
         return good;
     }
     draw(&mut random, good, &cluster.damaged_nodes().into_iter().collect(), &in_play)

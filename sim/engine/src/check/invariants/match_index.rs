@@ -72,7 +72,12 @@ impl MatchIndex {
     /// A fault has damaged the log of `node`, or taken its disk.
     pub fn lost_entries(&mut self, node: NodeId) {
         let log = self.of(node);
-        log.lost = log.lost.max(log.end());
+        // Writes may have reached the disk without a report.
+        let written = log
+            .writes
+            .iter()
+            .filter_map(|(_, restart, entries)| entries.last().map(|last| last.index).or(*restart));
+        log.lost = written.fold(log.lost.max(log.end()), Index::max);
     }
 
     /// The log of `node` will restart after this entry.
