@@ -63,7 +63,7 @@ fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
     run(client.delete(KeyRange::Prefix("".into()), false)).unwrap();
     run(client.compact(revision + 1)).unwrap();
     // The last checkpoint and the last snapshot come before the member returns, so neither can free the log.
-    (1..=2).for_each(|id| _ = cluster.take_snapshot(id));
+    (1..=2).for_each(|id| cluster.take_snapshot(id));
     run(sleep_ms(12_000));
     cluster.start(3);
     for id in 1..=3 {
