@@ -2,13 +2,16 @@
 //!
 //! The engine, [`sim_engine`], runs clusters of any replicated application, injects faults and checks the rules of Raft. This
 //! crate adds the store: its nodes (`app::kv`), its clients with the model that judges their answers (`workload`), and the
-//! scenarios that follow the faults (`steps`). It re-exports the engine, so [`test!`] and [`upgrade_test!`] work with either crate.
+//! scenarios that follow the faults (`steps`), and the clients and rules of `harsh` runs.
+//! It re-exports the engine, so [`test!`] and [`upgrade_test!`] work with either crate.
 
 #![allow(missing_docs, reason = "most modules are public only for the tests of this package")]
 
 #[cfg(madsim)]
 pub mod app;
 pub mod cli;
+#[cfg(madsim)]
+mod harsh;
 #[cfg(madsim)]
 mod steps;
 #[cfg(any(feature = "tools", madsim))]

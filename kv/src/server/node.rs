@@ -112,7 +112,7 @@ impl Node {
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
         let data_dir = options.data_dir.clone();
-        let links = raft::snapshot::links_dir(&data_dir.join("snapshots"));
+        server.service.local.snapshots.get_or_init(|| data_dir.join("snapshots"));
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
             let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
@@ -140,7 +140,7 @@ impl Node {
         }
         let answers = upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests);
         let local = Arc::downgrade(&server.service.local);
-        let repairs = value_repair::run(local, reader.value_files().0, links, scrub_bytes_per_second);
+        let repairs = value_repair::run(local, reader.value_files().0, scrub_bytes_per_second);
         tokio::spawn(async {
             // Both end with the node, which closes the calls.
             tokio::select! {

@@ -60,6 +60,8 @@ struct Progress {
     /// The index has been trimmed up to this revision.
     trimmed: Revision,
     trim: Option<Trim>,
+ /// The values before this position were verified for the release of a lost store.
+ verified: Position,
     values: ValueCleanup,
     separation: Separation,
     copy: Option<Copying>,
@@ -159,7 +161,7 @@ impl StoreCleanup {
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = &mut *progress;
         progress.replaced.append(&mut self.retired.lock().unwrap_or_else(PoisonError::into_inner));
-        progress.closed.append(&mut self.store_dir.release_lost()?);
+        
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }
@@ -168,6 +170,9 @@ impl StoreCleanup {
             let replaced = std::mem::take(&mut progress.replaced);
             let closed = std::mem::take(&mut progress.closed);
             *progress = Progress { blocks, replaced, closed, ..Progress::default() };
+        }
+        if let Some(bytes) = self.release_lost(progress, &versions)? {
+            return Ok(Some(bytes));
         }
         if self.store_dir.values.remove_unused()? {
             return Ok(Some(self.step_bytes as u64));
@@ -178,7 +183,7 @@ impl StoreCleanup {
         if progress.copy.is_none() && version >= ClusterVersion::V3 {
             let floor =
                 if raft::mutant!("value-unpinned") { self.shared.lock().published.compacted } else { floor };
-            let done = progress.values.step(&versions, floor, (self.step_bytes, spare_bytes))?;
+            let done = progress.values.step(&versions, floor, (self.step_bytes, spare_bytes), version)?;
             if let Some(bytes) = done.or_else(|| progress.search_large(&versions, self.step_bytes)) {
                 return Ok(Some(bytes));
             }
@@ -201,6 +206,26 @@ impl StoreCleanup {
             }
             done => done.map(Some),
         }
+    }
+
+    /// Gives up the lost stores once the new one has all of its values. A snapshot may have brought damaged ones, of which a lost store
+    /// has the last copy. So each step verifies a file first. Returns the work done.
+    fn release_lost(&self, progress: &mut Progress, versions: &Versions) -> Result<Option<u64>, StoreError> {
+        if !self.store_dir.has_replaced_lost() {
+            return Ok(None);
+        }
+        let files = versions.blocks.files();
+        if let Some(file) = files.reaching(progress.verified) {
+            file.verify();
+            let Position { revision, order } = file.table.last();
+            progress.verified = Position { revision, order: order.saturating_add(1) };
+            return Ok(Some(file.table.bytes()));
+        }
+        if files.iter().any(|file| file.is_damaged() || !file.lacking().is_empty()) && !raft::mutant!("lost-store-unsearched") {
+            return Ok(None);
+        }
+        progress.closed.append(&mut self.store_dir.release_lost()?);
+        Ok(Some(0))
     }
 
     /// Begins to copy the store, or continues. Returns the work done, in copied bytes.

@@ -1,9 +1,11 @@
 //! Finds the stored values that decide the effect of an operation.
 //!
 //! An entry cannot be applied without such a value, and cannot be refused either, because another member may have applied it. So the
-//! leader reads these values before it proposes the operation, and refuses the request if one is damaged.
+//! leader reads these values before it proposes the operation, and refuses the request if one is damaged. Otherwise it adds
+//! [copies](super::copies) of them to the entry.
 
 use super::access;
+use super::copies::Copies;
 use super::range::State;
 use super::reader::KvReader;
 use crate::command::{
@@ -11,35 +13,37 @@ use crate::command::{
 };
 use crate::store::StoreError;
 use crate::store::versions::Staged;
+use crate::version::ClusterVersion;
 
 /// Keys at a revision, or at the newest one.
 type Read = (KeyRange, Option<Revision>);
 
 impl KvReader {
-    /// Whether a value that decides the effect of an operation may be in a value file. Reads nothing from disk.
+    /// Whether a value that decides the effect of an operation may be large enough for a value file. Reads nothing from disk.
     pub(crate) fn may_depend_on_files(&self, operation: &Operation) -> bool {
         let ranges = deciding(operation);
         if ranges.is_empty() || raft::mutant!("deciding-value-unread") {
             return false;
         }
         let (versions, _) = self.versions();
-        let files = versions.blocks.files();
-        ranges.iter().any(|(range, revision)| match range {
+        let dir = versions.blocks.value_dir(); ranges.iter().any(|(range, revision)| match range {
             KeyRange::Key(key) => versions
                 .index
                 .get(key, revision.unwrap_or(u64::MAX))
-                .is_some_and(|stamp| files.find(stamp.position()).is_some()),
-            _ => !files.is_empty(),
+                .is_some_and(|stamp| dir.is_large(&stamp)), _ => true,
         })
     }
 
-    /// Reads those of these values that are in value files. Reads none if the store will refuse `caller`.
-    pub(crate) fn verify_deciding(&self, caller: &Caller, operation: &Operation) -> Result<(), StoreError> {
+    /// Reads the large ones of these values, and returns copies of about `bytes_max` of them. Reads none if the store will refuse
+    /// `caller`.
+    pub(crate) fn read_deciding(&self, caller: &Caller, operation: &Operation, bytes_max: usize) -> Result<Copies, StoreError> {
+        let mut copies = Copies::default();
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
         if access::check(&view.published.auth, &self.shared, caller, operation).is_err() {
-            return Ok(());
+            return Ok(copies);
         }
-        let (newest, files) = (view.published.revision, view.versions.blocks.files());
+        let (newest, dir) = (view.published.revision, view.versions.blocks.value_dir());
+        let bytes_max = if view.published.version >= ClusterVersion::V4 { bytes_max } else { 0 };
         for (range, revision) in deciding(operation) {
             let revision = revision.map_or(newest, |revision| revision.min(newest));
             if revision < view.published.compacted {
@@ -47,11 +51,7 @@ impl KvReader {
                 continue;
             }
             let state = State { versions: &view.versions, revision, staged: &Staged::default() };
-            for (_, stamp) in state.keys(&range, None).filter(|(_, it)| files.find(it.position()).is_some()) {
-                state.value(&stamp)?;
-            }
-        }
-        Ok(())
+            for (_, stamp) in state.keys(&range, None).filter(|(_, it)| dir.is_large(it)) { copies.push(stamp.position(), &state.value(&stamp)?, bytes_max); } } Ok(copies)
     }
 }
 

@@ -30,6 +30,7 @@ use crate::store::StoreError;
 use crate::store::row::{Position, Row, Stamp};
 use crate::store::values::Outlook;
 use crate::store::versions::{Staged, Versions};
+use crate::version::ClusterVersion;
 
 /// The revision in a response that has zeros in place of a damaged value. Such a response has the size of the true one, so its
 /// session stays like those on the other members. No client gets it.
@@ -89,7 +90,8 @@ pub(crate) fn execute(
         return Ok(Outcome::refused(Refusal::Alarm));
     }
     let mut run = Run::new(versions, shared, (revision, compacted), ranges_bytes_max);
-    let (mut compact, mut lease, mut alarm) = (None, None, None);
+    run.may_blank_missing = meta.version >= ClusterVersion::V4;
+ let (mut compact, mut lease, mut alarm) = (None, None, None);
     let result = match operation {
         Operation::Put(put) if !put.prev_kv => return Ok(put_alone(versions, shared, revision, put)),
         Operation::Put(put) => run.put(&put).map(|prev_kv| OperationResult::Put { prev_kv }),
@@ -210,6 +212,10 @@ fn next_version(
     Row { key, stamp: Stamp { revision, order, value_bytes, create_revision, version, lease }, value }
 }
 
+fn is_lost(error: &StoreError) -> bool {
+    error.damaged_value().is_some_and(|value| value.outlook == Outlook::Lost)
+}
+
 /// An operation in progress.
 struct Run<'a> {
     versions: &'a Versions,
@@ -222,6 +228,8 @@ struct Run<'a> {
     ranges_bytes_max: u64,
     /// Why the result has zeros in place of a value, if it has.
     blanked: OnceCell<StoreError>,
+    /// Whether a value may be left out that is not lost yet. Until it is, members of release 0.2.0 may be in the cluster.
+    may_blank_missing: bool,
 }
 
 impl<'a> Run<'a> {
@@ -232,7 +240,7 @@ impl<'a> Run<'a> {
         ranges_bytes_max: u64,
     ) -> Self {
         let (staged, blanked) = Default::default();
-        Self { versions, shared, revision, compacted, staged, ranges_bytes: 0, ranges_bytes_max, blanked }
+        Self { versions, shared, revision, compacted, staged, ranges_bytes: 0, ranges_bytes_max, blanked, may_blank_missing: true }
     }
 
     /// The store's revision if the operation ended now.
@@ -247,8 +255,8 @@ impl<'a> Run<'a> {
 
     /// Reads a value that only the result needs.
     fn value_for_result(&self, state: &State<'_>, stamp: &Stamp) -> Result<Bytes, StoreError> {
-        match state.value(stamp) {
-            Err(error) if error.is_absent_value() && !raft::mutant!("lost-value-blocks") => {
+        let may_blank = |error: &StoreError| is_lost(error) || (self.may_blank_missing && error.is_absent_value());
+        match state.value(stamp) { Err(error) if may_blank(&error) && !raft::mutant!("lost-value-blocks") => {
                 raft::sometimes!("apply/without-a-value");
                 let _ = self.blanked.set(error);
                 Ok(vec![0; if raft::mutant!("blank-value-empty") { 0 } else { stamp.value_bytes as usize }]
@@ -434,10 +442,10 @@ impl<'a> Run<'a> {
             }
             value => return Ok(value?.cmp(target)),
         };
-        let is_lost = error.damaged_value().is_some_and(|value| value.outlook == Outlook::Lost);
+        
         match self.versions.blocks.row(stamp.position())?.map(|row| row.is_like(target)) {
             Some(false) => Ok(Ordering::Less),
-            Some(true) if is_lost => Ok(Ordering::Equal),
+            Some(true) if is_lost(&error) => Ok(Ordering::Equal),
             _ => Err(error),
         }
     }

@@ -21,7 +21,7 @@
 //! | `checkpoint` | making the state durable |
 //! | `cleanup`, `value_cleanup` | removing compacted history |
 //! | `repair`, `salvage` | replacing damaged values by their copies |
-//! | `deciding` | the stored values without which an operation cannot be applied |
+//! | `deciding`, `copies` | the stored values without which an operation cannot be applied |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
 //! | `import` | storing another member's snapshot without the values that are here already |
 //! | `install` | replacing the state with that of a snapshot |
@@ -33,6 +33,7 @@
 mod access;
 mod checkpoint;
 mod cleanup;
+pub(crate) mod copies;
 pub(crate) mod cost;
 mod deciding;
 mod execute;
@@ -322,6 +323,9 @@ impl KvStateMachine {
                 self.meta.configuration = Some(configuration.clone());
             }
             Action::Command(command) => {
+                if let Payload::Command(payload) = &entry.payload {
+                    copies::restore(versions, payload);
+                }
                 (response, is_complete) = self.apply_command(versions, index, command, ranges_bytes_max)?;
             }
             Action::Raise(to) => self.raise(to)?,
@@ -447,6 +451,10 @@ impl KvStateMachine {
         let state = (&self.meta, &self.auth);
         let Outcome { response, is_complete, changes, compact, lease, auth, alarm } =
             execute::execute(versions, &self.shared, state, caller, operation, ranges_bytes_max)?;
+        if matches!(response, Response::Done { revision: BLANKED, .. }) && self.meta.version < ClusterVersion::V4 {
+            // Release 0.2.0 would pass the response on. It cannot use a store with a lost value anyway.
+            self.mark.set(ClusterVersion::V4.min(self.mark.supported()))?;
+        }
         self.meta.chain.word(EXECUTED);
         self.shared.operations.add(&response);
         if !changes.is_empty() {

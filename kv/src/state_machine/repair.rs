@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::reader::KvReader;
 use crate::command::Revision;
 use crate::store::StoreError;
-use crate::store::row::{Position, Row};
-use crate::store::values::{FileList, Repair, Search, ValueDir, ValueFile, record};
+use crate::store::row::{Position, Row, RowRef};
+use crate::store::values::{FileList, Place, Repair, Search, ValueDir, ValueFile, record};
 use crate::store::versions::Versions;
 
 /// The value files of a member, for status pages and metrics.
@@ -40,9 +41,21 @@ pub(crate) struct WantedValue {
     pub(crate) search: Option<Search>,
     /// Whether a place on this member's disk could not be read, and may have a copy.
     pub(crate) may_be_here: bool,
+    /// Those of these places that are in value files.
+    pub(crate) unreadable: Vec<Place>,
 }
 
 impl WantedValue {
+    pub(crate) const fn new(file: Arc<ValueFile>, slot: usize, row: Row, search: Option<Search>) -> Self {
+        Self { file, slot, row, search, may_be_here: false, unreadable: Vec::new() }
+    }
+
+    /// The value, if a copy was [taken](Self::restore).
+    pub(crate) fn found(file: &ValueFile, slot: usize, row: &Row) -> Option<Bytes> {
+        let Some(Repair::Done(record)) = file.state(slot) else { return None };
+        record::decode(record, row.stamp.value_bytes)
+    }
+
     pub(crate) const fn position(&self) -> Position {
         self.row.stamp.position()
     }
@@ -56,10 +69,16 @@ impl WantedValue {
         is_like
     }
 
-    /// Does the same with the value in a record, if that is intact.
+    /// Does the same with the value in a record. The record's own checksum may be damaged, if the row's tells the value from others.
     pub(crate) fn restore_record(&self, bytes: Bytes) -> bool {
-        record::is_intact(self.position(), &bytes)
+        (self.has_telling_checksum() || record::is_intact(self.position(), &bytes))
             && record::decode(bytes, self.row.stamp.value_bytes).is_some_and(|value| self.restore(&value))
+    }
+
+    /// Whether the row's checksum tells the value from others. All values that end with their own CRC32C have the same one.
+    pub(crate) fn has_telling_checksum(&self) -> bool {
+        const RESIDUE: u32 = 0x4867_4BC7;
+        RowRef::from(&self.row).checksum() != RESIDUE.to_le_bytes()
     }
 }
 
@@ -79,9 +98,7 @@ pub(crate) fn wanted_values(
         let row = versions.blocks.row(file.table.position(slot))?;
         let search = if let Repair::Wanted(search) = repair { Some(search) } else { None };
         match row.filter(|row| versions.index.is_readable(&row.key, &row.stamp, floor)) {
-            Some(row) => {
-                wanted.push(WantedValue { file: file.clone(), slot, row, search, may_be_here: false })
-            }
+            Some(row) => wanted.push(WantedValue::new(file.clone(), slot, row, search)),
             None => file.repair(slot, Repair::Unneeded),
         }
     }
@@ -89,10 +106,9 @@ pub(crate) fn wanted_values(
 }
 
 /// What a member has of a value that another one lacks.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Holding {
-    /// The value, or its whole record. Without its row, a member cannot tell whether the record is compressed.
-    Value(Bytes),
+ Value(Bytes),
     /// It has no copy, and has looked everywhere.
     Nothing,
     /// It may have one, or may have used one before it compacted the version.
@@ -153,11 +169,8 @@ impl KvReader {
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
         let (index, blocks) = (&view.versions.index, &view.versions.blocks);
         if position.revision > view.published.revision {
-            return Ok(match blocks.value_dir().record_of_lost_store(position) {
-                Ok(Some(record)) => Holding::Value(record.into()),
-                Ok(None) => Holding::Nothing,
-                Err(_) => Holding::Unknown,
-            });
+            // Its log, a snapshot or a lost store may have the value.
+ return Ok(if raft::mutant!("behind-has-nothing") { Holding::Nothing } else { Holding::Unknown });
         }
         let files = blocks.files();
         let Some((file, slot)) = files.find(position).filter(|_| position.revision <= view.versions.saved)

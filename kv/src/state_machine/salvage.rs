@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::ops::Range;
+
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -14,10 +14,9 @@ use raft::disk::{Disk, File, OpenMode, SharedDisk};
 
 use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
-use crate::store::values::{self, FileList, TableCopies};
+use crate::store::values::{self, FileList, Place, Remains, TableCopies};
 
-/// The CRC32C of every value that ends with its own CRC32C. It does not tell such values apart.
-const CRC_RESIDUE: u32 = 0x4867_4BC7;
+
 
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
 /// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.
@@ -40,14 +39,9 @@ pub(crate) fn from_files(
         let own = value.file.path();
         let alike = by_length.get(&value.file.table.bytes()).into_iter().flatten();
         value.may_be_here |= listed.iter().any(Result::is_err);
-        for path in [&own].into_iter().chain(alike).chain(strays.iter().copied()) {
-            match restore_from(disk, path, value.file.table.place(value.slot), value) {
-                Ok(true) => return false,
-                Ok(false) => {}
-                Err(_) => value.may_be_here |= !raft::mutant!("unreadable-value-lost"),
-            }
-        }
-        true
+        let bytes = value.file.table.place(value.slot);
+        let mut paths = [&own].into_iter().chain(alike).chain(strays.iter().copied());
+        !paths.any(|path| try_place(disk, Place { path: path.clone(), bytes: bytes.clone() }, value))
     });
 }
 
@@ -63,11 +57,27 @@ pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, stor
         let path = store_dir.join(values::FOLDER).join(values::name(number));
         wanted.retain_mut(|value| {
             let Some(slot) = table.find(value.position()) else { return true };
-            let restored = restore_from(&**disk, &path, table.place(slot), value);
-            value.may_be_here |= restored.is_err() && !raft::mutant!("unreadable-value-lost");
-            !restored.unwrap_or(false)
+            !try_place(&**disk, Place { path: path.clone(), bytes: table.place(slot) }, value)
         });
     }
+}
+
+/// Tries the files that were kept in a store directory because they could not be read.
+pub(crate) fn from_remains(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, store_dir: &Path) {
+    for (position, place) in Remains::new(disk.clone(), store_dir).unreadable() {
+        wanted.retain(|value| value.position() != position || !restore_from(&**disk, &place, value).unwrap_or(false));
+    }
+}
+
+/// Restores the value from a place, or notes that this cannot be read. Returns whether it is restored.
+fn try_place(disk: &dyn Disk, place: Place, value: &mut WantedValue) -> bool {
+    let restored = restore_from(disk, &place, value);
+    let is_kept = value.search.is_some_and(|it| it.has_kept_unreadable) || raft::mutant!("unreadable-value-lost");
+    if restored.is_err() && !is_kept && !value.unreadable.contains(&place) {
+        value.may_be_here = true;
+        value.unreadable.push(place);
+    }
+    restored.unwrap_or(false)
 }
 
 /// Adds all files in a folder. Fails if one is left out.
@@ -94,12 +104,11 @@ fn open(disk: &dyn Disk, path: &Path) -> io::Result<Option<Box<dyn File>>> {
     }
 }
 
-/// Restores the value if the file at `path` has its intact record in this place. Returns whether it has.
-fn restore_from(disk: &dyn Disk, path: &Path, place: Range<usize>, value: &WantedValue) -> io::Result<bool> {
-    let Some(file) = open(disk, path)? else { return Ok(false) };
-
-    let mut bytes = vec![0; place.len()];
-    file.read_at(&mut bytes, place.start as u64)?;
+/// Restores the value if its record is in this place. Returns whether it is.
+fn restore_from(disk: &dyn Disk, place: &Place, value: &WantedValue) -> io::Result<bool> {
+    let Some(file) = open(disk, &place.path)? else { return Ok(false) };
+    let mut bytes = vec![0; place.bytes.len().min(file.len()? as usize)];
+    file.read_at(&mut bytes, place.bytes.start as u64)?;
     Ok(value.restore_record(bytes.into()))
 }
 
@@ -141,7 +150,7 @@ pub(crate) fn from_log<E>(
     wanted.retain_mut(|value| {
         value.may_be_here |= !is_whole;
         let only = found.get(&value.position()).filter(|all| all.len() == 1).and_then(BTreeSet::first);
-        !only.is_some_and(|only| crc32c::crc32c(only) != CRC_RESIDUE && value.restore(only))
+        !only.is_some_and(|only| value.has_telling_checksum() && value.restore(only))
     });
 }
 

@@ -21,6 +21,7 @@ use crate::store::row::Stamp;
 use crate::store::values::{Content, FileList, ValueFile};
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, summary};
+use crate::version::ClusterVersion;
 
 /// To look at a key takes as long as to copy this many bytes.
 const KEY_BYTES: usize = 64;
@@ -87,10 +88,9 @@ impl ValueCleanup {
         &mut self,
         versions: &Versions,
         floor: Revision,
-        (step_bytes, spare_bytes): (usize, u64),
-    ) -> Result<Option<u64>, StoreError> {
+        (step_bytes, spare_bytes): (usize, u64), version: ClusterVersion, ) -> Result<Option<u64>, StoreError> {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
-        if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes)) {
+        if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes, version)) {
             return match self.rewrite(rewrite, blocks, step_bytes) {
                 // It is chosen again when it is repaired.
                 Err(error) if error.is_damaged_value() => Ok(Some(0)),
@@ -121,7 +121,7 @@ impl ValueCleanup {
     }
 
     /// Chooses the next files to drop or to rewrite, unless a pass is running.
-    fn choose(&self, blocks: &Blocks, files: &FileList, spare_bytes: u64) -> Option<Rewrite> {
+    fn choose(&self, blocks: &Blocks, files: &FileList, spare_bytes: u64, version: ClusterVersion) -> Option<Rewrite> {
         if self.marking.is_some() {
             return None;
         }
@@ -140,12 +140,15 @@ impl ValueCleanup {
         let file_bytes_max = blocks.value_dir().file_bytes_max;
         let is_due = |file: &ValueFile| 2 * live(file) <= file.table.bytes() || file.is_damaged();
         let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
+        // Release 0.2.0 takes a hole for damage, and gives up its store.
+        let may_have_holes = version >= ClusterVersion::V4 || raft::mutant!("hole-too-early");
+        let is_ready = |file: &ValueFile| file.wanted().is_empty() && (may_have_holes || file.lacking().is_empty());
         (0..files.len()).find_map(|first| {
             let mut bytes = 0;
             let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {
                 let fits = bytes == 0 || bytes + live(file) <= file_bytes_max;
                 bytes += live(file);
-                fits && bytes <= spare_bytes && (is_due(file) || is_small(file)) && file.wanted().is_empty()
+                fits && bytes <= spare_bytes && (is_due(file) || is_small(file)) && is_ready(file)
             });
             let group: Vec<_> = group.cloned().collect();
             (group.len() >= raft::drawn!(SMALL_FILES, 2) || group.iter().any(|file| is_due(file)))

@@ -157,9 +157,18 @@ impl StoreDir {
         Ok(())
     }
 
+    fn replaced_lost(&self) -> Option<Lost> {
+        self.lost().filter(|lost| self.current().durable.index >= lost.until)
+    }
+
+    /// Whether there are lost stores, and the current one has come as far as they had.
+    pub(crate) fn has_replaced_lost(&self) -> bool {
+        self.replaced_lost().is_some()
+    }
+
     /// Once the lost stores are replaced, returns them to be removed, and lets their value files be removed.
     pub(crate) fn release_lost(&self) -> Result<Vec<ClosedStore>, StoreError> {
-        let Some(lost) = self.lost().filter(|lost| self.current().durable.index >= lost.until) else {
+        let Some(lost) = self.replaced_lost() else {
             return Ok(Vec::new());
         };
         raft::sometimes!("store/lost-store-replaced");

@@ -43,7 +43,7 @@ pub(crate) mod rows;
 pub mod sled_engine;
 pub(crate) mod summary;
 pub(crate) mod values;
-mod varint;
+pub(crate) mod varint;
 pub(crate) mod versions;
 
 pub use engine::{AfterFlush, StoreKind};

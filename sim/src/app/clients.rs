@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::{Workload, WorkloadSetup};
 use crate::check::checker::{self, Counterexample, Verdict, witness};
+use crate::harsh::HarshSteps;
 use crate::plan::{Operation, OperationKind};
 use crate::report::Failure;
 use crate::simulation::{Simulation, Stage, StepsRun};
@@ -76,7 +77,8 @@ impl KvWorkload {
 /// The [steps](crate::steps) of the key-value store.
 pub(crate) fn steps<'a>(stage: Stage, simulation: &'a Simulation, healed: &'a BTreeSet<u8>) -> StepsRun<'a> {
     let workload: &dyn Any = &*simulation.workload;
-    let Some(KvWorkload { model, steps, .. }) = workload.downcast_ref() else {
+    if let Some(harsh) = workload.downcast_ref() { return Box::pin(HarshSteps { simulation, workload: harsh }.run(stage, healed)); }
+let Some(KvWorkload { model, steps, .. }) = workload.downcast_ref() else {
         panic!("the clients of another app")
     };
     Box::pin(StoreSteps { simulation, model, state: steps }.run(stage, healed))

@@ -19,6 +19,8 @@ use super::durable_store::{MemoryStore, SledImages};
 use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::constants::{draw, draw_ms};
 use crate::context::RunContext;
+use crate::harsh::HarshWorkload;
+use crate::random::Random;
 use crate::scenario;
 use crate::workload::view::{FinishRequest, KvView};
 use crate::workload::{etcd_api, grpc};
@@ -52,7 +54,8 @@ impl App for KvApp {
             if let Some(moved) = context.network.last_move(crate::cluster::host(node)) {
                 tokio::spawn(running.raft().search_for_members(moved.seeds));
             }
-            context.invariants.check(|rules| rules.stable_storage.store_opened(id, running.lost_store()));
+            // A harsh run damages the store of a running node too, so an intact one at this start says nothing about the next.
+ if !context.scenario.harsh || running.lost_store().is_some() { context.invariants.check(|rules| rules.stable_storage.store_opened(id, running.lost_store())); }
             if etcd_api::undo::is_used(&context) {
                 let time = context.time.clone();
                 running.set_wall_clock(move || time.now_ns() / 1_000_000);
@@ -64,16 +67,24 @@ impl App for KvApp {
     }
 
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload> {
-        Box::new(KvWorkload::new(setup))
+        if setup.context.scenario.harsh { Box::new(HarshWorkload::new(setup)) } else { Box::new(KvWorkload::new(setup)) }
     }
 
     fn has_previous_release(&self) -> bool {
         true
     }
 
-    fn has_etcd_api(&self) -> bool {
+    fn has_harsh_runs(&self) -> bool { true }
+
+fn has_etcd_api(&self) -> bool {
         true
     }
+}
+
+/// The newest cluster version of the release from which a run upgrades.
+fn previous_release(context: &RunContext) -> ClusterVersion {
+    let is_recent = !context.releases.steps().is_empty() && Random::stream(context.seed, "previous release").chance(500);
+    if is_recent { ClusterVersion::V3 } else { ClusterVersion::OLDEST }
 }
 
 /// Starts the release that the machine has, and returns the newest cluster version that it supports. If the previous release
@@ -92,7 +103,7 @@ async fn start_release(
         context.releases.install(node, false);
     }
     if context.releases.is_previous(node) {
-        let previous = ClusterVersion::OLDEST;
+        let previous = previous_release(context);
         match Box::pin(Node::start_up_to(previous, setup.clone(), environment.clone())).await {
             Err(NodeError::Start(StartError::StateMachine(error)))
                 if error.source.kind() == ErrorKind::Unsupported =>

@@ -527,8 +527,8 @@ fn connect_to(context: &RunContext, number: u16, node: u8, spread_reads: bool) -
     connect_as(context, number, endpoints, spread_reads, context.scenario.workload.timeout_ns)
 }
 
-fn connect_as(
-    context: &RunContext,
+/// Creates a client with its own timeout.
+pub fn connect_as( context: &RunContext,
     number: u16,
     endpoints: Vec<String>,
     spread_reads: bool,

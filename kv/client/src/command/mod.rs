@@ -143,6 +143,10 @@ impl CommandBody {
 /// The version of the encoding: the first byte of every encoded command.
 const FORMAT: u8 = 1;
 
+/// The first byte of a command that follows copies of stored values. The server adds and reads these.
+#[doc(hidden)]
+pub const FORMAT_WITH_COPIES: u8 = 8;
+
 /// Why bytes could not be decoded as a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -187,6 +191,10 @@ impl Command {
     /// # Errors
     /// If the bytes are not a command that this version knows.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let bytes = match bytes.strip_prefix(&[FORMAT_WITH_COPIES]) {
+            Some(rest) => postcard::take_from_bytes::<&[u8]>(rest).map_err(|_| DecodeError::Malformed)?.1,
+            None => bytes,
+        };
         match bytes.split_first() {
             None => Err(DecodeError::Empty),
             Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Api, Service};
 use crate::command::CommandBody;
+use crate::limits::operation_bytes;
 use crate::state_machine::ReadError;
+use crate::state_machine::copies::Copies;
 use crate::store::values::Outlook;
 use crate::wire::ServerReason;
 
@@ -92,24 +94,27 @@ impl Service {
         }
     }
 
-    /// Whether this member leads, and must [verify](Self::verify_deciding) values before it proposes a command.
+    /// Whether this member leads, and must [read](Self::read_deciding) values before it proposes a command.
     pub(super) fn must_verify(&self, body: &CommandBody) -> bool {
         let CommandBody::Operate { operation, .. } = body else { return false };
         self.local.node().is_some_and(|node| node.reader.may_depend_on_files(operation))
             && self.local.leading().is_ok()
     }
 
-    /// Refuses a command if a value that decides its effect is damaged. Its entry would hold up all later ones.
-    pub(super) async fn verify_deciding(&self, body: &CommandBody) -> Result<(), ServerReason> {
-        let CommandBody::Operate { caller, operation, .. } = body else { return Ok(()) };
+    /// Refuses a command if a value that decides its effect is damaged. Its entry would hold up all later ones. Otherwise
+    /// returns the copies for its entry.
+    pub(super) async fn read_deciding(&self, body: &CommandBody) -> Result<Copies, ServerReason> {
+        let CommandBody::Operate { caller, operation, .. } = body else { return Ok(Copies::default()) };
         let reader = &self.local.ready()?.reader;
-        let verify = || {
+        let read = || {
             let (reader, caller, operation) = (reader.clone(), caller.clone(), operation.clone());
-            self.local.range_workers.run(move || Ok(reader.verify_deciding(&caller, &operation)?))
+            let bytes_max = self.local.options.requests.request_bytes_max.saturating_sub(operation_bytes(&operation));
+            self.local.range_workers.run(move || Ok(reader.read_deciding(&caller, &operation, bytes_max)?))
         };
-        match self.after_repairs(verify).await? {
+        match self.after_repairs(read).await? {
+            Ok(copies) => Ok(copies),
             Err(ReadError::Store(error)) => Err(self.local.fail(&error)),
-            Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
+            Err(ReadError::Refused(_)) => Ok(Copies::default()),
         }
     }
 }

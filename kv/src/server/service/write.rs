@@ -11,11 +11,12 @@ use raft::core::Reason;
 use super::limits::{AnswerSize, Budget, CostlyCommands, InFlight, Limiter, Reservation, TINY_BYTES_MAX};
 use super::{Api, Running, Service};
 use crate::client::{ClientError, ClientReason, Done};
-use crate::command::{CommandBody, Operation, OperationResult};
+use crate::command::{Command, CommandBody, Operation, OperationResult};
 use crate::limits::operation_bytes;
 use crate::server::options::ServerLimits;
 use crate::server::usage::{Meter, Stage};
 use crate::state_machine::KvReader;
+use crate::state_machine::copies::Copies;
 use crate::state_machine::cost::Cost;
 use crate::wire::ServerReason;
 
@@ -92,24 +93,23 @@ impl Service {
         body: &CommandBody,
         timeout: Duration,
     ) -> Result<Running, ServerReason> {
-        let start = |service: &Self, body: &CommandBody, _permit| {
-            service.local.ready()?;
-            Ok(Running::Proposal {
-                proposed: service.local.propose_at(service.local.stamp(), body)?,
-                _permit,
-            })
+        let start = |service: &Self, body: &CommandBody, copies: Copies, _permit| {
+            let raft = &service.local.ready()?.raft;
+            let payload = copies.with(Command::encode_body(service.local.stamp(), body));
+            Ok(Running::Proposal { proposed: raft.propose_start(payload, body.growth())?, _permit })
         };
         let must_verify = self.must_verify(body);
         if !must_verify && let Some(permit) = self.writes.proposals.try_acquire() {
-            return start(self, body, permit);
+            return start(self, body, Copies::default(), permit);
         }
         let (service, body) = (Arc::clone(self), body.clone());
         Ok(Running::new(async move {
-            if must_verify {
-                service.local.in_time(timeout, service.verify_deciding(&body)).await??;
-            }
+            let copies = match must_verify {
+ true => service.local.in_time(timeout, service.read_deciding(&body)).await??,
+ false => Copies::default(),
+ };
             let permit = service.local.in_time(timeout, service.writes.proposals.acquire()).await?;
-            start(&service, &body, permit)?.await
+            start(&service, &body, copies, permit)?.await
         }))
     }
 }

@@ -11,3 +11,4 @@ mod scrub;
 pub(super) mod time_marks;
 pub(super) mod value_repair;
 pub(super) mod value_requests;
+mod value_search;

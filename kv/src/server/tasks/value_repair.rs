@@ -1,29 +1,28 @@
 //! Looks for copies of damaged values, and decides when one is lost.
 //!
-//! The places are tried in this order: other value files, the other members, the log and the snapshots. A value is lost only if all
-//! places here could be read, and every other member has said the same of its own. See `docs/adr/0028-lost-values.md`.
+//! The places are tried in this order: other value files, the other members, the log and the snapshots. A value is lost only if no
+//! place here has it, and every other member has said the same of its own. See `docs/adr/0028-lost-values.md`.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft::clock::{self, Monotonic};
-use raft::core::{Entry, Index, Reason};
-use raft::node::RaftHandle;
+use raft::core::{Index, NodeId};
 use tokio::sync::Notify;
 
+use super::value_search::{Places, point_of};
 use super::{scrub, value_requests};
-use crate::command::Response;
-use crate::recovery::values::from_snapshots;
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue, wanted_values};
 use crate::state_machine::{KvReader, salvage};
 use crate::store::StoreError;
 use crate::store::row::Position;
 use crate::store::values::{Repair, Search, ValueDir, ValueFile};
+use crate::version::ClusterVersion;
 use crate::wire::ServerReason;
 
 /// The pause between two attempts to repair.
@@ -34,19 +33,18 @@ const LOST_PAUSE: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(3);
 /// This much is looked for at a time. No more is repaired while as much waits in memory to be written.
 const BATCH_BYTES: usize = 64 << 20;
-/// How much of the log is in memory at a time.
-const LOG_BYTES: u64 = 1 << 20;
+/// After this time, a file that cannot be read is kept aside, so that the member can write snapshots again.
+const UNREADABLE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected. `links` is the folder in
-/// which the snapshots link value files.
-pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, links: PathBuf, bytes_per_second: u64) {
+/// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected. 
+pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
     let (alarm, repaired) = (Arc::new(Notify::new()), Notify::new());
     let notified = Arc::clone(&alarm);
     dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
     while !dir.is_used() {
         alarm.notified().await;
     }
-    let repairs = Repairs { links, repaired_total: 0, reported: BTreeSet::new(), repaired: &repaired };
+    let repairs = Repairs { searched: BTreeSet::new(), repaired_total: 0, reported: BTreeSet::new(), repaired: &repaired };
     // A snapshot may have to wait for a repair, so the repairs must not wait for a snapshot.
     tokio::select! {
         biased;
@@ -72,8 +70,9 @@ async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
 }
 
 struct Repairs<'a> {
-    links: PathBuf,
-    /// The number of damaged values that had been found when the store last had no damage.
+    /// The members that have not applied a value, and have searched their disks for it in vain.
+ searched: BTreeSet<(NodeId, Position)>,
+ /// The number of damaged values that had been found when the store last had no damage.
     repaired_total: u64,
     /// The lost values that were logged.
     reported: BTreeSet<Position>,
@@ -121,6 +120,8 @@ impl Repairs<'_> {
         if stats.damaged_files > 0 {
             return Ok(Some(PAUSE));
         }
+        self.searched.clear();
+        read(local, node, release_remains).await?;
         if std::mem::replace(&mut self.repaired_total, total) != total {
             self.repaired.notify_one();
         }
@@ -152,49 +153,119 @@ impl Repairs<'_> {
         node: &Attached,
         batch: Vec<WantedValue>,
     ) -> Result<(), ServerReason> {
-        let links = self.links.clone();
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let places = Places::of(local, node).await?;
         let from_files = move |reader: &KvReader| {
-            let (dir, files) = reader.value_files();
-            let look = |wanted: &mut _| {
-                salvage::from_files(wanted, &*dir.disk, &files, &[dir.path.clone(), links]);
-                salvage::from_tables(wanted, &dir.disk, &dir.path.with_file_name(""));
-            };
-            Ok(search(batch, |value| value.search.is_some_and(|it| !it.is_exhausted_here), look))
+            let dir = reader.value_files().0;
+            // A lost store can have a value for which a snapshot has brought a hole.
+            let is_due = |value: &WantedValue| value.search.map_or(dir.has_lost_store(), |it| !it.is_exhausted_here);
+            let mut left = search(batch, is_due, |wanted| places.search_files(wanted));
+            salvage::from_remains(&mut left, &dir.disk, dir.store_dir());
+            Ok(left)
         };
-        let left = read(local, node, from_files).await?;
-        let (left, elsewhere) = fetch(local, node, left).await;
+        let mut left = read(local, node, from_files).await?;
+        let (members, mut elsewhere) = (node.membership.borrow().configuration.members(), BTreeSet::new());
+        let others: Vec<_> = members.into_iter().filter(|member| *member != local.options.id).collect();
+        let mut unsure = Vec::new();
+        for &member in &others {
+            unsure.push(fetch(local, node, member, &mut left, &mut elsewhere).await);
+        }
         if left.is_empty() {
             return Ok(());
         }
-        let start = node.raft.status().await.ok_or(Reason::Stopped)?.core.prev.index;
-        let (raft, now, snapshots) = (node.raft.clone(), local.clock.now(), self.links.with_file_name(""));
-        let from_log = move |reader: &KvReader| {
-            // In this order, the entry is not earlier than the revision.
-            let (revision, index) = (reader.revision(), reader.applied().index);
-            let look = |wanted: &mut _| {
-                salvage::from_log(wanted, (index, revision), log(&raft, start, index));
-                from_snapshots(wanted, &reader.value_files().0.disk, &snapshots);
-            };
+        let places = Places::of(local, node).await?;
+        let from_history = move |reader: &KvReader| {
             let is_due = |value: &WantedValue| {
-                value
-                    .search
-                    .is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
+                value.search.is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
             };
-            let (mut left, dir) = (search(left, is_due, look), reader.value_files().0);
+            Ok(search(left, is_due, |wanted| places.search_history(wanted, point_of(reader))))
+        };
+        let mut left = read(local, node, from_history).await?;
+        for (member, unsure) in others.into_iter().zip(unsure) {
+            self.have_searched(local, node, (member, &unsure), &mut left).await;
+            elsewhere.extend(unsure.into_iter().filter(|position| !self.searched.contains(&(member, *position))));
+        }
+        let now = local.clock.now();
+        let conclude_all = move |reader: &KvReader| {
+            let dir = reader.value_files().0;
             left.retain(|value| conclude(&dir, value, elsewhere.contains(&value.position()), now));
             Ok(left)
         };
-        for value in
-            read(local, node, from_log).await?.iter().filter(|it| self.reported.insert(it.position()))
-        {
-            tracing::error!(
-                key = %value.row.key.escape_ascii(), revision = value.position().revision,
-                "a value is lost: no member has a copy. All other values are served. If it is the key's current one, write the key \
-                 again or delete it. This ends with a compaction beyond the revision"
-            );
-        }
+        let lost = read(local, node, conclude_all).await?;
+        lost.iter().filter(|it| self.reported.insert(it.position())).for_each(|it| report_loss(&node.reader, it));
         Ok(())
     }
+
+    /// Has a member search its whole disk for the values of which it is unsure, and removes those that it finds.
+    async fn have_searched(
+        &mut self,
+        local: &Local,
+        node: &Attached,
+        (member, unsure): (NodeId, &BTreeSet<Position>),
+        wanted: &mut Vec<WantedValue>,
+    ) {
+        let is_due = |value: &&WantedValue| {
+            value.search.is_some() && unsure.contains(&value.position()) && !self.searched.contains(&(member, value.position()))
+        };
+        let (due, mut found): (Vec<_>, _) = (wanted.iter().filter(is_due).collect(), BTreeSet::new());
+        let mut rest = due.as_slice();
+        while !rest.is_empty() {
+            let sizes = rest.iter().scan(0, |bytes, value| {
+                *bytes += value.row.key.len() + value.row.stamp.value_bytes as usize;
+                Some(*bytes)
+            });
+            let count = sizes.take_while(|bytes| *bytes <= value_requests::SEARCH_BYTES_MAX).count();
+            let values;
+            (values, rest) = rest.split_at(count.max(1));
+            let is_overdue = values.iter().all(|value| has_waited_for_unreadable(value, local.clock.now()));
+ let Some(answers) = value_requests::search(local, node, member, values, is_overdue).await else { break };
+            for (value, answer) in values.iter().zip(answers) {
+                match answer {
+                    Holding::Value(copy) if value.restore(&copy) => {
+                        raft::sometimes!("values/found-on-a-member-that-is-behind");
+                        found.insert(value.position());
+                    }
+                    Holding::Nothing => _ = self.searched.insert((member, value.position())),
+                    _ => {}
+                }
+            }
+        }
+        wanted.retain(|value| !found.contains(&value.position()));
+    }
+}
+
+fn has_waited_for_unreadable(value: &WantedValue, now: Monotonic) -> bool {
+    value.search.and_then(|it| it.since).is_some_and(|since| now.since(since) >= UNREADABLE_PATIENCE)
+}
+
+fn report_loss(reader: &KvReader, value: &WantedValue) {
+    let until_then = match reader.cluster_version() < ClusterVersion::V4 {
+        true => ". Until then this member writes no snapshot and no backup, unless you run `raftkv upgrade finish`",
+        false => "",
+    };
+    tracing::error!(
+        key = %value.row.key.escape_ascii(),
+        revision = value.position().revision,
+        "a value is lost: no member has a copy. All other values are served. If it is the key's current one, write the key \
+         again or delete it. This ends with a compaction beyond the revision{until_then}"
+    );
+}
+
+/// Removes the files that were kept for values which the store does not lack any more. No file may be waiting to be rewritten.
+fn release_remains(reader: &KvReader) -> Result<(), StoreError> {
+    let (versions, _) = reader.versions();
+    let files = versions.blocks.files();
+    let is_lacking = |position| files.find(position).is_some_and(|(file, slot)| match file.state(slot) {
+        None | Some(Repair::Unneeded) => false,
+        Some(_) => true,
+    });
+    let released = versions.blocks.value_dir().remains.release(|it| it.revision <= versions.saved && !is_lacking(it));
+    if let Err(error) = released {
+        tracing::warn!(%error, "cannot remove a file that was kept for a damaged value");
+    }
+    Ok(())
 }
 
 /// The values that a file lacks. Verifies the rest of a file with new damage, and logs it.
@@ -225,56 +296,39 @@ fn search(
     others
 }
 
-/// The entries of this member's log, in batches. Blocks.
-fn log(
-    raft: &RaftHandle<Response>,
-    mut after: Index,
-    through: Index,
-) -> impl Iterator<Item = Result<Vec<Entry>, ()>> {
-    std::iter::from_fn(move || {
-        (after < through).then(|| {
-            let entries = raft.read_log(after, through, LOG_BYTES).ok().flatten().ok_or(())?;
-            after = entries.last().ok_or(())?.index;
-            Ok(entries)
-        })
-    })
-}
-
-/// Asks one member after the other. Returns the values that none has sent, and the positions of those that one may have.
+/// Has a member read the values, and removes those that it sends. Returns the positions of which it is unsure. If it does not answer,
+/// adds the rest to `elsewhere`.
 async fn fetch(
     local: &Local,
     node: &Attached,
-    mut wanted: Vec<WantedValue>,
-) -> (Vec<WantedValue>, BTreeSet<Position>) {
-    let (members, mut elsewhere) = (node.membership.borrow().configuration.members(), BTreeSet::new());
-    for member in members.into_iter().filter(|member| *member != local.options.id) {
-        let (mut left, mut answers) = (Vec::new(), true);
-        for value in wanted {
-            let answer = if answers { value_requests::ask(local, node, member, &value).await } else { None };
-            answers = answer.is_some();
-            match answer {
-                Some(Holding::Value(found))
-                    if value.restore(&found) || value.restore_record(found.clone()) =>
-                {
-                    continue;
-                }
-                Some(Holding::Nothing) => {}
-                None if raft::mutant!("silent-member-has-nothing") => {}
-                _ => _ = elsewhere.insert(value.position()),
-            }
-            left.push(value);
+    member: NodeId,
+    wanted: &mut Vec<WantedValue>,
+    elsewhere: &mut BTreeSet<Position>,
+) -> BTreeSet<Position> {
+    let (mut unsure, mut answers) = (BTreeSet::new(), true);
+    for value in std::mem::take(wanted) {
+        let answer = if answers { value_requests::read(local, node, member, &value).await } else { None };
+        answers = answer.is_some();
+        match answer {
+            Some(Holding::Value(found)) if value.restore(&found) => continue,
+            Some(Holding::Nothing) => {}
+            Some(Holding::Unknown) => _ = unsure.insert(value.position()),
+            None if raft::mutant!("silent-member-has-nothing") => {}
+            _ => _ = elsewhere.insert(value.position()),
         }
-        wanted = left;
+        wanted.push(value);
     }
-    (wanted, elsewhere)
+    unsure
 }
 
 /// Records that an attempt has found no copy of a value. Returns whether the value is lost. Blocks.
 fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Monotonic) -> bool {
     let Some(before) = value.search else { return true };
-    let keep_remains = || match value.file.read(value.file.table.place(value.slot), &mut None)? {
-        record if record.is_empty() => Ok(()),
-        record => dir.keep_remains(value.position(), &record),
+    let keep_remains = || match value.file.read(value.file.table.place(value.slot), &mut None) {
+        Ok(record) if record.is_empty() => Ok(()),
+        Ok(record) => dir.remains.keep_record(value.position(), &record),
+        Err(_) if before.has_kept_unreadable => Ok(()),
+        Err(error) => Err(error),
     };
     if !value.may_be_here
         && !may_be_elsewhere
@@ -293,7 +347,12 @@ fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Mo
              The node keeps looking, and its log grows meanwhile; start all members, and check the disks"
         );
     }
-    let search = Search { since: Some(since), is_overdue, is_exhausted_here: !value.may_be_here };
+    let keeps_unreadable = has_waited_for_unreadable(value, now)
+        && !value.unreadable.is_empty()
+        && !raft::mutant!("unreadable-for-ever")
+        && dir.remains.keep_unreadable(value.position(), &value.unreadable).is_ok();
+    let has_kept_unreadable = before.has_kept_unreadable || keeps_unreadable;
+    let search = Search { since: Some(since), is_overdue, is_exhausted_here: !value.may_be_here, has_kept_unreadable };
     value.file.repair(value.slot, Repair::Wanted(search));
     false
 }

@@ -1,7 +1,12 @@
-//! Asks another member for a value, and answers such requests.
+//! Asks another member for values, and answers such requests.
 //!
 //! Any member that has a version can send it, without a quorum: the value at a position never changes, and the row has its
-//! checksum.
+//! checksum. A request begins with [`MAGIC`] and its format:
+//!
+//! 1. *Read* one value from the store. The revision, the order and the key follow. The answer is the value, [`NOTHING`], or empty if
+//!    that is unknown.
+//! 2. *Search* the whole disk for values that the member has not applied. A [`Search`] follows, and the answer is a [`Holding`] for each
+//!    of its rows, both in postcard. Release 0.2.0 does not answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,30 +15,42 @@ use bytes::Bytes;
 use raft::clock;
 use raft::core::NodeId;
 use raft::transport::PeerRequest;
+use serde::{Deserialize, Serialize};
 
+use super::value_search::{Places, Point, point_of};
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue};
-use crate::store::row::Position;
+use crate::store::row::{Position, Row, RowRef};
 
-/// The first bytes of a request for a value. The last one is its format. The revision, the order and the key follow. The answer
-/// is the value, its record, [`NOTHING`], or empty if that is unknown.
-pub(crate) const MAGIC: &[u8] = b"raftkv/value\x01";
+pub(crate) const MAGIC: &[u8] = b"raftkv/value";
+const READ: u8 = 1;
+const SEARCH: u8 = 2;
+
 /// No value in a file is so short. Release 0.2.0 ignores this answer, and never gives it.
 const NOTHING: &[u8] = &[0];
 
-/// How long a member may take to answer.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member may take to read a value, and to search its disk.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A search is for keys and values of this size together, or for one larger value.
+pub(super) const SEARCH_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Search {
+    /// The state of the member that asks.
+    point: Point,
+    /// Encoded rows, with checksums in place of their values.
+    rows: Vec<u8>,
+ /// Whether that member has waited long enough for files that cannot be read.
+ is_overdue: bool,
+}
 
 /// Returns `None` if the member does not answer.
-pub(super) async fn ask(
-    local: &Local,
-    node: &Attached,
-    member: NodeId,
-    value: &WantedValue,
-) -> Option<Holding> {
+pub(super) async fn read(local: &Local, node: &Attached, member: NodeId, value: &WantedValue) -> Option<Holding> {
     let Position { revision, order } = value.position();
-    let request = [MAGIC, &revision.to_le_bytes(), &order.to_le_bytes(), &value.row.key].concat();
-    let answer = clock::timeout(&*local.clock, CALL_TIMEOUT, node.raft.ask(member, request.into())).await;
+    let request = [MAGIC, &[READ], &revision.to_le_bytes(), &order.to_le_bytes(), &value.row.key].concat();
+    let answer = clock::timeout(&*local.clock, READ_TIMEOUT, node.raft.ask(member, request.into())).await;
     Some(match answer.ok()?.ok()? {
         answer if answer.is_empty() => Holding::Unknown,
         answer if answer == NOTHING => Holding::Nothing,
@@ -41,21 +58,53 @@ pub(super) async fn ask(
     })
 }
 
+/// Returns an answer for each value, or none if the member does not answer.
+pub(super) async fn search(local: &Local, node: &Attached, member: NodeId, values: &[&WantedValue], is_overdue: bool) -> Option<Vec<Holding>> {
+    let mut search = Search { point: point_of(&node.reader), rows: Vec::new(), is_overdue };
+    values.iter().for_each(|value| RowRef::from(&value.row).encode(0, &mut search.rows));
+    let request = postcard::to_extend(&search, [MAGIC, &[SEARCH]].concat()).ok()?;
+    let mut answer = std::pin::pin!(node.raft.ask(member, request.into()));
+    let deadline = local.clock.now() + SEARCH_TIMEOUT;
+    loop {
+        match clock::timeout(&*local.clock, READ_TIMEOUT, &mut answer).await {
+            Ok(answer) => return postcard::from_bytes(&answer.ok()?).ok(),
+            // A search can take long, but a member that has gone must not hold up all repairs.
+            Err(_) if local.clock.now() < deadline && read(local, node, member, values.first()?).await.is_some() => {}
+            Err(_) => return None,
+        }
+    }
+}
+
 /// Answers a request that begins with [`MAGIC`].
 pub(crate) async fn answer(local: Arc<Local>, request: PeerRequest) {
-    let holding = async {
-        let (revision, rest) = request.request.strip_prefix(MAGIC)?.split_first_chunk()?;
-        let (order, key) = rest.split_first_chunk()?;
-        let position =
-            Position { revision: u64::from_le_bytes(*revision), order: u32::from_le_bytes(*order) };
-        let (reader, key) = (local.ready().ok()?.reader.clone(), key.to_vec());
-        let holding = run_on(&local.worker, move || reader.holding(&key, position)).await.ok()?;
-        holding.map_err(|error| local.fail(&error)).ok()
+    let answer = match request.request.strip_prefix(MAGIC).and_then(<[u8]>::split_first) {
+        Some((&READ, body)) => answer_read(&local, body).await,
+        Some((&SEARCH, body)) => answer_search(&local, body).await,
+        _ => None,
     };
-    let answer = match holding.await {
-        Some(Holding::Value(value)) => value,
-        Some(Holding::Nothing) => Bytes::from_static(NOTHING),
-        Some(Holding::Unknown) | None => Bytes::new(),
-    };
-    request.answer(answer);
+    request.answer(answer.unwrap_or_default());
+}
+
+async fn answer_read(local: &Local, body: &[u8]) -> Option<Bytes> {
+    let (revision, rest) = body.split_first_chunk()?;
+    let (order, key) = rest.split_first_chunk()?;
+    let position = Position { revision: u64::from_le_bytes(*revision), order: u32::from_le_bytes(*order) };
+    let (reader, key) = (local.ready().ok()?.reader.clone(), key.to_vec());
+    let holding = run_on(&local.worker, move || reader.holding(&key, position)).await.ok()?;
+    match holding.map_err(|error| local.fail(&error)).ok()? {
+        Holding::Value(value) => Some(value),
+        Holding::Nothing => Some(Bytes::from_static(NOTHING)),
+        Holding::Unknown => None,
+    }
+}
+
+async fn answer_search(local: &Local, body: &[u8]) -> Option<Bytes> {
+    let Search { point, rows, is_overdue } = postcard::from_bytes(body).ok()?;
+    let (mut rest, mut rows) = (rows.as_slice(), Vec::<Row>::new());
+    while !rest.is_empty() {
+        rows.push(RowRef::decode(0, &mut rest).filter(|row| row.stamp.position() > Position::default())?.into());
+    }
+    let places = Places::of(local, local.ready().ok()?).await.ok()?;
+    let holdings = run_on(&local.slow_worker, move || places.search_unapplied(rows, point, is_overdue)).await.ok()?;
+    postcard::to_stdvec(&holdings).ok().map(Bytes::from)
 }

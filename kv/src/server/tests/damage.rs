@@ -226,7 +226,7 @@ fn a_value_is_found_in_another_file_by_the_copy_of_its_table() {
         let reader = members.node(0).reader().clone();
         let (file, versions) = (reader.value_files().1.iter().next().cloned().unwrap(), reader.versions().0);
         let row = versions.blocks.row(file.table.position(1)).unwrap().unwrap();
-        let mut wanted = vec![WantedValue { file, slot: 1, row, search: None, may_be_here: false }];
+        let mut wanted = vec![WantedValue::new(file, 1, row, None)];
         salvage::from_tables(&mut wanted, &(Arc::new(RealDisk) as _), &store);
         assert!(wanted.is_empty());
         members.stop(0).await;
@@ -296,6 +296,28 @@ fn a_value_is_lost_only_when_every_member_has_said_so() {
         eventually("it has the hole", || members.api(2).value_damage().lost == 1).await;
         members.are_ready().await;
         assert_eq!(members.get(2, "k1").await.unwrap(), stored(1));
+        for at in 0..3 {
+            members.stop(at).await;
+        }
+    });
+}
+
+#[test]
+fn a_lost_store_serves_its_intact_values_to_other_members() {
+    run(async {
+        let mut members = Members::new(3).await;
+        members.stop(2).await;
+        (0..2).for_each(|at| members.flip(at, &stored(1)));
+        std::fs::remove_dir_all(members.setups[2].raft.data_dir.join("snapshots")).unwrap();
+        members.setups[2].kv.store = StoreKind::Memory(MemoryDisk::default());
+        members.nodes[2] = members.started(2).await;
+        while let Err(error) = members.get(0, "k1").await {
+            assert!(is_temporary(&error), "{error}");
+        }
+        members.are_ready().await;
+        for at in 0..3 {
+            assert_eq!(members.get(at, "k1").await.unwrap(), stored(1));
+        }
         for at in 0..3 {
             members.stop(at).await;
         }

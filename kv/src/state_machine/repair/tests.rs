@@ -15,7 +15,7 @@ use crate::store::{MemoryDisk, StoreKind};
 use crate::version::{ClusterVersion, encode_raise};
 
 const VALUE: &[u8] = &[b'v'; 2_000];
-const MISSING: Repair = Repair::Wanted(Search { since: None, is_overdue: true, is_exhausted_here: true });
+const MISSING: Repair = Repair::Wanted(Search { since: None, is_overdue: true, is_exhausted_here: true, has_kept_unreadable: false });
 
 struct Member {
     machine: KvStateMachine,
@@ -35,6 +35,9 @@ fn put(value: &[u8]) -> Put {
 impl Member {
     /// It has session 2, which keeps responses of up to `kept_bytes`, and the key `k` in a value file, in this state.
     fn new(kept_bytes: u64, state: Option<Repair>) -> Self {
+ Self::of_version(ClusterVersion::V4, kept_bytes, state) }
+
+ fn of_version(version: ClusterVersion, kept_bytes: u64, state: Option<Repair>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
         options.sessions.response_bytes_max = kept_bytes;
@@ -43,7 +46,7 @@ impl Member {
         let raise = Entry {
             term: Term(1),
             index: Index(1),
-            payload: Payload::Command(encode_raise(ClusterVersion::V3)),
+            payload: Payload::Command(encode_raise(version)),
         };
         let session = entry(2, CommandBody::OpenSession { ttl_ms: 1_000 });
         machine.apply(&[raise, session, entry(3, CommandBody::of(Operation::Put(put(VALUE))))]).unwrap();
@@ -129,27 +132,38 @@ fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
     assert_eq!(member.reader.holding(b"k", at(2)).unwrap(), Holding::Value(VALUE.into()));
     while member.machine.cleanup().unwrap().step(u64::MAX).unwrap().is_some() {}
     assert_eq!(member.reader.holding(b"k", at(2)).unwrap(), Holding::Unknown);
-    assert_eq!(member.reader.holding(b"k", at(4)).unwrap(), Holding::Nothing);
+    assert_eq!(member.reader.holding(b"k", at(4)).unwrap(), Holding::Unknown);
 }
 
 #[test]
-fn a_lost_store_serves_its_intact_values_to_other_members() {
-    let (Member { mut machine, reader, _dir: dir }, at) =
-        (Member::new(0, None), Position { revision: 2, order: 0 });
-    let path = reader.value_files().1[0].path();
-    machine.condemn("it is wrong").unwrap();
-    drop((machine, reader));
-    let options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
-    let (machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
-    assert!(machine.lost().is_some());
-    let Holding::Value(record) = reader.holding(b"k", at).unwrap() else { panic!("it sends no value") };
-    let other = Member::new(0, Some(MISSING));
-    let wanted = wanted_values(&other.reader.versions().0, 0, &other.reader.value_files().1[0]).unwrap();
-    assert!(wanted[0].restore_record(record));
-    std::fs::write(path, "damaged").unwrap();
-    assert_eq!(reader.holding(b"k", at).unwrap(), Holding::Nothing);
-    std::fs::remove_dir_all(dir.path().join("tables")).unwrap();
-    assert_eq!(reader.holding(b"k", at).unwrap(), Holding::Unknown);
+fn an_entry_with_a_copy_of_a_lost_value_is_applied_and_repairs_it() {
+    let keep = Operation::Update(Update { put: put(b""), keep_value: true, keep_lease: false });
+    for operation in [keep, compare(Relation::Less, b"w")] {
+        let (mut intact, mut damaged) = (Member::new(0, None), Member::new(0, Some(Repair::Lost)));
+        let copies = intact.reader.read_deciding(&Caller::Anonymous, &operation, usize::MAX).unwrap();
+        let payload = Payload::Command(copies.with(Command::encode_body(0, &CommandBody::of(operation))));
+        let entries = [Entry { term: Term(1), index: Index(4), payload }];
+        assert_eq!(damaged.machine.apply(&entries).unwrap(), intact.machine.apply(&entries).unwrap());
+        assert_eq!(damaged.reader.audit().unwrap(), intact.reader.audit().unwrap());
+    }
+}
+
+#[test]
+fn version_3_gets_no_bytes_that_release_0_2_0_misreads() {
+    let mut lost = Member::of_version(ClusterVersion::V3, 10_000, Some(Repair::Lost));
+    while lost.machine.cleanup().unwrap().step(u64::MAX).unwrap().is_some() {}
+    assert!(lost.reader.value_files().1.iter().all(|file| file.table.holes().is_empty()));
+
+    let (intact, operation) = (Member::of_version(ClusterVersion::V3, 0, None), compare(Relation::Less, b"w"));
+    let copies = intact.reader.read_deciding(&Caller::Anonymous, &operation, usize::MAX).unwrap();
+    assert_eq!(copies.with("command".into()), "command");
+
+    // A response is marked only for a value that is lost, and then the old release refuses the directory.
+    let operation = Operation::Put(Put { prev_kv: true, ..put(b"new") });
+    assert_eq!(Member::of_version(ClusterVersion::V3, 10_000, Some(MISSING)).apply_twice(&operation), []);
+    assert_eq!(lost.machine.store_dir.current().version, ClusterVersion::V3);
+    assert_eq!(lost.apply_twice(&operation), [RESULT_DAMAGED; 2]);
+    assert_eq!(lost.machine.store_dir.current().version, ClusterVersion::V4);
 }
 
 #[test]

@@ -15,6 +15,7 @@ mod damage;
 mod file;
 mod list;
 pub(crate) mod record;
+mod remains;
 mod table;
 mod table_copies;
 mod writer;
@@ -30,6 +31,7 @@ use raft::disk::{OpenMode, SharedDisk};
 pub(crate) use damage::{DamagedValue, Outlook, Repair, Search};
 pub(crate) use file::{OpenFile, ValueFile};
 pub(crate) use list::FileList;
+pub(crate) use remains::{Place, Remains};
 pub(crate) use table::{Content, Table};
 pub(crate) use writer::ValueWriter;
 
@@ -46,8 +48,7 @@ pub(crate) fn name(number: u64) -> String {
     format!("{number}.values")
 }
 
-/// The folder beside it, with what was left of each lost value.
-const REMAINS: &str = "remains";
+
 /// A file ends after this many steps of a job.
 const STEPS_PER_FILE: u64 = 8;
 /// With small steps, a value counts as large if this many fill a step.
@@ -60,6 +61,7 @@ pub(crate) struct ValueDir {
     pub(crate) disk: SharedDisk,
     pub(crate) path: PathBuf,
     pub(crate) table_copies: TableCopies,
+pub(crate) remains: Remains,
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
@@ -104,6 +106,7 @@ impl ValueDir {
         let last = files.keys().next_back().copied().unwrap_or(0);
         Ok(Arc::new(Self {
             table_copies: TableCopies::new(disk.clone(), store_dir),
+remains: Remains::new(disk.clone(), store_dir),
             disk,
             path,
             value_bytes_min: (step_bytes / LARGE_VALUES_PER_STEP)
@@ -119,6 +122,10 @@ impl ValueDir {
 
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn store_dir(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
     }
 
     pub(crate) fn path_of(&self, number: u64) -> PathBuf {
@@ -140,41 +147,9 @@ impl ValueDir {
         self.lock().kept = number;
     }
 
-    /// Looks for an intact record in the files of lost stores. Fails if there is none, but a file or its table cannot be read.
-    pub(crate) fn record_of_lost_store(&self, position: Position) -> io::Result<Option<Vec<u8>>> {
-        let numbers: Vec<u64> = {
-            let known = self.lock();
-            known.files.range(..=known.kept).map(|(number, _)| *number).collect()
-        };
-        let record_in = |number| {
-            let table = self.table_copies.read(number).ok_or(ErrorKind::NotFound)?;
-            let Some(place) = table.find(position).map(|slot| table.place(slot)) else { return Ok(None) };
-            let mut bytes = vec![0; place.len()];
-            self.disk.open(&self.path_of(number), OpenMode::Read)?.read_at(&mut bytes, place.start as u64)?;
-            Ok(record::is_intact(position, &bytes).then_some(bytes))
-        };
-        let mut result = Ok(None);
-        for number in numbers.into_iter().rev().filter(|_| !raft::mutant!("lost-store-silent")) {
-            match record_in(number) {
-                Ok(None) => {}
-                Ok(found) => return Ok(found),
-                failed => result = failed,
-            }
-        }
-        result
-    }
-
-    /// Saves the damaged record of a lost value, durably, before a hole replaces it. A person may still make sense of it.
-    pub(crate) fn keep_remains(&self, position: Position, record: &[u8]) -> io::Result<()> {
-        let dir = self.path.with_file_name(REMAINS);
-        let path = dir.join(format!("{}-{}", position.revision, position.order));
-        self.disk.create_dir_all(&dir)?;
-        let mode = if self.disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew };
-        let file = self.disk.open(&path, mode)?;
-        file.write_at(record, 0)?;
-        file.sync_data()?;
-        self.disk.sync_dir(&dir)?;
-        self.disk.sync_dir(dir.parent().unwrap_or(&dir))
+    /// Whether files of a lost store are kept.
+    pub(crate) fn has_lost_store(&self) -> bool {
+        self.lock().kept > 0
     }
 
     /// Whether the value of this version belongs into a file.
@@ -193,6 +168,13 @@ impl ValueDir {
         known.last = known.last.max(number);
         known.files.insert(number, Arc::downgrade(&file));
         file
+    }
+
+    /// A file of no store, with one slot that lacks its value. It holds what is found for another member.
+    pub(crate) fn detached(self: &Arc<Self>, position: Position) -> Arc<ValueFile> {
+        let mut content = Content::default();
+        content.push(position, record::HOLE);
+        Arc::new(ValueFile::new(self.clone(), 0, content.table))
     }
 
     /// Writes a new file, durably.
@@ -215,7 +197,7 @@ impl ValueDir {
         let add = || {
             if !self.lock().exists {
                 self.disk.create_dir_all(&self.path)?;
-                self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))?;
+                self.disk.sync_dir(self.store_dir())?;
                 self.lock().exists = true;
             }
             create(&path)?;

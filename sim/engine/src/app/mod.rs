@@ -44,6 +44,11 @@ pub trait App: Send + Sync + 'static {
         false
     }
 
+    /// Whether it has clients and steps for [harsh](crate::scenario::Scenario::harsh) runs.
+    fn has_harsh_runs(&self) -> bool {
+        false
+    }
+
     /// Whether its nodes can serve etcd's API.
     fn has_etcd_api(&self) -> bool {
         false
@@ -199,6 +204,16 @@ pub trait Workload: Any + Send + Sync {
     /// Sends the requests that disturb a background job or a stream of this node most, such as a compaction. `number` is that
     /// of the [fault](crate::plan::Blow::Interference).
     fn interfere(&self, _node: u8, _number: u32) {}
+
+    /// In a harsh run: the ids of the [values](crate::check::conservation::value) that the committed state has.
+    fn records(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// Whether an entry writes the value that follows these bytes of the log, and does not only mention it.
+    fn is_put(&self, _before: &[u8]) -> bool {
+        true
+    }
 
     /// Says how the states of the running nodes are wrong, after their hashes were found to differ.
     fn differences(&self) -> Vec<String> {

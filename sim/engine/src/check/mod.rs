@@ -3,6 +3,8 @@
 
 pub mod checker;
 pub mod committed_log;
+#[cfg(madsim)]
+pub mod conservation;
 pub mod coverage;
 pub mod history;
 pub mod invariants;

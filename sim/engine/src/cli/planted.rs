@@ -43,6 +43,12 @@ impl Planted {
         self.id.starts_with("machine-")
     }
 
+    /// Whether harsh runs look for it. Its row is then under their heading.
+    pub fn is_harsh(&self) -> bool {
+        let section = ROWS.split("\n## ").find(|section| section.starts_with("Harsh runs"));
+        section.is_some_and(|section| section.contains(&format!("| `{}`: ", self.id)))
+    }
+
     /// The rules that its saved plan may break. Empty if only tests show it.
     pub(crate) fn rules(&self) -> Vec<&'static str> {
         let row = rows().find(|(id, _)| *id == self.id).map_or("", |(_, rest)| rest);

@@ -51,8 +51,13 @@ impl fmt::Display for Mark {
 /// A part of a file.
 pub struct Region {
     pub path: PathBuf,
-    from: u64,
-    to: u64,
+    pub(super) from: u64,
+ pub(super) to: u64, }
+
+impl Region {
+    pub(crate) fn new(path: PathBuf, bytes: std::ops::Range<u64>) -> Self {
+        Self { path, from: bytes.start, to: bytes.end }
+    }
 }
 
 /// Damages a file in the data directory `dir`. Returns `None` if there is no such file.
@@ -110,7 +115,7 @@ pub(super) fn lose_tail(disk: &SimDisk, dir: &Path) -> Option<Mark> {
 }
 
 /// The parts of the log that were known to be synced, oldest first.
-fn log_regions(disk: &SimDisk, dir: &Path) -> Vec<Region> {
+pub(super) fn log_regions(disk: &SimDisk, dir: &Path) -> Vec<Region> {
     let shared: SharedDisk = Arc::new(disk.clone());
     let Ok(found) = raft::wal::inspect(&shared, dir) else { return Vec::new() };
     let live = found.segments.into_iter().filter(|segment| segment.is_live);

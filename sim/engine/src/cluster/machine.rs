@@ -1,6 +1,7 @@
 //! One machine and the process on it.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -25,11 +26,14 @@ use crate::env::clock::SimClock;
 use crate::env::disk::{Call, SimDisk};
 use crate::env::fault_log::{Condition, FaultLog};
 use crate::explain::trace::{Event, Source};
-use crate::plan::{DamagedFile, JobWorker};
+use crate::plan::{DamagedFile, JobWorker, Part};
 use crate::random::Random;
 
 /// The minimum downtime after a disk error stopped a node, because an operator needs time to restart it.
 const DISK_DOWN_NS_MIN: u64 = 50_000_000;
+
+/// The same after it has refused to start with damaged files.
+const REFUSED_DOWN_NS: u64 = 2_000_000_000;
 
 /// One machine: its disk, its clock and the process that runs on it.
 pub struct Machine {
@@ -50,7 +54,13 @@ pub struct Machine {
     marks: Vec<Mark>,
     /// Whether such damage may not be repaired yet. Only then can it excuse what the node does.
     has_damage: bool,
-    /// Its background jobs stand still until this time.
+    /// What a harsh run has damaged so far, and how often.
+ hits: BTreeMap<Part, u64>,
+ /// The time that each sync takes in addition.
+ sync_ns: Arc<AtomicU64>,
+ /// Why its last process stopped by itself or did not start.
+ pub last_stop: Option<String>,
+ /// Its background jobs stand still until this time.
     held_until_ns: Arc<AtomicU64>,
     starts: u32,
     /// How long the node stays down after its disk lost power between two calls.
@@ -125,7 +135,7 @@ impl Machine {
             before_damage: Vec::new(),
             is_store_damaged: false,
             marks: Vec::new(),
-            has_damage: false,
+            has_damage: false, hits: BTreeMap::new(), sync_ns: Arc::default(), last_stop: None,
             held_until_ns: Arc::default(),
             starts: 0,
             down_ns: 0,
@@ -202,8 +212,40 @@ impl Machine {
     }
 
     /// Whether such damage may not be repaired yet.
-    pub(crate) const fn has_damage(&self) -> bool {
-        self.has_damage
+    pub(crate) fn has_damage(&self) -> bool {
+        self.has_damage || self.was_hit(Part::Log) || self.was_hit(Part::Snapshot)
+    }
+
+    /// Records damage by a harsh run.
+    pub(super) fn hit(&mut self, part: Part) {
+        *self.hits.entry(part).or_default() += 1;
+        if part == Part::Store {
+            self.is_store_damaged = true;
+            *self.stored.lock() = Index::ZERO;
+        }
+    }
+
+    /// Whether a harsh run has damaged a file of this kind at some time.
+    pub fn was_hit(&self, part: Part) -> bool {
+        self.hits.contains_key(&part)
+    }
+
+    /// How many files a harsh run has damaged.
+    pub(crate) fn hits(&self) -> u64 {
+        self.hits.values().sum()
+    }
+
+    /// Whether damage can have left it without a state from which its log continues.
+    pub(crate) fn may_lack_state(&self) -> bool {
+        self.was_hit(Part::Store) && self.has_damage()
+    }
+
+    pub(super) const fn node(&self) -> u8 {
+        self.node
+    }
+
+    pub(super) fn slow_syncs(&self, sync_ns: u64) {
+        self.sync_ns.store(sync_ns, Ordering::Relaxed);
     }
 
     /// Looks whether its running node has repaired the damage.
@@ -315,7 +357,7 @@ impl Machine {
     }
 
     /// Sets the free disk space. `None` removes the limit.
-    pub(crate) fn fill_disk(&self, free_bytes: Option<u64>) {
+    pub fn fill_disk(&self, free_bytes: Option<u64>) {
         self.faults.set(Condition::FullDisk(self.node), free_bytes.is_some());
         self.disk.set_free(free_bytes);
     }
@@ -330,7 +372,9 @@ impl Machine {
     pub(crate) fn disk_failed(&self, ended: &Ended) -> Option<u64> {
         let stopped = matches!(ended, Ended::ByItself(reason) if matches!(**reason, StopReason::Failed(_)));
         let is_to_blame = !self.disk.failed().is_empty() || (self.has_damage() && stopped);
-        is_to_blame.then_some(self.down_ns.max(DISK_DOWN_NS_MIN))
+        let may_refuse = self.was_hit(Part::Log) || self.was_hit(Part::Other) || self.may_lack_state();
+        let refuses = matches!(ended, Ended::DidNotStart(_)) && may_refuse;
+        is_to_blame.then_some(self.down_ns.max(DISK_DOWN_NS_MIN)).or(refuses.then_some(REFUSED_DOWN_NS))
     }
 
     /// How long the process stays down, if this start is the current one and its disk has lost power.
@@ -479,7 +523,7 @@ impl Machine {
             clock: Arc::new(self.clock.clone()),
             net: Arc::new(context.network.of_host(host(node))),
             disk: Arc::new(self.disk.clone()),
-            blocking: Arc::new(blocking.of_machine(self.faults.clone(), Arc::clone(&self.held_until_ns))),
+            blocking: Arc::new(blocking.of_machine(self.faults.clone(), Arc::clone(&self.held_until_ns)).with_syncs_of(Arc::clone(&self.sync_ns))),
         }
     }
 }

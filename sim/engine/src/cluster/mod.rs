@@ -6,6 +6,7 @@
 //! is taken *before* the process is killed, because killing it runs destructors.
 
 pub mod damage;
+mod decay;
 pub mod healed_nodes;
 mod journal;
 mod machine;
@@ -27,6 +28,7 @@ pub use options::{data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
 use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
 use raft::node::StopReason;
+pub use probes::{LoggedError, take_errors};
 use reads::Reads;
 use tokio::sync::mpsc;
 
@@ -35,7 +37,7 @@ use crate::check::invariants::{FoundLog, durability};
 use crate::context::RunContext;
 use crate::env::fault_log::Condition;
 use crate::explain::trace::{Event, Source, StopKind};
-use crate::plan::{DamagedFile, Fault};
+use crate::plan::{DamagedFile, Fault, Part};
 use crate::random::{Random, derive};
 use crate::report::Failure;
 
@@ -110,7 +112,7 @@ impl Cluster {
         let count = context.scenario.machines();
         let machines = (1..=count).map(|id| Mutex::new(Machine::new(&*app, &context, id))).collect();
         let watch = Arc::new(Watch::new(context.clone(), count, signals.clone()));
-        let is_audited = Random::stream(context.seed, "audit").chance(AUDITED_PER_MILLE);
+        let is_audited = Random::stream(context.seed, "audit").chance(AUDITED_PER_MILLE) && !context.scenario.harsh;
         let broken_transfers = *Random::stream(context.seed, "transfers").pick(&[0, 0, 1, 1, 8]);
         let shared = Shared {
             app,
@@ -213,7 +215,8 @@ impl Cluster {
         context.network.boot(host(node));
         let id = NodeId(u64::from(node));
         context.invariants.started(id);
-        if let Some(log) = machine.log() {
+        if machine.was_hit(Part::Log) { context.invariants.rules().match_index.lost_entries(id); }
+if let Some(log) = machine.log() {
             context.invariants.check(|rules| rules.committed_log.compare(id, &log.entries));
             context.invariants.restarted(id, &log.into(), machine.has_damage());
         }
@@ -327,6 +330,7 @@ impl Cluster {
             machine.resume();
             machine.heal_disk();
             machine.slow_disk(1);
+machine.slow_syncs(0);
             machine.hold_background_jobs(0);
             let clock = machine.clock().clone();
             drop(machine);
@@ -427,6 +431,7 @@ impl Cluster {
         let event = Event::Stopped { kind: StopKind::ByItself, reason: &reason };
         self.shared.context.record(Source::Node(node), &event);
         self.machine(node).has_stopped = !off;
+self.machine(node).last_stop = Some(reason.clone());
         self.context().network.faults().set(Condition::DiskFailed(node), failed.is_some());
         if off {
             return self.on_signal(Signal::PowerLost { node, start });

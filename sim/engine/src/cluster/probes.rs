@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
 use madsim::task::NodeId as ProcessId;
+use tracing::Level;
 use tracing::field::Field;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
@@ -23,12 +24,27 @@ const TARGET: &str = "kv::storage";
 thread_local! {
     /// The run and the node of each simulated process.
     static PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8)>> = RefCell::default();
+    /// The errors that the nodes have logged, until they are taken.
+    static ERRORS: RefCell<Vec<LoggedError>> = RefCell::default();
+}
+
+/// A line that a node has logged as an error.
+pub struct LoggedError {
+    pub node: u8,
+    /// With the field `message`.
+    pub fields: BTreeMap<&'static str, String>,
+}
+
+/// The errors that the nodes of a harsh run have logged since the last call.
+pub fn take_errors() -> Vec<LoggedError> {
+    ERRORS.take()
 }
 
 /// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
-pub(crate) fn install() {
+pub(crate) fn install(keeps_errors: bool) {
     let storage = StorageLog.with_filter(filter_fn(|metadata| metadata.target() == TARGET));
-    let subscriber = tracing_subscriber::registry().with(storage);
+    let errors = ErrorLog.with_filter(filter_fn(move |metadata| keeps_errors && *metadata.level() == Level::ERROR));
+ let subscriber = tracing_subscriber::registry().with(storage).with(errors);
     // Fails only if a test has installed its own subscriber.
     if std::env::var_os("RUST_LOG").is_some() {
         let print = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
@@ -80,6 +96,18 @@ impl<S: tracing::Subscriber> Layer<S> for StorageLog {
                 };
             });
             context.record(Source::Node(node), &Event::Note { text: &text });
+        });
+    }
+}
+
+struct ErrorLog;
+
+impl<S: tracing::Subscriber> Layer<S> for ErrorLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        in_process(|_, node| {
+            let mut fields = BTreeMap::new();
+            event.record(&mut |field: &Field, value: &dyn fmt::Debug| _ = fields.insert(field.name(), format!("{value:?}")));
+            ERRORS.with_borrow_mut(|errors| errors.push(LoggedError { node, fields }));
         });
     }
 }

@@ -27,6 +27,9 @@ const SLOW_STEP_NS: u64 = 10_000_000;
 const PREEMPTED_PER_MILLE: u32 = 300;
 /// The workers that share the state machine's store.
 const OF_STORE: [&str; 5] = ["apply", "checkpoint", "snapshot", "reads", "ranges"];
+/// The workers whose jobs sync files.
+const SYNCING: [&str; 3] = ["wal", "checkpoint", "snapshot"];
+
 /// How many jobs can run at one preemption point.
 const JOBS_BETWEEN_MAX: u64 = 4;
 
@@ -45,9 +48,10 @@ pub struct SimBlocking {
     faults: Option<FaultLog>,
     /// The background jobs stand still until this time.
     held_until_ns: Arc<AtomicU64>,
-}
+ /// The time that each job takes in addition if it syncs.
+ sync_ns: Arc<AtomicU64>, }
 
-struct Preemption {
+ struct Preemption {
     random: Random,
     queues: Vec<Arc<Queue>>,
 }
@@ -91,13 +95,18 @@ impl SimBlocking {
             after_job,
             preemption,
             faults: None,
-            held_until_ns: Arc::default(),
+            held_until_ns: Arc::default(), sync_ns: Arc::default(),
         }
     }
 
     /// Notes slow writes of the log in `faults`. Until `held_until_ns`, only the log is written and applied.
     pub(crate) fn of_machine(self, faults: FaultLog, held_until_ns: Arc<AtomicU64>) -> Self {
         Self { faults: Some(faults), held_until_ns, ..self }
+    }
+
+    /// Makes each job that syncs files take this much longer.
+    pub(crate) fn with_syncs_of(self, sync_ns: Arc<AtomicU64>) -> Self {
+        Self { sync_ns, ..self }
     }
 
     fn run(&self, worker: &'static str, (number, job): (u64, Job)) {
@@ -166,6 +175,10 @@ impl Blocking for SimBlocking {
                     faults.add(Condition::SlowDisk(workers.node), delay_ns);
                 }
                 work(&workers.time, &workers.slowness, delay_ns).await;
+                let sync_ns = workers.sync_ns.load(Ordering::Relaxed);
+                if sync_ns > 0 && SYNCING.contains(&name) {
+                    workers.time.sleep(random.between(sync_ns - sync_ns / 8, sync_ns)).await;
+                }
                 while workers.held_until_ns.load(Ordering::Relaxed) > workers.time.now_ns()
                     && !["wal", "apply"].contains(&name)
                 {

@@ -10,6 +10,7 @@ impl Nemesis {
         let context = self.cluster.context();
         let mut random = Random::stream(context.seed, &format!("ambush {number}"));
         let calls = random.below(8);
+let decay = Random::stream(context.seed, &format!("decay at a step {number}"));
         let Some((id, step)) = context.ambushes.wait(random, for_ns).await.filter(|_| !self.is_over()) else {
             return;
         };
@@ -25,7 +26,8 @@ impl Nemesis {
             Blow::Pause => Fault::Pause { node, for_ns },
             Blow::CutOff => Fault::Cut { cut: Cut::Between { left: [id].into(), right: others }, for_ns },
             Blow::Transfer => Fault::Transfer { to: None },
-            Blow::Interference => return self.interfere(number, id, for_ns).await,
+            Blow::Decay => self.decay_at(id, decay),
+Blow::Interference => return self.interfere(number, id, for_ns).await,
         };
         self.begin(number, fault);
     }

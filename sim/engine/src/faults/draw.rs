@@ -1,5 +1,6 @@
 //! Draws the faults of a plan. The random numbers come from the seed's stream `faults`.
 
+mod harsh;
 mod sequences;
 
 use std::collections::BTreeSet;
@@ -26,7 +27,9 @@ pub fn faults(seed: u64, scenario: &Scenario) -> Vec<ScheduledFault> {
     {
         draw.add(0, Fault::Lease { duration_ms: lease.duration_ms });
     }
-    if kinds.is_empty() {
+    if scenario.harsh {
+        draw.harsh();
+    } else if kinds.is_empty() {
         return draw.faults;
     }
     let replaces_leader = |kind: &&FaultKind| matches!(kind, FaultKind::DeposedLeader | FaultKind::Transfer);
@@ -34,7 +37,7 @@ pub fn faults(seed: u64, scenario: &Scenario) -> Vec<ScheduledFault> {
         kinds.iter().filter(replaces_leader).filter(|_| scenario.lease.is_some()).copied().collect();
     // Usually, this leaves enough time to elect the first leader.
     let mut at_ns = draw.random.between(0, 500) * MILLISECOND;
-    while at_ns < scenario.chaos_ns {
+    while at_ns < scenario.chaos_ns && !kinds.is_empty() {
         // Leases matter only to a leader that was replaced.
         let kind = match !of_leases.is_empty() && draw.random.chance(400) {
             true => *draw.random.pick(&of_leases),

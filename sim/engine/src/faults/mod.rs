@@ -1,7 +1,9 @@
-//! The nemesis injects faults. `draw` creates the faults of a plan, and `run`, `membership` and `at_step` carry them out.
+//! The nemesis injects faults. `draw` creates the faults of a plan, and `run`, `membership`, `decay` and `at_step` carry them out.
 
 #[cfg(madsim)]
 mod at_step;
+#[cfg(madsim)]
+mod decay;
 pub mod draw;
 #[cfg(madsim)]
 mod membership;

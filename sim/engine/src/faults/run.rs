@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use parking_lot::Mutex;
 use raft::core::NodeId;
 
 use super::requests::Requests;
 use crate::app::Workload;
+use crate::check::conservation::Conservation;
 use crate::cluster::{Cluster, Unsynced, host};
 use crate::env::fault_log::Condition;
 use crate::explain::trace::{Event, Source};
@@ -19,7 +21,8 @@ pub struct Nemesis {
     pub(super) cluster: Cluster,
     pub(super) workload: Arc<dyn Workload>,
     pub(super) requests: Arc<Requests>,
-    over: Arc<AtomicBool>,
+    pub(crate) conservation: Arc<Mutex<Conservation>>,
+over: Arc<AtomicBool>,
     done: Arc<AtomicU32>,
 }
 
@@ -37,7 +40,7 @@ impl Undo {
 
 impl Nemesis {
     pub fn new(cluster: Cluster, workload: Arc<dyn Workload>) -> Self {
-        Self { cluster, workload, requests: Arc::default(), over: Arc::default(), done: Arc::default() }
+        Self { cluster, workload, requests: Arc::default(), conservation: Arc::default(), over: Arc::default(), done: Arc::default() }
     }
 
     /// How many faults were carried out.
@@ -114,7 +117,10 @@ impl Nemesis {
         ) {
             return self.administer(number, fault);
         }
-        let Some(undo) = self.carry_out(node, &fault) else { return };
+        if let Fault::Decay { nodes, part, harm } = &fault {
+ return self.decay(number, nodes, *part, *harm);
+ }
+let Some(undo) = self.carry_out(node, &fault) else { return };
         let nemesis = self.clone();
         tokio::spawn(async move {
             nemesis.cluster.context().time.sleep(undo.after_ns).await;
@@ -225,7 +231,11 @@ impl Nemesis {
                 cluster.machine(node).crash_after_jobs(worker, jobs, down_ns);
                 None
             }
-            Fault::Wipe { .. } => {
+            Fault::SlowSyncs { sync_ns, for_ns } => {
+                cluster.slow_syncs(sync_ns);
+                Undo::after(for_ns, |cluster| cluster.slow_syncs(0))
+            }
+ Fault::Wipe { .. } => {
                 cluster.wipe(node);
                 None
             }

@@ -107,6 +107,47 @@ pub enum Fault {
     Lease { duration_ms: u32 },
     /// A blow hits a node at one of the next steps of its background jobs and streams. The seed decides which.
     AtStep { blow: Blow, for_ns: u64 },
+    /// A file on each of these nodes is damaged at the same moment, whether they run or not, and whatever that loses. The seed decides
+    /// which files, and where.
+    Decay { nodes: BTreeSet<u8>, part: Part, harm: Harm },
+    /// Each sync of every disk takes this long.
+    SlowSyncs { sync_ns: u64, for_ns: u64 },
+}
+
+/// What [`Fault::Decay`] hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    /// The same current value on each node, in all files that are not its log or a snapshot's own.
+    Record,
+    /// A value file of the store, or one that a snapshot links.
+    Values,
+    /// A segment of the log, up to where it is known to be durable.
+    Log,
+    /// A snapshot's own file, also while it is written or received.
+    Snapshot,
+    /// The record of the store. Without it, all rows of the store are lost.
+    Store,
+    /// Any other file.
+    Other,
+}
+
+/// What [`Fault::Decay`] does to a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Harm {
+    /// One bit flips.
+    Flip,
+    /// Up to a sector is overwritten.
+    Overwrite,
+    /// Each read of a sector fails.
+    Unreadable,
+    /// The same until the faults end.
+    Outage,
+    /// Its end is lost.
+    Truncate,
+    /// One of its names is lost.
+    Remove,
 }
 
 /// What [`Fault::AtStep`] does to the node.
@@ -126,9 +167,11 @@ pub enum Blow {
     Transfer,
     /// Its background storage jobs stand still, while clients change what those work on.
     Interference,
-}
+ /// Files on its disk and on others are damaged. Only harsh runs draw this.
+ #[value(skip)]
+ Decay, }
 
-/// The files that [`Fault::Damage`] can damage.
+ /// The files that [`Fault::Damage`] can damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DamagedFile {
@@ -288,15 +331,14 @@ impl Fault {
             | Self::Change { .. }
             | Self::Replace { .. }
             | Self::Transfer { .. }
-            | Self::AtStep { .. }
-            | Self::Lease { .. } => None,
+            | Self::AtStep { .. } | Self::Decay { .. } | Self::SlowSyncs { .. } | Self::Lease { .. } => None,
         }
     }
 
     /// The nodes that the fault names.
     pub fn nodes(&self) -> BTreeSet<u8> {
         let mut nodes = match self {
-            Self::CutWhen { with, .. } => with.clone(),
+            Self::CutWhen { with: nodes, .. } | Self::Decay { nodes, .. } => nodes.clone(),
             Self::Transfer { to } => to.iter().copied().collect(),
             Self::Reset { peer, .. } => BTreeSet::from([*peer]),
             Self::Cut { cut, .. } => cut.nodes(),

@@ -16,7 +16,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 pub use fault::{
-    Blow, Cut, DamagedFile, Fault, JobWorker, LeaderTrigger, Lost, Step, Target, TriggerEvent, Voter,
+    Blow, Cut, DamagedFile, Fault, Harm, JobWorker, LeaderTrigger, Lost, Part, Step, Target, TriggerEvent, Voter,
 };
 
 use crate::scenario::Scenario;

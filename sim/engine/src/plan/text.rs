@@ -146,7 +146,11 @@ impl Fault {
                 write!(f, "{call:?} call to the disk of {node} fails after {after_calls} successful ones, ")?;
                 write!(f, "down {}", millis(*down_ns))
             }
-            Self::DiskFull { node, free_bytes, for_ns } => {
+            Self::Decay { nodes: hit, part, harm } => write!(f, "{harm:?} of {part:?} on {}", nodes(hit)),
+ Self::SlowSyncs { sync_ns, for_ns } => {
+ write!(f, "syncs take {} on all disks for {}", millis(*sync_ns), millis(*for_ns))
+ }
+ Self::DiskFull { node, free_bytes, for_ns } => {
                 write!(f, "disk of {node} has {free_bytes} free bytes for {}", millis(*for_ns))
             }
             Self::Damage { node, file, down_ns } => {

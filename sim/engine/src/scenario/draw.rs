@@ -42,10 +42,7 @@ impl Scenario {
             let enough = 32 * u64::from(workload.value_bytes);
             storage.snapshot_bytes_per_second = storage.snapshot_bytes_per_second.max(enough);
         }
-        Self {
-            nodes,
-            spares,
-            store: fixed.store,
+        let scenario = Self { nodes, spares, store: fixed.store, harsh: false,
             chaos_from_birth: random.chance(200),
             chaos_ns: random.between(4, 12) * SECOND,
             faults,
@@ -54,10 +51,37 @@ impl Scenario {
             job_delays,
             clocks,
             raft,
-            lease,
-            storage,
-            workload,
-        }
+            lease, storage, workload, };
+        if fixed.harsh { scenario.made_harsh(&mut Random::stream(seed, "harsh"), fixed) } else { scenario }
+    }
+
+    /// The members and the clocks stay as they are. The clients write large values to many keys, so that some get old.
+    fn made_harsh(mut self, random: &mut Random, fixed: Fixed) -> Self {
+        use FaultKind::{ClockDrift, ClockFreeze, ClockStep, Damage, DeposedLeader};
+        let drawn_nodes = *random.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 5]);
+        (self.harsh, self.nodes, self.spares) = (true, fixed.nodes.unwrap_or(drawn_nodes), 0);
+        self.clocks = (0..self.nodes).map(|_| draw_clock(random, self.lease)).collect();
+        let is_left_out = |kind: &FaultKind| {
+            kind.is_of_membership() || matches!(kind, ClockDrift | ClockFreeze | ClockStep | Damage | DeposedLeader)
+        };
+        self.faults.retain(|kind| !is_left_out(kind));
+        (self.chaos_from_birth, self.chaos_ns) = (false, random.between(3, 8) * SECOND);
+        self.fault_gap_ns = self.fault_gap_ns.max(600 * MILLISECOND);
+        self.storage.snapshot_bytes_per_second = *random.pick(&[0, 64 << 10]);
+        let mut weight = |weights: &[u32]| *random.pick(weights);
+        let mix = OperationMix { put: 4, compact: weight(&[0, 1]), delete: 1, lease: 0, repeat: 0, role: 0, ..self.workload.mix };
+        self.workload = WorkloadScenario {
+            clients: self.workload.clients.min(4),
+            keys: *random.pick(&[4, 12, 12, 40]),
+            pause_ns: *random.pick(&[40, 100, 400]) * MILLISECOND,
+            timeout_ns: self.workload.timeout_ns.max(SECOND),
+            value_bytes: *random.pick(&[520, 1_200]),
+            watches: 0,
+            readers: 0,
+            mix,
+            ..self.workload
+        };
+        self
     }
 }
 

@@ -26,7 +26,10 @@ pub struct Scenario {
     pub spares: u8,
     /// The storage of the key-value stores.
     pub store: StoreKind,
-    /// Whether faults and clients start together with the nodes, and not only when the cluster has formed.
+ /// Whether the faults go beyond what a cluster can survive, so that the run has other clients and rules.
+ #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+ pub harsh: bool,
+ /// Whether faults and clients start together with the nodes, and not only when the cluster has formed.
     pub chaos_from_birth: bool,
     /// How long the chaos phase lasts.
     pub chaos_ns: u64,
@@ -251,7 +254,9 @@ pub struct Fixed {
     /// Whether leaders answer reads by lease, and whether clocks drift more than leases allow.
     #[arg(long, value_enum, default_value_t)]
     pub leases: Leases,
-}
+ /// Damage any file of any node at any time, and check that only what has no copy left is lost.
+ #[arg(long)]
+ pub harsh: bool, }
 
 /// The choice of leases on the command line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

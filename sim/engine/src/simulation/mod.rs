@@ -10,6 +10,8 @@
 //!    member, or move members to other addresses.
 //! 4. *Check*: the application judges what its clients saw.
 //!
+//! A harsh run has other faults, and judges their end in its own way (`harsh`).
+//!
 //! The application adds steps of its own at each [`Stage`]. The first violation ends the run.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +30,7 @@ use crate::check::coverage;
 use crate::check::invariants::{Invariants, state_hash};
 use crate::cli::program;
 use crate::cluster::healed_nodes;
+use crate::cluster::releases::Releases;
 use crate::cluster::{Cluster, Unsynced, host, probes};
 use crate::constants;
 use crate::context::RunContext;
@@ -44,11 +47,13 @@ mod bounded;
 mod catch_up;
 mod damaged_snapshots;
 mod full_disks;
+mod harsh;
 mod joining;
 mod lost_tail;
 mod moves;
 mod removal;
 mod settled;
+mod slow;
 mod stuck;
 mod upgrade;
 mod why;
@@ -69,12 +74,16 @@ const READ_NS: u64 = 100 * MILLISECOND;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
-    /// The faults are about to end. Nothing is healed yet.
+    /// The cluster of a harsh run has formed, and has had no fault yet.
+ Formed,
+ /// The faults are about to end. Nothing is healed yet.
     FaultsEnd,
     /// The healed members have caught up, and agree.
     Healed,
     /// The clients' history is checked. Nothing follows.
     Checked,
+ /// The faults of a harsh run have ended, and have left more damage than a cluster can repair. Nothing follows.
+ BeyondRepair,
 }
 
 /// Runs an application's own steps of a stage, with the healed nodes. There are none before the faults have ended.
@@ -99,7 +108,7 @@ pub struct Options {
 
 /// Runs a simulation in this process. Call it once per process, because some libraries have global state.
 pub fn run_app(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options) -> Report {
-    probes::install();
+    probes::install(plan.scenario.harsh);
     let scratch = match program::scratch_directory() {
         Ok(directory) => directory,
         Err(error) => panic!("no directory for the stores: {error}"),
@@ -115,7 +124,9 @@ fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scrat
     // sled starts its own threads. Only synchronous calls wait for them.
     runtime.set_allow_system_thread(plan.scenario.store == StoreKind::Sled);
     runtime.block_on(async move {
-        let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
+        let is_supported = !plan.scenario.harsh || app.has_harsh_runs();
+ assert!(is_supported, "only the key-value store has harsh runs");
+let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
         let failure =
             simulation.run(plan, steps).await.err().map(|failure| simulation.with_differences(failure));
         if let Some(failure) = &failure {
@@ -137,6 +148,7 @@ pub struct Simulation {
     /// The elections before the cluster was healed.
     elections_before: AtomicU64,
     grades: parking_lot::Mutex<why::Grades>,
+ harshness: parking_lot::Mutex<harsh::Harshness>,
 }
 
 impl Simulation {
@@ -159,8 +171,8 @@ impl Simulation {
             invariants: Invariants::default(),
             ambushes: Default::default(),
             scenario,
-            releases: app.releases(plan),
-            has_etcd_api: app.has_etcd_api() && plan.format >= FORMAT_WITH_ETCD_API,
+            releases: if plan.scenario.harsh { Releases::default() } else { app.releases(plan) },
+            has_etcd_api: app.has_etcd_api() && plan.format >= FORMAT_WITH_ETCD_API && !plan.scenario.harsh,
             has_clock_faults: plan.faults.iter().any(|scheduled| {
                 matches!(
                     scheduled.fault,
@@ -192,7 +204,7 @@ impl Simulation {
             workload,
             over,
             elections_before: AtomicU64::new(0),
-            grades: Default::default(),
+            grades: Default::default(), harshness: Default::default(),
         }
     }
 
@@ -231,7 +243,8 @@ impl Simulation {
             })
             .await?;
         }
-        self.phase("chaos");
+        if plan.scenario.harsh { steps(Stage::Formed, self, &self.cluster.machines().collect()).await?; }
+self.phase("chaos");
         self.nemesis.start(plan.faults);
         self.nemesis.start_upgrade();
         let mut operations: BTreeMap<u16, Vec<Operation>> = BTreeMap::new();
@@ -239,7 +252,8 @@ impl Simulation {
             operations.entry(operation.client).or_default().push(operation);
         }
         let clients = self.workload.begin(operations);
-        self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
+        if plan.scenario.harsh { return Box::pin(self.harsh_run(steps)).await; }
+self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
         steps(Stage::FaultsEnd, self, &BTreeSet::new()).await?;
         self.phase("heal");
         self.over.store(true, Ordering::Relaxed);
@@ -309,6 +323,7 @@ impl Simulation {
     /// Fails if a rule has been broken so far.
     pub fn check_safety(&self) -> Result<(), Failure> {
         self.workload.collect()?;
+self.conserves_now_and_then()?;
         self.context.invariants.broken().map_or(Ok(()), Err)
     }
 
@@ -511,7 +526,7 @@ impl Simulation {
             virtual_ns: self.context.time.now_ns(),
             events,
             trace_hash: format!("{hash:016x}"),
-            figures: figures.into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
+            figures: figures.into_iter().chain(self.harsh_figures()).map(|(name, count)| (name.to_owned(), count)).collect(),
             coverage: coverage::of_this_process(),
         }
     }

@@ -119,9 +119,11 @@ pub fn with_machines(plan: &Plan, nodes: u8, spares: u8) -> Plan {
         .map(|(_, clock)| *clock)
         .collect();
     for scheduled in &mut smaller.faults {
-        if let Fault::Cut { cut, .. } = &mut scheduled.fault {
-            without_machines_above(cut, machines);
-        }
+        match &mut scheduled.fault {
+ Fault::Cut { cut, .. } => without_machines_above(cut, machines),
+ Fault::Decay { nodes, .. } => nodes.retain(|id| *id <= machines),
+ _ => {}
+ }
     }
     smaller.faults.retain(|scheduled| scheduled.fault.nodes().iter().all(|id| *id <= machines));
     for operation in &mut smaller.operations {

@@ -32,6 +32,8 @@ pub(super) struct FileState {
     dirty: BTreeMap<u64, Vec<(u64, Option<Sector>)>>,
     /// All lengths since the last sync, each with the number of the disk call that set it.
     lens: Vec<(u64, u64)>,
+    /// The sectors that cannot be read until they are written, and whether that also ends when the disk is healed.
+    pub(super) unreadable: BTreeMap<u64, bool>,
 }
 
 impl FileState {
@@ -43,6 +45,12 @@ impl FileState {
     pub(super) fn oldest_unsynced(&self) -> Option<u64> {
         let sectors = self.dirty.values().filter_map(|versions| versions.first()).map(|(call, _)| *call);
         sectors.chain(self.lens.first().map(|(call, _)| *call)).min()
+    }
+
+    /// Whether a read of these bytes fails.
+    pub(super) fn is_unreadable(&self, offset: u64, bytes: usize) -> bool {
+        let end = self.len.min(offset + bytes as u64);
+        offset < end && self.unreadable.range(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).next().is_some()
     }
 
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> usize {
@@ -78,6 +86,7 @@ impl FileState {
                 .copy_from_slice(&data[(from - offset) as usize..(to - offset) as usize]);
             let sector = Arc::new(sector);
             cached.insert(number, Arc::clone(&sector));
+self.unreadable.remove(&number);
             self.dirty.entry(number).or_default().push((call, Some(sector)));
         }
     }
@@ -97,11 +106,10 @@ impl FileState {
         for (number, sector) in cut(&mut self.cached, len) {
             self.dirty.entry(number).or_default().push((call, sector));
         }
-        self.len = len;
-        self.lens.push((call, len));
-    }
+        self.unreadable.split_off(&len.div_ceil(SECTOR_BYTES));
+self.len = len; self.lens.push((call, len)); }
 
-    /// Cuts off most zeros at the end, as if they had not been preallocated.
+ /// Cuts off most zeros at the end, as if they had not been preallocated.
     pub(super) fn trim(&mut self) {
         let used = self.cached.last_key_value().map_or(0, |(number, _)| (number + 1) * SECTOR_BYTES);
         self.len = self.len.min(used + TRIMMED_BYTES);
@@ -143,6 +151,13 @@ impl FileState {
         file.cached = Arc::clone(&file.durable);
         file.len = file.durable_len;
         file
+    }
+
+    /// Shortens the file silently, in the page cache and on the disk.
+    pub(super) fn lose_end(&mut self, len: u64) {
+        self.sync();
+        self.set_len(len, 0);
+        self.sync();
     }
 
     /// Damages the file silently, in the page cache and on the disk.

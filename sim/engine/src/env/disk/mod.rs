@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use draw::Draw;
-use file::FileState;
+use file::{FileState, SECTOR_BYTES};
 use loss_pattern::LossPattern;
 use parking_lot::Mutex;
 use raft::disk::{DirLock, Disk, File, OpenMode};
@@ -157,12 +157,15 @@ impl SimDisk {
         self.state.lock().faults = faults;
     }
 
-    /// Cancels all pending failures and the size limit.
+    /// Cancels all pending failures, the size limit and temporary [read errors](Self::make_unreadable).
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
         state.fail_at = None;
         state.capacity = CAPACITY_BYTES;
+        for (_, file) in state.tree.files() {
+            file.lock().unreadable.retain(|_, is_temporary| !*is_temporary);
+        }
     }
 
     /// The calls that failed on purpose or because the disk was full, with the path of the file or directory.
@@ -236,6 +239,33 @@ impl SimDisk {
         }
         file.damage(bytes, offset);
         Ok(())
+    }
+
+    /// Makes reads of the sector with this byte fail, until it is written. If that is not temporary, its content is gone.
+    pub fn make_unreadable(&self, path: &Path, offset: u64, is_temporary: bool) -> io::Result<()> {
+        let file = self.state.lock().tree.file(path)?;
+        let (mut file, sector) = (file.lock(), offset / SECTOR_BYTES);
+        if !is_temporary {
+            let bytes = file.len().saturating_sub(sector * SECTOR_BYTES).min(SECTOR_BYTES);
+            file.damage(&vec![0xEE; bytes as usize], sector * SECTOR_BYTES);
+        }
+        *file.unreadable.entry(sector).or_insert(true) &= is_temporary;
+        Ok(())
+    }
+
+    /// Silently cuts a file off at this length, as the repair of a file system can.
+    pub fn lose_end(&self, path: &Path, len: u64) -> io::Result<()> {
+        self.state.lock().tree.file(path).map(|file| file.lock().lose_end(len))
+    }
+
+    /// Silently removes one name of a file, durably.
+    pub fn lose_name(&self, path: &Path) -> io::Result<()> {
+        self.state.lock().tree.lose_name(path)
+    }
+
+    /// The size of all files together. One with several names counts once.
+    pub fn used_bytes(&self) -> u64 {
+        self.state.lock().tree.bytes()
     }
 }
 
@@ -428,7 +458,8 @@ impl SimFile {
 impl File for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         self.disk.state.lock().reading(Some((Call::Read, &self.path)))?;
-        Ok(self.file.lock().read(buf, offset))
+        let file = self.file.lock();
+        if file.is_unreadable(offset, buf.len()) { Err(injected()) } else { Ok(file.read(buf, offset)) }
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {

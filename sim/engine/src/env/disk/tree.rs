@@ -194,6 +194,18 @@ impl Tree {
         Ok(())
     }
 
+    /// Removes a name silently, also from the durable directory.
+    pub(super) fn lose_name(&mut self, path: &Path) -> io::Result<()> {
+        let (dir, name) = self.place(path)?;
+        let Dir { names, durable } = self.dirs.entry(dir).or_default();
+        names.remove(name).ok_or_else(|| not_found(path))?;
+        durable.remove(name);
+        for change in &mut self.pending {
+            change.names.retain(|(of, changed, _)| (*of, changed.as_str()) != (dir, name));
+        }
+        Ok(())
+    }
+
     pub(super) fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
         let synced = self.dir(path)?;
         if let Some(dir) = self.dirs.get_mut(&synced) {

@@ -160,7 +160,7 @@ impl Arguments {
             "| `{}`{}{}{} | {} | {} | {} |",
             bug.id,
             bug.with.map_or_else(String::new, |with| format!(" with `{with}`")),
-            if bug.leases == Leases::Safe { " (`--leases safe`)" } else { "" },
+            if bug.leases == Leases::Safe { " (`--leases safe`)" } else if bug.is_harsh() { " (`--harsh`)" } else { "" },
             if is_found { "" } else { " **(not as expected)**" },
             text(runs[runs.len() / 2]),
             text(runs[runs.len() - 1]),
@@ -175,7 +175,7 @@ impl Arguments {
 
     /// The first seed from `first_seed` on whose plan shows the bug.
     fn search(&self, bug: &Planted, first_seed: u64) -> Option<Shown> {
-        let fixed = Fixed { nodes: None, store: self.store, leases: bug.leases };
+        let fixed = Fixed { nodes: None, store: self.store, leases: bug.leases, harsh: bug.is_harsh() };
         self.find(bug, self.seeds, |at| Plan::draw(first_seed + at as u64, fixed))
     }
 

@@ -1,0 +1,85 @@
+//! Entries that carry copies of the stored values that [decide](super::deciding) their effect, from cluster version 4 on.
+//!
+//! An entry is applied again after a crash. By then every other copy of such a value may be damaged, and the entry would hold up all
+//! later ones for ever.
+//!
+//! ```text
+//! 8  length: varint  { revision: varint  order: varint  length: varint  value }*  command
+//! ```
+
+use bytes::Bytes;
+
+use crate::command::FORMAT_WITH_COPIES;
+use crate::store::row::Position;
+use crate::store::values::{Repair, record};
+use crate::store::varint;
+use crate::store::versions::Versions;
+
+
+
+/// Stored values, encoded.
+#[derive(Default)]
+pub(crate) struct Copies(Vec<u8>);
+
+impl Copies {
+    /// Adds a value, if all of them together then have at most `bytes_max`.
+    pub(super) fn push(&mut self, position: Position, value: &[u8], bytes_max: usize) {
+        if self.0.len() + value.len() <= bytes_max {
+            varint::push(&mut self.0, position.revision);
+            varint::push(&mut self.0, position.order.into());
+            varint::push_bytes(&mut self.0, value);
+        }
+    }
+
+    /// The payload of an entry with these copies and an encoded command.
+    pub(crate) fn with(&self, command: Bytes) -> Bytes {
+        if self.0.is_empty() || raft::mutant!("copies-left-out") {
+            return command;
+        }
+        let mut payload = vec![FORMAT_WITH_COPIES];
+        varint::push_bytes(&mut payload, &self.0);
+        payload.extend_from_slice(&command);
+        payload.into()
+    }
+}
+
+/// The copies in the payload of an entry.
+fn of(payload: &[u8]) -> impl Iterator<Item = (Position, &[u8])> {
+    let copies = payload.strip_prefix(&[FORMAT_WITH_COPIES]).and_then(|mut rest| varint::take_bytes(&mut rest));
+    let mut rest = copies.unwrap_or_default();
+    std::iter::from_fn(move || {
+        let position = Position { revision: varint::take(&mut rest)?, order: varint::take_u32(&mut rest)? };
+        Some((position, varint::take_bytes(&mut rest)?))
+    })
+}
+
+/// Repairs the values that the store is known to lack with the copies in the payload of an entry.
+pub(super) fn restore(versions: &Versions, payload: &[u8]) {
+    for (position, value) in of(payload) {
+        let files = versions.blocks.files();
+        if let Some((file, slot)) = files.find(position)
+            && file.state(slot).is_some_and(|state| state.outlook().is_some())
+        {
+            raft::sometimes!("values/taken-from-the-entry");
+            file.repair(slot, Repair::Done(record::encode(position, value).into()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, CommandBody, SessionId};
+
+    #[test]
+    fn the_format_does_not_change() {
+        let command = Command { cluster_time_ms: 5, body: CommandBody::KeepAlive { session: SessionId(6) } };
+        let (mut copies, position) = (Copies::default(), Position { revision: 300, order: 2 });
+        copies.push(position, b"abc", 9);
+        copies.push(position, b"too long", 9);
+        let payload = copies.with(command.encode());
+        assert_eq!(payload, [8, 7, 0xAC, 2, 2, 3, b'a', b'b', b'c', 1, 5, 1, 6][..]);
+        assert_eq!(of(&payload).collect::<Vec<_>>(), [(position, &b"abc"[..])]);
+        assert_eq!(Command::decode(&payload), Ok(command));
+    }
+}

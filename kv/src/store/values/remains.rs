@@ -1,0 +1,80 @@
+//! The folder `remains` of a store directory, with what is left of each lost value.
+//!
+//! - `REVISION-ORDER` has the bytes of a damaged record. A person may still make sense of them.
+//! - `REVISION-ORDER.START-END.NUMBER` is another name of a file in which these bytes cannot be read. The node keeps trying.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use raft::disk::{OpenMode, SharedDisk};
+
+use crate::store::row::Position;
+
+const FOLDER: &str = "remains";
+
+/// Where a file may have a record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: Range<usize>,
+}
+
+pub(crate) struct Remains {
+    disk: SharedDisk,
+    path: PathBuf,
+}
+
+impl Remains {
+    pub(crate) fn new(disk: SharedDisk, store_dir: &Path) -> Self {
+        Self { disk, path: store_dir.join(FOLDER) }
+    }
+
+    /// Saves a damaged record, durably.
+    pub(crate) fn keep_record(&self, position: Position, record: &[u8]) -> io::Result<()> {
+        let path = self.path.join(format!("{}-{}", position.revision, position.order));
+        self.disk.create_dir_all(&self.path)?;
+        let mode = if self.disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew };
+        let file = self.disk.open(&path, mode)?;
+        file.write_at(record, 0)?;
+        file.sync_data()?;
+        self.sync()
+    }
+
+    /// Keeps the files of places that cannot be read, durably.
+    pub(crate) fn keep_unreadable(&self, position: Position, places: &[Place]) -> io::Result<()> {
+        self.disk.create_dir_all(&self.path)?;
+        for Place { path, bytes: Range { start, end } } in places {
+            let name = |number| format!("{}-{}.{start}-{end}.{number}", position.revision, position.order);
+            let mut number = 0;
+            while self.disk.exists(&self.path.join(name(number)))? {
+                number += 1;
+            }
+            self.disk.link(path, &self.path.join(name(number)))?;
+        }
+        self.sync()
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.disk.sync_dir(&self.path)?;
+        self.disk.sync_dir(self.path.parent().unwrap_or(&self.path))
+    }
+
+    /// The places that were [kept](Self::keep_unreadable), with the positions of their values.
+    pub(crate) fn unreadable(&self) -> Vec<(Position, Place)> {
+        let parse = |name: &String| {
+            let numbers: Vec<u64> = name.split(['-', '.']).map(|it| it.parse().ok()).collect::<Option<_>>()?;
+            let [revision, order, start, end, _] = numbers[..] else { return None };
+            // A file has less than 4 GiB.
+            let bytes = u32::try_from(start).ok()? as usize..u32::try_from(end).ok()? as usize;
+            Some((Position { revision, order: order.try_into().ok()? }, Place { path: self.path.join(name), bytes }))
+        };
+        self.disk.list(&self.path).unwrap_or_default().iter().filter_map(parse).collect()
+    }
+
+    /// Removes the kept files of the values for which `is_settled` holds: the store has them again, or nobody can read them.
+    pub(crate) fn release(&self, is_settled: impl Fn(Position) -> bool) -> io::Result<()> {
+        let mut settled = self.unreadable().into_iter().filter(|(position, _)| is_settled(*position));
+        settled.try_for_each(|(_, place)| self.disk.remove_file(&place.path))
+    }
+}

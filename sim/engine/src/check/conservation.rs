@@ -1,0 +1,154 @@
+//! Conservation: if the faults leave an intact copy of an acknowledged value on some disk, no node removes the last one.
+//!
+//! The rule knows no format. Clients write [values](value) that name themselves and cannot be compressed, and a [`Census`] looks for
+//! their bytes in every file. A value is *owed* until a fault destroys its last usable copy. These copies are not usable:
+//!
+//! - One in the log, once the node has verified a file with the value. It may drop the entry at any time, and cannot know of later damage.
+//! - One in a log with damage, once the value has been in a file. A log can only be read in order.
+//! - One in a snapshot's own file, which can only be read as a whole.
+//! - One in a lost store whose other files are damaged too. Nothing may say any more where its values are.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::PathBuf;
+
+use crate::env::disk::SimDisk;
+use crate::random::Random;
+
+pub const RULE: &str = "conservation";
+
+/// A value begins with this, its id and its length.
+const MAGIC: [u8; 4] = [0xF5, b'v', b'a', b'l'];
+const HEAD_BYTES: usize = 12;
+
+/// The value with this id.
+pub fn value(id: u32, bytes: u32) -> Vec<u8> {
+    let (mut value, mut random) = ([MAGIC, id.to_le_bytes(), bytes.to_le_bytes()].concat(), Random::new(id.into()));
+    while value.len() < bytes as usize {
+        value.extend(random.next_u64().to_le_bytes());
+    }
+    value.truncate(HEAD_BYTES.max(bytes as usize));
+    value
+}
+
+/// The id and the length of the value that these bytes begin with, if it is intact.
+pub fn id_of(bytes: &[u8]) -> Option<(u32, usize)> {
+    let (id, rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
+    let (id, length) = (u32::from_le_bytes(*id), u32::from_le_bytes(*rest.first_chunk()?));
+    (bytes.get(..length as usize)? == value(id, length)).then_some((id, length as usize))
+}
+
+/// The intact values in some bytes, with their places.
+pub(crate) fn values_in(content: &[u8]) -> Vec<(u32, Range<usize>)> {
+    let (mut found, mut at) = (Vec::new(), 0);
+    while let Some(skipped) = content[at..].iter().position(|byte| *byte == MAGIC[0]) {
+        at += skipped;
+        let value = id_of(&content[at..]);
+        found.extend(value.map(|(id, bytes)| (id, at..at + bytes)));
+        at += value.map_or(1, |(_, bytes)| bytes);
+    }
+    found
+}
+
+/// The kinds of files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Log,
+    Snapshot,
+    File,
+}
+
+/// An intact copy of a value.
+#[derive(Clone, Debug)]
+pub(crate) struct Copy {
+    pub(crate) node: u8,
+    pub(crate) kind: Kind,
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: Range<u64>,
+    /// Whether its node can be expected to find it.
+    is_usable: bool,
+    /// Whether a snapshot links its file, and so has verified it.
+    is_verified: bool,
+}
+
+/// Where a node can be expected to find a value.
+pub(crate) struct UsableFiles {
+    pub(crate) segments: BTreeSet<PathBuf>,
+    pub(crate) has_tables: bool,
+}
+
+/// The copies of all values at one moment.
+#[derive(Default)]
+pub(crate) struct Census(BTreeMap<u32, Vec<Copy>>);
+
+impl Census {
+    /// Adds the copies on a disk. `is_put` tells by the bytes before a value in the log whether that entry writes it.
+    pub(crate) fn add(&mut self, node: u8, disk: &SimDisk, usable: &UsableFiles, is_put: impl Fn(&[u8]) -> bool) {
+        for (path, _) in disk.files() {
+            let folder = path.iter().nth(2).and_then(|name| name.to_str()).unwrap_or_default();
+            let is_verified = path.parent().is_some_and(|parent| parent.ends_with("links"));
+            let (kind, is_usable) = match folder {
+                _ if folder.starts_with("logs") => (Kind::Log, usable.segments.contains(&path)),
+                "snapshots" if !is_verified => (Kind::Snapshot, false),
+                _ => (Kind::File, usable.has_tables),
+            };
+            let content = disk.content(&path).unwrap_or_default();
+            for (id, Range { start, end }) in values_in(&content) {
+                if kind != Kind::Log || is_put(&content[..start]) {
+                    let (path, bytes) = (path.clone(), start as u64..end as u64);
+                    self.0.entry(id).or_default().push(Copy { node, kind, path, bytes, is_usable, is_verified });
+                }
+            }
+        }
+    }
+
+    pub(crate) fn of(&self, id: u32) -> impl Iterator<Item = &Copy> {
+        self.0.get(&id).into_iter().flatten()
+    }
+}
+
+/// What the faults have destroyed so far.
+#[derive(Default)]
+pub(crate) struct Conservation {
+    destroyed: BTreeSet<u32>,
+    /// The values that have been outside of the logs.
+    filed: BTreeSet<u32>,
+    /// The values, each with a node that has verified a file with it.
+    verified: BTreeSet<(u32, u8)>,
+    /// Where each value was seen last.
+    last_seen: BTreeMap<u32, Vec<PathBuf>>,
+}
+
+impl Conservation {
+    pub(crate) fn observe(&mut self, census: &Census) {
+        for (id, copies) in &census.0 {
+            self.filed.extend(copies.iter().any(|copy| copy.kind != Kind::Log).then_some(*id));
+            self.verified.extend(copies.iter().filter(|copy| copy.is_verified).map(|copy| (*id, copy.node)));
+            self.last_seen.insert(*id, copies.iter().map(|copy| copy.path.clone()).collect());
+        }
+    }
+
+    /// Records a fault by the copies before and after it. Returns the values that it has destroyed.
+    pub(crate) fn damaged(&mut self, before: &Census, after: &Census) -> Vec<u32> {
+        self.observe(before);
+        let counts = |id: u32, copy: &Copy| match copy.kind {
+            Kind::Log if !self.filed.contains(&id) => true,
+            Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
+            Kind::Snapshot | Kind::File => copy.is_usable,
+        };
+        let is_destroyed = |id: &&u32| !self.destroyed.contains(id) && !after.of(**id).any(|copy| counts(**id, copy));
+        let destroyed: Vec<u32> = before.0.keys().filter(is_destroyed).copied().collect();
+        self.destroyed.extend(&destroyed);
+        destroyed
+    }
+
+    pub(crate) fn is_owed(&self, id: u32) -> bool {
+        !self.destroyed.contains(&id)
+    }
+
+    /// An owed value among `records` that has no copy, with the files in which it was last seen.
+    pub(crate) fn vanished(&self, census: &Census, records: &[u32]) -> Vec<(u32, &[PathBuf])> {
+        let gone = records.iter().filter(|id| self.is_owed(**id) && census.of(**id).next().is_none());
+        gone.filter_map(|id| Some((*id, self.last_seen.get(id)?.as_slice()))).collect()
+    }
+}

@@ -1,0 +1,73 @@
+//! Slow is not dead: with all disks or all links slower than an election timeout, a cluster keeps one leader and takes writes. It also
+//! elects another one if that leader crashes.
+
+use super::{HEAL_NS_MAX, MILLISECOND, Simulation};
+use crate::cluster::{Unsynced, host};
+use crate::random::Random;
+use crate::report::Failure;
+
+const RULE: &str = "slow is not dead";
+
+/// How many of 1,000 harsh runs check this, if they can.
+const CHECKED_PER_MILLE: u32 = 250;
+
+/// So many writes must succeed one after the other, with at most so many elections.
+const WRITES: u32 = 12;
+const ELECTIONS_MAX: u64 = 2;
+
+/// The timeouts of connections are shorter here than on a real node. A round trip must fit.
+const ROUND_TRIP_NS_MAX: u64 = 200 * MILLISECOND;
+
+impl Simulation {
+    pub(super) async fn slow_is_not_dead(&self) -> Result<(), Failure> {
+        let (mut random, scenario) = (Random::stream(self.context.seed, "slow"), &self.context.scenario);
+        if !random.chance(CHECKED_PER_MILLE) || scenario.network.loss_per_mille > 0 || scenario.nodes < 3 {
+            return Ok(());
+        }
+        let slow_ns = scenario.raft.election_timeout_ns() * random.between(12, 40) / 10;
+        let what = if random.chance(600) {
+            self.cluster.slow_syncs(slow_ns);
+            format!("each sync takes {} ms", slow_ns / MILLISECOND)
+        } else {
+            let round_trip_ns = slow_ns.min(ROUND_TRIP_NS_MAX);
+            let factor = (round_trip_ns / 2 / scenario.network.latency.longest_ns()).max(1) as u32;
+            self.slow_links(factor);
+            format!("all links are {factor} times slower")
+        };
+        self.note(&what);
+        self.keeps_its_leader(&what).await?;
+        if let Some(leader) = self.cluster.leader() {
+            self.cluster.crash(leader, random.chance(500), Unsynced::Lost);
+            self.keeps_its_leader(&format!("{what}, and n{leader} is down")).await?;
+            self.cluster.start(leader);
+        }
+        self.cluster.slow_syncs(0);
+        self.slow_links(1);
+        Ok(())
+    }
+
+    fn slow_links(&self, factor: u32) {
+        for (from, to) in self.cluster.machines().flat_map(|from| self.cluster.machines().map(move |to| (from, to))) {
+            self.context.network.slow_down(host(from), host(to), factor);
+        }
+    }
+
+    /// The first write may have to wait for an election.
+    async fn keeps_its_leader(&self, what: &str) -> Result<(), Failure> {
+        let elections = || self.context.invariants.rules().elections;
+        let mut before = None;
+        for _ in 0..=WRITES {
+            let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
+            let is_unsteady = || before.is_some_and(|before| elections() > before + ELECTIONS_MAX);
+            let done = self.wait(&format!("a write succeeds while {what}"), HEAL_NS_MAX, || written.is_finished() || is_unsteady());
+            if let Err(stuck) = done.await {
+                return self.check_safety().and(Err(Failure { rule: RULE.to_owned(), ..stuck }));
+            }
+            if is_unsteady() {
+                return Err(Failure::new(RULE, format!("while {what}, the leader changes again and again; {}", self.describe())));
+            }
+            before.get_or_insert_with(elections);
+        }
+        Ok(())
+    }
+}

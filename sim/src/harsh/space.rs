@@ -1,0 +1,126 @@
+//! Space comes back, and what fitted once fits again.
+
+use std::collections::BTreeSet;
+
+use kv::client::Writer;
+use kv::command::KeyRange;
+
+use super::HarshSteps;
+use super::client::key_name;
+use crate::cluster::{Unsynced, data_dir, low_space_bytes};
+use crate::constants::draw;
+use crate::plan::Part;
+use crate::random::Random;
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, SECOND};
+
+const RULE: &str = "space";
+
+/// How many of 1,000 runs rebuild a store on a small disk, and how many fill the disks before they delete all keys.
+const REBUILT_PER_MILLE: u32 = 80;
+const FILLED_PER_MILLE: u32 = 300;
+
+/// The data on the small disk. It is much more than the space that a node keeps free.
+const REBUILT_BYTES: u32 = 400 << 10;
+
+/// What clients can write until the disks are full.
+const FILLED_BYTES: u64 = 100 << 10;
+
+/// The keys from here on belong to these steps.
+const FIRST_OWN_KEY: u16 = 1_000;
+
+impl HarshSteps<'_> {
+    pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        let mut random = Random::stream(self.context.seed, "space");
+        let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
+        if random.chance(REBUILT_PER_MILLE) && can_rebuild {
+            self.rebuild_on_a_small_disk(members, random.range(1..self.context.scenario.nodes + 1)).await?;
+        } else if random.chance(FILLED_PER_MILLE) {
+            self.fill_disks(members).await?;
+        }
+        self.delete_all().await?;
+        self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await?;
+        let written = self.answer(HEAL_NS_MAX, self.workload.write_through(1)).await;
+        if written.is_none() {
+            return Err(Failure::new(RULE, self.stuck("a write succeeds after all keys are deleted", HEAL_NS_MAX).await.detail));
+        }
+        Ok(())
+    }
+
+    /// Lets a client write until the cluster refuses.
+    async fn fill_disks(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        self.note("the disks are small, and a client fills them");
+        for node in members {
+            self.cluster.machine(*node).fill_disk(Some(low_space_bytes(&self.context.scenario) + FILLED_BYTES));
+        }
+        let client = self.workload.client(1);
+        for key in FIRST_OWN_KEY.. {
+            if !matches!(self.answer(5 * SECOND, client.put(key_name(key), self.workload.new_value())).await, Some(Ok(_))) {
+                break;
+            }
+            // A node measures its free space only now and then.
+            self.watch_until(self.context.time.now_ns() + 1).await?;
+        }
+        Ok(())
+    }
+
+    /// Does what the message about a lost value advises too.
+    async fn delete_all(&self) -> Result<(), Failure> {
+        self.note("a client deletes all keys, and compacts their history");
+        let client = self.workload.client(1);
+        let delete = async {
+            while client.delete(KeyRange::Prefix("k".into()), false).await.is_err() {}
+            let revision = self.workload.model.now().revision();
+            while self.workload.model.now().compacted() < revision {
+                let _ = client.compact(revision).await;
+            }
+        };
+        match self.answer(HEAL_NS_MAX, delete).await {
+            Some(()) => Ok(()),
+            None => self.check_safety().and(Err(Failure::new(RULE, self.stuck("all keys are deleted", HEAL_NS_MAX).await.detail))),
+        }
+    }
+
+    /// What an idle member without keys has beyond its bounds.
+    fn excess(&self, node: u8) -> Option<String> {
+        let Some(stats) = self.reader(node).map(|reader| reader.value_stats()) else { return Some(format!("n{node} runs")) };
+        if stats.lost_values + stats.damaged_values > 0 {
+            return Some(format!("n{node} reports no damage after the compaction: {stats:?}"));
+        }
+        let (files, dir) = (self.cluster.machine(node).disk().files(), data_dir(node));
+        let bytes = |folder: &str| -> u64 {
+            files.iter().filter(|(path, _)| path.parent() == Some(&dir.join(folder))).map(|(_, bytes)| bytes).sum()
+        };
+        let (storage, workload) = (&self.context.scenario.storage, &self.context.scenario.workload);
+        // The sessions are left, with their responses. A snapshot is written if it frees more than that.
+        let sessions_bytes = u64::from(workload.sessions_max * (workload.value_bytes + 200));
+        // An entry can have a new value, one to compare, and a copy of the stored one.
+        let entries_bytes = storage.snapshot_entries * u64::from(3 * workload.value_bytes + 200);
+        let log_bytes = entries_bytes + 4 * storage.retain_log_bytes + draw("snapshot_log_bytes", 0, &[1, 4 << 10]);
+        let bounds = [
+            ("store/values", 1 << 10),
+            ("snapshots/links", sessions_bytes + (2 << 10)),
+            ("snapshots", 2 * sessions_bytes + (4 << 10)),
+            ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
+        ];
+        let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
+        Some(format!("n{node} has at most {bound} bytes in {folder} without any key; it has {}", bytes(folder)))
+    }
+
+    /// A member loses its store and its snapshot on a disk that is 60 % full.
+    async fn rebuild_on_a_small_disk(&self, members: &BTreeSet<u8>, node: u8) -> Result<(), Failure> {
+        let keys = (REBUILT_BYTES / self.context.scenario.workload.value_bytes) as u16;
+        self.put_all((FIRST_OWN_KEY..FIRST_OWN_KEY + keys).map(key_name)).await?;
+        self.watch_until(self.context.time.now_ns() + 3 * SECOND).await?;
+        self.cluster.crash(node, false, Unsynced::Kept);
+        self.cluster.decay_all(node, Part::Store, "store/CURRENT");
+        self.cluster.decay_all(node, Part::Snapshot, "snapshots");
+        let used_bytes = self.cluster.machine(node).disk().used_bytes();
+        self.note(&format!("n{node} has {used_bytes} bytes, which fill 60 % of its disk"));
+        self.cluster.machine(node).fill_disk(Some(used_bytes * 2 / 3));
+        self.cluster.start(node);
+        let revision = self.workload.model.now().revision();
+        let is_behind = |node: &&u8| self.reader(**node).is_none_or(|reader| reader.revision() < revision);
+        self.until_right(RULE, || members.iter().find(is_behind).map(|node| format!("n{node} rebuilds its store"))).await
+    }
+}
