@@ -119,7 +119,7 @@ fn one_survivor_becomes_a_cluster_of_three_again() {
     [1, 3].into_iter().for_each(|id| add_again(&mut cluster, id));
     cluster.kill(2);
     assert_eq!(run(cluster.client(3).put("new", "1")).unwrap(), KEYS + 2 + REVISION_BUMP);
-    assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 3);
+    assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 4);
 }
 
 #[test]

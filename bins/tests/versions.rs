@@ -27,7 +27,7 @@ fn the_release_and_the_cluster_version_are_shown() {
     let status = cluster.node_status(1).unwrap();
     let (release, commit) = (env!("CARGO_PKG_VERSION"), status["commit_id"].as_str().unwrap());
     let version = stdout(&raftkv(&["--version"], ""));
-    assert_eq!(version, format!("raftkv {release} (commit {commit}, cluster versions 2 to 3)\n"));
+    assert_eq!(version, format!("raftkv {release} (commit {commit}, cluster versions 2 to 4)\n"));
     let table = stdout(&cluster.raftkv(&["status"]));
     assert_eq!(table.matches(&format!("{release}+{commit}")).count(), 3, "{table}");
 
@@ -35,10 +35,10 @@ fn the_release_and_the_cluster_version_are_shown() {
     let mut stream = std::net::TcpStream::connect(&cluster.endpoints[0]).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
     stream.read_to_string(&mut metrics).unwrap();
-    for line in [&format!("raftkv_commit{{commit=\"{commit}\"}} 1\n"), "raftkv_cluster_version 3\n"] {
+    for line in [&format!("raftkv_commit{{commit=\"{commit}\"}} 1\n"), "raftkv_cluster_version 4\n"] {
         assert!(metrics.contains(line), "{line}{metrics}");
     }
-    assert_eq!(cluster.json(&["upgrade", "finish"])["cluster_version"], 3, "it can be repeated");
+    assert_eq!(cluster.json(&["upgrade", "finish"])["cluster_version"], 4, "it can be repeated");
 }
 
 #[test]
@@ -64,12 +64,12 @@ fn a_directory_of_a_later_release_is_refused_before_any_file_changes() {
     std::fs::write(dir.join("snapshots/left.tmp"), "unfinished").unwrap();
     let mut current = std::fs::read(dir.join("store/CURRENT")).unwrap();
     // A later format may be longer.
-    current[4] = 4;
+    current[4] = 5;
     current.extend(crc32c::crc32c(&current).to_le_bytes());
     std::fs::write(dir.join("store/CURRENT"), current).unwrap();
     let before = files(&dir);
     let output = raftkv(&["serve", "--config", cluster.config(1).to_str().unwrap()], "");
     assert_eq!(code(&output), 2);
-    assert!(stderr(&output).contains("format 4, so a release newer than"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("format 5, so a release newer than"), "{}", stderr(&output));
     assert!(files(&dir) == before, "a file has changed");
 }

@@ -25,10 +25,13 @@ impl ClusterVersion {
     pub const V2: Self = Self(2);
     /// Release 0.2.0. A token is valid in one cluster only, leases keep their remaining time across leaders, and members of 0.1.0 are refused.
     pub const V3: Self = Self(3);
+    /// Release 0.3.0. A lost value is a hole in its file, an entry can carry the stored values that decide its effect, and members of
+    /// 0.2.0 are refused.
+    pub const V4: Self = Self(4);
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V2;
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V3;
+    pub const NEWEST: Self = Self::V4;
 
     pub(crate) const fn new(number: u32) -> Self {
         Self(number)
@@ -50,7 +53,11 @@ impl ClusterVersion {
 
     /// The protocol between members that a release with this version speaks.
     pub(crate) const fn peer_protocol(self) -> u16 {
-        if self.0 <= Self::V2.0 { 1 } else { 2 }
+        match self.0 {
+            ..=2 => 1,
+            3 => 2,
+            _ => 3,
+        }
     }
 }
 

@@ -78,9 +78,11 @@ pub(crate) async fn upgrade(args: UpgradeArgs, global: &GlobalArgs) -> Result<Ex
     else {
         return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
     };
-    if supported(newest) == Some(ClusterVersion::V2.get()) {
+    // An older member would report success at the newest version that it knows.
+    if supported(newest) < Some(ClusterVersion::NEWEST.get()) {
+        let now = releases.values().map(|release| release.cluster_version).max().unwrap_or_default();
         let old = releases.keys().map(|id| format!("; member {id} runs an older release: upgrade it"));
-        return Err(Failure::NotDone(format!("the cluster version stays 2{}", old.collect::<String>())));
+        return Err(Failure::NotDone(format!("the cluster version stays {now}{}", old.collect::<String>())));
     }
     let version = finish(&newest.endpoint, global).await?;
     if global.json {

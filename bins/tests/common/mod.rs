@@ -101,7 +101,7 @@ impl Cluster {
         cluster.start_all();
         cluster.wait_for_leader();
         // The entry that raises the version of a new cluster must not come as a surprise later.
-        let has_risen = |id| cluster.node_status(id).is_some_and(|status| status["cluster_version"] == 3);
+        let has_risen = |id| cluster.node_status(id).is_some_and(|status| status["cluster_version"] == 4);
         run(eventually("the cluster has the newest version", || async { (1..=3).all(has_risen) }));
         cluster
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
-use raft::snapshot::restore_dir;
+use raft::snapshot::{self, restore_dir};
 use raft::state_machine::StateMachine;
 
 use tokio::sync::mpsc;
@@ -112,7 +112,7 @@ impl Node {
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
         let data_dir = options.data_dir.clone();
-        let links = raft::snapshot::links_dir(&data_dir.join("snapshots"));
+        let links = snapshot::links_dir(&data_dir.join("snapshots"));
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
             let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
@@ -252,7 +252,8 @@ fn had_joined(machine: &KvStateMachine, disk: &SharedDisk, data_dir: &Path) -> b
 }
 
 /// Refuses a data directory that a newer release wrote, before any file changes. Returns whether the node is about to form a new
-/// cluster. This blocks for a few small reads, while nothing else of the node runs.
+/// cluster from nothing. A restored or recovered state has its version already, and a recovery must not close the way back.
+/// This blocks for a few small reads, while nothing else of the node runs.
 fn check_data_dir(
     disk: &SharedDisk,
     options: &NodeOptions,
@@ -265,5 +266,8 @@ fn check_data_dir(
             .map_err(|error| StartError::StateMachine(error.into()))?;
     }
     let has_log = migration::has_log(disk, dir);
-    Ok(!options.join && !has_log.map_err(|source| StartError::DataDir { path: dir.clone(), source })?)
+    let has_log = has_log.map_err(|source| StartError::DataDir { path: dir.clone(), source })?;
+    // The start reports a directory that cannot be listed.
+    let has_state = snapshot::files(disk, &restore_dir(dir)).is_ok_and(|files| !files.is_empty());
+    Ok(!options.join && !has_log && (!has_state || raft::mutant!("recover-raises-version")))
 }

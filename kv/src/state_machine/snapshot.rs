@@ -7,7 +7,7 @@
 //! count: u64  { id: u64  time to live: u64 }*       leases; from format 6 on each with its checkpoint: u64, or 0
 //! length: u32  users and roles
 //! { 1  first revision: u64  first order: u32  length: u32  block
-//! | 2  length: u32  table  value file }*             only in format 7
+//! | 2  length: u32  table  value file }*             only in formats 7 and 9
 //! 0  blocks: u64  crc32c: u32
 //! ```
 //!
@@ -15,7 +15,7 @@
 //! written, and only the readable ones: those from the compaction revision on, and the newest one before it of each key
 //! that exists there. So equal states give equal bytes, no matter how much compacted history each store has removed.
 //!
-//! That does not hold for format 7, which a node writes if it has [value files](crate::store::values). It links them, with the
+//! That does not hold for formats 7 and 9, which a node writes if it has [value files](crate::store::values). It links them, with the
 //! compacted values that they still have. Each comes before the rows that it covers. It has its own checksum, so the one at the
 //! end leaves it out.
 
@@ -47,12 +47,15 @@ use crate::version::{ClusterVersion, WrittenEarlier, written_later};
 const MAGIC: &[u8; 4] = b"rkvS";
 /// The format at cluster version 2.
 const FORMAT: u32 = 4;
-/// The format from cluster version 3 on. Only the metadata differs.
+/// The format at cluster version 3. Only the metadata differs.
 const FORMAT_WITH_VERSION: u32 = 5;
-/// The format from cluster version 3 on, while a lease has a checkpoint.
+/// The format at cluster version 3, while a lease has a checkpoint.
 const FORMAT_WITH_CHECKPOINTS: u32 = 6;
-/// The format from cluster version 3 on, with value files.
+/// The format at cluster version 3, with value files.
 const FORMAT_WITH_FILES: u32 = 7;
+/// The formats from cluster version 4 on, laid out like 6 and 7. Release 0.2.0 looks only at this number before it changes files.
+const FORMAT_V4: u32 = 8;
+const FORMAT_V4_WITH_FILES: u32 = 9;
 const BLOCK: u8 = 1;
 const FILE: u8 = 2;
 const END: u8 = 0;
@@ -221,9 +224,10 @@ impl StateWriter {
         let mut stream = Self { buffer, crc: 0, builder, blocks: 0, file: None };
         stream.put(out, MAGIC)?;
         let format = match leases.values().any(|lease| lease.checkpoint_ms.is_some()) {
+            _ if has_files && meta.version >= ClusterVersion::V4 => FORMAT_V4_WITH_FILES,
             _ if has_files => FORMAT_WITH_FILES,
-            true => FORMAT_WITH_CHECKPOINTS,
-            false => *formats_at(meta.version).start(),
+            true if meta.version < ClusterVersion::V4 => FORMAT_WITH_CHECKPOINTS,
+            _ => *formats_at(meta.version).start(),
         };
         stream.put(out, &format.to_le_bytes())?;
         // The header of the snapshot file holds the configuration. Leaving it out here makes the states of two nodes
@@ -339,7 +343,11 @@ fn damaged(what: impl Into<String>) -> StoreError {
 }
 
 fn formats_at(version: ClusterVersion) -> RangeInclusive<u32> {
-    if version == ClusterVersion::V2 { FORMAT..=FORMAT } else { FORMAT_WITH_VERSION..=FORMAT_WITH_FILES }
+    match version {
+        ClusterVersion::V2 => FORMAT..=FORMAT,
+        ClusterVersion::V3 => FORMAT_WITH_VERSION..=FORMAT_WITH_FILES,
+        _ => FORMAT_V4..=FORMAT_V4_WITH_FILES,
+    }
 }
 
 /// Reads the start of a state, and returns its format. Refuses one that a release with the version `supported` does not write.
@@ -375,14 +383,13 @@ impl StateReader {
     ) -> Result<(Head, Self), StoreError> {
         let format = read_format(from, supported)?;
         let crc = crc32c::crc32c_append(crc32c::crc32c(MAGIC), &format.to_le_bytes());
-        let (has_files, file) = (format == FORMAT_WITH_FILES, Content::default());
         let mut input = Self {
             crc,
             blocks: 0,
             last: Position::default(),
             revision: 0,
-            has_files,
-            file,
+            has_files: matches!(format, FORMAT_WITH_FILES | FORMAT_V4_WITH_FILES),
+            file: Content::default(),
             accepts_damaged_files: false,
             has_damaged_files: false,
         };
@@ -436,7 +443,7 @@ impl StateReader {
         }
     }
 
-    /// Whether the state has format 7.
+    /// Whether the state has a format with value files.
     pub(super) const fn has_files(&self) -> bool {
         self.has_files
     }

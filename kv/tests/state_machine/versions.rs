@@ -49,7 +49,7 @@ fn a_snapshot_carries_the_cluster_version() {
 fn an_entry_that_cannot_be_decoded_is_an_error_and_changes_nothing() {
     let garbage = [&b""[..], b"\x01", b"\x07abc", b"\x01\xFF\xFF\xFF", b"\x02\x03"];
     for payload in
-        garbage.map(|bytes| Payload::Command(Bytes::from_static(bytes))).into_iter().chain([raise(4)])
+        garbage.map(|bytes| Payload::Command(Bytes::from_static(bytes))).into_iter().chain([raise(5)])
     {
         let mut node = TestNode::new(Kind::Memory);
         node.put("a", "1");
@@ -67,7 +67,7 @@ fn a_snapshot_of_an_unknown_format_is_not_damage() {
     let mut source = TestNode::new(Kind::Memory);
     source.put("a", "1");
     let (meta, mut bytes) = source.snapshot();
-    for (format, release) in [(1, "fc3e643"), (8, "release newer than")] {
+    for (format, release) in [(1, "fc3e643"), (10, "release newer than")] {
         bytes[4] = format;
         let error = TestNode::new(Kind::Memory).install(&meta, &bytes).unwrap_err();
         assert_eq!(error.source.kind(), ErrorKind::Unsupported);

@@ -10,7 +10,7 @@
 //! The marks come before the entry, because 0.1.0 skips an entry that it cannot decode. Otherwise a member could have the entry
 //! in its log, go back to 0.1.0, and diverge.
 //!
-//! The founders of a new cluster do the same without being asked.
+//! The founders of a new cluster do the same without being asked, up to the newest version that all of them support.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -99,7 +99,10 @@ impl Service {
     /// Raises the cluster version to the newest that this member supports, and returns that.
     pub(crate) async fn finish_upgrade(&self) -> Result<ClusterVersion, UpgradeError> {
         let node = self.local.ready().map_err(|reason| UpgradeError::NotNow(reason.to_string()))?;
-        let to = node.reader.mark().supported();
+        self.upgrade_to(node, node.reader.mark().supported()).await
+    }
+
+    async fn upgrade_to(&self, node: &Attached, to: ClusterVersion) -> Result<ClusterVersion, UpgradeError> {
         // Without a majority, the survey says who is missing.
         let confirmed = self.catch_up(node).await;
         if node.reader.cluster_version() >= to {
@@ -172,8 +175,8 @@ impl Service {
 
     async fn readiness(&self, node: &Attached, member: NodeId, to: ClusterVersion) -> Readiness {
         if member != self.local.options.id {
-            // 0.1.0 announces nothing, and closes a stream of calls like a member that crashes.
-            let announces = node.raft.supports_protocol(member, ClusterVersion::V3.peer_protocol());
+            // A call cannot tell an older member from a silent one: 0.1.0 closes the stream, and a marked member refuses to open it.
+            let announces = node.raft.supports_protocol(member, to.peer_protocol());
             match clock::timeout(&*self.local.clock, CALL_TIMEOUT, announces).await {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => return Readiness::TooOld,
@@ -283,26 +286,26 @@ pub(crate) async fn answer_calls(
     }
 }
 
-/// Brings a cluster that this member has just formed to the newest version. Gives up if another founder runs an older release:
-/// then the operator decides.
+/// Brings a cluster that this member has just formed to the newest version that all founders support.
 pub(crate) async fn begin_at_newest(service: Arc<Service>) {
     let _founding = service.founding.lock().await;
     let Some(node) = service.local.node() else { return };
     let (mut leadership, mut stopping) = (node.leadership.clone(), service.local.stopping());
     let raised = async {
-        let mut pause = PAUSE_MIN;
+        let (mut pause, mut to) = (PAUSE_MIN, node.reader.mark().supported());
         while leadership.wait_for(|now| now.leader.is_some()).await.is_ok() {
             if leadership.borrow().role != RoleName::Leader {
                 // Usually the leader has done it by then.
                 clock::sleep(&*service.local.clock, 10 * PAUSE_MIN).await;
             }
-            if node.reader.cluster_version() >= node.reader.mark().supported() {
+            if node.reader.cluster_version() >= to {
                 return;
             }
-            match service.finish_upgrade().await {
+            match service.upgrade_to(node, to).await {
                 Ok(_) => return,
                 Err(UpgradeError::Refused { too_old, message, .. }) if !too_old.is_empty() => {
-                    return tracing::warn!("{message}");
+                    tracing::warn!("a new cluster cannot begin at version {to}: {message}");
+                    to = ClusterVersion::new(to.get() - 1);
                 }
                 Err(error) => tracing::debug!(%error, "the new cluster is not at the newest version yet"),
             }

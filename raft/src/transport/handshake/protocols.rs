@@ -4,9 +4,10 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | the same as in 1. A hello can have several URLs, and a member says where it reaches the others |
+//! | 3 | 0.3.0 | the same as in 2 |
 //!
-//! Protocol 2 tells the releases apart. A cluster that writes entries which 0.1.0 cannot decode requires it, because
-//! 0.1.0 would skip them.
+//! The protocols tell the releases apart. A cluster that writes entries which a release cannot decode requires a later protocol:
+//! 0.1.0 would skip them, and 0.2.0 would acknowledge them and then stop.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 /// The oldest protocol version that this program supports.
 pub const PROTOCOL_MIN: u16 = 1;
 /// The newest protocol version that this program supports.
-pub const PROTOCOL_MAX: u16 = 2;
+pub const PROTOCOL_MAX: u16 = 3;
 
 /// The protocol versions that a node offers to its peers and accepts from them. Clones share the range.
 #[derive(Clone, Debug)]

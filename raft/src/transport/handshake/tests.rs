@@ -205,7 +205,7 @@ fn the_dialler_checks_the_identity_of_its_peer() {
         (accept(78, 2, 22, 1), "is in cluster"),
         (accept(77, 3, 33, 1), "n3 is at that address"),
         (accept(77, 2, 23, 1), "wrong incarnation"),
-        (accept(77, 2, 22, 3), "protocol 3"),
+        (accept(77, 2, 22, 4), "protocol 4"),
         (Answer::Formed(record()), "does not match"),
     ] {
         let error = check_accept(77, NodeId(2), 22, &answer).unwrap_err();

@@ -1,4 +1,4 @@
-//! The bytes of the peer protocol. Its versions 1 and 2 have the same messages.
+//! The bytes of the peer protocol. Its versions 1 to 3 have the same messages.
 
 use crate::transport::frame::{Frame, Outgoing, Pong};
 use crate::transport::handshake::{Answer, Hello};

@@ -110,7 +110,7 @@ async fn a_peer_with_another_version_learns_the_supported_ones() {
     let (reader, _writer) = tokio::io::split(stream);
     let mut reader = crate::codec::FrameReader::new(reader, HELLO_BYTES_MAX);
     let answer = reader.read::<handshake::Answer>().await.unwrap().unwrap();
-    assert_eq!(answer, handshake::Answer::Refuse(Refusal::Version { min: 1, max: 2 }));
+    assert_eq!(answer, handshake::Answer::Refuse(Refusal::Version { min: 1, max: 3 }));
     assert_eq!(lines.with("protocol versions 7 to 9").len(), 1);
 }
 
