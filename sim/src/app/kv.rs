@@ -55,7 +55,9 @@ impl App for KvApp {
                 tokio::spawn(running.raft().search_for_members(moved.seeds));
             }
             // A harsh run damages the store of a running node too, so an intact one at this start says nothing about the next.
- if !context.scenario.harsh || running.lost_store().is_some() { context.invariants.check(|rules| rules.stable_storage.store_opened(id, running.lost_store())); }
+            if !context.scenario.harsh || running.lost_store().is_some() {
+                context.invariants.check(|rules| rules.stable_storage.store_opened(id, running.lost_store()));
+            }
             if etcd_api::undo::is_used(&context) {
                 let time = context.time.clone();
                 running.set_wall_clock(move || time.now_ns() / 1_000_000);
@@ -67,23 +69,30 @@ impl App for KvApp {
     }
 
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload> {
-        if setup.context.scenario.harsh { Box::new(HarshWorkload::new(setup)) } else { Box::new(KvWorkload::new(setup)) }
+        if setup.context.scenario.harsh {
+            Box::new(HarshWorkload::new(setup))
+        } else {
+            Box::new(KvWorkload::new(setup))
+        }
     }
 
     fn has_previous_release(&self) -> bool {
         true
     }
 
-    fn has_harsh_runs(&self) -> bool { true }
+    fn has_harsh_runs(&self) -> bool {
+        true
+    }
 
-fn has_etcd_api(&self) -> bool {
+    fn has_etcd_api(&self) -> bool {
         true
     }
 }
 
 /// The newest cluster version of the release from which a run upgrades.
 fn previous_release(context: &RunContext) -> ClusterVersion {
-    let is_recent = !context.releases.steps().is_empty() && Random::stream(context.seed, "previous release").chance(500);
+    let is_recent =
+        !context.releases.steps().is_empty() && Random::stream(context.seed, "previous release").chance(500);
     if is_recent { ClusterVersion::V3 } else { ClusterVersion::OLDEST }
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv::client::{Client, ClientError, Consistency, Done, Session, Writer};
 use kv::command::{
-    Compare, CompareTarget, DeleteRange, KeyRange, Operation as KvOperation, OperationResult, Put, Range, Relation, Txn,
-    TxnOperation, TxnResult, Update,
+    Compare, CompareTarget, DeleteRange, KeyRange, Operation as KvOperation, OperationResult, Put, Range,
+    Relation, Txn, TxnOperation, TxnResult, Update,
 };
 use parking_lot::Mutex;
 
@@ -49,14 +49,24 @@ impl HarshClient {
     pub(super) fn new(setup: &WorkloadSetup, number: u16, model: &Model, counts: &Counts) -> Self {
         let endpoints = (1..=setup.context.scenario.nodes).map(|node| format!("n{node}:client")).collect();
         let client = connect(&setup.context, number, endpoints);
-        Self { setup: setup.clone(), number, client, session: None, model: model.clone(), counts: counts.clone() }
+        Self {
+            setup: setup.clone(),
+            number,
+            client,
+            session: None,
+            model: model.clone(),
+            counts: counts.clone(),
+        }
     }
 
     pub(super) async fn run(mut self, operations: Vec<Operation>) {
         let (context, source) = (self.setup.context.clone(), Source::Client(self.number));
         let (begun_ns, workload) = (context.time.now_ns(), &context.scenario.workload);
         for Operation { number, pause_ns, at_ns, kind, .. } in operations {
-            context.time.sleep_until(at_ns.map_or(context.time.now_ns() + pause_ns, |at_ns| begun_ns + at_ns)).await;
+            context
+                .time
+                .sleep_until(at_ns.map_or(context.time.now_ns() + pause_ns, |at_ns| begun_ns + at_ns))
+                .await;
             if self.number <= workload.with_session && self.session.is_none() {
                 self.session = self.client.session(Duration::from_nanos(workload.session_ttl_ns)).await.ok();
             }
@@ -84,12 +94,20 @@ impl HarshClient {
     }
 
     /// Runs an operation, and compares its answer with the model's.
-    async fn perform(&self, number: u32, kind: &OperationKind) -> Result<Result<(), Difference>, ClientError> {
+    async fn perform(
+        &self,
+        number: u32,
+        kind: &OperationKind,
+    ) -> Result<Result<(), Difference>, ClientError> {
         let committed = self.model.now().revision();
         let value = conservation::value(number, self.setup.context.scenario.workload.value_bytes);
         let put = |key| Put { prev_kv: number.is_multiple_of(2), ..Put::new(key_name(key), value.clone()) };
         let txn = |compare, key| {
-            KvOperation::Txn(Txn { compares: vec![compare], success: vec![TxnOperation::Put(put(key))], failure: Vec::new() })
+            KvOperation::Txn(Txn {
+                compares: vec![compare],
+                success: vec![TxnOperation::Put(put(key))],
+                failure: Vec::new(),
+            })
         };
         let operation = match *kind {
             OperationKind::Get { key } => return self.read(&self.client, one(key), Some(committed)).await,
@@ -97,22 +115,39 @@ impl HarshClient {
                 let client = connect(&self.setup.context, self.number, vec![format!("n{node}:client")]);
                 return self.read(&client, one(key), None).await;
             }
-            OperationKind::Range => return self.read(&self.client, KeyRange::Prefix("k".into()), Some(committed)).await,
-            OperationKind::Delete { key } => KvOperation::DeleteRange(DeleteRange { range: one(key), prev_kv: true }),
+            OperationKind::Range => {
+                return self.read(&self.client, KeyRange::Prefix("k".into()), Some(committed)).await;
+            }
+            OperationKind::Delete { key } => {
+                KvOperation::DeleteRange(DeleteRange { range: one(key), prev_kv: true })
+            }
             OperationKind::Cas { key } => {
                 let known = self.model.now().at(key_name(key).as_bytes(), committed).map(|pair| pair.value);
-                txn(Compare::of(key_name(key), Relation::Equal, CompareTarget::Value(known.unwrap_or_default())), key)
+                txn(
+                    Compare::of(
+                        key_name(key),
+                        Relation::Equal,
+                        CompareTarget::Value(known.unwrap_or_default()),
+                    ),
+                    key,
+                )
             }
             OperationKind::Txn { put, get } => {
                 // About half of the values are less.
                 let middle = Bytes::from(conservation::value(0x80, 0));
                 txn(Compare::of(key_name(get), Relation::Less, CompareTarget::Value(middle)), put)
             }
-            OperationKind::Append { key } if number.is_multiple_of(3) => {
-                KvOperation::Update(Update { put: Put::new(key_name(key), ""), keep_value: true, keep_lease: false })
+            OperationKind::Append { key } if number.is_multiple_of(3) => KvOperation::Update(Update {
+                put: Put::new(key_name(key), ""),
+                keep_value: true,
+                keep_lease: false,
+            }),
+            OperationKind::Put { key } | OperationKind::Append { key } | OperationKind::Repeat { key } => {
+                KvOperation::Put(put(key))
             }
-            OperationKind::Put { key } | OperationKind::Append { key } | OperationKind::Repeat { key } => KvOperation::Put(put(key)),
-            OperationKind::Compact { keep } => KvOperation::Compact { revision: committed.saturating_sub(keep) },
+            OperationKind::Compact { keep } => {
+                KvOperation::Compact { revision: committed.saturating_sub(keep) }
+            }
             OperationKind::Lease { .. } | OperationKind::Role { .. } => return Ok(Ok(())),
         };
         let done = match &self.session {
@@ -123,32 +158,48 @@ impl HarshClient {
     }
 
     /// A linearizable read must see the revision `least`.
-    async fn read(&self, client: &Client, range: KeyRange, least: Option<u64>) -> Result<Result<(), Difference>, ClientError> {
+    async fn read(
+        &self,
+        client: &Client,
+        range: KeyRange,
+        least: Option<u64>,
+    ) -> Result<Result<(), Difference>, ClientError> {
         let consistency = if least.is_some() { Consistency::Linearizable } else { Consistency::Serializable };
         let range = Range::of(range);
         let found = client.range(range.clone(), consistency).await?;
         Ok(match least.filter(|least| found.revision < *least) {
-            Some(least) => Err(format!("it has revision {}, but {least} was committed before", found.revision).into()),
+            Some(least) => {
+                Err(format!("it has revision {}, but {least} was committed before", found.revision).into())
+            }
             None => self.model.now().check_range(&range, &found),
         })
     }
 }
 
 /// What was written must be in the model at the answer's revision, and what was returned at the one before.
-fn judge_write(model: &Replay, operation: &KvOperation, Done { revision, result }: &Done) -> Result<(), Difference> {
+fn judge_write(
+    model: &Replay,
+    operation: &KvOperation,
+    Done { revision, result }: &Done,
+) -> Result<(), Difference> {
     model.has_revision(*revision)?;
     let (put, prev_kv) = match (operation, result) {
         (KvOperation::Put(put), OperationResult::Put { prev_kv }) => (put, prev_kv),
-        (KvOperation::Txn(txn), OperationResult::Txn { results, .. }) => match (&txn.success[..], &results[..]) {
-            ([TxnOperation::Put(put)], [TxnResult::Put { prev_kv }]) => (put, prev_kv),
-            _ => return Ok(()),
-        },
+        (KvOperation::Txn(txn), OperationResult::Txn { results, .. }) => {
+            match (&txn.success[..], &results[..]) {
+                ([TxnOperation::Put(put)], [TxnResult::Put { prev_kv }]) => (put, prev_kv),
+                _ => return Ok(()),
+            }
+        }
         (KvOperation::DeleteRange(delete), OperationResult::Deleted { count, prev_kvs }) => {
             return same(prev_kvs, &model.pairs(&delete.range, revision - u64::from(*count > 0)));
         }
         _ => return Ok(()),
     };
-    if model.at(&put.key, *revision).is_none_or(|pair| pair.mod_revision != *revision || pair.value != put.value) {
+    if model
+        .at(&put.key, *revision)
+        .is_none_or(|pair| pair.mod_revision != *revision || pair.value != put.value)
+    {
         return Err(format!("the model does not have the put at revision {revision}").into());
     }
     same(prev_kv.as_slice(), model.at(&put.key, revision - 1).filter(|_| put.prev_kv).as_slice())

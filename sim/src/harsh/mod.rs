@@ -147,7 +147,9 @@ impl HarshSteps<'_> {
             Stage::Healed => self.all_is_served(members).await,
             Stage::BeyondRepair => self.ready_members_serve().await,
             // The others keep their log for a member that is down, and ask it for their values.
-            Stage::Checked if members.len() == self.cluster.machines().len() => Box::pin(self.space(members)).await,
+            Stage::Checked if members.len() == self.cluster.machines().len() => {
+                Box::pin(self.space(members)).await
+            }
             _ => Ok(()),
         }
     }
@@ -158,8 +160,10 @@ impl HarshSteps<'_> {
 
     /// Gives each key a value, once the cluster has value files.
     async fn fill(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
-        let is_newest = |node: &u8| self.reader(*node).is_some_and(|it| it.cluster_version() == ClusterVersion::NEWEST);
-        self.wait("the cluster has the newest version", HEAL_NS_MAX, || members.iter().all(is_newest)).await?;
+        let is_newest =
+            |node: &u8| self.reader(*node).is_some_and(|it| it.cluster_version() == ClusterVersion::NEWEST);
+        self.wait("the cluster has the newest version", HEAL_NS_MAX, || members.iter().all(is_newest))
+            .await?;
         self.put_all((0..self.context.scenario.workload.keys).map(key_name)).await
     }
 
@@ -170,7 +174,9 @@ impl HarshSteps<'_> {
             // A value that was sent twice could have two revisions.
             let put = async { while client.put(key.clone(), self.workload.new_value()).await.is_err() {} };
             if self.answer(HEAL_NS_MAX, put).await.is_none() {
-                return self.check_safety().and(Err(self.stuck(&format!("{key} is written"), HEAL_NS_MAX).await));
+                return self
+                    .check_safety()
+                    .and(Err(self.stuck(&format!("{key} is written"), HEAL_NS_MAX).await));
             }
         }
         self.check_safety()

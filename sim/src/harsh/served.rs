@@ -42,8 +42,11 @@ impl HarshSteps<'_> {
     fn unserved(&self, node: u8) -> Option<String> {
         let Some(reader) = self.reader(node) else { return Some(format!("n{node} runs")) };
         let pairs = self.workload.pairs().into_iter().filter(|pair| self.must_serve(pair));
-        let faults: Vec<_> = pairs.filter_map(|pair| Some((read(self, &reader, &pair).err()?, pair))).collect();
-        faults.first().map(|(why, pair)| format!("n{node} serves {}, of which a copy is left: {why}", pair.key.escape_ascii()))
+        let faults: Vec<_> =
+            pairs.filter_map(|pair| Some((read(self, &reader, &pair).err()?, pair))).collect();
+        faults.first().map(|(why, pair)| {
+            format!("n{node} serves {}, of which a copy is left: {why}", pair.key.escape_ascii())
+        })
     }
 
     pub(super) async fn all_is_served(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
@@ -78,28 +81,42 @@ impl HarshSteps<'_> {
 
     /// When all members answer, each damaged value is repaired or lost in the end, so that snapshots go on.
     fn unsettled(&self, node: u8) -> Option<String> {
-        let stats = self.reader(node).filter(|reader| reader.verify_values().is_ok()).map(|reader| reader.value_stats());
-        stats.is_none_or(|stats| stats.damaged_files > 0).then(|| format!("n{node} has rewritten its damaged files: {stats:?}"))
+        let stats = self
+            .reader(node)
+            .filter(|reader| reader.verify_values().is_ok())
+            .map(|reader| reader.value_stats());
+        stats
+            .is_none_or(|stats| stats.damaged_files > 0)
+            .then(|| format!("n{node} has rewritten its damaged files: {stats:?}"))
     }
 
     /// A member must count each key that it does not serve, name it in its log, and tell clients why.
     fn unnamed(&self, node: u8) -> Option<String> {
         self.collect_names();
         let reader = self.reader(node)?;
-        let failed = self.workload.pairs().into_iter().filter_map(|pair| Some((read(self, &reader, &pair).err()?, pair)));
+        let failed = self
+            .workload
+            .pairs()
+            .into_iter()
+            .filter_map(|pair| Some((read(self, &reader, &pair).err()?, pair)));
         let failed: Vec<_> = failed.collect();
         let is_named = |(why, pair): &&(String, KeyValue)| {
             let name = (pair.key.escape_ascii().to_string(), pair.mod_revision, node);
             why.contains("no member has a copy") && self.workload.named.lock().contains(&name)
         };
         let unnamed = failed.iter().find(|it| !is_named(it));
-        let unnamed = unnamed.map(|(why, pair)| format!("n{node} names the loss of {}: {why}", pair.key.escape_ascii()));
+        let unnamed = unnamed
+            .map(|(why, pair)| format!("n{node} names the loss of {}: {why}", pair.key.escape_ascii()));
         let counted = reader.value_stats().lost_values;
-        unnamed.or_else(|| (counted < failed.len() as u64).then(|| format!("n{node} counts {} lost values", failed.len())))
+        unnamed.or_else(|| {
+            (counted < failed.len() as u64).then(|| format!("n{node} counts {} lost values", failed.len()))
+        })
     }
 
     fn collect_names(&self) {
-        for mut error in take_errors().into_iter().filter(|it| it.fields["message"].starts_with("a value is lost")) {
+        for mut error in
+            take_errors().into_iter().filter(|it| it.fields["message"].starts_with("a value is lost"))
+        {
             let (key, revision) = (error.fields.remove("key"), error.fields.remove("revision"));
             let revision = revision.and_then(|it| it.parse().ok()).unwrap_or_default();
             self.workload.named.lock().insert((key.unwrap_or_default(), revision, error.node));
@@ -111,7 +128,9 @@ impl HarshSteps<'_> {
         self.collect_names();
         let (pairs, named) = (self.workload.pairs(), self.workload.named.lock().clone());
         let is_owed = |(key, revision, _): &(String, u64, u8)| {
-            pairs.iter().any(|pair| pair.key == key.as_bytes() && pair.mod_revision == *revision && self.must_serve(pair))
+            pairs.iter().any(|pair| {
+                pair.key == key.as_bytes() && pair.mod_revision == *revision && self.must_serve(pair)
+            })
         };
         named.into_iter().find(is_owed).map_or(Ok(()), |(key, revision, node)| {
             let text = format!("n{node} has called {key} of revision {revision} lost, but a copy is left");
@@ -127,7 +146,8 @@ impl HarshSteps<'_> {
             if let Some(Ok(_)) = self.answer(SECOND, view.raft().read_index()).await
                 && view.applied().index < committed
             {
-                let text = format!("n{node} is ready, but has applied only {} of {committed}", view.applied().index);
+                let text =
+                    format!("n{node} is ready, but has applied only {} of {committed}", view.applied().index);
                 return Err(Failure::new(HONESTY, text).seen_in([Witness::Node { node }]));
             }
         }

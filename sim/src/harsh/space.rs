@@ -42,7 +42,10 @@ impl HarshSteps<'_> {
         self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await?;
         let written = self.answer(HEAL_NS_MAX, self.workload.write_through(1)).await;
         if written.is_none() {
-            return Err(Failure::new(RULE, self.stuck("a write succeeds after all keys are deleted", HEAL_NS_MAX).await.detail));
+            return Err(Failure::new(
+                RULE,
+                self.stuck("a write succeeds after all keys are deleted", HEAL_NS_MAX).await.detail,
+            ));
         }
         Ok(())
     }
@@ -51,11 +54,16 @@ impl HarshSteps<'_> {
     async fn fill_disks(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         self.note("the disks are small, and a client fills them");
         for node in members {
-            self.cluster.machine(*node).fill_disk(Some(low_space_bytes(&self.context.scenario) + FILLED_BYTES));
+            self.cluster
+                .machine(*node)
+                .fill_disk(Some(low_space_bytes(&self.context.scenario) + FILLED_BYTES));
         }
         let client = self.workload.client(1);
         for key in FIRST_OWN_KEY.. {
-            if !matches!(self.answer(5 * SECOND, client.put(key_name(key), self.workload.new_value())).await, Some(Ok(_))) {
+            if !matches!(
+                self.answer(5 * SECOND, client.put(key_name(key), self.workload.new_value())).await,
+                Some(Ok(_))
+            ) {
                 break;
             }
             // A node measures its free space only now and then.
@@ -77,26 +85,35 @@ impl HarshSteps<'_> {
         };
         match self.answer(HEAL_NS_MAX, delete).await {
             Some(()) => Ok(()),
-            None => self.check_safety().and(Err(Failure::new(RULE, self.stuck("all keys are deleted", HEAL_NS_MAX).await.detail))),
+            None => self
+                .check_safety()
+                .and(Err(Failure::new(RULE, self.stuck("all keys are deleted", HEAL_NS_MAX).await.detail))),
         }
     }
 
     /// What an idle member without keys has beyond its bounds.
     fn excess(&self, node: u8) -> Option<String> {
-        let Some(stats) = self.reader(node).map(|reader| reader.value_stats()) else { return Some(format!("n{node} runs")) };
+        let Some(stats) = self.reader(node).map(|reader| reader.value_stats()) else {
+            return Some(format!("n{node} runs"));
+        };
         if stats.lost_values + stats.damaged_values > 0 {
             return Some(format!("n{node} reports no damage after the compaction: {stats:?}"));
         }
         let (files, dir) = (self.cluster.machine(node).disk().files(), data_dir(node));
         let bytes = |folder: &str| -> u64 {
-            files.iter().filter(|(path, _)| path.parent() == Some(&dir.join(folder))).map(|(_, bytes)| bytes).sum()
+            files
+                .iter()
+                .filter(|(path, _)| path.parent() == Some(&dir.join(folder)))
+                .map(|(_, bytes)| bytes)
+                .sum()
         };
         let (storage, workload) = (&self.context.scenario.storage, &self.context.scenario.workload);
         // The sessions are left, with their responses. A snapshot is written if it frees more than that.
         let sessions_bytes = u64::from(workload.sessions_max * (workload.value_bytes + 200));
         // An entry can have a new value, one to compare, and a copy of the stored one.
         let entries_bytes = storage.snapshot_entries * u64::from(3 * workload.value_bytes + 200);
-        let log_bytes = entries_bytes + 4 * storage.retain_log_bytes + draw("snapshot_log_bytes", 0, &[1, 4 << 10]);
+        let log_bytes =
+            entries_bytes + 4 * storage.retain_log_bytes + draw("snapshot_log_bytes", 0, &[1, 4 << 10]);
         let bounds = [
             ("store/values", 1 << 10),
             ("snapshots/links", sessions_bytes + (2 << 10)),
@@ -104,7 +121,10 @@ impl HarshSteps<'_> {
             ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
-        Some(format!("n{node} has at most {bound} bytes in {folder} without any key; it has {}", bytes(folder)))
+        Some(format!(
+            "n{node} has at most {bound} bytes in {folder} without any key; it has {}",
+            bytes(folder)
+        ))
     }
 
     /// A member loses its store and its snapshot on a disk that is 60 % full.
@@ -121,6 +141,9 @@ impl HarshSteps<'_> {
         self.cluster.start(node);
         let revision = self.workload.model.now().revision();
         let is_behind = |node: &&u8| self.reader(**node).is_none_or(|reader| reader.revision() < revision);
-        self.until_right(RULE, || members.iter().find(is_behind).map(|node| format!("n{node} rebuilds its store"))).await
+        self.until_right(RULE, || {
+            members.iter().find(is_behind).map(|node| format!("n{node} rebuilds its store"))
+        })
+        .await
     }
 }

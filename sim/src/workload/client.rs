@@ -528,7 +528,8 @@ fn connect_to(context: &RunContext, number: u16, node: u8, spread_reads: bool) -
 }
 
 /// Creates a client with its own timeout.
-pub fn connect_as( context: &RunContext,
+pub fn connect_as(
+    context: &RunContext,
     number: u16,
     endpoints: Vec<String>,
     spread_reads: bool,

@@ -23,7 +23,8 @@ const HEAD_BYTES: usize = 12;
 
 /// The value with this id.
 pub fn value(id: u32, bytes: u32) -> Vec<u8> {
-    let (mut value, mut random) = ([MAGIC, id.to_le_bytes(), bytes.to_le_bytes()].concat(), Random::new(id.into()));
+    let (mut value, mut random) =
+        ([MAGIC, id.to_le_bytes(), bytes.to_le_bytes()].concat(), Random::new(id.into()));
     while value.len() < bytes as usize {
         value.extend(random.next_u64().to_le_bytes());
     }
@@ -83,7 +84,13 @@ pub(crate) struct Census(BTreeMap<u32, Vec<Copy>>);
 
 impl Census {
     /// Adds the copies on a disk. `is_put` tells by the bytes before a value in the log whether that entry writes it.
-    pub(crate) fn add(&mut self, node: u8, disk: &SimDisk, usable: &UsableFiles, is_put: impl Fn(&[u8]) -> bool) {
+    pub(crate) fn add(
+        &mut self,
+        node: u8,
+        disk: &SimDisk,
+        usable: &UsableFiles,
+        is_put: impl Fn(&[u8]) -> bool,
+    ) {
         for (path, _) in disk.files() {
             let folder = path.iter().nth(2).and_then(|name| name.to_str()).unwrap_or_default();
             let is_verified = path.parent().is_some_and(|parent| parent.ends_with("links"));
@@ -96,7 +103,14 @@ impl Census {
             for (id, Range { start, end }) in values_in(&content) {
                 if kind != Kind::Log || is_put(&content[..start]) {
                     let (path, bytes) = (path.clone(), start as u64..end as u64);
-                    self.0.entry(id).or_default().push(Copy { node, kind, path, bytes, is_usable, is_verified });
+                    self.0.entry(id).or_default().push(Copy {
+                        node,
+                        kind,
+                        path,
+                        bytes,
+                        is_usable,
+                        is_verified,
+                    });
                 }
             }
         }
@@ -136,7 +150,8 @@ impl Conservation {
             Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
             Kind::Snapshot | Kind::File => copy.is_usable,
         };
-        let is_destroyed = |id: &&u32| !self.destroyed.contains(id) && !after.of(**id).any(|copy| counts(**id, copy));
+        let is_destroyed =
+            |id: &&u32| !self.destroyed.contains(id) && !after.of(**id).any(|copy| counts(**id, copy));
         let destroyed: Vec<u32> = before.0.keys().filter(is_destroyed).copied().collect();
         self.destroyed.extend(&destroyed);
         destroyed

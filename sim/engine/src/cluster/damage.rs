@@ -52,7 +52,8 @@ impl fmt::Display for Mark {
 pub struct Region {
     pub path: PathBuf,
     pub(super) from: u64,
- pub(super) to: u64, }
+    pub(super) to: u64,
+}
 
 impl Region {
     pub(crate) fn new(path: PathBuf, bytes: std::ops::Range<u64>) -> Self {

@@ -23,7 +23,8 @@ impl Machine {
         let values = [dir.join("store/values"), dir.join("snapshots/links")];
         let (logs, snapshots, current) = (dir.join("logs"), dir.join("snapshots"), dir.join("store/CURRENT"));
         let is_other = |path: &Path| {
-            *path != current && !values.iter().chain([&logs, &snapshots]).any(|folder| path.parent() == Some(folder))
+            *path != current
+                && !values.iter().chain([&logs, &snapshots]).any(|folder| path.parent() == Some(folder))
         };
         let all = || disk.files().into_iter().map(|(path, bytes)| Region::new(path, 0..bytes));
         let mut regions: Vec<Region> = match part {
@@ -31,7 +32,11 @@ impl Machine {
             Part::Log => {
                 let mut regions = damage::log_regions(disk, &logs);
                 // The header of the newest segment too. It has the vote.
-                regions.last_mut().filter(|_| random.chance(200)).into_iter().for_each(|newest| newest.from = 0);
+                regions
+                    .last_mut()
+                    .filter(|_| random.chance(200))
+                    .into_iter()
+                    .for_each(|newest| newest.from = 0);
                 regions
             }
             Part::Snapshot => files_in(disk, &snapshots),
@@ -39,7 +44,8 @@ impl Machine {
             // Otherwise the many files of one folder would hide the others.
             Part::Other => {
                 let others: Vec<Region> = all().filter(|file| is_other(&file.path) && file.to > 0).collect();
-                let folders: BTreeSet<_> = others.iter().filter_map(|file| Some(file.path.parent()?.to_owned())).collect();
+                let folders: BTreeSet<_> =
+                    others.iter().filter_map(|file| Some(file.path.parent()?.to_owned())).collect();
                 let folder = folders.iter().nth(random.below(folders.len().max(1) as u64) as usize)?;
                 others.into_iter().filter(|file| file.path.parent() == Some(folder)).collect()
             }
@@ -50,8 +56,10 @@ impl Machine {
 
     pub(crate) fn usable_files(&self) -> UsableFiles {
         let disk: SharedDisk = Arc::new(self.disk().process_crash_image());
-        let log = (!self.was_hit(Part::Log)).then(|| raft::wal::inspect(&disk, &data_dir(self.node()).join("logs")).ok());
-        let segments = log.flatten().into_iter().flat_map(|log| log.segments).filter(|segment| segment.is_live);
+        let log = (!self.was_hit(Part::Log))
+            .then(|| raft::wal::inspect(&disk, &data_dir(self.node()).join("logs")).ok());
+        let segments =
+            log.flatten().into_iter().flat_map(|log| log.segments).filter(|segment| segment.is_live);
         UsableFiles {
             segments: segments.map(|segment| segment.path).collect(),
             has_tables: !(self.was_hit(Part::Store) && self.was_hit(Part::Other)),
@@ -64,8 +72,13 @@ impl Cluster {
     pub fn decay(&self, node: u8, region: &Region, part: Part, harm: Harm, random: &mut Random) {
         let disk = self.machine(node).disk().clone();
         let segments = || damage::log_regions(&disk, &data_dir(node).join("logs"));
-        let is_newest_segment = part == Part::Log && segments().last().is_some_and(|last| last.path == region.path);
-        let harm = if is_newest_segment && matches!(harm, Harm::Truncate | Harm::Remove) { Harm::Overwrite } else { harm };
+        let is_newest_segment =
+            part == Part::Log && segments().last().is_some_and(|last| last.path == region.path);
+        let harm = if is_newest_segment && matches!(harm, Harm::Truncate | Harm::Remove) {
+            Harm::Overwrite
+        } else {
+            harm
+        };
         let Some(damaged) = do_harm(&disk, region, harm, random) else { return };
         self.machine(node).hit(part);
         if part == Part::Store {
@@ -98,9 +111,10 @@ fn do_harm(disk: &SimDisk, region: &Region, harm: Harm, random: &mut Random) -> 
             Mark::write(disk, path, at, vec![byte ^ 1 << random.below(8)]).map(|mark| mark.to_string())
         }
         Harm::Overwrite => damage::damage_region(disk, region, random).map(|mark| mark.to_string()),
-        Harm::Unreadable | Harm::Outage => {
-            disk.make_unreadable(path, at, harm == Harm::Outage).ok().map(|()| format!("byte {at} of {shown} cannot be read"))
-        }
+        Harm::Unreadable | Harm::Outage => disk
+            .make_unreadable(path, at, harm == Harm::Outage)
+            .ok()
+            .map(|()| format!("byte {at} of {shown} cannot be read")),
         Harm::Truncate => disk.lose_end(path, at).ok().map(|()| format!("{shown} ends at {at}")),
         Harm::Remove => disk.lose_name(path).ok().map(|()| format!("{shown} is gone")),
     }

@@ -55,12 +55,12 @@ pub struct Machine {
     /// Whether such damage may not be repaired yet. Only then can it excuse what the node does.
     has_damage: bool,
     /// What a harsh run has damaged so far, and how often.
- hits: BTreeMap<Part, u64>,
- /// The time that each sync takes in addition.
- sync_ns: Arc<AtomicU64>,
- /// Why its last process stopped by itself or did not start.
- pub last_stop: Option<String>,
- /// Its background jobs stand still until this time.
+    hits: BTreeMap<Part, u64>,
+    /// The time that each sync takes in addition.
+    sync_ns: Arc<AtomicU64>,
+    /// Why its last process stopped by itself or did not start.
+    pub last_stop: Option<String>,
+    /// Its background jobs stand still until this time.
     held_until_ns: Arc<AtomicU64>,
     starts: u32,
     /// How long the node stays down after its disk lost power between two calls.
@@ -135,7 +135,10 @@ impl Machine {
             before_damage: Vec::new(),
             is_store_damaged: false,
             marks: Vec::new(),
-            has_damage: false, hits: BTreeMap::new(), sync_ns: Arc::default(), last_stop: None,
+            has_damage: false,
+            hits: BTreeMap::new(),
+            sync_ns: Arc::default(),
+            last_stop: None,
             held_until_ns: Arc::default(),
             starts: 0,
             down_ns: 0,
@@ -523,7 +526,11 @@ impl Machine {
             clock: Arc::new(self.clock.clone()),
             net: Arc::new(context.network.of_host(host(node))),
             disk: Arc::new(self.disk.clone()),
-            blocking: Arc::new(blocking.of_machine(self.faults.clone(), Arc::clone(&self.held_until_ns)).with_syncs_of(Arc::clone(&self.sync_ns))),
+            blocking: Arc::new(
+                blocking
+                    .of_machine(self.faults.clone(), Arc::clone(&self.held_until_ns))
+                    .with_syncs_of(Arc::clone(&self.sync_ns)),
+            ),
         }
     }
 }

@@ -26,9 +26,9 @@ pub use machine::{Machine, Remains};
 pub use observer::{SnapshotTransfer, Watch};
 pub use options::{data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
+pub use probes::{LoggedError, take_errors};
 use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
 use raft::node::StopReason;
-pub use probes::{LoggedError, take_errors};
 use reads::Reads;
 use tokio::sync::mpsc;
 
@@ -112,7 +112,8 @@ impl Cluster {
         let count = context.scenario.machines();
         let machines = (1..=count).map(|id| Mutex::new(Machine::new(&*app, &context, id))).collect();
         let watch = Arc::new(Watch::new(context.clone(), count, signals.clone()));
-        let is_audited = Random::stream(context.seed, "audit").chance(AUDITED_PER_MILLE) && !context.scenario.harsh;
+        let is_audited =
+            Random::stream(context.seed, "audit").chance(AUDITED_PER_MILLE) && !context.scenario.harsh;
         let broken_transfers = *Random::stream(context.seed, "transfers").pick(&[0, 0, 1, 1, 8]);
         let shared = Shared {
             app,
@@ -215,8 +216,10 @@ impl Cluster {
         context.network.boot(host(node));
         let id = NodeId(u64::from(node));
         context.invariants.started(id);
-        if machine.was_hit(Part::Log) { context.invariants.rules().match_index.lost_entries(id); }
-if let Some(log) = machine.log() {
+        if machine.was_hit(Part::Log) {
+            context.invariants.rules().match_index.lost_entries(id);
+        }
+        if let Some(log) = machine.log() {
             context.invariants.check(|rules| rules.committed_log.compare(id, &log.entries));
             context.invariants.restarted(id, &log.into(), machine.has_damage());
         }
@@ -330,7 +333,7 @@ if let Some(log) = machine.log() {
             machine.resume();
             machine.heal_disk();
             machine.slow_disk(1);
-machine.slow_syncs(0);
+            machine.slow_syncs(0);
             machine.hold_background_jobs(0);
             let clock = machine.clock().clone();
             drop(machine);
@@ -431,7 +434,7 @@ machine.slow_syncs(0);
         let event = Event::Stopped { kind: StopKind::ByItself, reason: &reason };
         self.shared.context.record(Source::Node(node), &event);
         self.machine(node).has_stopped = !off;
-self.machine(node).last_stop = Some(reason.clone());
+        self.machine(node).last_stop = Some(reason.clone());
         self.context().network.faults().set(Condition::DiskFailed(node), failed.is_some());
         if off {
             return self.on_signal(Signal::PowerLost { node, start });

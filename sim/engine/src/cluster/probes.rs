@@ -43,8 +43,9 @@ pub fn take_errors() -> Vec<LoggedError> {
 /// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
 pub(crate) fn install(keeps_errors: bool) {
     let storage = StorageLog.with_filter(filter_fn(|metadata| metadata.target() == TARGET));
-    let errors = ErrorLog.with_filter(filter_fn(move |metadata| keeps_errors && *metadata.level() == Level::ERROR));
- let subscriber = tracing_subscriber::registry().with(storage).with(errors);
+    let errors =
+        ErrorLog.with_filter(filter_fn(move |metadata| keeps_errors && *metadata.level() == Level::ERROR));
+    let subscriber = tracing_subscriber::registry().with(storage).with(errors);
     // Fails only if a test has installed its own subscriber.
     if std::env::var_os("RUST_LOG").is_some() {
         let print = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
@@ -106,7 +107,9 @@ impl<S: tracing::Subscriber> Layer<S> for ErrorLog {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
         in_process(|_, node| {
             let mut fields = BTreeMap::new();
-            event.record(&mut |field: &Field, value: &dyn fmt::Debug| _ = fields.insert(field.name(), format!("{value:?}")));
+            event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+                _ = fields.insert(field.name(), format!("{value:?}"))
+            });
             ERRORS.with_borrow_mut(|errors| errors.push(LoggedError { node, fields }));
         });
     }

@@ -48,10 +48,11 @@ pub struct SimBlocking {
     faults: Option<FaultLog>,
     /// The background jobs stand still until this time.
     held_until_ns: Arc<AtomicU64>,
- /// The time that each job takes in addition if it syncs.
- sync_ns: Arc<AtomicU64>, }
+    /// The time that each job takes in addition if it syncs.
+    sync_ns: Arc<AtomicU64>,
+}
 
- struct Preemption {
+struct Preemption {
     random: Random,
     queues: Vec<Arc<Queue>>,
 }
@@ -95,7 +96,8 @@ impl SimBlocking {
             after_job,
             preemption,
             faults: None,
-            held_until_ns: Arc::default(), sync_ns: Arc::default(),
+            held_until_ns: Arc::default(),
+            sync_ns: Arc::default(),
         }
     }
 

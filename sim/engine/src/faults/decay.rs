@@ -22,7 +22,8 @@ impl Nemesis {
         let mut random = Random::stream(self.cluster.context().seed, &format!("decay {number}"));
         let (before, records) = (self.census(), self.workload.records());
         // A value that is in no file yet cannot be hit. A recent one is often still in the logs, and an old one is not.
-        let stored: Vec<u32> = records.into_iter().filter(|id| before.of(*id).any(|copy| copy.kind == Kind::File)).collect();
+        let stored: Vec<u32> =
+            records.into_iter().filter(|id| before.of(*id).any(|copy| copy.kind == Kind::File)).collect();
         let record = (!stored.is_empty()).then(|| *random.pick(&stored));
         for &node in nodes {
             let regions = match (part, record) {

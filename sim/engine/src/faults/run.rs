@@ -22,7 +22,7 @@ pub struct Nemesis {
     pub(super) workload: Arc<dyn Workload>,
     pub(super) requests: Arc<Requests>,
     pub(crate) conservation: Arc<Mutex<Conservation>>,
-over: Arc<AtomicBool>,
+    over: Arc<AtomicBool>,
     done: Arc<AtomicU32>,
 }
 
@@ -40,7 +40,14 @@ impl Undo {
 
 impl Nemesis {
     pub fn new(cluster: Cluster, workload: Arc<dyn Workload>) -> Self {
-        Self { cluster, workload, requests: Arc::default(), conservation: Arc::default(), over: Arc::default(), done: Arc::default() }
+        Self {
+            cluster,
+            workload,
+            requests: Arc::default(),
+            conservation: Arc::default(),
+            over: Arc::default(),
+            done: Arc::default(),
+        }
     }
 
     /// How many faults were carried out.
@@ -118,9 +125,9 @@ impl Nemesis {
             return self.administer(number, fault);
         }
         if let Fault::Decay { nodes, part, harm } = &fault {
- return self.decay(number, nodes, *part, *harm);
- }
-let Some(undo) = self.carry_out(node, &fault) else { return };
+            return self.decay(number, nodes, *part, *harm);
+        }
+        let Some(undo) = self.carry_out(node, &fault) else { return };
         let nemesis = self.clone();
         tokio::spawn(async move {
             nemesis.cluster.context().time.sleep(undo.after_ns).await;
@@ -235,7 +242,7 @@ let Some(undo) = self.carry_out(node, &fault) else { return };
                 cluster.slow_syncs(sync_ns);
                 Undo::after(for_ns, |cluster| cluster.slow_syncs(0))
             }
- Fault::Wipe { .. } => {
+            Fault::Wipe { .. } => {
                 cluster.wipe(node);
                 None
             }

@@ -115,7 +115,9 @@ pub enum Fault {
 }
 
 /// What [`Fault::Decay`] hits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
     /// The same current value on each node, in all files that are not its log or a snapshot's own.
@@ -167,11 +169,12 @@ pub enum Blow {
     Transfer,
     /// Its background storage jobs stand still, while clients change what those work on.
     Interference,
- /// Files on its disk and on others are damaged. Only harsh runs draw this.
- #[value(skip)]
- Decay, }
+    /// Files on its disk and on others are damaged. Only harsh runs draw this.
+    #[value(skip)]
+    Decay,
+}
 
- /// The files that [`Fault::Damage`] can damage.
+/// The files that [`Fault::Damage`] can damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DamagedFile {
@@ -331,7 +334,10 @@ impl Fault {
             | Self::Change { .. }
             | Self::Replace { .. }
             | Self::Transfer { .. }
-            | Self::AtStep { .. } | Self::Decay { .. } | Self::SlowSyncs { .. } | Self::Lease { .. } => None,
+            | Self::AtStep { .. }
+            | Self::Decay { .. }
+            | Self::SlowSyncs { .. }
+            | Self::Lease { .. } => None,
         }
     }
 

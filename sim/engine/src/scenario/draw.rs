@@ -42,7 +42,11 @@ impl Scenario {
             let enough = 32 * u64::from(workload.value_bytes);
             storage.snapshot_bytes_per_second = storage.snapshot_bytes_per_second.max(enough);
         }
-        let scenario = Self { nodes, spares, store: fixed.store, harsh: false,
+        let scenario = Self {
+            nodes,
+            spares,
+            store: fixed.store,
+            harsh: false,
             chaos_from_birth: random.chance(200),
             chaos_ns: random.between(4, 12) * SECOND,
             faults,
@@ -51,7 +55,10 @@ impl Scenario {
             job_delays,
             clocks,
             raft,
-            lease, storage, workload, };
+            lease,
+            storage,
+            workload,
+        };
         if fixed.harsh { scenario.made_harsh(&mut Random::stream(seed, "harsh"), fixed) } else { scenario }
     }
 
@@ -62,14 +69,23 @@ impl Scenario {
         (self.harsh, self.nodes, self.spares) = (true, fixed.nodes.unwrap_or(drawn_nodes), 0);
         self.clocks = (0..self.nodes).map(|_| draw_clock(random, self.lease)).collect();
         let is_left_out = |kind: &FaultKind| {
-            kind.is_of_membership() || matches!(kind, ClockDrift | ClockFreeze | ClockStep | Damage | DeposedLeader)
+            kind.is_of_membership()
+                || matches!(kind, ClockDrift | ClockFreeze | ClockStep | Damage | DeposedLeader)
         };
         self.faults.retain(|kind| !is_left_out(kind));
         (self.chaos_from_birth, self.chaos_ns) = (false, random.between(3, 8) * SECOND);
         self.fault_gap_ns = self.fault_gap_ns.max(600 * MILLISECOND);
         self.storage.snapshot_bytes_per_second = *random.pick(&[0, 64 << 10]);
         let mut weight = |weights: &[u32]| *random.pick(weights);
-        let mix = OperationMix { put: 4, compact: weight(&[0, 1]), delete: 1, lease: 0, repeat: 0, role: 0, ..self.workload.mix };
+        let mix = OperationMix {
+            put: 4,
+            compact: weight(&[0, 1]),
+            delete: 1,
+            lease: 0,
+            repeat: 0,
+            role: 0,
+            ..self.workload.mix
+        };
         self.workload = WorkloadScenario {
             clients: self.workload.clients.min(4),
             keys: *random.pick(&[4, 12, 12, 40]),

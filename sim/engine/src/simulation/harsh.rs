@@ -86,7 +86,8 @@ impl Simulation {
                 let status = async { self.cluster.view(node)?.raft().status().await };
                 members.push((node, self.answer(SECOND, status).await.flatten()));
             }
-            let has_caught_up = |status: &NodeStatus| status.core.applied > before && status.core.damaged.is_none();
+            let has_caught_up =
+                |status: &NodeStatus| status.core.applied > before && status.core.damaged.is_none();
             let serving = members.iter().filter(|(_, status)| status.as_ref().is_some_and(has_caught_up));
             let serving: BTreeSet<u8> = serving.map(|(node, _)| *node).collect();
             let is_patient = waited_ns < PATIENCE_NS;
@@ -115,7 +116,9 @@ impl Simulation {
     fn refuses_to_start(&self, node: u8) -> bool {
         let machine = self.cluster.machine(node);
         let is_alone = self.context.scenario.nodes == 1;
-        let is_hit = machine.was_hit(Part::Log) || machine.was_hit(Part::Other) || (is_alone && machine.may_lack_state());
+        let is_hit = machine.was_hit(Part::Log)
+            || machine.was_hit(Part::Other)
+            || (is_alone && machine.may_lack_state());
         is_hit && machine.last_stop.as_ref().is_some_and(|why| why.starts_with("did not start"))
     }
 
@@ -152,7 +155,9 @@ impl Simulation {
         let mut conservation = self.nemesis.conservation.lock();
         let vanished = conservation.vanished(&census, &records);
         if let Some((id, files)) = vanished.into_iter().find(|(id, _)| !self.is_in_a_snapshot(*id)) {
-            let text = format!("no fault has destroyed the value {id}, but no disk has it any more; it was in {files:?}");
+            let text = format!(
+                "no fault has destroyed the value {id}, but no disk has it any more; it was in {files:?}"
+            );
             return Err(Failure::new(conservation::RULE, text));
         }
         conservation.observe(&census);
@@ -164,16 +169,19 @@ impl Simulation {
         self.cluster.machines().any(|node| {
             let disk: SharedDisk = Arc::new(self.cluster.machine(node).disk().process_crash_image());
             let files = raft::snapshot::files(&disk, &data_dir(node).join("snapshots")).unwrap_or_default();
-            files.iter().filter_map(|path| raft::snapshot::open_despite_damaged_links(&disk, path).ok()).any(|(_, mut state)| {
-                let mut bytes = Vec::new();
-                let _ = state.read_to_end(&mut bytes);
-                values_in(&bytes).iter().any(|(found, _)| *found == id)
-            })
+            files.iter().filter_map(|path| raft::snapshot::open_despite_damaged_links(&disk, path).ok()).any(
+                |(_, mut state)| {
+                    let mut bytes = Vec::new();
+                    let _ = state.read_to_end(&mut bytes);
+                    values_in(&bytes).iter().any(|(found, _)| *found == id)
+                },
+            )
         })
     }
 
     pub(super) fn harsh_figures(&self) -> Vec<(&'static str, u64)> {
-        let Harshness { values, destroyed_values, members_down, is_beyond_repair, .. } = *self.harshness.lock();
+        let Harshness { values, destroyed_values, members_down, is_beyond_repair, .. } =
+            *self.harshness.lock();
         let figures = [
             ("damaged_files", self.cluster.machines().map(|node| self.cluster.machine(node).hits()).sum()),
             ("values", values),

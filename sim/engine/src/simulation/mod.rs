@@ -75,15 +75,15 @@ const READ_NS: u64 = 100 * MILLISECOND;
 #[non_exhaustive]
 pub enum Stage {
     /// The cluster of a harsh run has formed, and has had no fault yet.
- Formed,
- /// The faults are about to end. Nothing is healed yet.
+    Formed,
+    /// The faults are about to end. Nothing is healed yet.
     FaultsEnd,
     /// The healed members have caught up, and agree.
     Healed,
     /// The clients' history is checked. Nothing follows.
     Checked,
- /// The faults of a harsh run have ended, and have left more damage than a cluster can repair. Nothing follows.
- BeyondRepair,
+    /// The faults of a harsh run have ended, and have left more damage than a cluster can repair. Nothing follows.
+    BeyondRepair,
 }
 
 /// Runs an application's own steps of a stage, with the healed nodes. There are none before the faults have ended.
@@ -125,8 +125,8 @@ fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scrat
     runtime.set_allow_system_thread(plan.scenario.store == StoreKind::Sled);
     runtime.block_on(async move {
         let is_supported = !plan.scenario.harsh || app.has_harsh_runs();
- assert!(is_supported, "only the key-value store has harsh runs");
-let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
+        assert!(is_supported, "only the key-value store has harsh runs");
+        let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
         let failure =
             simulation.run(plan, steps).await.err().map(|failure| simulation.with_differences(failure));
         if let Some(failure) = &failure {
@@ -148,7 +148,7 @@ pub struct Simulation {
     /// The elections before the cluster was healed.
     elections_before: AtomicU64,
     grades: parking_lot::Mutex<why::Grades>,
- harshness: parking_lot::Mutex<harsh::Harshness>,
+    harshness: parking_lot::Mutex<harsh::Harshness>,
 }
 
 impl Simulation {
@@ -204,7 +204,8 @@ impl Simulation {
             workload,
             over,
             elections_before: AtomicU64::new(0),
-            grades: Default::default(), harshness: Default::default(),
+            grades: Default::default(),
+            harshness: Default::default(),
         }
     }
 
@@ -243,8 +244,10 @@ impl Simulation {
             })
             .await?;
         }
-        if plan.scenario.harsh { steps(Stage::Formed, self, &self.cluster.machines().collect()).await?; }
-self.phase("chaos");
+        if plan.scenario.harsh {
+            steps(Stage::Formed, self, &self.cluster.machines().collect()).await?;
+        }
+        self.phase("chaos");
         self.nemesis.start(plan.faults);
         self.nemesis.start_upgrade();
         let mut operations: BTreeMap<u16, Vec<Operation>> = BTreeMap::new();
@@ -252,8 +255,10 @@ self.phase("chaos");
             operations.entry(operation.client).or_default().push(operation);
         }
         let clients = self.workload.begin(operations);
-        if plan.scenario.harsh { return Box::pin(self.harsh_run(steps)).await; }
-self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
+        if plan.scenario.harsh {
+            return Box::pin(self.harsh_run(steps)).await;
+        }
+        self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
         steps(Stage::FaultsEnd, self, &BTreeSet::new()).await?;
         self.phase("heal");
         self.over.store(true, Ordering::Relaxed);
@@ -323,7 +328,7 @@ self.watch_until(self.context.time.now_ns() + plan.scenario.chaos_ns).await?;
     /// Fails if a rule has been broken so far.
     pub fn check_safety(&self) -> Result<(), Failure> {
         self.workload.collect()?;
-self.conserves_now_and_then()?;
+        self.conserves_now_and_then()?;
         self.context.invariants.broken().map_or(Ok(()), Err)
     }
 
@@ -526,7 +531,11 @@ self.conserves_now_and_then()?;
             virtual_ns: self.context.time.now_ns(),
             events,
             trace_hash: format!("{hash:016x}"),
-            figures: figures.into_iter().chain(self.harsh_figures()).map(|(name, count)| (name.to_owned(), count)).collect(),
+            figures: figures
+                .into_iter()
+                .chain(self.harsh_figures())
+                .map(|(name, count)| (name.to_owned(), count))
+                .collect(),
             coverage: coverage::of_this_process(),
         }
     }

@@ -47,7 +47,9 @@ impl Simulation {
     }
 
     fn slow_links(&self, factor: u32) {
-        for (from, to) in self.cluster.machines().flat_map(|from| self.cluster.machines().map(move |to| (from, to))) {
+        for (from, to) in
+            self.cluster.machines().flat_map(|from| self.cluster.machines().map(move |to| (from, to)))
+        {
             self.context.network.slow_down(host(from), host(to), factor);
         }
     }
@@ -59,12 +61,17 @@ impl Simulation {
         for _ in 0..=WRITES {
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             let is_unsteady = || before.is_some_and(|before| elections() > before + ELECTIONS_MAX);
-            let done = self.wait(&format!("a write succeeds while {what}"), HEAL_NS_MAX, || written.is_finished() || is_unsteady());
+            let done = self.wait(&format!("a write succeeds while {what}"), HEAL_NS_MAX, || {
+                written.is_finished() || is_unsteady()
+            });
             if let Err(stuck) = done.await {
                 return self.check_safety().and(Err(Failure { rule: RULE.to_owned(), ..stuck }));
             }
             if is_unsteady() {
-                return Err(Failure::new(RULE, format!("while {what}, the leader changes again and again; {}", self.describe())));
+                return Err(Failure::new(
+                    RULE,
+                    format!("while {what}, the leader changes again and again; {}", self.describe()),
+                ));
             }
             before.get_or_insert_with(elections);
         }

@@ -53,7 +53,7 @@ impl Run {
             line.extend(value.into_iter().flat_map(|value| [name.to_owned(), value]));
         }
         line.extend(harsh.then(|| "--harsh".to_owned()));
-line.extend(ignore_mutant.then(|| "--ignore-mutant".to_owned()));
+        line.extend(ignore_mutant.then(|| "--ignore-mutant".to_owned()));
         line
     }
 }

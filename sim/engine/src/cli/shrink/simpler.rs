@@ -120,10 +120,10 @@ pub fn with_machines(plan: &Plan, nodes: u8, spares: u8) -> Plan {
         .collect();
     for scheduled in &mut smaller.faults {
         match &mut scheduled.fault {
- Fault::Cut { cut, .. } => without_machines_above(cut, machines),
- Fault::Decay { nodes, .. } => nodes.retain(|id| *id <= machines),
- _ => {}
- }
+            Fault::Cut { cut, .. } => without_machines_above(cut, machines),
+            Fault::Decay { nodes, .. } => nodes.retain(|id| *id <= machines),
+            _ => {}
+        }
     }
     smaller.faults.retain(|scheduled| scheduled.fault.nodes().iter().all(|id| *id <= machines));
     for operation in &mut smaller.operations {

@@ -50,7 +50,8 @@ impl FileState {
     /// Whether a read of these bytes fails.
     pub(super) fn is_unreadable(&self, offset: u64, bytes: usize) -> bool {
         let end = self.len.min(offset + bytes as u64);
-        offset < end && self.unreadable.range(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).next().is_some()
+        offset < end
+            && self.unreadable.range(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).next().is_some()
     }
 
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> usize {
@@ -86,7 +87,7 @@ impl FileState {
                 .copy_from_slice(&data[(from - offset) as usize..(to - offset) as usize]);
             let sector = Arc::new(sector);
             cached.insert(number, Arc::clone(&sector));
-self.unreadable.remove(&number);
+            self.unreadable.remove(&number);
             self.dirty.entry(number).or_default().push((call, Some(sector)));
         }
     }
@@ -107,9 +108,11 @@ self.unreadable.remove(&number);
             self.dirty.entry(number).or_default().push((call, sector));
         }
         self.unreadable.split_off(&len.div_ceil(SECTOR_BYTES));
-self.len = len; self.lens.push((call, len)); }
+        self.len = len;
+        self.lens.push((call, len));
+    }
 
- /// Cuts off most zeros at the end, as if they had not been preallocated.
+    /// Cuts off most zeros at the end, as if they had not been preallocated.
     pub(super) fn trim(&mut self) {
         let used = self.cached.last_key_value().map_or(0, |(number, _)| (number + 1) * SECTOR_BYTES);
         self.len = self.len.min(used + TRIMMED_BYTES);

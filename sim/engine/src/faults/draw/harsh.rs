@@ -20,7 +20,13 @@ impl Draw<'_> {
                 // Only a start reads some files.
                 let (after_ns, down_ns) = (self.short_delay(), self.downtime());
                 for node in nodes.into_iter().map(Target::Node) {
-                    let crash = Fault::Crash { node, down_ns, silent: false, keeps_unsynced: false, again_after_calls: 0 };
+                    let crash = Fault::Crash {
+                        node,
+                        down_ns,
+                        silent: false,
+                        keeps_unsynced: false,
+                        again_after_calls: 0,
+                    };
                     self.add(at_ns + after_ns, crash);
                 }
             }
@@ -31,7 +37,8 @@ impl Draw<'_> {
         }
         for kind in 0..4 {
             if self.random.chance(250) {
-                let (at_ns, for_ns) = (self.random.below(chaos_ns), self.random.between(500, 5_000) * MILLISECOND);
+                let (at_ns, for_ns) =
+                    (self.random.below(chaos_ns), self.random.between(500, 5_000) * MILLISECOND);
                 self.everywhere(kind, at_ns, for_ns);
             }
         }
@@ -39,7 +46,8 @@ impl Draw<'_> {
 
     /// At least one of the values.
     fn some_of<T: ValueEnum + Copy>(&mut self, per_mille: u32) -> Vec<T> {
-        let some: Vec<T> = T::value_variants().iter().copied().filter(|_| self.random.chance(per_mille)).collect();
+        let some: Vec<T> =
+            T::value_variants().iter().copied().filter(|_| self.random.chance(per_mille)).collect();
         if some.is_empty() { vec![*self.random.pick(T::value_variants())] } else { some }
     }
 
@@ -65,7 +73,10 @@ impl Draw<'_> {
             2 => {
                 let factor = self.slowest_factor(self.scenario.network.latency.typical_ns()).max(2);
                 nodes.for_each(|node| {
-                    self.add(at_ns, Fault::SlowLinks { node, inbound: true, spares_clients: true, factor, for_ns });
+                    self.add(
+                        at_ns,
+                        Fault::SlowLinks { node, inbound: true, spares_clients: true, factor, for_ns },
+                    );
                 });
             }
             _ => {

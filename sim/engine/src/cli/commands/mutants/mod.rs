@@ -160,7 +160,13 @@ impl Arguments {
             "| `{}`{}{}{} | {} | {} | {} |",
             bug.id,
             bug.with.map_or_else(String::new, |with| format!(" with `{with}`")),
-            if bug.leases == Leases::Safe { " (`--leases safe`)" } else if bug.is_harsh() { " (`--harsh`)" } else { "" },
+            if bug.leases == Leases::Safe {
+                " (`--leases safe`)"
+            } else if bug.is_harsh() {
+                " (`--harsh`)"
+            } else {
+                ""
+            },
             if is_found { "" } else { " **(not as expected)**" },
             text(runs[runs.len() / 2]),
             text(runs[runs.len() - 1]),
