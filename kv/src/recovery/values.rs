@@ -52,7 +52,7 @@ pub(super) fn repair(
         let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join("snapshots"))];
         salvage::from_files(&mut wanted, &*survivor.dir.disk, &files, &folders);
         salvage::from_tables(&mut wanted, &survivor.dir.disk, &kv.dir);
-salvage::from_remains(&mut wanted, &survivor.dir.disk, &kv.dir);
+        salvage::from_remains(&mut wanted, &survivor.dir.disk, &kv.dir);
         if wanted.iter_mut().fold(false, |any, value| any | std::mem::take(&mut value.may_be_here)) {
             let text = format!(
                 "a file in {} cannot be read, and may have a lost value; check the disk and the file's rights",

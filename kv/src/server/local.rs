@@ -45,8 +45,8 @@ pub(crate) struct Local {
     pub(crate) listed: OnceLock<BTreeMap<NodeId, Member>>,
     /// The free disk space below which writes are refused.
     pub(crate) free_low_bytes: OnceLock<u64>,
- /// The folder of its snapshots.
- pub(crate) snapshots: OnceLock<PathBuf>,
+    /// The folder of its snapshots.
+    pub(crate) snapshots: OnceLock<PathBuf>,
     /// Empty until the node has formed or joined its cluster and read its log.
     node: OnceLock<Attached>,
     pub(crate) time: ClusterTime,
@@ -115,7 +115,7 @@ impl Local {
             net: Arc::clone(&environment.net),
             listed: OnceLock::new(),
             free_low_bytes: OnceLock::new(),
- snapshots: OnceLock::new(),
+            snapshots: OnceLock::new(),
             node: OnceLock::new(),
             time: ClusterTime::new(Arc::clone(&environment.clock)),
             stopping: watch::Sender::new(false),

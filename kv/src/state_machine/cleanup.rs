@@ -60,8 +60,8 @@ struct Progress {
     /// The index has been trimmed up to this revision.
     trimmed: Revision,
     trim: Option<Trim>,
- /// The values before this position were verified for the release of a lost store.
- verified: Position,
+    /// The values before this position were verified for the release of a lost store.
+    verified: Position,
     values: ValueCleanup,
     separation: Separation,
     copy: Option<Copying>,
@@ -161,7 +161,7 @@ impl StoreCleanup {
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let progress = &mut *progress;
         progress.replaced.append(&mut self.retired.lock().unwrap_or_else(PoisonError::into_inner));
-        
+
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }
@@ -221,7 +221,9 @@ impl StoreCleanup {
             progress.verified = Position { revision, order: order.saturating_add(1) };
             return Ok(Some(file.table.bytes()));
         }
-        if files.iter().any(|file| file.is_damaged() || !file.lacking().is_empty()) && !raft::mutant!("lost-store-unsearched") {
+        if files.iter().any(|file| file.is_damaged() || !file.lacking().is_empty())
+            && !raft::mutant!("lost-store-unsearched")
+        {
             return Ok(None);
         }
         progress.closed.append(&mut self.store_dir.release_lost()?);

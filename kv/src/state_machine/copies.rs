@@ -15,8 +15,6 @@ use crate::store::values::{Repair, record};
 use crate::store::varint;
 use crate::store::versions::Versions;
 
-
-
 /// Stored values, encoded.
 #[derive(Default)]
 pub(crate) struct Copies(Vec<u8>);
@@ -45,7 +43,8 @@ impl Copies {
 
 /// The copies in the payload of an entry.
 fn of(payload: &[u8]) -> impl Iterator<Item = (Position, &[u8])> {
-    let copies = payload.strip_prefix(&[FORMAT_WITH_COPIES]).and_then(|mut rest| varint::take_bytes(&mut rest));
+    let copies =
+        payload.strip_prefix(&[FORMAT_WITH_COPIES]).and_then(|mut rest| varint::take_bytes(&mut rest));
     let mut rest = copies.unwrap_or_default();
     std::iter::from_fn(move || {
         let position = Position { revision: varint::take(&mut rest)?, order: varint::take_u32(&mut rest)? };

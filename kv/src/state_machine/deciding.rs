@@ -26,17 +26,24 @@ impl KvReader {
             return false;
         }
         let (versions, _) = self.versions();
-        let dir = versions.blocks.value_dir(); ranges.iter().any(|(range, revision)| match range {
+        let dir = versions.blocks.value_dir();
+        ranges.iter().any(|(range, revision)| match range {
             KeyRange::Key(key) => versions
                 .index
                 .get(key, revision.unwrap_or(u64::MAX))
-                .is_some_and(|stamp| dir.is_large(&stamp)), _ => true,
+                .is_some_and(|stamp| dir.is_large(&stamp)),
+            _ => true,
         })
     }
 
     /// Reads the large ones of these values, and returns copies of about `bytes_max` of them. Reads none if the store will refuse
     /// `caller`.
-    pub(crate) fn read_deciding(&self, caller: &Caller, operation: &Operation, bytes_max: usize) -> Result<Copies, StoreError> {
+    pub(crate) fn read_deciding(
+        &self,
+        caller: &Caller,
+        operation: &Operation,
+        bytes_max: usize,
+    ) -> Result<Copies, StoreError> {
         let mut copies = Copies::default();
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
         if access::check(&view.published.auth, &self.shared, caller, operation).is_err() {
@@ -51,7 +58,11 @@ impl KvReader {
                 continue;
             }
             let state = State { versions: &view.versions, revision, staged: &Staged::default() };
-            for (_, stamp) in state.keys(&range, None).filter(|(_, it)| dir.is_large(it)) { copies.push(stamp.position(), &state.value(&stamp)?, bytes_max); } } Ok(copies)
+            for (_, stamp) in state.keys(&range, None).filter(|(_, it)| dir.is_large(it)) {
+                copies.push(stamp.position(), &state.value(&stamp)?, bytes_max);
+            }
+        }
+        Ok(copies)
     }
 }
 

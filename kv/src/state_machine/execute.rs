@@ -91,7 +91,7 @@ pub(crate) fn execute(
     }
     let mut run = Run::new(versions, shared, (revision, compacted), ranges_bytes_max);
     run.may_blank_missing = meta.version >= ClusterVersion::V4;
- let (mut compact, mut lease, mut alarm) = (None, None, None);
+    let (mut compact, mut lease, mut alarm) = (None, None, None);
     let result = match operation {
         Operation::Put(put) if !put.prev_kv => return Ok(put_alone(versions, shared, revision, put)),
         Operation::Put(put) => run.put(&put).map(|prev_kv| OperationResult::Put { prev_kv }),
@@ -240,7 +240,17 @@ impl<'a> Run<'a> {
         ranges_bytes_max: u64,
     ) -> Self {
         let (staged, blanked) = Default::default();
-        Self { versions, shared, revision, compacted, staged, ranges_bytes: 0, ranges_bytes_max, blanked, may_blank_missing: true }
+        Self {
+            versions,
+            shared,
+            revision,
+            compacted,
+            staged,
+            ranges_bytes: 0,
+            ranges_bytes_max,
+            blanked,
+            may_blank_missing: true,
+        }
     }
 
     /// The store's revision if the operation ended now.
@@ -255,8 +265,10 @@ impl<'a> Run<'a> {
 
     /// Reads a value that only the result needs.
     fn value_for_result(&self, state: &State<'_>, stamp: &Stamp) -> Result<Bytes, StoreError> {
-        let may_blank = |error: &StoreError| is_lost(error) || (self.may_blank_missing && error.is_absent_value());
-        match state.value(stamp) { Err(error) if may_blank(&error) && !raft::mutant!("lost-value-blocks") => {
+        let may_blank =
+            |error: &StoreError| is_lost(error) || (self.may_blank_missing && error.is_absent_value());
+        match state.value(stamp) {
+            Err(error) if may_blank(&error) && !raft::mutant!("lost-value-blocks") => {
                 raft::sometimes!("apply/without-a-value");
                 let _ = self.blanked.set(error);
                 Ok(vec![0; if raft::mutant!("blank-value-empty") { 0 } else { stamp.value_bytes as usize }]
@@ -442,7 +454,7 @@ impl<'a> Run<'a> {
             }
             value => return Ok(value?.cmp(target)),
         };
-        
+
         match self.versions.blocks.row(stamp.position())?.map(|row| row.is_like(target)) {
             Some(false) => Ok(Ordering::Less),
             Some(true) if is_lost(&error) => Ok(Ordering::Equal),

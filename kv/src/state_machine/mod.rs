@@ -451,7 +451,9 @@ impl KvStateMachine {
         let state = (&self.meta, &self.auth);
         let Outcome { response, is_complete, changes, compact, lease, auth, alarm } =
             execute::execute(versions, &self.shared, state, caller, operation, ranges_bytes_max)?;
-        if matches!(response, Response::Done { revision: BLANKED, .. }) && self.meta.version < ClusterVersion::V4 {
+        if matches!(response, Response::Done { revision: BLANKED, .. })
+            && self.meta.version < ClusterVersion::V4
+        {
             // Release 0.2.0 would pass the response on. It cannot use a store with a lost value anyway.
             self.mark.set(ClusterVersion::V4.min(self.mark.supported()))?;
         }

@@ -108,7 +108,7 @@ pub(crate) fn wanted_values(
 /// What a member has of a value that another one lacks.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Holding {
- Value(Bytes),
+    Value(Bytes),
     /// It has no copy, and has looked everywhere.
     Nothing,
     /// It may have one, or may have used one before it compacted the version.
@@ -170,7 +170,7 @@ impl KvReader {
         let (index, blocks) = (&view.versions.index, &view.versions.blocks);
         if position.revision > view.published.revision {
             // Its log, a snapshot or a lost store may have the value.
- return Ok(if raft::mutant!("behind-has-nothing") { Holding::Nothing } else { Holding::Unknown });
+            return Ok(if raft::mutant!("behind-has-nothing") { Holding::Nothing } else { Holding::Unknown });
         }
         let files = blocks.files();
         let Some((file, slot)) = files.find(position).filter(|_| position.revision <= view.versions.saved)

@@ -16,8 +16,6 @@ use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
 use crate::store::values::{self, FileList, Place, Remains, TableCopies};
 
-
-
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
 /// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.
 pub(crate) fn from_files(
@@ -65,14 +63,17 @@ pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, stor
 /// Tries the files that were kept in a store directory because they could not be read.
 pub(crate) fn from_remains(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, store_dir: &Path) {
     for (position, place) in Remains::new(disk.clone(), store_dir).unreadable() {
-        wanted.retain(|value| value.position() != position || !restore_from(&**disk, &place, value).unwrap_or(false));
+        wanted.retain(|value| {
+            value.position() != position || !restore_from(&**disk, &place, value).unwrap_or(false)
+        });
     }
 }
 
 /// Restores the value from a place, or notes that this cannot be read. Returns whether it is restored.
 fn try_place(disk: &dyn Disk, place: Place, value: &mut WantedValue) -> bool {
     let restored = restore_from(disk, &place, value);
-    let is_kept = value.search.is_some_and(|it| it.has_kept_unreadable) || raft::mutant!("unreadable-value-lost");
+    let is_kept =
+        value.search.is_some_and(|it| it.has_kept_unreadable) || raft::mutant!("unreadable-value-lost");
     if restored.is_err() && !is_kept && !value.unreadable.contains(&place) {
         value.may_be_here = true;
         value.unreadable.push(place);

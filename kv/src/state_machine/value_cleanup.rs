@@ -88,9 +88,13 @@ impl ValueCleanup {
         &mut self,
         versions: &Versions,
         floor: Revision,
-        (step_bytes, spare_bytes): (usize, u64), version: ClusterVersion, ) -> Result<Option<u64>, StoreError> {
+        (step_bytes, spare_bytes): (usize, u64),
+        version: ClusterVersion,
+    ) -> Result<Option<u64>, StoreError> {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
-        if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes, version)) {
+        if let Some(rewrite) =
+            self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes, version))
+        {
             return match self.rewrite(rewrite, blocks, step_bytes) {
                 // It is chosen again when it is repaired.
                 Err(error) if error.is_damaged_value() => Ok(Some(0)),
@@ -121,7 +125,13 @@ impl ValueCleanup {
     }
 
     /// Chooses the next files to drop or to rewrite, unless a pass is running.
-    fn choose(&self, blocks: &Blocks, files: &FileList, spare_bytes: u64, version: ClusterVersion) -> Option<Rewrite> {
+    fn choose(
+        &self,
+        blocks: &Blocks,
+        files: &FileList,
+        spare_bytes: u64,
+        version: ClusterVersion,
+    ) -> Option<Rewrite> {
         if self.marking.is_some() {
             return None;
         }
@@ -142,7 +152,8 @@ impl ValueCleanup {
         let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
         // Release 0.2.0 takes a hole for damage, and gives up its store.
         let may_have_holes = version >= ClusterVersion::V4 || raft::mutant!("hole-too-early");
-        let is_ready = |file: &ValueFile| file.wanted().is_empty() && (may_have_holes || file.lacking().is_empty());
+        let is_ready =
+            |file: &ValueFile| file.wanted().is_empty() && (may_have_holes || file.lacking().is_empty());
         (0..files.len()).find_map(|first| {
             let mut bytes = 0;
             let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {

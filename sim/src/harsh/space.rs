@@ -7,6 +7,7 @@ use kv::command::KeyRange;
 
 use super::HarshSteps;
 use super::client::key_name;
+use crate::app::Workload;
 use crate::cluster::{Unsynced, data_dir, low_space_bytes};
 use crate::constants::draw;
 use crate::plan::Part;

@@ -108,7 +108,8 @@ impl Service {
         let reader = &self.local.ready()?.reader;
         let read = || {
             let (reader, caller, operation) = (reader.clone(), caller.clone(), operation.clone());
-            let bytes_max = self.local.options.requests.request_bytes_max.saturating_sub(operation_bytes(&operation));
+            let bytes_max =
+                self.local.options.requests.request_bytes_max.saturating_sub(operation_bytes(&operation));
             self.local.range_workers.run(move || Ok(reader.read_deciding(&caller, &operation, bytes_max)?))
         };
         match self.after_repairs(read).await? {

@@ -105,9 +105,9 @@ impl Service {
         let (service, body) = (Arc::clone(self), body.clone());
         Ok(Running::new(async move {
             let copies = match must_verify {
- true => service.local.in_time(timeout, service.read_deciding(&body)).await??,
- false => Copies::default(),
- };
+                true => service.local.in_time(timeout, service.read_deciding(&body)).await??,
+                false => Copies::default(),
+            };
             let permit = service.local.in_time(timeout, service.writes.proposals.acquire()).await?;
             start(&service, &body, copies, permit)?.await
         }))

@@ -36,7 +36,7 @@ const BATCH_BYTES: usize = 64 << 20;
 /// After this time, a file that cannot be read is kept aside, so that the member can write snapshots again.
 const UNREADABLE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected. 
+/// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected.
 pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
     let (alarm, repaired) = (Arc::new(Notify::new()), Notify::new());
     let notified = Arc::clone(&alarm);
@@ -44,7 +44,12 @@ pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second
     while !dir.is_used() {
         alarm.notified().await;
     }
-    let repairs = Repairs { searched: BTreeSet::new(), repaired_total: 0, reported: BTreeSet::new(), repaired: &repaired };
+    let repairs = Repairs {
+        searched: BTreeSet::new(),
+        repaired_total: 0,
+        reported: BTreeSet::new(),
+        repaired: &repaired,
+    };
     // A snapshot may have to wait for a repair, so the repairs must not wait for a snapshot.
     tokio::select! {
         biased;
@@ -71,8 +76,8 @@ async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
 
 struct Repairs<'a> {
     /// The members that have not applied a value, and have searched their disks for it in vain.
- searched: BTreeSet<(NodeId, Position)>,
- /// The number of damaged values that had been found when the store last had no damage.
+    searched: BTreeSet<(NodeId, Position)>,
+    /// The number of damaged values that had been found when the store last had no damage.
     repaired_total: u64,
     /// The lost values that were logged.
     reported: BTreeSet<Position>,
@@ -160,7 +165,8 @@ impl Repairs<'_> {
         let from_files = move |reader: &KvReader| {
             let dir = reader.value_files().0;
             // A lost store can have a value for which a snapshot has brought a hole.
-            let is_due = |value: &WantedValue| value.search.map_or(dir.has_lost_store(), |it| !it.is_exhausted_here);
+            let is_due =
+                |value: &WantedValue| value.search.map_or(dir.has_lost_store(), |it| !it.is_exhausted_here);
             let mut left = search(batch, is_due, |wanted| places.search_files(wanted));
             salvage::from_remains(&mut left, &dir.disk, dir.store_dir());
             Ok(left)
@@ -178,14 +184,17 @@ impl Repairs<'_> {
         let places = Places::of(local, node).await?;
         let from_history = move |reader: &KvReader| {
             let is_due = |value: &WantedValue| {
-                value.search.is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
+                value
+                    .search
+                    .is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
             };
             Ok(search(left, is_due, |wanted| places.search_history(wanted, point_of(reader))))
         };
         let mut left = read(local, node, from_history).await?;
         for (member, unsure) in others.into_iter().zip(unsure) {
             self.have_searched(local, node, (member, &unsure), &mut left).await;
-            elsewhere.extend(unsure.into_iter().filter(|position| !self.searched.contains(&(member, *position))));
+            elsewhere
+                .extend(unsure.into_iter().filter(|position| !self.searched.contains(&(member, *position))));
         }
         let now = local.clock.now();
         let conclude_all = move |reader: &KvReader| {
@@ -194,7 +203,9 @@ impl Repairs<'_> {
             Ok(left)
         };
         let lost = read(local, node, conclude_all).await?;
-        lost.iter().filter(|it| self.reported.insert(it.position())).for_each(|it| report_loss(&node.reader, it));
+        lost.iter()
+            .filter(|it| self.reported.insert(it.position()))
+            .for_each(|it| report_loss(&node.reader, it));
         Ok(())
     }
 
@@ -207,7 +218,9 @@ impl Repairs<'_> {
         wanted: &mut Vec<WantedValue>,
     ) {
         let is_due = |value: &&WantedValue| {
-            value.search.is_some() && unsure.contains(&value.position()) && !self.searched.contains(&(member, value.position()))
+            value.search.is_some()
+                && unsure.contains(&value.position())
+                && !self.searched.contains(&(member, value.position()))
         };
         let (due, mut found): (Vec<_>, _) = (wanted.iter().filter(is_due).collect(), BTreeSet::new());
         let mut rest = due.as_slice();
@@ -220,7 +233,9 @@ impl Repairs<'_> {
             let values;
             (values, rest) = rest.split_at(count.max(1));
             let is_overdue = values.iter().all(|value| has_waited_for_unreadable(value, local.clock.now()));
- let Some(answers) = value_requests::search(local, node, member, values, is_overdue).await else { break };
+            let Some(answers) = value_requests::search(local, node, member, values, is_overdue).await else {
+                break;
+            };
             for (value, answer) in values.iter().zip(answers) {
                 match answer {
                     Holding::Value(copy) if value.restore(&copy) => {
@@ -242,7 +257,9 @@ fn has_waited_for_unreadable(value: &WantedValue, now: Monotonic) -> bool {
 
 fn report_loss(reader: &KvReader, value: &WantedValue) {
     let until_then = match reader.cluster_version() < ClusterVersion::V4 {
-        true => ". Until then this member writes no snapshot and no backup, unless you run `raftkv upgrade finish`",
+        true => {
+            ". Until then this member writes no snapshot and no backup, unless you run `raftkv upgrade finish`"
+        }
         false => "",
     };
     tracing::error!(
@@ -257,11 +274,14 @@ fn report_loss(reader: &KvReader, value: &WantedValue) {
 fn release_remains(reader: &KvReader) -> Result<(), StoreError> {
     let (versions, _) = reader.versions();
     let files = versions.blocks.files();
-    let is_lacking = |position| files.find(position).is_some_and(|(file, slot)| match file.state(slot) {
-        None | Some(Repair::Unneeded) => false,
-        Some(_) => true,
-    });
-    let released = versions.blocks.value_dir().remains.release(|it| it.revision <= versions.saved && !is_lacking(it));
+    let is_lacking = |position| {
+        files.find(position).is_some_and(|(file, slot)| match file.state(slot) {
+            None | Some(Repair::Unneeded) => false,
+            Some(_) => true,
+        })
+    };
+    let released =
+        versions.blocks.value_dir().remains.release(|it| it.revision <= versions.saved && !is_lacking(it));
     if let Err(error) = released {
         tracing::warn!(%error, "cannot remove a file that was kept for a damaged value");
     }
@@ -352,7 +372,8 @@ fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Mo
         && !raft::mutant!("unreadable-for-ever")
         && dir.remains.keep_unreadable(value.position(), &value.unreadable).is_ok();
     let has_kept_unreadable = before.has_kept_unreadable || keeps_unreadable;
-    let search = Search { since: Some(since), is_overdue, is_exhausted_here: !value.may_be_here, has_kept_unreadable };
+    let search =
+        Search { since: Some(since), is_overdue, is_exhausted_here: !value.may_be_here, has_kept_unreadable };
     value.file.repair(value.slot, Repair::Wanted(search));
     false
 }

@@ -42,12 +42,17 @@ struct Search {
     point: Point,
     /// Encoded rows, with checksums in place of their values.
     rows: Vec<u8>,
- /// Whether that member has waited long enough for files that cannot be read.
- is_overdue: bool,
+    /// Whether that member has waited long enough for files that cannot be read.
+    is_overdue: bool,
 }
 
 /// Returns `None` if the member does not answer.
-pub(super) async fn read(local: &Local, node: &Attached, member: NodeId, value: &WantedValue) -> Option<Holding> {
+pub(super) async fn read(
+    local: &Local,
+    node: &Attached,
+    member: NodeId,
+    value: &WantedValue,
+) -> Option<Holding> {
     let Position { revision, order } = value.position();
     let request = [MAGIC, &[READ], &revision.to_le_bytes(), &order.to_le_bytes(), &value.row.key].concat();
     let answer = clock::timeout(&*local.clock, READ_TIMEOUT, node.raft.ask(member, request.into())).await;
@@ -59,7 +64,13 @@ pub(super) async fn read(local: &Local, node: &Attached, member: NodeId, value: 
 }
 
 /// Returns an answer for each value, or none if the member does not answer.
-pub(super) async fn search(local: &Local, node: &Attached, member: NodeId, values: &[&WantedValue], is_overdue: bool) -> Option<Vec<Holding>> {
+pub(super) async fn search(
+    local: &Local,
+    node: &Attached,
+    member: NodeId,
+    values: &[&WantedValue],
+    is_overdue: bool,
+) -> Option<Vec<Holding>> {
     let mut search = Search { point: point_of(&node.reader), rows: Vec::new(), is_overdue };
     values.iter().for_each(|value| RowRef::from(&value.row).encode(0, &mut search.rows));
     let request = postcard::to_extend(&search, [MAGIC, &[SEARCH]].concat()).ok()?;
@@ -69,7 +80,9 @@ pub(super) async fn search(local: &Local, node: &Attached, member: NodeId, value
         match clock::timeout(&*local.clock, READ_TIMEOUT, &mut answer).await {
             Ok(answer) => return postcard::from_bytes(&answer.ok()?).ok(),
             // A search can take long, but a member that has gone must not hold up all repairs.
-            Err(_) if local.clock.now() < deadline && read(local, node, member, values.first()?).await.is_some() => {}
+            Err(_)
+                if local.clock.now() < deadline
+                    && read(local, node, member, values.first()?).await.is_some() => {}
             Err(_) => return None,
         }
     }
@@ -102,9 +115,12 @@ async fn answer_search(local: &Local, body: &[u8]) -> Option<Bytes> {
     let Search { point, rows, is_overdue } = postcard::from_bytes(body).ok()?;
     let (mut rest, mut rows) = (rows.as_slice(), Vec::<Row>::new());
     while !rest.is_empty() {
-        rows.push(RowRef::decode(0, &mut rest).filter(|row| row.stamp.position() > Position::default())?.into());
+        rows.push(
+            RowRef::decode(0, &mut rest).filter(|row| row.stamp.position() > Position::default())?.into(),
+        );
     }
     let places = Places::of(local, local.ready().ok()?).await.ok()?;
-    let holdings = run_on(&local.slow_worker, move || places.search_unapplied(rows, point, is_overdue)).await.ok()?;
+    let holdings =
+        run_on(&local.slow_worker, move || places.search_unapplied(rows, point, is_overdue)).await.ok()?;
     postcard::to_stdvec(&holdings).ok().map(Bytes::from)
 }

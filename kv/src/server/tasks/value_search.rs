@@ -67,12 +67,13 @@ impl Places {
         let files: Vec<_> = rows.iter().map(|row| dir.detached(row.stamp.position())).collect();
         let is_unapplied = |row: &Row| row.stamp.revision > self.reader.revision();
         let asked = files.iter().zip(&rows).filter(|(_, row)| is_unapplied(row));
-        let mut wanted = asked.map(|(file, row)| WantedValue::new(file.clone(), 0, row.clone(), None)).collect();
+        let mut wanted =
+            asked.map(|(file, row)| WantedValue::new(file.clone(), 0, row.clone(), None)).collect();
         if !raft::mutant!("lost-store-silent") {
             salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir());
         }
         wanted.iter_mut().for_each(|value| value.may_be_here &= !is_overdue);
-salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());
+        salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());
         self.search_history(&mut wanted, point);
         let holding = |(file, row): (_, &Row)| {
             let left = wanted.iter().find(|value| value.position() == row.stamp.position());
@@ -89,7 +90,8 @@ salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());
     /// The entries of the log in batches, without those that damage hides.
     fn log(&self) -> impl Iterator<Item = Result<Vec<Entry>, ()>> {
         let (mut after, through) = self.log;
-        let is_damaged = move |after| matches!(self.raft.read_log(after, through, 0), Err(WalError::Decayed(_)));
+        let is_damaged =
+            move |after| matches!(self.raft.read_log(after, through, 0), Err(WalError::Decayed(_)));
         std::iter::from_fn(move || {
             while after < through {
                 match self.raft.read_log(after, through, raft::drawn!(LOG_BYTES)) {
@@ -97,11 +99,16 @@ salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());
                         after = entries.last()?.index;
                         return Some(Ok(entries));
                     }
-                    Err(WalError::Decayed(_)) if is_damaged(after) => after = first_where(after, through, |it| !is_damaged(it)),
+                    Err(WalError::Decayed(_)) if is_damaged(after) => {
+                        after = first_where(after, through, |it| !is_damaged(it))
+                    }
                     // The damage is further on in this batch.
                     Err(WalError::Decayed(_)) => {
-                        let end = first_where(after, through, |it| self.raft.read_log(after, it, u64::MAX).is_err());
-                        let entries = self.raft.read_log(after, end.prev().max(after.next()), u64::MAX).ok().flatten();
+                        let end = first_where(after, through, |it| {
+                            self.raft.read_log(after, it, u64::MAX).is_err()
+                        });
+                        let entries =
+                            self.raft.read_log(after, end.prev().max(after.next()), u64::MAX).ok().flatten();
                         after = entries.as_ref().and_then(|it| it.last()).map_or(through, |last| last.index);
                         return Some(entries.ok_or(()));
                     }

@@ -15,7 +15,12 @@ use crate::store::{MemoryDisk, StoreKind};
 use crate::version::{ClusterVersion, encode_raise};
 
 const VALUE: &[u8] = &[b'v'; 2_000];
-const MISSING: Repair = Repair::Wanted(Search { since: None, is_overdue: true, is_exhausted_here: true, has_kept_unreadable: false });
+const MISSING: Repair = Repair::Wanted(Search {
+    since: None,
+    is_overdue: true,
+    is_exhausted_here: true,
+    has_kept_unreadable: false,
+});
 
 struct Member {
     machine: KvStateMachine,
@@ -35,19 +40,17 @@ fn put(value: &[u8]) -> Put {
 impl Member {
     /// It has session 2, which keeps responses of up to `kept_bytes`, and the key `k` in a value file, in this state.
     fn new(kept_bytes: u64, state: Option<Repair>) -> Self {
- Self::of_version(ClusterVersion::V4, kept_bytes, state) }
+        Self::of_version(ClusterVersion::V4, kept_bytes, state)
+    }
 
- fn of_version(version: ClusterVersion, kept_bytes: u64, state: Option<Repair>) -> Self {
+    fn of_version(version: ClusterVersion, kept_bytes: u64, state: Option<Repair>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
         options.sessions.response_bytes_max = kept_bytes;
         let (mut machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
         machine.expect_repairs();
-        let raise = Entry {
-            term: Term(1),
-            index: Index(1),
-            payload: Payload::Command(encode_raise(version)),
-        };
+        let raise =
+            Entry { term: Term(1), index: Index(1), payload: Payload::Command(encode_raise(version)) };
         let session = entry(2, CommandBody::OpenSession { ttl_ms: 1_000 });
         machine.apply(&[raise, session, entry(3, CommandBody::of(Operation::Put(put(VALUE))))]).unwrap();
         machine.begin_checkpoint().run().unwrap();
@@ -154,7 +157,8 @@ fn version_3_gets_no_bytes_that_release_0_2_0_misreads() {
     while lost.machine.cleanup().unwrap().step(u64::MAX).unwrap().is_some() {}
     assert!(lost.reader.value_files().1.iter().all(|file| file.table.holes().is_empty()));
 
-    let (intact, operation) = (Member::of_version(ClusterVersion::V3, 0, None), compare(Relation::Less, b"w"));
+    let (intact, operation) =
+        (Member::of_version(ClusterVersion::V3, 0, None), compare(Relation::Less, b"w"));
     let copies = intact.reader.read_deciding(&Caller::Anonymous, &operation, usize::MAX).unwrap();
     assert_eq!(copies.with("command".into()), "command");
 

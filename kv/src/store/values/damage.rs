@@ -27,8 +27,8 @@ pub(crate) struct Search {
     pub(crate) is_overdue: bool,
     /// Whether all places on this member's disk could be read, and have no copy.
     pub(crate) is_exhausted_here: bool,
- /// Whether the files that cannot be read are [kept](super::Remains), so that the search need not wait for them.
- pub(crate) has_kept_unreadable: bool,
+    /// Whether the files that cannot be read are [kept](super::Remains), so that the search need not wait for them.
+    pub(crate) has_kept_unreadable: bool,
 }
 
 /// Whether a damaged value will come back.

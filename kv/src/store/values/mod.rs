@@ -48,7 +48,6 @@ pub(crate) fn name(number: u64) -> String {
     format!("{number}.values")
 }
 
-
 /// A file ends after this many steps of a job.
 const STEPS_PER_FILE: u64 = 8;
 /// With small steps, a value counts as large if this many fill a step.
@@ -61,7 +60,7 @@ pub(crate) struct ValueDir {
     pub(crate) disk: SharedDisk,
     pub(crate) path: PathBuf,
     pub(crate) table_copies: TableCopies,
-pub(crate) remains: Remains,
+    pub(crate) remains: Remains,
     value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
@@ -106,7 +105,7 @@ impl ValueDir {
         let last = files.keys().next_back().copied().unwrap_or(0);
         Ok(Arc::new(Self {
             table_copies: TableCopies::new(disk.clone(), store_dir),
-remains: Remains::new(disk.clone(), store_dir),
+            remains: Remains::new(disk.clone(), store_dir),
             disk,
             path,
             value_bytes_min: (step_bytes / LARGE_VALUES_PER_STEP)

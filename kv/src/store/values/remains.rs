@@ -63,11 +63,15 @@ impl Remains {
     /// The places that were [kept](Self::keep_unreadable), with the positions of their values.
     pub(crate) fn unreadable(&self) -> Vec<(Position, Place)> {
         let parse = |name: &String| {
-            let numbers: Vec<u64> = name.split(['-', '.']).map(|it| it.parse().ok()).collect::<Option<_>>()?;
+            let numbers: Vec<u64> =
+                name.split(['-', '.']).map(|it| it.parse().ok()).collect::<Option<_>>()?;
             let [revision, order, start, end, _] = numbers[..] else { return None };
             // A file has less than 4 GiB.
             let bytes = u32::try_from(start).ok()? as usize..u32::try_from(end).ok()? as usize;
-            Some((Position { revision, order: order.try_into().ok()? }, Place { path: self.path.join(name), bytes }))
+            Some((
+                Position { revision, order: order.try_into().ok()? },
+                Place { path: self.path.join(name), bytes },
+            ))
         };
         self.disk.list(&self.path).unwrap_or_default().iter().filter_map(parse).collect()
     }

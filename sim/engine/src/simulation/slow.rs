@@ -61,9 +61,8 @@ impl Simulation {
         for _ in 0..=WRITES {
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             let is_unsteady = || before.is_some_and(|before| elections() > before + ELECTIONS_MAX);
-            let done = self.wait(&format!("a write succeeds while {what}"), HEAL_NS_MAX, || {
-                written.is_finished() || is_unsteady()
-            });
+            let awaited = format!("a write succeeds while {what}");
+            let done = self.wait(&awaited, HEAL_NS_MAX, || written.is_finished() || is_unsteady());
             if let Err(stuck) = done.await {
                 return self.check_safety().and(Err(Failure { rule: RULE.to_owned(), ..stuck }));
             }
