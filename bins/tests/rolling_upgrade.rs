@@ -32,11 +32,23 @@ struct Release {
     commit: &'static str,
     /// The starts of the settings that it does not know, and would refuse.
     unknown_settings: &'static [&'static str],
+    /// What it says about data of a later cluster version.
+    refusal: &'static str,
 }
 
 /// It knows only cluster version 2.
-const V0_1: Release = Release { version: "0.1.0", commit: "38be29ae", unknown_settings: &["slow_"] };
-const V0_2: Release = Release { version: "0.2.0", commit: "3d5380fa", unknown_settings: &[] };
+const V0_1: Release = Release {
+    version: "0.1.0",
+    commit: "38be29ae",
+    unknown_settings: &["slow_"],
+    refusal: "use a newer raftkv",
+};
+const V0_2: Release = Release {
+    version: "0.2.0",
+    commit: "3d5380fa",
+    unknown_settings: &[],
+    refusal: "a release newer than 0.2.0 wrote it",
+};
 
 impl Release {
     fn start(&self, cluster: &mut Cluster, id: usize) {
@@ -44,8 +56,12 @@ impl Release {
         let is_known = |line: &&str| !self.unknown_settings.iter().any(|start| line.starts_with(start));
         std::fs::write(cluster.config(id), config.split_inclusive('\n').filter(is_known).collect::<String>())
             .unwrap();
+        cluster.start_with(id, self.command());
+    }
+
+    fn command(&self) -> Command {
         let dir = std::env::var_os("RAFTKV_RELEASES").expect("RAFTKV_RELEASES names the releases' programs");
-        cluster.start_with(id, Command::new(Path::new(&dir).join(format!("raftkv-{}", self.commit))));
+        Command::new(Path::new(&dir).join(format!("raftkv-{}", self.commit)))
     }
 }
 
@@ -77,7 +93,7 @@ impl Load {
         assert!(clients.join().is_ok(), "{}", cluster.logs());
         for id in 1..=3 {
             let status = cluster.node_status(id).unwrap();
-            assert!(status["cluster_version"] == 3 && status["diverged"].is_null(), "{status}");
+            assert!(status["cluster_version"] == 4 && status["diverged"].is_null(), "{status}");
         }
         assert!(!cluster.logs().contains("the store is lost"), "{}", cluster.logs());
     }
@@ -200,6 +216,39 @@ fn expect_refusal(cluster: &Cluster, cause: &str) {
     assert!(code(&output) == 2 && stderr(&output).contains(cause), "{cause}: {}", stderr(&output));
 }
 
+fn finish_from(cluster: &Cluster, version: u32) {
+    wait_for_version(cluster, version);
+    let output = cluster.raftkv(&["upgrade", "finish"]);
+    assert_eq!(stdout(&output), "the cluster version is 4\n", "{}", stderr(&output));
+    wait_for_version(cluster, 4);
+}
+
+fn wait_for_version(cluster: &Cluster, version: u32) {
+    let has_it = |id| cluster.node_status(id).is_some_and(|status| status["cluster_version"] == version);
+    run(eventually("all members have the cluster version", || async { (1..=3).all(has_it) }));
+}
+
+fn expect_refused_start(cluster: &mut Cluster, id: usize, release: &Release) {
+    release.start(cluster, id);
+    run(eventually("the release refuses to start", || ready(cluster.ended(id) == Some(2))));
+    assert!(cluster.log(id).contains(release.refusal), "{}", cluster.log(id));
+}
+
+fn expect_no_way_back(cluster: &mut Cluster, release: &Release) {
+    cluster.stop(2);
+    expect_refused_start(cluster, 2, release);
+    cluster.start(2);
+    wait_for(cluster, 2, env!("CARGO_PKG_VERSION"));
+}
+
+fn expect_no_new_member(cluster: &mut Cluster, release: &Release) {
+    let spare = cluster.spare(4);
+    release.start(cluster, 4);
+    let is_refused =
+        || stderr(&cluster.raftkv(&["member", "add", &spare])).contains("too old for this cluster");
+    run(eventually("a new member of the release is refused", || async { is_refused() }));
+}
+
 fn lead(cluster: &Cluster, id: usize) {
     if cluster.json(&["status"])["leader"] != id {
         cluster.json(&["leader", "transfer", &id.to_string()]);
@@ -229,23 +278,10 @@ fn a_cluster_of_0_1_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is
     std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
     [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id, &V0_1));
     [1, 3, 2].into_iter().for_each(|id| forward(&mut cluster, id));
-    assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 2);
-    let output = cluster.raftkv(&["upgrade", "finish"]);
-    assert_eq!(stdout(&output), "the cluster version is 3\n", "{}", stderr(&output));
-
-    cluster.stop(2);
-    V0_1.start(&mut cluster, 2);
-    run(eventually("the previous release refuses to start", || ready(cluster.ended(2) == Some(2))));
-    assert!(cluster.log(2).contains("use a newer raftkv"), "{}", cluster.log(2));
-    cluster.start(2);
-    wait_for(&cluster, 2, env!("CARGO_PKG_VERSION"));
+    finish_from(&cluster, 2);
+    expect_no_way_back(&mut cluster, &V0_1);
     load.finish(clients, &cluster);
-
-    let spare = cluster.spare(4);
-    V0_1.start(&mut cluster, 4);
-    let is_refused =
-        || stderr(&cluster.raftkv(&["member", "add", &spare])).contains("too old for this cluster");
-    run(eventually("a new member of the previous release is refused", || async { is_refused() }));
+    expect_no_new_member(&mut cluster, &V0_1);
 }
 
 #[test]
@@ -264,26 +300,21 @@ fn a_founder_of_0_1_keeps_a_new_cluster_at_the_older_version() {
     run(eventually("a founder can go back", || async { has_it() }));
 }
 
-fn wait_for_version_3(cluster: &Cluster) {
-    let has_it = |id| cluster.node_status(id).is_some_and(|status| status["cluster_version"] == 3);
-    run(eventually("all members have cluster version 3", || async { (1..=3).all(has_it) }));
-}
-
 #[test]
-fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_always_go_back() {
+fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
     let mut cluster = Cluster::configured();
     (1..=3).for_each(|id| V0_2.start(&mut cluster, id));
-    wait_for_version_3(&cluster);
+    wait_for_version(&cluster, 3);
     let (load, clients) = Load::start(&cluster);
+    expect_refusal(&cluster, "stays 3; member 1 runs an older release");
     forward(&mut cluster, 2);
     lead(&cluster, 2);
     forward(&mut cluster, 1);
     lead(&cluster, 3);
+    expect_refusal(&cluster, "member 3 runs an older release");
     let status = stdout(&cluster.raftkv(&["status"]));
-    assert!(status.contains("0.2.0+3d5380fa"), "{status}");
+    assert!(status.contains("0.2.0+3d5380fa") && status.contains("upgrade node 3"), "{status}");
     forward(&mut cluster, 3);
-    let output = cluster.raftkv(&["upgrade", "finish"]);
-    assert_eq!(code(&output), 0, "{}", stderr(&output));
     // Without its store, the release must read a snapshot of this one.
     (1..=3).for_each(|id| cluster.take_snapshot(id));
     lead(&cluster, 1);
@@ -291,13 +322,21 @@ fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_always_go_back() {
     std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
     [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id, &V0_2));
     [1, 3, 2].into_iter().for_each(|id| forward(&mut cluster, id));
+    finish_from(&cluster, 3);
+    expect_no_way_back(&mut cluster, &V0_2);
     load.finish(clients, &cluster);
+    expect_no_new_member(&mut cluster, &V0_2);
 
-    let spare = cluster.spare(4);
-    V0_2.start(&mut cluster, 4);
-    let peer = spare.split(['=', ',']).nth(1).unwrap();
-    run(eventually("the new member listens", || async { std::net::TcpStream::connect(peer).is_ok() }));
-    cluster.json(&["member", "add", &spare]);
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup.snap").display().to_string();
+    cluster.json(&["snapshot", "save", &backup]);
+    let output = V0_2.command().args(["snapshot", "status", &backup]).output().unwrap();
+    assert!(code(&output) == 2 && stderr(&output).contains(V0_2.refusal), "{}", stderr(&output));
+    // Without the mark in the store, the release recognises the snapshot.
+    cluster.take_snapshot(3);
+    cluster.stop(3);
+    std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
+    expect_refused_start(&mut cluster, 3, &V0_2);
 }
 
 #[test]
@@ -306,5 +345,10 @@ fn a_founder_of_0_2_lets_a_new_cluster_have_version_3() {
     cluster.start(1);
     V0_2.start(&mut cluster, 2);
     cluster.start(3);
-    wait_for_version_3(&cluster);
+    wait_for_version(&cluster, 3);
+    let spare = cluster.spare(4);
+    V0_2.start(&mut cluster, 4);
+    let peer = spare.split(['=', ',']).nth(1).unwrap();
+    run(eventually("the new member listens", || async { std::net::TcpStream::connect(peer).is_ok() }));
+    cluster.json(&["member", "add", &spare]);
 }

@@ -226,3 +226,9 @@ fn format_3_does_not_change() {
     let raise = Payload::Command(Bytes::from_static(&[2, 3, 0, 0, 0]));
     compare("state-machine-3.txt", &bytes_after(&[raise]));
 }
+
+#[test]
+fn format_4_does_not_change() {
+    let raise = Payload::Command(Bytes::from_static(&[2, 4, 0, 0, 0]));
+    compare("state-machine-4.txt", &bytes_after(&[raise]));
+}
