@@ -10,6 +10,9 @@ use tonic::transport::Endpoint;
 
 const BACKUP_OF_ETCD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kv/etcd/tests/etcd-3.5.db");
 
+/// More than the members open for themselves.
+const SESSIONS: u64 = 10;
+
 #[test]
 fn a_backup_of_a_running_cluster_becomes_another_cluster() {
     let old = Cluster::started();
@@ -18,13 +21,15 @@ fn a_backup_of_a_running_cluster_becomes_another_cluster() {
         for n in 0..200 {
             client.put(format!("key{n:03}"), vec![b'v'; 1000]).await.unwrap();
         }
-        client.session(Duration::from_secs(600)).await.unwrap();
+        for _ in 0..SESSIONS {
+            client.session(Duration::from_secs(600)).await.unwrap();
+        }
     });
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup.snap").display().to_string();
     let saved = old.json(&["snapshot", "save", &file]);
     assert_eq!((&saved["revision"], &saved["keys"]), (&201.into(), &200.into()), "{saved}");
-    assert_eq!(saved["sessions"], 1, "{saved}");
+    assert!(saved["sessions"].as_u64().unwrap() >= SESSIONS, "{saved}");
     let again = old.raftkv(&["snapshot", "save", &file]);
     assert_eq!(
         (code(&again), stderr(&again).lines().count()),
@@ -88,7 +93,7 @@ fn a_backup_of_a_running_cluster_becomes_another_cluster() {
     });
     let of_new = new.json(&["snapshot", "save", &other.replace("other", "of-new")]);
     assert_ne!(of_new["cluster"], saved["cluster"], "it is another cluster: {of_new}");
-    assert_eq!(of_new["sessions"], 0, "sessions are not restored: {of_new}");
+    assert!(of_new["sessions"].as_u64().unwrap() < SESSIONS, "sessions are not restored: {of_new}");
     run(async {
         let client = client(&new.endpoints, 4);
         new.kill(1);

@@ -216,6 +216,20 @@ fn a_hung_disk_is_left_for_slow_ones() {
 }
 
 #[test]
+fn a_busy_leader_hands_over_on_slow_disks_and_links() {
+    for (disk, link_ticks) in [(SLOW, 0), (FAST, SECOND)] {
+        let mut cluster = Cluster::new(1, &[disk; 3], link_ticks);
+        (0..3).for_each(|_| _ = cluster.write());
+        let old = cluster.leader().unwrap();
+        let new = (old + 1) % 3;
+        cluster.raft(old).propose(Bytes::from_static(b"x")).unwrap();
+        cluster.raft(old).transfer_leader(Some(NodeId(new as u64 + 1))).unwrap();
+        cluster.write();
+        assert_eq!(cluster.leader(), Some(new), "{disk:?}, {link_ticks} ticks each way");
+    }
+}
+
+#[test]
 fn a_learner_that_is_as_slow_as_the_voters_becomes_one() {
     let voters = Configuration::of_voters([1, 2, 3].map(NodeId));
     let mut cluster = Cluster::of(&voters, 1, &[SLOW; 4], 0);

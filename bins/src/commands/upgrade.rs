@@ -22,8 +22,8 @@ use crate::output::{print, print_json};
 /// The only release without the service that reports releases.
 const SILENT_RELEASE: &str = "0.1.0";
 
-/// How much longer than other commands `finish` waits. The server takes that long to find out that a member is silent.
-const SURVEY_TIME: Duration = Duration::from_secs(10);
+/// How much longer than other commands `finish` waits. The server asks all members several times, and they may be slow.
+const SURVEY_TIME: Duration = Duration::from_secs(60);
 
 /// The release of each node that has answered, by its id.
 pub(crate) type Releases = BTreeMap<u64, ReleaseResponse>;

@@ -209,6 +209,7 @@ impl Server {
     /// Serves the requests that other members pass on, and completes members that were added before they ran. Clients
     /// reach this member at `own`, if that must be announced.
     pub(crate) fn serve_members(&self, mut streams: mpsc::Receiver<PeerStream>, own: Option<Contact>) {
+        tokio::spawn(self.service.prepare_forwarding());
         tokio::spawn(new_members::run(Arc::downgrade(&self.service)));
         tokio::spawn(cluster_time::age_tokens(Arc::downgrade(&self.service)));
         if let Some(own) = own {

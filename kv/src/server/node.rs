@@ -237,7 +237,9 @@ impl Node {
         self.raft.journal().note_shutdown();
         // Transfer first, so that refused clients find a new leader. The node stops even if the transfer fails, or if
         // it is not the leader.
-        let _ = self.raft.transfer_leadership(None).await;
+        let local = &self.server.service.local;
+        let patience = local.node().map_or(Duration::ZERO, |node| node.election_timeout.saturating_mul(2));
+        let _ = raft::clock::timeout(&*local.clock, patience, self.raft.transfer_leadership(None)).await;
         self.server.shutdown().await;
         self.raft.shutdown().await
     }

@@ -33,9 +33,11 @@ mod leases;
 mod membership;
 mod ranges;
 mod rights;
+mod slow_links;
 mod space;
 mod stalled_disk;
 mod tokens;
+mod upgrades;
 mod watches;
 
 /// How long a test waits for something that must happen.

@@ -15,7 +15,8 @@
 //! - `sync_file_range`: fails with `ENOSYS`, except for stores that are still being filled. These do not count until all
 //!   their files are synced, so the disk writes them in the background. An `fsync` would delay the filling, and the
 //!   log's syncs.
-//! - `rename`: renames, then syncs the target directory, and the source directory if it is another one.
+//! - `rename`: renames, then syncs the directory if the file is a snapshot of sled. Other callers sync it themselves. A move to
+//!   another directory syncs both.
 //!
 //! Both keep the contracts of the functions that they replace. Callers of `sync_file_range` must handle `ENOSYS`, it
 //! promises nothing about a loss of power, and `rename` only does more than promised. They also apply to every `std::fs::rename` in the process. A definition in
@@ -40,6 +41,11 @@ const BUFFERS_PER_WRITE: u64 = 4;
 /// How many buffers sled has written and asked to sync.
 pub(crate) fn buffers() -> u64 {
     BUFFERS.load(Ordering::Relaxed)
+}
+
+/// Whether sled is writing this file. It renames no other.
+pub(super) fn is_unfinished_snapshot(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "generating")
 }
 
 /// Marks a file of sled as part of a store that is being filled. When this is dropped, the file must be synced before the
@@ -156,14 +162,17 @@ mod symbols {
         }
         let (from, to) =
             (Path::new(OsStr::from_bytes(from.to_bytes())), Path::new(OsStr::from_bytes(to.to_bytes())));
-        sync_parent(to).map_err(|e| e.raw_os_error().unwrap_or(io_error))?;
-        if from.parent() != to.parent() {
+        let is_move = from.parent() != to.parent();
+        if is_move || super::is_unfinished_snapshot(from) {
+            sync_parent(to).map_err(|e| e.raw_os_error().unwrap_or(io_error))?;
+        }
+        if is_move {
             sync_parent(from).map_err(|e| e.raw_os_error().unwrap_or(io_error))?;
         }
         Ok(())
     }
 
-    /// Renames, and makes the new name durable.
+    /// Renames, and makes the new name of a snapshot of sled durable.
     ///
     /// # Safety
     /// As for the C function: both arguments must be strings that end with a zero byte.

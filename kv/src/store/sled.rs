@@ -224,7 +224,7 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
 
 fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
     for path in entries(dir)? {
-        if path.extension().is_some_and(|extension| extension == "generating") {
+        if power_safe::is_unfinished_snapshot(&path) {
             std::fs::remove_file(&path)
                 .map_err(|e| StoreError::io(format!("remove {}", path.display()), e))?;
         }

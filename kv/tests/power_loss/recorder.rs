@@ -95,7 +95,7 @@ static ON: AtomicBool = AtomicBool::new(false);
 static RECORDER: Mutex<Option<Recorder>> = Mutex::new(None);
 
 thread_local! {
-    /// This thread is inside our `rename`, so its next sync is that of the directory.
+    /// This thread is inside our `rename` of a snapshot of sled, so its next sync is that of the directory.
     static RENAMING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -306,7 +306,7 @@ pub(crate) fn rename(from: &Path, to: &Path, call: impl FnOnce() -> Result<(), E
     call()?;
     let Some(recorder) = guard.as_mut() else { return Ok(()) };
     let (Some(from), Some(to)) = (recorder.below(-1, from), recorder.below(-1, to)) else { return Ok(()) };
-    RENAMING.set(true);
+    RENAMING.set(from.extension().is_some_and(|extension| extension == "generating"));
     let node = recorder.names.remove(&from).unwrap();
     assert!(!node.1, "the store must not rename directories");
     let event = Event::Rename { from: recorder.place(&from), to: recorder.place(&to) };

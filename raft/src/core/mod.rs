@@ -291,7 +291,8 @@ impl Raft {
     }
 
     /// Starts a leadership transfer (§3.10) to `to`, or to the voter with the longest matching log. Returns the target.
-    /// Proposals are refused until another node leads, or until [`Event::TransferFailed`] after an election timeout.
+    /// Proposals are refused until another node leads, or until [`Event::TransferFailed`] after an election timeout and the
+    /// usual time of the target's writes. A target that was slower than that may still take over.
     ///
     /// # Errors
     /// This node does not lead, or the target cannot lead. No transfer was started.

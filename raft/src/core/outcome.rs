@@ -175,9 +175,9 @@ pub enum Reason {
     /// No other voter can take over the leadership.
     #[error("no other voter answers; start one, or add one")]
     NoSuccessor,
-    /// The requested leader did not take over in time. The old one continues to lead.
+    /// The requested leader did not take over in time. If the outcome is unknown, it was asked to, and may still do so.
     #[error(
-        "member {} did not take over in time, so the leader stays the same; check that the member is up and has caught \
+        "member {} did not take over in time; check that the member is up and has caught \
          up, or choose another one",
         .to.0
     )]

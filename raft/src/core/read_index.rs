@@ -10,8 +10,9 @@
 //!
 //! Other members, including learners, ask the leader for the index, and answer from their own state when they have
 //! applied that far (§6.4). All reads that arrive before a Ready share one request, which the leader treats like a read
-//! of its own. The reads end with `index: None` if the member's leader changes, if the leader refuses, or if it has not
-//! answered within an election timeout.
+//! of its own. That takes two round trips, which may be longer than an election timeout. So a request without an answer is
+//! repeated, and an answer also holds for all earlier requests, whose reads had arrived before. The reads end with
+//! `index: None` if the member's leader changes, if the leader refuses, or if it has not answered for a long time.
 //!
 //! Shown in `testdata/reads/`.
 
@@ -26,6 +27,9 @@ use super::types::{Index, NodeId};
 
 /// How many rounds can be in progress at once. With only one, a read would wait half a round for its own to start.
 const ROUNDS_OPEN_MAX: u64 = 2;
+
+/// For how many election timeouts a member waits for the leader's answer.
+const ANSWER_TIMEOUTS_MAX: u32 = 12;
 
 impl Raft {
     pub(super) fn on_read_index(&mut self, context: u64) -> Result<(), Reason> {
@@ -115,20 +119,27 @@ impl Raft {
     pub(super) fn on_read_answer(&mut self, number: u64, index: Option<Index>) {
         let Role::Follower(follower) = &mut self.role else { return };
         let sent = &mut follower.reads.sent;
-        let at = sent.iter().position(|request| request.number == number);
-        let Some(request) = at.and_then(|at| sent.remove(at)) else { return };
-        answer(&mut self.shared, request.contexts, index);
+        let Some(at) = sent.iter().position(|request| request.number == number) else { return };
+        let first = if index.is_some() { 0 } else { at };
+        answer(&mut self.shared, sent.drain(first..=at).flat_map(|request| request.contexts), index);
     }
 
-    /// Gives up requests that the leader has not answered within an election timeout.
+    /// Repeats the newest request after each election timeout, and gives up those that are too old.
     pub(super) fn tick_forwarded_reads(&mut self) {
         let Role::Follower(follower) = &mut self.role else { return };
         let timeout_ticks = self.shared.config.election_timeout_ticks;
         for request in &mut follower.reads.sent {
             request.ticks += 1;
         }
-        while let Some(request) = follower.reads.sent.pop_front_if(|request| request.ticks >= timeout_ticks) {
+        let timeouts = if crate::mutant!("read-impatient") { 1 } else { ANSWER_TIMEOUTS_MAX };
+        let ticks_max = timeout_ticks.saturating_mul(timeouts);
+        while let Some(request) = follower.reads.sent.pop_front_if(|request| request.ticks >= ticks_max) {
             answer(&mut self.shared, request.contexts, None);
+        }
+        if let (Some(leader), Some(newest)) = (follower.leader, follower.reads.sent.back())
+            && newest.ticks.is_multiple_of(timeout_ticks)
+        {
+            self.shared.respond(leader, MessageBody::ReadIndex { context: newest.number });
         }
     }
 

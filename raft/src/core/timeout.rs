@@ -8,6 +8,7 @@
 //! - It then gives the others twice as long for their writes. One of them may have to finish another write first.
 //! - The timeout doubles with each further term without a leader (exponential backoff). That covers slow links, and disks that are
 //!   slower than its own. Pre-votes are repeated at the plain pace, because they disturb nobody.
+//! - The target of a transfer waits four times as long. On slow links, it would otherwise give up an election that it wins.
 //! - The candidates of a slow election that was split spread their next attempts over twice its length.
 //!
 //! A follower of a leader always has the plain timeout, so a dead leader is noticed as soon as on fast disks. All of this only
@@ -17,9 +18,12 @@
 
 use super::Raft;
 use super::ready::MachineState;
+use super::role::{Cause, Role};
 
 /// How often the timeout doubles at most.
 const DOUBLINGS_MAX: u32 = 3;
+/// How often it doubles for the target of a transfer.
+const TRANSFER_DOUBLINGS: u32 = 2;
 /// A node's own write counts as at most this many election timeouts. A disk that hung says nothing about the others.
 const WRITE_TIMEOUTS_MAX: u32 = 4;
 
@@ -44,7 +48,10 @@ impl Raft {
     pub(super) fn back_off(&mut self, lost_after_ticks: u32) {
         let is_slow = lost_after_ticks >= self.shared.config.election_timeout_ticks;
         let spread = if is_slow { self.shared.rng.within(0, lost_after_ticks.saturating_mul(2)) } else { 0 };
-        let doublings = self.shared.leaderless_terms.saturating_sub(1).min(DOUBLINGS_MAX);
+        let doublings = match &self.role {
+            Role::Candidate(campaign) if campaign.cause == Cause::Transfer => TRANSFER_DOUBLINGS,
+            _ => self.shared.leaderless_terms.saturating_sub(1).min(DOUBLINGS_MAX),
+        };
         if let Some(timer) = self.role.timer().filter(|_| !crate::mutant!("no-backoff")) {
             timer.timeout = timer.timeout.saturating_mul(1 << doublings).saturating_add(spread);
         }

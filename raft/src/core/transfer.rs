@@ -2,8 +2,9 @@
 //!
 //! The leader refuses proposals, sends its whole log to the target, and then asks it to start an election at once. The
 //! target skips the pre-vote, and voters ignore that they still hear from the leader (`election`). If the target does
-//! not lead within an election timeout, the old leader accepts proposals again. Asking twice is harmless, so the leader
-//! repeats the request with each heartbeat.
+//! not lead within an election timeout, plus the usual time of its writes, the old leader accepts proposals again. A target
+//! that was asked may still take over afterwards. Asking twice is harmless, so the leader repeats the request with each
+//! heartbeat. It does not ask a silent target, so that such a transfer certainly fails.
 //!
 //! A leader also transfers the leadership when the committed configuration removes it as a voter (`membership`), and
 //! when its disk stalls: its oldest write has taken an election timeout, while another voter durably has more than the
@@ -55,6 +56,11 @@ impl Raft {
         Ok(to)
     }
 
+    /// Whether this node leads, and has asked nobody to take over in its term.
+    pub(crate) fn keeps_leadership(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if !leader.lease.is_over)
+    }
+
     /// The suitable voter that has most of the log, among those that answered lately and whose state machine is not far
     /// behind. In a joint configuration, a voter of the new half.
     pub(super) fn best_successor(
@@ -83,8 +89,9 @@ impl Raft {
         let last = self.shared.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
-        let held = leader.progress.get(&transfer.to).map(|progress| progress.matched);
-        if held != Some(last) {
+        let timeout_ticks = self.shared.config.election_timeout_ticks;
+        let is_ready = |target: &Progress| target.matched == last && target.silent_ticks < timeout_ticks;
+        if !leader.progress.get(&transfer.to).is_some_and(is_ready) {
             return;
         }
         crate::sometimes!("transfer/timeout-now-sent");
@@ -98,7 +105,12 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
         transfer.ticks += 1;
-        if transfer.ticks >= self.shared.config.election_timeout_ticks && !crate::mutant!("transfer-stuck") {
+        // The target writes the rest of the log, and then its vote. Each write may wait for another one.
+        let writes = if transfer.is_asked { 4 } else { 2 };
+        let write_ticks = leader.progress.get(&transfer.to).map_or(0, |target| target.latency.usual_ticks());
+        let ticks_max =
+            self.shared.config.election_timeout_ticks.saturating_add(write_ticks.saturating_mul(writes));
+        if transfer.ticks >= ticks_max && !crate::mutant!("transfer-stuck") {
             self.abort_transfer();
         } else if with_heartbeat {
             self.send_timeout_now();

@@ -68,7 +68,7 @@ impl<S: StateMachine> EventLoop<S> {
             }
             Event::TransferFailed { to } => {
                 tracing::warn!(%id, %to, "leadership transfer failed");
-                self.pending.transfers.failed();
+                self.pending.transfers.failed(self.raft.keeps_leadership());
             }
             Event::Damaged { last } => {
                 tracing::warn!(%id, %last, "the log has lost entries to damage")

@@ -140,8 +140,9 @@ impl Default for PeerOptions {
         Self {
             queue_messages_max: 4096,
             queue_bytes_max: 64 << 20,
-            connect_timeout: Duration::from_secs(2),
-            handshake_timeout: Duration::from_secs(2),
+            // With TLS 1.3, each takes two round trips, of up to 2 s.
+            connect_timeout: Duration::from_millis(4_500),
+            handshake_timeout: Duration::from_millis(4_500),
             backoff_min: Duration::from_millis(20),
             backoff_max: Duration::from_secs(1),
             frame_bytes_max: 16 << 20,

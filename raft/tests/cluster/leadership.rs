@@ -70,10 +70,12 @@ async fn a_transfer_to_a_dead_node_fails_and_the_old_leader_continues() {
     cluster.start(&[1, 2, 3]).await;
     let (leader, dead) = (cluster.leader().await, cluster.follower().await);
     cluster.kill(dead);
+    // Once it has missed an entry, it is not asked to take over.
+    assert_eq!(cluster.propose("before").await, 1);
     let failed = cluster.node(leader).transfer_leadership(Some(dead)).await;
     assert_eq!(failed, Err(RequestError::NotDone(Reason::TransferFailed { to: dead })));
     assert_eq!(cluster.node(leader).status().await.unwrap().transferring_to, None);
-    assert_eq!(cluster.propose("after").await, 1);
+    assert_eq!(cluster.propose("after").await, 2);
     assert!(leads(cluster.node(leader)), "the old leader continues");
 }
 

@@ -301,6 +301,12 @@ pub(crate) async fn leader(args: LeaderArgs, global: &GlobalArgs) -> Result<Exit
         None => None,
     };
     let leader = client.transfer_leader(to).await?;
+    if let Some(to) = to.filter(|to| *to != leader) {
+        return Err(Failure::NotDone(format!(
+            "member {} was elected instead of member {}; try again",
+            leader.0, to.0
+        )));
+    }
     if global.json {
         print_json(&json!({ "leader": json_id(leader.0) }))?;
     } else {

@@ -95,7 +95,11 @@ impl Connection {
         let reads = Arc::clone(&connection.reads);
         let run = async move {
             match establish(stream).await {
-                Ok(opened) => Running::new(opened, requests, reads).await,
+                Ok(opened) => {
+                    // The server's hello has arrived.
+                    reads.fetch_add(1, Ordering::Relaxed);
+                    Running::new(opened, requests, reads).await;
+                }
                 Err(error) => requests.fail_all(&error.reason),
             }
         };

@@ -88,7 +88,7 @@ impl Client {
     /// Transfers the leadership to `to`, or to the most up-to-date voter. Returns the new leader.
     ///
     /// # Errors
-    /// As [`change_members`](Self::change_members). If the transfer fails, the old leader continues.
+    /// As [`change_members`](Self::change_members). If the outcome is unknown, the member may still take over.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         let called = self.inner.call(RequestBody::TransferLeader { to }, Kind::Write).await?;
         match called.reply {

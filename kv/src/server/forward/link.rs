@@ -1,7 +1,8 @@
 //! The connection to the leader, through its port for peers.
 //!
 //! A connection belongs to one leader and term. It can also die silently while the leader lives, for example in a firewall. So
-//! a watchdog pings the leader, and closes a connection that has been silent for longer than the leader itself could be.
+//! a watchdog pings the leader, and closes a connection that has been silent for longer than the leader itself could be. On a
+//! slow network, it also allows the time that connecting has taken.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::clock::{self, SharedClock};
 use raft::node::Leadership;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::client::internal::{Connection, Lost};
 use crate::client::{ClientError, ClientReason};
@@ -81,7 +82,8 @@ impl Links {
         })
     }
 
-    fn connection(&self, clock: &SharedClock, node: &Attached, leader: Leader) -> Connection {
+    /// The connection to `leader`. Opens it if necessary.
+    pub(super) fn connection(&self, clock: &SharedClock, node: &Attached, leader: Leader) -> Connection {
         let is_stale = self.is_stale();
         let mut current = self.current();
         let stalls = match current.as_ref().filter(|link| link.leader == leader || is_stale) {
@@ -90,7 +92,12 @@ impl Links {
             None => 0,
         };
         let raft = node.raft.clone();
-        let (connection, run) = Connection::start(async move { raft.connect(leader.id).await });
+        let (connected, connecting) = oneshot::channel();
+        let (connection, run) = Connection::start(async move {
+            let stream = raft.connect(leader.id).await;
+            let _ = connected.send(());
+            stream
+        });
         let link = Arc::new(Link { leader, connection: connection.clone(), stalls: stalls.into() });
         let watchdog = Watchdog {
             link: Arc::downgrade(&link),
@@ -105,7 +112,7 @@ impl Links {
             tokio::select! {
                 biased;
                 () = &mut run => {}
-                is_stalled = watchdog.run() => if !is_stalled { run.await },
+                is_stalled = watchdog.run(connecting) => if !is_stalled { run.await },
             }
         });
         connection
@@ -123,7 +130,11 @@ struct Watchdog {
 impl Watchdog {
     /// Returns true if the connection has stalled, and false when the link is replaced. It counts checks and not time, so that
     /// a pause of this process does not count.
-    async fn run(self) -> bool {
+    async fn run(mut self, mut connecting: oneshot::Receiver<()>) -> bool {
+        // Connecting has its own timeouts.
+        while clock::timeout(&*self.clock, self.interval, &mut connecting).await.is_err() {
+            self.checks_max += 1;
+        }
         let mut silent = 0;
         while let Some((leader, connection)) =
             self.link.upgrade().map(|it| (it.leader, it.connection.clone()))

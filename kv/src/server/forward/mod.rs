@@ -31,6 +31,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// How long a former leader may take to deliver a response that its successor has not kept.
 const LATE_ANSWER_MAX: Duration = Duration::from_secs(1);
 
+/// The pause before the next attempt to open the session in advance.
+const PREPARE_PAUSE: Duration = Duration::from_secs(1);
+
 /// One attempt of a request.
 pub(crate) type Attempt = BoxFuture<'static, Result<Reply, ClientError>>;
 
@@ -106,6 +109,37 @@ impl Forwarder {
     pub(crate) async fn call(&self, body: RequestBody) -> Result<Reply, ClientError> {
         let (body, deadline) = (Arc::new(body), self.local.clock.now() + REQUEST_TIMEOUT);
         self.run(&mut Request { body, open: None, deadline, until_known: false, maybe_done: false }).await
+    }
+
+    /// Opens the session, and the link to each new leader, before a client needs them. Otherwise its first write would wait for
+    /// a second commit and for the round trips of a connection. Ends when the server stops.
+    pub(crate) async fn prepare(self: Arc<Self>) {
+        let Some(node) = self.local.node() else { return };
+        let links = async {
+            while node.leadership.has_changed().is_ok() {
+                let leader = self.leader();
+                if let Some(leader) = leader.filter(|leader| leader.id != self.local.options.id) {
+                    self.links.connection(&self.local.clock, node, leader);
+                }
+                self.replaced(leader).await;
+            }
+        };
+        let session = async {
+            loop {
+                self.replaced(None).await;
+                if self.open_session().await.is_ok() {
+                    return std::future::pending().await;
+                }
+                clock::sleep(&*self.local.clock, PREPARE_PAUSE).await;
+            }
+        };
+        let mut stopping = self.local.stopping();
+        tokio::select! {
+            biased;
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+            () = links => {}
+            () = session => {}
+        }
     }
 
     /// The retry loop.

@@ -248,7 +248,7 @@ impl Api {
     /// Transfers the leadership to `to`, or to the most up-to-date voter. Returns the new leader.
     ///
     /// # Errors
-    /// See [`ClientError`]. If the transfer fails, the old leader continues.
+    /// See [`ClientError`]. If the outcome is unknown, the member may still take over.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         self.service.note_transfer_request(self.caller(), "of etcd's API");
         match self.service.forwarder.call(RequestBody::TransferLeader { to }).await? {

@@ -90,7 +90,7 @@ pub(crate) struct Service {
     /// Held while this server changes the membership.
     changing: tokio::sync::Mutex<()>,
     /// Held while a new cluster raises its version.
-    founding: tokio::sync::Mutex<()>,
+    pub(super) founding: tokio::sync::Mutex<()>,
     /// See [`Node::set_backup_state`](super::Node::set_backup_state).
     pub(crate) backup_state: OnceLock<overview::ReadBackupState>,
     /// See [`Api::client`].
@@ -138,6 +138,11 @@ impl Future for Running {
 }
 
 impl Service {
+    /// See [`Forwarder::prepare`].
+    pub(crate) fn prepare_forwarding(&self) -> impl Future<Output = ()> + use<> {
+        Arc::clone(&self.forwarder).prepare()
+    }
+
     pub(crate) fn new(local: Arc<Local>) -> Arc<Self> {
         let limits = local.options.limits;
         Arc::new_cyclic(|service: &Weak<Self>| {

@@ -35,8 +35,8 @@ use crate::wire::{Contact, ServerReason};
 /// The first bytes of a [`Call`]. The last one is its format.
 const MAGIC: &[u8] = b"raftkv/upgrade\x01";
 
-/// How long a member may take to answer.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member may take to answer. That is up to four round trips or three fsyncs, of 2 s each.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause of a founder between two attempts: at first, and at most.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

@@ -175,9 +175,14 @@ fn a_slow_leader_loses_no_answer_that_is_too_large_for_the_session() {
 fn a_connection_that_dies_silently_is_replaced_and_its_command_is_applied_once() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
-        let [_leader, follower, _other] = three(dir.path(), 100).await;
+        let [leader, follower, _other] = three(dir.path(), 100).await;
+        follower.api.operate(write("other", vec![])).await.unwrap();
+        // Another stream ends the one for forwarding, whose replacement is then the newest connection.
+        let mut stream = follower.node.raft().connect(leader.node.raft().id()).await.unwrap();
+        while clock::timeout(&RealClock, Duration::from_millis(50), stream.read_u8()).await.is_err() {
+            follower.api.operate(write("other", vec![])).await.unwrap();
+        }
         let first = follower.api.operate(write("k", vec![])).await.unwrap();
-        // The newest connection is the one for forwarding.
         follower.net.connections.lock().unwrap().last().unwrap().set(true);
         let opened = follower.net.connections.lock().unwrap().len();
         let second = follower.api.operate_until_known(write("k", vec![])).await.unwrap();

@@ -1,7 +1,8 @@
 //! Leadership transfers (§3.10), and stopping a leader without leaving the cluster without one.
 //!
-//! The core decides whether a transfer can start, and gives up after an election timeout. This module keeps the waiting
-//! client. A transfer ends when another node is known to lead, or when the core reports that it failed.
+//! The core decides whether a transfer can start, and when to give up. This module keeps the waiting client. A transfer is done
+//! when another node is known to lead. It is not done if the core gives up before it has asked the target, or if this node is
+//! elected again. Otherwise a slow target may still take over, so the client waits longer, and then the outcome is unknown.
 //!
 //! A leader that is asked to stop first transfers its leadership. It continues until another node leads and all
 //! proposals made here are answered, for at most an election timeout. So a normal stop leaves neither the cluster
@@ -14,11 +15,17 @@ use crate::core::{NodeId, Reason, RequestError};
 /// Receives the result of a transfer.
 pub(crate) type TransferWaiter = oneshot::Sender<Result<NodeId, RequestError>>;
 
+/// For how many election timeouts a client waits: in all, and after the core has given up.
+const TIMEOUTS_MAX: u32 = 16;
+const LATE_TIMEOUTS_MAX: u32 = 7;
+
 /// The transfer in progress, and a stop that may wait for it.
 pub(crate) struct Transfers {
     id: NodeId,
     /// The target, and the client that waits.
     under_way: Option<(NodeId, Option<TransferWaiter>)>,
+    /// The core has given up, but the target may still take over.
+    is_late: bool,
     /// Ticks until the outcome counts as unknown.
     ticks_left: u32,
     /// Ticks until the node stops, if it was asked to.
@@ -28,12 +35,19 @@ pub(crate) struct Transfers {
 
 impl Transfers {
     pub(crate) fn new(id: NodeId, election_timeout_ticks: u32) -> Self {
-        Self { id, under_way: None, ticks_left: 0, stop_ticks_left: None, ticks_max: election_timeout_ticks }
+        Self {
+            id,
+            under_way: None,
+            is_late: false,
+            ticks_left: 0,
+            stop_ticks_left: None,
+            ticks_max: election_timeout_ticks,
+        }
     }
 
     /// The target of the transfer in progress.
     pub(crate) fn target(&self) -> Option<NodeId> {
-        self.under_way.as_ref().map(|(to, _)| *to)
+        self.under_way.as_ref().filter(|_| !self.is_late).map(|(to, _)| *to)
     }
 
     /// The core started a transfer, on request or by itself.
@@ -42,8 +56,7 @@ impl Transfers {
             self.end(|_| Err(RequestError::Unknown(Reason::LeadershipLost)));
             self.under_way = Some((to, None));
         }
-        // The core gives up after one election timeout. One more to learn which node leads.
-        self.ticks_left = self.ticks_max.saturating_mul(2);
+        self.ticks_left = self.ticks_max.saturating_mul(TIMEOUTS_MAX);
     }
 
     /// Lets `waiter` wait for the transfer to `to`, which has just started.
@@ -54,9 +67,14 @@ impl Transfers {
         }
     }
 
-    /// The core gave up the transfer.
-    pub(crate) fn failed(&mut self) {
-        self.end(|to| Err(RequestError::NotDone(Reason::TransferFailed { to })));
+    /// The core gave up the transfer. `is_certain`: this node still leads, and has asked nobody to take over.
+    pub(crate) fn failed(&mut self, is_certain: bool) {
+        if is_certain || crate::mutant!("transfer-denied") {
+            self.end(|to| Err(RequestError::NotDone(Reason::TransferFailed { to })));
+        } else {
+            self.is_late = true;
+            self.ticks_left = self.ticks_left.min(self.ticks_max.saturating_mul(LATE_TIMEOUTS_MAX));
+        }
         if self.stop_ticks_left.is_some() {
             self.stop_ticks_left = Some(0);
         }
@@ -96,7 +114,7 @@ impl Transfers {
         if self.under_way.is_some() {
             self.ticks_left = self.ticks_left.saturating_sub(1);
             if self.ticks_left == 0 {
-                self.end(|_| Err(RequestError::Unknown(Reason::LeadershipLost)));
+                self.end(|to| Err(RequestError::Unknown(Reason::TransferFailed { to })));
             }
         }
     }
@@ -107,6 +125,7 @@ impl Transfers {
     }
 
     fn end(&mut self, outcome: impl Fn(NodeId) -> Result<NodeId, RequestError>) {
+        self.is_late = false;
         if let Some((to, Some(waiter))) = self.under_way.take() {
             // Fails only if the client has gone away.
             let _ = waiter.send(outcome(to));
@@ -148,7 +167,7 @@ mod tests {
     #[test]
     fn a_transfer_fails_when_the_core_says_so_or_this_node_leads_again() {
         let (mut transfers, mut answer) = begun();
-        transfers.failed();
+        transfers.failed(true);
         assert_eq!(answer.try_recv().unwrap(), Err(RequestError::NotDone(Reason::TransferFailed { to: TO })));
         let (mut transfers, mut answer) = begun();
         transfers.leader_changed(None);
@@ -157,15 +176,28 @@ mod tests {
     }
 
     #[test]
+    fn a_target_that_was_asked_may_take_over_after_the_core_has_given_up() {
+        let unknown = Err(RequestError::Unknown(Reason::TransferFailed { to: TO }));
+        for (ticks, expected) in [(69, Ok(TO)), (70, unknown)] {
+            let (mut transfers, mut answer) = begun();
+            transfers.failed(false);
+            assert_eq!(transfers.target(), None, "proposals are accepted again");
+            (0..ticks).for_each(|_| transfers.tick());
+            transfers.leader_changed(Some(TO));
+            assert_eq!(answer.try_recv().unwrap(), expected);
+        }
+    }
+
+    #[test]
     fn a_transfer_never_waits_forever() {
         let (mut transfers, mut answer) = begun();
         transfers.leader_changed(None);
-        for _ in 0..19 {
+        for _ in 0..159 {
             transfers.tick();
         }
         assert!(answer.try_recv().is_err());
         transfers.tick();
-        assert_eq!(answer.try_recv().unwrap(), Err(RequestError::Unknown(Reason::LeadershipLost)));
+        assert_eq!(answer.try_recv().unwrap(), Err(RequestError::Unknown(Reason::TransferFailed { to: TO })));
         let (mut transfers, mut answer) = begun();
         transfers.stop();
         assert_eq!(answer.try_recv().unwrap(), Err(RequestError::Unknown(Reason::Stopped)));
@@ -187,7 +219,7 @@ mod tests {
         assert!(transfers.is_time_to_stop(false), "asking twice does not extend the time");
         let (mut transfers, _answer) = begun();
         transfers.stop_when_over();
-        transfers.failed();
+        transfers.failed(true);
         assert!(transfers.is_time_to_stop(false), "no node will take over");
     }
 }
