@@ -308,9 +308,7 @@ fn a_recovery_goes_on_without_a_lost_value_only_if_the_operator_accepts_that() {
         "{}",
         stdout(&refused)
     );
-    assert!(
-        stdout(&refused).contains("whose effect depends on a lost value") && contents(&dirs[0]) == before
-    );
+    assert!(stdout(&refused).contains("needs a lost value") && contents(&dirs[0]) == before);
     let output = offline("recover", &dirs, &["--apply", "--accept-loss", "--json"]);
     let later = ("k003".to_owned(), b"later".to_vec());
     assert_eq!(recovered(&mut cluster, &output), [puts[0].clone(), puts[2].clone(), later]);

@@ -160,6 +160,62 @@ fn the_survivor_that_has_most_is_chosen_and_damaged_files_are_named() {
     assert!(code(&refused) == 2 && stderr(&refused).contains("restore a backup"), "{}", stderr(&refused));
 }
 
+/// Damages the put of a key in the log of a member, and removes its store.
+fn damage_entry(cluster: &Cluster, id: usize, key: &str) {
+    let dir = cluster.data_dir(id);
+    let path = dir.join("logs/0000000000000001.wal");
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(key.len()).position(|part| part == key.as_bytes()).unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+    std::fs::remove_dir_all(dir.join("store")).unwrap();
+}
+
+#[test]
+fn damage_to_different_entries_on_all_members_loses_no_write() {
+    let mut cluster = filled();
+    (1..=3).for_each(|id| cluster.stop(id));
+    for id in 1..=3 {
+        damage_entry(&cluster, id, &format!("key{}", 3 + id));
+        std::fs::write(cluster.data_dir(id).join("identity"), "damaged too").unwrap();
+        cluster.start(id);
+    }
+    run(eventually("status names the way out", || async {
+        let status = cluster.raftkv(&["status"]);
+        (stdout(&status) + &stderr(&status)).contains("run `raftkv recover` with all their data directories")
+    }));
+    assert!(cluster.log(1).contains("`raftkv recover`"), "{}", cluster.log(1));
+    kill_all(&mut cluster);
+    let found = stdout(&raftkv(&["check", cluster.data_dir(1).to_str().unwrap()], ""));
+    assert!(found.contains(".cut: it was cut off the damaged log"), "{found}");
+    let applied = plan(&cluster, &[1, 2, 3], &["--apply"]);
+    assert_eq!(
+        (&applied["complete"], &applied["kept"]["revision"]),
+        (&true.into(), &(KEYS + 1).into()),
+        "{applied}"
+    );
+    let chosen = applied["chosen"].as_u64().unwrap() as usize;
+    cluster.start(chosen);
+    expect_keys(&cluster, chosen, KEYS);
+}
+
+#[test]
+fn a_single_survivor_loses_only_the_damaged_entry() {
+    let mut cluster = filled();
+    (1..=3).for_each(|id| cluster.stop(id));
+    damage_entry(&cluster, 1, "key7");
+    let refused = recover(&cluster, &[1], &["--apply"]);
+    assert!(code(&refused) == 2 && stderr(&refused).contains("--accept-loss"), "{}", stderr(&refused));
+    let applied = plan(&cluster, &[1], &["--apply", "--accept-loss"]);
+    assert_eq!(applied["skipped_entries"].as_array().unwrap().len(), 1, "{applied}");
+    cluster.start(1);
+    expect_keys(&cluster, 1, 7);
+    let client = client(&cluster.endpoints[..1], 2);
+    for n in 7..KEYS {
+        assert_eq!(run(client.get(format!("key{n}"))).unwrap().is_some(), n != 7, "key{n}");
+    }
+}
+
 #[test]
 fn a_recovery_is_refused_while_a_majority_answers() {
     let mut cluster = filled();

@@ -8,7 +8,10 @@
 //! forgot its vote could vote twice, and one that forgot its entries could help elect a leader without them (rule 15).
 //!
 //! The file is replaced atomically: written under another name, synced, renamed, and the directory synced. A CRC32C
-//! covers all of it. A damaged file is an error. Treating it as missing would turn a flipped bit into a wiped disk.
+//! covers all of it. Damage is an error. Treating it as missing would turn a flipped bit into a wiped disk.
+//!
+//! `identity.copy` has the same bytes, and each start repairs either file from the other. Release 0.2.0 ignores the copy, so it may
+//! be out of date. An intact `identity` therefore always wins, and the copy counts only if the rest of the directory confirms it.
 //!
 //! ```text
 //! "raftkvid"   8 bytes
@@ -27,11 +30,16 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::core::{Configuration, Member, NodeId, SplitMix64};
-use crate::disk::{Disk, OpenMode};
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{Disk, OpenMode, read_despite_damage};
 use crate::snapshot::Origin;
+use crate::wal::{self, WalIdentity};
 
 /// The file's name in the data directory.
 pub const IDENTITY_FILE: &str = "identity";
+
+/// The name of its copy.
+pub const COPY_FILE: &str = "identity.copy";
 
 /// The temporary name of a new file.
 const STAGED_FILE: &str = "identity.staged";
@@ -107,8 +115,8 @@ pub enum IdentityError {
     },
     /// The content of the file is damaged.
     #[error(
-        "identity file {} is damaged ({what}): restore it from a backup of this directory; if there is none, \
-         remove the member from the cluster and add a new one with an empty directory",
+        "identity file {} is damaged ({what}), and has no usable copy: restore it from a backup of this directory; if there \
+         is none, keep the directory, remove the member from the cluster and add a new one with another directory",
         path.display()
     )]
     Damaged {
@@ -167,7 +175,7 @@ pub enum IdentityError {
     },
 }
 
-/// Reads the identity in `dir`, or creates a new one, durably. Creates the directory if necessary. The caller must lock
+/// Reads the identity in `dir`, or creates a new one, durably. Repairs its two files. Creates the directory if necessary. The caller must lock
 /// it if others could use it at the same time.
 ///
 /// New incarnations are derived from `seed`, which must be different at every start. Otherwise a wiped disk would get
@@ -185,6 +193,7 @@ pub fn open(disk: &dyn Disk, dir: &Path, member: NodeId, seed: u64) -> Result<Id
                 expected: member,
             });
         }
+        repair(disk, dir, &identity)?;
         // After a crash, a renamed file may be visible but not durable yet. From here on, other code relies on it.
         sync_dir(disk, dir)?;
         return Ok(identity);
@@ -197,12 +206,72 @@ pub fn open(disk: &dyn Disk, dir: &Path, member: NodeId, seed: u64) -> Result<Id
     Ok(identity)
 }
 
-/// Reads the identity in `dir`; `None` if there is none.
+/// Reads the identity in `dir`, if necessary from its copy; `None` if there is none. Changes nothing.
 ///
 /// # Errors
-/// The file is damaged or cannot be read.
+/// The file is damaged and has no usable copy, or the disk failed.
 pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, IdentityError> {
-    let path = dir.join(IDENTITY_FILE);
+    let first = read(disk, dir.join(IDENTITY_FILE));
+    if !matches!(first, Ok(None) | Err(IdentityError::Damaged { .. })) {
+        return first;
+    }
+    match read(disk, dir.join(COPY_FILE)) {
+        Ok(Some(copy)) if is_current(disk, dir, &copy, first.is_err())? => Ok(Some(copy)),
+        Err(error @ IdentityError::Io { .. }) => Err(error),
+        _ => first,
+    }
+}
+
+/// Whether the directory confirms a copy. `is_damaged`: the first file exists.
+fn is_current(disk: &dyn Disk, dir: &Path, copy: &Identity, is_damaged: bool) -> Result<bool, IdentityError> {
+    if crate::mutant!("identity-copy-trusted") {
+        return Ok(true);
+    }
+    let Some(record) = copy.cluster.as_ref().filter(|_| copy.log_created) else {
+        // Without any data, nothing has happened since. A file that is gone may have been given up.
+        return Ok(is_damaged && first_data(disk, dir)?.is_none());
+    };
+    // An identity never changes once its log exists.
+    let owner = WalIdentity { cluster: record.cluster, member: copy.member, incarnation: copy.incarnation };
+    let path = dir.join("logs");
+    wal::belongs_to(disk, &path, owner)
+        .map_err(|error| IdentityError::Io { path, source: io::Error::other(error) })
+}
+
+/// The identity files in `dir` that are damaged, each with what is wrong. A copy may be missing: release 0.2.0 writes none.
+///
+/// # Errors
+/// The disk failed.
+pub fn damaged_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(PathBuf, &'static str)>, IdentityError> {
+    let damage = |name| match read(disk, dir.join(name)) {
+        Err(IdentityError::Damaged { path, what }) => Some(Ok((path, what))),
+        read => read.err().map(Err),
+    };
+    [IDENTITY_FILE, COPY_FILE].into_iter().filter_map(damage).collect()
+}
+
+/// Writes the files again that do not have this identity.
+fn repair(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    for name in [IDENTITY_FILE, COPY_FILE] {
+        match read(disk, dir.join(name)) {
+            Ok(Some(found)) if found == *identity => continue,
+            Ok(_) if name == COPY_FILE => {}
+            Err(error @ IdentityError::Io { .. }) => return Err(error),
+            _ => {
+                let file = dir.join(name);
+                tracing::error!(file = %file.display(), "replacing a damaged or missing identity file; check the disk");
+            }
+        }
+        match write(disk, dir, name, identity) {
+            // A node must start on a full disk.
+            Err(IdentityError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {}
+            written => written?,
+        }
+    }
+    Ok(())
+}
+
+fn read(disk: &dyn Disk, path: PathBuf) -> Result<Option<Identity>, IdentityError> {
     let io = |source| IdentityError::Io { path: path.clone(), source };
     if !disk.exists(&path).map_err(io)? {
         return Ok(None);
@@ -213,7 +282,8 @@ pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, IdentityErr
         return Err(IdentityError::Damaged { path, what: "it is too long" });
     }
     let mut content = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    if file.read_at(&mut content, 0).map_err(io)? != content.len() {
+    let read = read_despite_damage(&*file, &mut content, 0).map_err(io)?;
+    if read.bytes != content.len() || !read.unreadable.is_empty() {
         return Err(IdentityError::Damaged { path, what: "it cannot be read completely" });
     }
     decode(&path, &content).map(Some)
@@ -225,12 +295,14 @@ pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, IdentityErr
 /// # Errors
 /// The disk failed.
 pub fn store(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    let path = dir.join(IDENTITY_FILE);
+    [IDENTITY_FILE, COPY_FILE].into_iter().try_for_each(|name| write(disk, dir, name, identity))
+}
+
+fn write(disk: &dyn Disk, dir: &Path, name: &str, identity: &Identity) -> Result<(), IdentityError> {
+    let path = dir.join(name);
     let staged = dir.join(STAGED_FILE);
     let write = || {
-        if disk.exists(&staged)? {
-            disk.remove_file(&staged)?;
-        }
+        remove::file(disk, &staged, Replacement::Source)?;
         let file = disk.open(&staged, OpenMode::CreateNew)?;
         file.write_at(&encode(identity), 0)?;
         file.sync_data()?;
@@ -314,16 +386,25 @@ fn sync_dir(disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
     disk.sync_dir(dir).map_err(|source| IdentityError::Io { path: dir.to_owned(), source })
 }
 
-/// Refuses a directory that contains data but no identity. A lost file must not turn a member into a new one.
-fn refuse_orphans(disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
+/// Refuses a directory that contains data, after [`load`] has found no identity. A lost file must not turn a member into a new one.
+///
+/// # Errors
+/// [`IdentityError::Missing`], or the disk failed.
+pub fn refuse_orphans(disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
+    first_data(disk, dir)?
+        .map_or(Ok(()), |directory| Err(IdentityError::Missing { dir: dir.to_owned(), directory }))
+}
+
+/// The first directory in `dir` that has data.
+fn first_data(disk: &dyn Disk, dir: &Path) -> Result<Option<&'static str>, IdentityError> {
     for directory in DATA_DIRECTORIES {
         let path = dir.join(directory);
         let io = |source| IdentityError::Io { path: path.clone(), source };
         if disk.exists(&path).map_err(io)? && !disk.list(&path).map_err(io)?.is_empty() {
-            return Err(IdentityError::Missing { dir: dir.to_owned(), directory });
+            return Ok(Some(directory));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 #[cfg(all(test, not(madsim)))]

@@ -5,6 +5,8 @@ mod cluster;
 mod common;
 mod core_api;
 mod core_promises;
+#[cfg(feature = "node")]
+mod damage;
 mod exhaustive;
 mod golden;
 #[cfg(feature = "node")]

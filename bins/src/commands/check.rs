@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use kv::recovery::{self, Finding};
+use raft::disk::RealDisk;
+use raft::disk::remove::{self, Replacement};
 use serde_json::{Value, json};
 
 use crate::cli::CheckArgs;
@@ -19,7 +21,7 @@ pub(crate) fn check(args: &CheckArgs, as_json: bool) -> Result<ExitCode, Failure
     let (path, copy) = (args.dir.clone(), temporary.path().to_owned());
     let dir = data_dir(&path).with_temporary_dir(copy.clone());
     let on_panic = move |findings: Vec<Finding>| {
-        let _ = std::fs::remove_dir_all(copy);
+        let _ = remove::tree(&RealDisk, &copy, Replacement::Source);
         let _ = report(&path, &findings, as_json);
         std::process::exit(NEGATIVE.into());
     };
@@ -43,8 +45,8 @@ fn report(dir: &Path, findings: &[Finding], as_json: bool) -> Result<(), Failure
     let verdict = match findings {
         [] => "is intact",
         _ => {
-            "is damaged. Keep its files. Start the member: it repairs what it can, and its log names the rest. If it cannot run and \
-             the others are no majority, use `raftkv recover`"
+            "is damaged. Keep its files. Start the member: it repairs what it can, and its log names the rest. If no majority can \
+             run or elect a leader, stop all members and use `raftkv recover` with all their data directories"
         }
     };
     print(format!("{} {verdict}", dir.display()).as_bytes())

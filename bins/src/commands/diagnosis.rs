@@ -156,14 +156,12 @@ impl Facts<'_> {
             {
                 let damaged: Vec<_> =
                     up.iter().filter(|id| is_damaged(id)).map(|id| self.named(*id)).collect();
-                let start = if down.is_empty() {
-                    String::new()
-                } else {
-                    format!("start {}, or ", down.join(" and "))
-                };
+                let start =
+                    if down.is_empty() { String::new() } else { format!("start {}; ", down.join(" and ")) };
                 format!(
                     "{state}: {count}, but the log of {} is damaged, so only a member that has all lost entries can be \
-                     elected; {start}see docs/operations.md",
+                     elected; {start}if none is elected, keep all files, stop all members, and run `raftkv recover` with all their \
+                     data directories",
                     damaged.join(" and ")
                 )
             }
@@ -309,7 +307,9 @@ mod tests {
         assert!(diagnosis_with(&reports, &[]).ends_with("try again in a moment"));
         let text = diagnosis_with(&reports[..2], &[]);
         assert!(
-            text.contains("the log of member 1 (h:1) is damaged") && text.contains("start member 3"),
+            text.contains("the log of member 1 (h:1) is damaged")
+                && text.contains("start member 3")
+                && text.contains("`raftkv recover`"),
             "{text}"
         );
     }

@@ -87,7 +87,7 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
             recovery.accept_loss();
         } else if plan.has_loss() {
             return Err(Failure::NotDone(format!(
-                "{}; give the directories of more survivors, or add --accept-loss to go on without these values",
+                "{}; give the directories of more survivors, or add --accept-loss to go on without them",
                 RecoveryError::Loss
             )));
         }
@@ -242,11 +242,14 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         plan.destroyed.map(|entry| ("lost", format!("entries up to {} were in damaged files", entry.index))),
     );
     lines.extend(plan.lost.iter().map(|version| ("lost", format!("{version} is damaged on every survivor"))));
-    lines.extend(
-        plan.skipped
-            .iter()
-            .map(|index| ("skipped", format!("entry {index}, whose effect depends on a lost value"))),
-    );
+    for run in plan.skipped.chunk_by(|a, b| a.next() == *b) {
+        let entries = match run {
+            [first, .., last] => format!("entries {first} to {last}, each of"),
+            _ => format!("entry {},", run[0]),
+        };
+        lines
+            .push(("skipped", format!("{entries} which is damaged on every survivor or needs a lost value")));
+    }
     for SurvivorReport { member, dropped, damage, .. } in &plan.survivors {
         let text = format!("{dropped} entries of member {} that do not continue the kept log", member.0);
         lines.extend((*dropped > 0).then_some(("dropped", text)));

@@ -179,7 +179,7 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
         if let Some(index) = report.damaged {
             text.push_str(&format!(
                 "node {} lost entries up to {index} to disk damage: it cannot become leader until it has fetched \
-                 them again\n",
+                 them again; if no member has them all, `raftkv recover` joins the logs of all members\n",
                 report.id
             ));
         }

@@ -168,7 +168,8 @@ fn text(seen: &Inspection, with_entries: bool) -> String {
     }
     if let Some(lost) = seen.lost {
         lines.push(format!(
-            "LOST: the entries up to {lost}; the node fetches them from the other members when it starts"
+            "LOST: the entries up to {lost}; the node fetches them from the other members when it starts, and keeps what it has of \
+             them for `raftkv recover`"
         ));
         if seen.fault.is_some() {
             lines.push("nothing is lost if the node's store has the entries of the damaged file".to_owned());

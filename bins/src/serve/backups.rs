@@ -20,6 +20,7 @@ use kv::command::{Response, Revision};
 use kv::server::{BackupState, Node};
 use raft::blocking::{Blocking, RealBlocking, Worker, run_on};
 use raft::clock::{self, Clock, Monotonic, RealClock};
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, RealDisk, SharedDisk};
 use raft::identity::ClusterId;
 use raft::node::RaftHandle;
@@ -248,7 +249,7 @@ impl Folder {
             self.names()?.iter().filter(|name| name.contains(&self.name_end()) && name.ends_with(PART_SUFFIX))
         {
             let path = self.dir.join(name);
-            std::fs::remove_file(&path).map_err(at(&path))?;
+            remove::file(&RealDisk, &path, Replacement::Source).map_err(at(&path))?;
         }
         Ok(Some(lock))
     }
@@ -281,7 +282,9 @@ impl Folder {
     /// Keeps `new` in any case, even if the clock has gone back.
     fn remove_oldest(&self, keep: usize, new: &Path) -> Result<(), Failure> {
         let others = self.list()?.into_iter().rev().filter(|(_, path)| path != new);
-        others.skip(keep - 1).try_for_each(|(_, path)| std::fs::remove_file(&path).map_err(at(&path)))
+        others
+            .skip(keep - 1)
+            .try_for_each(|(_, path)| remove::file(&RealDisk, &path, Replacement::Backups).map_err(at(&path)))
     }
 }
 

@@ -60,12 +60,17 @@ pub(crate) async fn settle(
 ) -> Result<NodeConfig, Failure> {
     let Some(name) = config.name.clone().filter(|_| !config.self_healing) else { return Ok(config) };
     let Some(own) = config.members.remove(&config.id) else { return Ok(config) };
+    // Before any advice that is meant for an empty node.
+    if matches!(identity::load(&RealDisk, &config.data_dir), Ok(None)) {
+        identity::refuse_orphans(&RealDisk, &config.data_dir)
+            .map_err(|error| Failure::NotDone(error.to_string()))?;
+    }
     let others: Vec<String> = config.members.values().map(|addresses| addresses.peer.clone()).collect();
     if config.join {
         (config.id, config.members) = ask(&name, &own.peer, others, (&config, peers)).await;
     } else if !others.is_empty() {
         // With an identity, it may have told the others that it is empty, and be a founder of their cluster.
-        if !config.data_dir.join(IDENTITY_FILE).exists()
+        if matches!(identity::load(&RealDisk, &config.data_dir), Ok(None))
             && let Some(address) = find_cluster(others, &own.peer, peers).await
         {
             return Err(cluster_exists(&name, (&own.peer, &address), &config));

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use kv::recovery::{self, Plan, Recovery};
 use raft::blocking::{Blocking, RealBlocking, run_on};
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, RealDisk};
 use raft::identity::{self, ClusterId};
 use raft::lineage::supersedes;
@@ -90,7 +91,7 @@ fn set_marker(dir: &Path, is_set: bool) -> std::io::Result<()> {
             "The last start had --force-new-cluster, so the next one ignores it.\n",
         )?;
     } else {
-        std::fs::remove_file(dir.join(MARKER))?;
+        remove::file(&RealDisk, &dir.join(MARKER), Replacement::NoData)?;
     }
     RealDisk.sync_dir(dir)
 }

@@ -68,6 +68,35 @@ fn a_member_that_fills_60_percent_of_its_disk_is_restored_and_recovered_there() 
 }
 
 #[test]
+fn a_recovery_without_space_for_its_temporary_store_says_so_and_changes_nothing() {
+    if !in_a_namespace(
+        "restore::a_recovery_without_space_for_its_temporary_store_says_so_and_changes_nothing",
+    ) {
+        return;
+    }
+    let mut node = on_disk_of(64 << 10, "small");
+    let (dir, small) = (node.path("data"), node.path("small"));
+    node.start(&[]);
+    run(client(std::slice::from_ref(&node.client), 1).put("k", "v")).unwrap();
+    node.process = None;
+    let contents = || -> Vec<_> {
+        files(Path::new(&dir))
+            .into_iter()
+            .map(|path| (crc32c::crc32c(&std::fs::read(&path).unwrap()), path))
+            .collect()
+    };
+    let before = contents();
+    let refused = raftkv(&["recover", &dir, "--apply", "--temp-dir", &small], "");
+    let text = stderr(&refused);
+    assert!(
+        text.contains("a temporary store needs about ") && text.contains("but only 0 MiB are free"),
+        "{text}"
+    );
+    assert!(code(&refused) == 2 && text.contains("--temp-dir") && contents() == before, "{text}");
+    assert_eq!(code(&raftkv(&["recover", &dir, "--apply"], "")), 0);
+}
+
+#[test]
 fn a_full_backup_directory_is_reported_and_keeps_its_backups() {
     if !in_a_namespace("restore::a_full_backup_directory_is_reported_and_keeps_its_backups") {
         return;

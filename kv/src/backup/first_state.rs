@@ -8,12 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::core::{Configuration, SnapshotMeta};
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 use raft::snapshot::{Origin, SnapshotDir, SnapshotWriter, restore_dir};
 
-use super::{State, StoreError};
+use super::state::State;
 use crate::state_machine::meta::{Chain, Meta};
 use crate::state_machine::snapshot::StateWriter;
+use crate::store::StoreError;
 use crate::store::row::{LARGE_VALUE_BYTES, Row, RowRef};
 use crate::store::rows::StoredLease;
 use crate::store::values::{Content, Table, record};
@@ -127,7 +129,7 @@ impl FirstState {
         };
         write().map_err(failed)?;
         self.link(&path, &file.table)?;
-        self.disk.remove_file(&path).map_err(failed)?;
+        remove::file(&*self.disk, &path, Replacement::OtherName).map_err(failed)?;
         rows.iter().try_for_each(|row| self.push_as_stored(row.into()))
     }
 

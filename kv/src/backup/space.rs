@@ -5,7 +5,8 @@ use std::path::Path;
 
 use raft::disk::{Disk, SharedDisk};
 
-use super::{BackupError, Version};
+use super::error::BackupError;
+use super::state::Version;
 use crate::store::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, RowRef};
 use crate::store::values::record;
 

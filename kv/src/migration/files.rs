@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 
 use raft::clock::SharedClock;
 use raft::core::{Index, Payload, SnapshotMeta};
-use raft::disk::{OpenMode, SharedDisk, remove_tree};
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{OpenMode, SharedDisk};
 use raft::identity::{self, ClusterRecord, IDENTITY_FILE, Identity};
 use raft::node::StartError;
 use raft::snapshot::{SnapshotDir, SnapshotError, open_backup, verify_backup};
@@ -75,7 +76,9 @@ fn clean_up(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     }
     // The process may have been killed before the last rename was durable.
     disk.sync_dir(dir)?;
-    [OLD_LOGS, DONE].iter().try_for_each(|name| remove_tree(disk.as_ref(), &dir.join(name)))
+    [OLD_LOGS, DONE]
+        .iter()
+        .try_for_each(|name| remove::tree(disk.as_ref(), &dir.join(name), Replacement::Log))
 }
 
 /// The snapshot files of a data directory, newest first.
@@ -149,7 +152,7 @@ impl Files {
         }
         self.check_complete(&log, meta)?;
         let begin = || {
-            remove_tree(self.disk.as_ref(), &upgrade)?;
+            remove::tree(self.disk.as_ref(), &upgrade, Replacement::Source)?;
             self.disk.create_dir_all(&upgrade)?;
             self.disk.sync_dir(&self.dir)?;
             let file = self.disk.open(&upgrade.join(SOURCE), OpenMode::CreateNew)?;
@@ -256,7 +259,7 @@ impl Files {
         let (logs, snapshots) = (self.dir.join(NEW_LOGS), self.dir.join(NEW_SNAPSHOTS));
         [&logs, &snapshots]
             .iter()
-            .try_for_each(|dir| remove_tree(self.disk.as_ref(), dir))
+            .try_for_each(|dir| remove::tree(self.disk.as_ref(), dir, Replacement::Source))
             .map_err(self.at())?;
         // One may also have arrived after the cut, and have replaced the log.
         let mut received = newest_snapshots(&self.disk, &upgrade).map_err(self.at())?.into_iter().next();
@@ -312,7 +315,7 @@ impl Files {
         if !disk.exists(&dir)?
             || disk.list(&dir)?.iter().all(|name| is_snapshot(name) || name.ends_with(".tmp"))
         {
-            return remove_tree(disk, &dir);
+            return remove::tree(disk, &dir, Replacement::Snapshot);
         }
         let kept = self.dir.join(KEPT_SNAPSHOTS);
         tracing::warn!(dir = %kept.display(), "the old snapshots are kept, because there are other files among them");
@@ -327,9 +330,7 @@ impl Files {
                 return Ok(());
             }
             for path in ["CURRENT", "CONDEMNED"].map(|name| kv.dir.join(name)) {
-                if self.disk.exists(&path)? {
-                    self.disk.remove_file(&path)?;
-                }
+                remove::file(self.disk.as_ref(), &path, Replacement::Snapshot)?;
             }
             self.disk.sync_dir(&kv.dir)
         };

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{File, OpenMode, SharedDisk};
 
 const BUFFER_BYTES: usize = 1 << 20;
@@ -35,9 +36,7 @@ pub(super) struct ValueFile {
 impl ValueFile {
     /// Replaces a file that a crash has left.
     pub(super) fn create(disk: SharedDisk, path: PathBuf) -> io::Result<Self> {
-        if disk.exists(&path)? {
-            disk.remove_file(&path)?;
-        }
+        remove::file(&*disk, &path, Replacement::Source)?;
         let file = disk.open(&path, OpenMode::CreateNew)?;
         Ok(Self { disk, path, file, written: 0, buffer: Vec::new() })
     }
@@ -75,6 +74,6 @@ impl ValueFile {
 impl Drop for ValueFile {
     fn drop(&mut self) {
         // If this fails, the file is removed with the other temporary files.
-        let _ = self.disk.remove_file(&self.path);
+        let _ = remove::file(&*self.disk, &self.path, Replacement::Source);
     }
 }

@@ -111,19 +111,28 @@ impl Check<'_> {
     /// Returns whether the member has run, and so must have a log and a store.
     fn identity(&mut self, logs: &Path) -> Result<bool, RecoveryError> {
         let path = self.dir.path.join(IDENTITY_FILE);
-        match identity::load(&*self.dir.disk, &self.dir.path) {
-            Ok(Some(identity)) => return Ok(identity.log_created),
-            Ok(None) if !self.exists(logs)? => return Ok(false),
-            Ok(None) | Err(IdentityError::Missing { .. }) => self.found(&path, "it is missing"),
-            Err(IdentityError::Damaged { what, .. }) => self.found(&path, format!("it is damaged ({what})")),
-            Err(error) => return Err(error.into()),
+        for (path, what) in identity::damaged_files(&*self.dir.disk, &self.dir.path)? {
+            self.found(&path, format!("it is damaged ({what})"));
         }
-        self.exists(logs)
+        if !self.exists(&path)? && self.exists(logs)? {
+            self.found(&path, "it is missing");
+        }
+        match identity::load(&*self.dir.disk, &self.dir.path) {
+            Ok(Some(identity)) => Ok(identity.log_created),
+            Ok(None) | Err(IdentityError::Damaged { .. }) => self.exists(logs),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn log(&mut self, logs: &Path) -> Result<(), RecoveryError> {
         if !self.exists(logs)? {
             return Err(WalError::Missing { dir: logs.to_owned() }.into());
+        }
+        for (path, last) in wal::cut_segments(&self.dir.disk, logs)? {
+            self.found(
+                &path,
+                format!("it was cut off the damaged log, and may have the last copy of entries up to {last}"),
+            );
         }
         let seen = wal::inspect(&self.dir.disk, logs)?;
         if let Some(fault) = seen.fault {

@@ -15,6 +15,10 @@ const BATCH_BYTES: u64 = 1 << 20;
 pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryError> {
     let member = Survivor::read(dir)?;
     let Some(log) = member.log.as_ref().filter(|log| log.fault().is_none()) else { return Ok(false) };
+    if log.lost().is_some_and(|lost| lost > kept) {
+        // The segments that were cut off its log may have the only copy of these entries.
+        return Ok(false);
+    }
     if member.committed().any(|entry| entry > log.last()) {
         // Its state is ahead of its log.
         return Ok(false);

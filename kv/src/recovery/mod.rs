@@ -12,8 +12,8 @@
 //!    sessions expire, and leases get their full time. The new cluster's id tells the old members that they were removed
 //!    ([`raft::lineage`]). Other members join it as new ones.
 //!
-//! Each damaged value is taken from whichever survivor has it. Keys of which no copy is left are [listed](Plan::lost), and the
-//! operator must [accept](Recovery::accept_loss) that they are deleted. [`check`] only lists the damage in one directory.
+//! Each damaged value and entry is taken from whichever survivor has it. [Keys](Plan::lost) and [entries](Plan::skipped) of which no
+//! copy is left are listed, and the operator must [accept](Recovery::accept_loss) their loss. [`check`] only lists the damage in one directory.
 //!
 //! # Crashes
 //!
@@ -24,6 +24,7 @@
 
 mod check;
 mod containment;
+mod log;
 mod new_state;
 mod rebuild;
 mod scratch;
@@ -114,7 +115,7 @@ pub struct Plan {
     pub is_complete: bool,
     /// The keys whose value is damaged on every survivor. The new cluster does not have them.
     pub lost: Vec<DamagedVersion>,
-    /// The entries that are left out, because their effect depends on a value that is damaged on every survivor.
+    /// The entries that are left out, because they are damaged on every survivor, or their effect depends on a value that is.
     pub skipped: Vec<Index>,
 }
 
@@ -146,7 +147,7 @@ pub struct SurvivorReport {
 }
 
 impl Plan {
-    /// Whether damaged values cost keys or entries. The operator must then [accept](Recovery::accept_loss) that.
+    /// Whether damage costs keys or entries. The operator must then [accept](Recovery::accept_loss) that.
     #[must_use]
     pub const fn has_loss(&self) -> bool {
         !self.lost.is_empty() || !self.skipped.is_empty()
@@ -230,7 +231,9 @@ pub enum RecoveryError {
     #[error(transparent)]
     Restore(#[from] BackupError),
     /// The plan [has a loss](Plan::has_loss) that was not accepted.
-    #[error("values are damaged on every survivor, and their loss was not accepted; nothing was changed")]
+    #[error(
+        "values or entries are damaged on every survivor, and their loss was not accepted; nothing was changed"
+    )]
     Loss,
 }
 
@@ -324,7 +327,8 @@ impl Recovery {
 
 fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result<Plan, StoreError> {
     let Rebuilt { safe, last, ref configurations, .. } = *rebuilt;
-    let kept = |index| chosen.term_at(index).filter(|_| index <= last.entry.index);
+    let log = chosen.log_of_kind(rebuilt.is_mended);
+    let kept = |index| log?.term_at(index).filter(|_| index <= last.entry.index);
     let report = |survivor: &&Survivor| SurvivorReport {
         member: survivor.identity.member,
         path: survivor.dir.path.clone(),
@@ -335,8 +339,9 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result
     };
     let newest = survivors.iter().map(|survivor| survivor.newest_ever(safe.entry)).max();
     let destroyed = newest.filter(|newest| *newest > last.entry);
+    // A damaged log knows how far it had come, which counts for `destroyed`.
     let witnesses: BTreeSet<NodeId> =
-        survivors.iter().filter(|it| it.has_whole_log()).map(|it| it.identity.member).collect();
+        survivors.iter().filter(|it| it.log.is_some()).map(|it| it.identity.member).collect();
     // Whatever was committed next needed a majority of one of these sets of voters: the configuration after a known one
     // is joint with it, or is its new half (§4.3).
     let mut halves = configurations.iter().flat_map(|it| [&it.voters, &it.voters_outgoing]);

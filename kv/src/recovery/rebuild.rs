@@ -1,7 +1,7 @@
 //! Rebuilds the newest state that the survivors have together.
 //!
 //! A *route* is a base of one survivor, and a log that continues it. That may be the log of another survivor, whose own
-//! snapshot and store are damaged. The best route is tried first. Damage in a base shows only when it is read, and then the
+//! snapshot and store are damaged, or a [mended](raft::wal::Salvage) one. The best route is tried first. Damage in a base shows only when it is read, and then the
 //! next route is tried. Damage to single values does not end a route: they are [taken from elsewhere](super::values), or are lost.
 
 use std::cmp::Reverse;
@@ -11,8 +11,8 @@ use raft::core::{Configuration, Entry, Index, LogId, Payload};
 use raft::disk::OpenMode;
 use raft::snapshot::open_despite_damaged_links;
 use raft::state_machine::{StateMachine, StateMachineError};
-use raft::wal::StoredLog;
 
+use super::log::Log;
 use super::scratch::Scratch;
 use super::survivor::{Base, Source, Survivor};
 use super::{Point, Progress, RecoveryError, values};
@@ -27,13 +27,15 @@ const CHECKPOINT_STEPS: u64 = 8;
 pub(super) struct Rebuilt {
     /// The number of the survivor whose log was applied, or else whose base it is.
     pub(super) survivor: usize,
+    /// Whether that was its mended log.
+    pub(super) is_mended: bool,
     /// The number of the survivor in whose directory the temporary store is.
     pub(super) owner: usize,
     pub(super) safe: Point,
     pub(super) last: Point,
     /// The configuration at `safe`, and all later ones.
     pub(super) configurations: Vec<Configuration>,
-    /// The entries that were left out, because their effect depends on a lost value.
+    /// The entries that were left out, because they are damaged on every survivor or their effect depends on a lost value.
     pub(super) skipped: Vec<Index>,
     pub(super) machine: KvStateMachine,
     pub(super) reader: KvReader,
@@ -46,6 +48,9 @@ struct Route {
     owner: usize,
     base: Base,
     log: Option<usize>,
+    is_mended: bool,
+    /// How many entries of the log are damaged on every survivor.
+    holes: usize,
     /// The last entry on this route that is known to be committed.
     safe: LogId,
     last: LogId,
@@ -57,19 +62,34 @@ fn routes(survivors: &[Survivor]) -> Vec<Route> {
     for (owner, base) in
         survivors.iter().enumerate().flat_map(|(at, it)| it.bases.iter().map(move |base| (at, base)))
     {
-        routes.push(Route { owner, base: base.clone(), log: None, safe: base.last, last: base.last });
-        for (log, holder) in survivors.iter().enumerate().filter(|(_, it)| it.holds(base.last)) {
-            let committed =
-                survivors.iter().flat_map(Survivor::committed).filter(|entry| holder.holds(*entry));
-            let (safe, last) = (committed.max().unwrap_or(base.last), holder.last().unwrap_or(base.last));
-            routes.push(Route { owner, base: base.clone(), log: Some(log), safe, last });
+        let (safe, last) = (base.last, base.last);
+        let alone = || Route { owner, base: base.clone(), log: None, is_mended: false, holes: 0, safe, last };
+        routes.push(alone());
+        let logs = survivors.iter().enumerate().flat_map(|(at, it)| it.logs().map(move |log| (at, log)));
+        for (holder, log) in logs.filter(|(_, log)| log.holds(base.last)) {
+            let committed = survivors.iter().flat_map(Survivor::committed).filter(|entry| log.holds(*entry));
+            routes.push(Route {
+                log: Some(holder),
+                is_mended: log.is_mended(),
+                holes: log.holes_after(base.last.index).len(),
+                safe: committed.max().unwrap_or(base.last),
+                last: log.last(),
+                ..alone()
+            });
         }
     }
     routes.retain(|route| route.last.index > Index::ZERO);
     // A log that ends in a later term may lack an entry that was committed in a still later one (§3.6.2), so `safe`
     // comes first. A store comes after a snapshot, because sled may panic on a damaged one.
-    routes.sort_by_key(|Route { owner, base, log, safe, last }| {
-        (*safe, *last, Reverse(log.unwrap_or(*owner)), base.source != Source::Store, base.last, log.is_some())
+    routes.sort_by_key(|Route { owner, base, log, is_mended, holes, safe, last }| {
+        (
+            *safe,
+            *last,
+            Reverse((*holes, *is_mended, log.unwrap_or(*owner))),
+            base.source != Source::Store,
+            base.last,
+            log.is_some(),
+        )
     });
     routes
 }
@@ -90,12 +110,17 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
             owner.note(format!("{} has damaged values: {damaged}", owner.dir.path.display()));
         }
         let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
+        let Some((survivor, holder)) = holder else { return Ok(rebuilt) };
         // A store may have more than it has recorded, and more than a damaged log.
-        let Some((number, holder)) = holder.filter(|(_, holder)| holder.holds(rebuilt.last.entry)) else {
+        let Some(log) = holder.log_of_kind(route.is_mended).filter(|log| log.holds(rebuilt.last.entry))
+        else {
             return Ok(rebuilt);
         };
-        let Some(log) = &holder.log else { continue };
-        let replayed = Rebuilt { survivor: number, ..rebuilt }.replay(log, route.safe.index, progress);
+        let replayed = Rebuilt { survivor, is_mended: route.is_mended, ..rebuilt }.replay(
+            log,
+            route.safe.index,
+            progress,
+        );
         if let Some(rebuilt) = holder.unless_damaged(replayed)? {
             return Ok(rebuilt);
         }
@@ -108,10 +133,10 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
     let dir = &owner.dir;
     let scratch = match &route.base.source {
         Source::Store => Scratch::copy_of(dir, progress)?,
-        Source::Empty => Scratch::empty(dir, 0)?,
+        Source::Empty => Scratch::empty(dir, None)?,
         Source::Snapshot(path) => {
             let own_bytes = dir.disk.open(path, OpenMode::Read).and_then(|file| file.len());
-            Scratch::empty(dir, own_bytes.map_err(dir.failed())?)?
+            Scratch::empty(dir, Some(own_bytes.map_err(dir.failed())?))?
         }
     };
     let (mut machine, reader) = KvStateMachine::open(dir.disk.clone(), scratch.options())?;
@@ -139,6 +164,7 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
     let skipped = Vec::new();
     Ok(Rebuilt {
         survivor: route.owner,
+        is_mended: false,
         owner: route.owner,
         safe: point,
         last: point,
@@ -175,7 +201,8 @@ impl Rebuilt {
     }
 
     /// Applies the rest of a log, which is committed up to `safe`.
-    fn replay(mut self, log: &StoredLog, safe: Index, progress: Progress<'_>) -> Result<Self, RecoveryError> {
+    fn replay(mut self, log: Log<'_>, safe: Index, progress: Progress<'_>) -> Result<Self, RecoveryError> {
+        self.skipped = log.holes_after(self.last.entry.index);
         self.apply(log, safe, progress)?;
         self.safe = self.last;
         self.configurations.drain(..self.configurations.len() - 1);
@@ -183,15 +210,11 @@ impl Rebuilt {
             raft::sometimes!("recovery/entries-not-known-committed");
             self.apply(log, log.last().index, progress)?;
         }
+        self.skipped.sort_unstable();
         Ok(self)
     }
 
-    fn apply(
-        &mut self,
-        log: &StoredLog,
-        through: Index,
-        progress: Progress<'_>,
-    ) -> Result<(), RecoveryError> {
+    fn apply(&mut self, log: Log<'_>, through: Index, progress: Progress<'_>) -> Result<(), RecoveryError> {
         let step_bytes = self.scratch.options().step_bytes as u64;
         for entries in log.batches(self.last.entry.index, through, step_bytes) {
             let entries = entries?;

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raft::disk::{Disk, OpenMode, RealDisk, remove_tree};
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{Disk, OpenMode, RealDisk, read_despite_damage};
 
 use super::{DataDir, Progress, RecoveryError};
 use crate::backup::space::{expect_space, store_bytes};
@@ -28,11 +29,11 @@ fn engine_path(dir: &DataDir) -> Option<PathBuf> {
 }
 
 fn remove_engine(dir: &DataDir) -> io::Result<()> {
-    engine_path(dir).map_or(Ok(()), |path| remove_tree(&RealDisk, &path))
+    engine_path(dir).map_or(Ok(()), |path| remove::tree(&RealDisk, &path, Replacement::Source))
 }
 
 pub(super) fn remove(dir: &DataDir) -> io::Result<()> {
-    remove_tree(&*dir.disk, &path(dir))?;
+    remove::tree(&*dir.disk, &path(dir), Replacement::Source)?;
     remove_engine(dir)
 }
 
@@ -40,6 +41,13 @@ fn current(dir: &DataDir) -> Result<Current, StoreError> {
     let found = directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)?;
     let found = found.unwrap_or_else(|| Err("its file CURRENT is missing".to_owned()));
     found.map_err(|why| StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why))
+}
+
+/// The size of the files of a store, without its values.
+fn engine_bytes(dir: &DataDir, current: Current) -> u64 {
+    let StoreKind::Sled(options) = &dir.kv.store else { return 0 };
+    let path = options.root.join(format!("store.{}/db", current.number));
+    RealDisk.open(&path, OpenMode::Read).and_then(|it| it.len()).unwrap_or(0)
 }
 
 /// A temporary engine. Dropping it removes its files.
@@ -73,10 +81,7 @@ impl TemporaryEngine {
         };
         let name = format!("store.{}", current.number);
         let from = options.root.join(&name);
-        let engine = Self::new(
-            dir,
-            RealDisk.open(&from.join("db"), OpenMode::Read).and_then(|it| it.len()).unwrap_or(0),
-        )?;
+        let engine = Self::new(dir, engine_bytes(dir, current))?;
         if let Some(to) = engine_path(dir).filter(|_| from.is_dir()) {
             copy(&RealDisk, &from, &to.join(name), progress).map_err(dir.failed())?;
         }
@@ -110,10 +115,12 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// An empty store, for a snapshot that has this size without its linked files.
-    pub(super) fn empty(dir: &DataDir, snapshot_bytes: u64) -> Result<Self, RecoveryError> {
+    /// An empty store, for a snapshot that has this size without its linked files. Without one, the log makes it as large as the
+    /// store of `dir`.
+    pub(super) fn empty(dir: &DataDir, snapshot_bytes: Option<u64>) -> Result<Self, RecoveryError> {
         remove(dir).map_err(dir.failed())?;
-        Ok(Self { engine: TemporaryEngine::new(dir, store_bytes(snapshot_bytes))? })
+        let like_store = || current(dir).map_or(0, |current| engine_bytes(dir, current));
+        Ok(Self { engine: TemporaryEngine::new(dir, snapshot_bytes.map_or_else(like_store, store_bytes))? })
     }
 
     /// Copies the store of `dir`, without its saved index. So opening the copy verifies every block. Value files are linked.
@@ -151,7 +158,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Copies a file, or a directory with everything in it.
+/// Copies a file, or a directory with everything in it. Bad sectors become zeros.
 fn copy(disk: &dyn Disk, from: &Path, to: &Path, progress: Progress<'_>) -> io::Result<()> {
     if let Ok(names) = disk.list(from) {
         disk.create_dir_all(to)?;
@@ -159,7 +166,7 @@ fn copy(disk: &dyn Disk, from: &Path, to: &Path, progress: Progress<'_>) -> io::
     }
     let (source, target) = (disk.open(from, OpenMode::Read)?, disk.open(to, OpenMode::CreateNew)?);
     let (mut buffer, mut at, bytes) = (vec![0; COPY_BYTES], 0, source.len()?);
-    while let read @ 1.. = source.read_at(&mut buffer, at)? {
+    while let read @ 1.. = read_despite_damage(&*source, &mut buffer, at)?.bytes {
         target.write_at(buffer.get(..read).unwrap_or_default(), at)?;
         at += read as u64;
         progress(format_args!("copying the store: {} of {} MiB", at >> 20, bytes >> 20));

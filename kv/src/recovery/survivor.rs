@@ -6,8 +6,9 @@ use raft::core::{Index, LogId, Term};
 use raft::disk::DirLock;
 use raft::identity::{self, ClusterRecord, Identity};
 use raft::snapshot::{self, SnapshotError, open_backup};
-use raft::wal::{StoredLog, WalError, WalIdentity};
+use raft::wal::{self, MendedLog, Salvage, StoredLog, WalError, WalIdentity};
 
+use super::log::Log;
 use super::{DataDir, Progress, RecoveryError};
 use crate::store::directory;
 use crate::version::ClusterVersion;
@@ -35,6 +36,8 @@ pub(super) struct Survivor {
     pub(super) bases: Vec<Base>,
     /// `None` if it cannot be read.
     pub(super) log: Option<StoredLog>,
+    /// Its log with the intact entries of all survivors, if any of their logs is damaged.
+    mended: Option<MendedLog>,
     pub(super) damage: Vec<String>,
     _lock: DirLock,
 }
@@ -60,7 +63,26 @@ pub(super) fn read_all(dirs: &[DataDir], progress: Progress<'_>) -> Result<Vec<S
         progress(format_args!("reading {}", dir.path.display()));
         survivors.push(Survivor::read(dir)?);
     }
+    let mut needs_mending = false;
+    for survivor in &survivors {
+        needs_mending |= survivor.has_log_damage()?;
+    }
+    if needs_mending && !raft::mutant!("recover-unmended") {
+        mend(&mut survivors, progress)?;
+    }
     Ok(survivors)
+}
+
+fn mend(survivors: &mut [Survivor], progress: Progress<'_>) -> Result<(), RecoveryError> {
+    let mut salvage = Salvage::default();
+    for survivor in &*survivors {
+        progress(format_args!("looking for intact entries in {}", survivor.dir.path.display()));
+        let reached = survivor.log.as_ref().map(|log| log.lost().unwrap_or_else(|| log.last()));
+        let states: Vec<LogId> = survivor.bases.iter().map(|base| base.last).collect();
+        salvage.add(&survivor.dir.disk, &survivor.logs_dir(), survivor.owner(), reached, &states)?;
+    }
+    survivors.iter_mut().zip(salvage.mend()).for_each(|(survivor, mended)| survivor.mended = mended);
+    Ok(())
 }
 
 /// Whether this is the only member of a restored or recovered cluster, before its first start.
@@ -84,8 +106,16 @@ impl Survivor {
         let _lock = dir.lock()?;
         let (identity, record) = identity_of(dir)?;
         let bases = vec![Base { last: LogId::ZERO, source: Source::Empty }];
-        let mut survivor =
-            Self { dir: dir.clone(), identity, record, bases, log: None, damage: Vec::new(), _lock };
+        let mut survivor = Self {
+            dir: dir.clone(),
+            identity,
+            record,
+            bases,
+            log: None,
+            mended: None,
+            damage: Vec::new(),
+            _lock,
+        };
         match directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)? {
             Some(Ok(current)) => survivor.bases.push(Base { last: current.durable, source: Source::Store }),
             Some(Err(damage)) => survivor.damage.push(damage),
@@ -111,14 +141,22 @@ impl Survivor {
         Ok(Base { last: label.meta.last, source: Source::Snapshot(path) })
     }
 
+    fn logs_dir(&self) -> PathBuf {
+        self.dir.path.join("logs")
+    }
+
+    const fn owner(&self) -> WalIdentity {
+        let Identity { member, incarnation, .. } = self.identity;
+        WalIdentity { cluster: self.record.cluster, member, incarnation }
+    }
+
     fn open_log(&self) -> Result<StoredLog, RecoveryError> {
-        let (Identity { member, incarnation, .. }, dir) = (&self.identity, self.dir.path.join("logs"));
+        let dir = self.logs_dir();
         if !self.dir.disk.exists(&dir).map_err(self.dir.failed())? {
             return Err(WalError::Missing { dir }.into());
         }
-        let owner = WalIdentity { cluster: self.record.cluster, member: *member, incarnation: *incarnation };
         let stored = self.bases.iter().map(|base| base.last.index).max().unwrap_or_default();
-        Ok(StoredLog::open(self.dir.disk.clone(), &dir, owner, stored)?)
+        Ok(StoredLog::open(self.dir.disk.clone(), &dir, self.owner(), stored)?)
     }
 
     /// Notes damage, and returns other errors.
@@ -145,12 +183,22 @@ impl Survivor {
         self.log.as_ref().map(StoredLog::last)
     }
 
-    pub(super) fn term_at(&self, index: Index) -> Option<Term> {
+    /// Its own log, and the mended one.
+    pub(super) fn logs(&self) -> impl Iterator<Item = Log<'_>> {
+        self.log.iter().map(Log::Own).chain(self.mended.iter().map(Log::Mended))
+    }
+
+    /// One of those.
+    pub(super) fn log_of_kind(&self, is_mended: bool) -> Option<Log<'_>> {
+        self.logs().find(|log| log.is_mended() == is_mended)
+    }
+
+    fn term_at(&self, index: Index) -> Option<Term> {
         self.log.as_ref()?.term_at(index)
     }
 
     /// Whether its log has this entry, or starts right after it. It then continues the same history (§3.5).
-    pub(super) fn holds(&self, entry: LogId) -> bool {
+    fn holds(&self, entry: LogId) -> bool {
         self.term_at(entry.index) == Some(entry.term)
     }
 
@@ -176,8 +224,11 @@ impl Survivor {
         self.committed().chain(self.last().filter(|_| follows)).chain(lost).max().unwrap_or_default()
     }
 
-    /// Whether its log has everything that it has acknowledged.
-    pub(super) fn has_whole_log(&self) -> bool {
-        self.log.as_ref().is_some_and(|log| log.lost().is_none() && log.fault().is_none())
+    /// Whether its files may have entries that its log lacks.
+    fn has_log_damage(&self) -> Result<bool, RecoveryError> {
+        let Some(log) = &self.log else { return Ok(true) };
+        // A log also starts after damage, if a base has those entries. But that base may turn out to be damaged.
+        let (disk, dir) = (&self.dir.disk, self.logs_dir());
+        Ok(log.lost().is_some() || log.has_damage() || !wal::cut_segments(disk, &dir)?.is_empty())
     }
 }

@@ -4,10 +4,11 @@ use std::io;
 use std::path::Path;
 
 use raft::core::{Member, SplitMix64};
-use raft::disk::{Disk, remove_tree};
+use raft::disk::Disk;
+use raft::disk::remove::{self, Replacement};
 use raft::identity::{self, ClusterRecord, Identity};
 use raft::lineage;
-use raft::snapshot::{self, NO_CLUSTER, Origin, SnapshotDir, restore_dir};
+use raft::snapshot::{self, NO_CLUSTER, Origin, SnapshotDir, restore_dir, verify_backup};
 
 use super::new_state::NewState;
 use super::rebuild::Rebuilt;
@@ -15,6 +16,7 @@ use super::survivor::{Survivor, is_unstarted};
 use super::{DataDir, Progress, RecoveryError, scratch};
 use crate::backup::LOST_AND_FOUND;
 use crate::backup::space::expect_space;
+use crate::store::values::REMAINS;
 
 /// Returns the id of the new cluster.
 pub(super) fn to_new_cluster(
@@ -47,7 +49,7 @@ pub(super) fn to_new_cluster(
 fn write_state(dir: &DataDir, rebuilt: &Rebuilt, progress: Progress<'_>) -> Result<Origin, RecoveryError> {
     let (to, state) =
         (restore_dir(&dir.path), NewState::of(&rebuilt.reader, rebuilt.owner == rebuilt.survivor));
-    empty(&*dir.disk, &to).map_err(dir.failed())?;
+    empty(&*dir.disk, &to, Replacement::Source).map_err(dir.failed())?;
     // The first start needs no more than the old files and the temporary store give back.
     expect_space(&*dir.disk, &dir.path, "the new state", state.bytes()?).map_err(dir.failed())?;
     let staged = SnapshotDir::open(dir.disk.clone(), &to, NO_CLUSTER)?;
@@ -73,35 +75,51 @@ pub fn finish(dir: &DataDir) -> Result<bool, RecoveryError> {
     }
     // The process may have been killed before the new identity was durable.
     dir.disk.sync_dir(&dir.path).map_err(dir.failed())?;
+    expect_new_state(dir)?;
     remove_old_files(dir).map(|()| true)
+}
+
+/// The new state may have been damaged since it was written. The old files then have the only copy.
+fn expect_new_state(dir: &DataDir) -> Result<(), RecoveryError> {
+    if !dir.disk.exists(&dir.path.join("logs")).map_err(dir.failed())?
+        || raft::mutant!("new-state-unverified")
+    {
+        return Ok(());
+    }
+    let Some(path) = snapshot::files(&dir.disk, &restore_dir(&dir.path))?.pop() else {
+        let text = "the recovered state is missing; keep this directory, and recover from the other members or restore a backup";
+        return Err(dir.failed()(io::Error::new(io::ErrorKind::NotFound, text)));
+    };
+    Ok(verify_backup(&dir.disk, &path).map(drop)?)
 }
 
 /// The log goes last. As long as it is there, no node starts, so none can take the old store for its own.
 fn remove_old_files(dir: &DataDir) -> Result<(), RecoveryError> {
     let (disk, snapshots, logs) = (&*dir.disk, dir.path.join("snapshots"), dir.path.join("logs"));
-    empty(disk, &dir.kv.dir).map_err(dir.failed())?;
+    empty(disk, &dir.kv.dir, Replacement::FirstState).map_err(dir.failed())?;
     // An operator may keep backups among them.
     for path in snapshot::files(&dir.disk, &snapshots)? {
-        disk.remove_file(&path).map_err(dir.failed())?;
+        remove::file(disk, &path, Replacement::FirstState).map_err(dir.failed())?;
     }
-    remove_tree(disk, &snapshot::links_dir(&snapshots)).map_err(dir.failed())?;
+    remove::tree(disk, &snapshot::links_dir(&snapshots), Replacement::FirstState).map_err(dir.failed())?;
     // Also if there is none: a killed process may have removed it.
     if disk.exists(&snapshots).map_err(dir.failed())? {
         disk.sync_dir(&snapshots).map_err(dir.failed())?;
     }
-    empty(disk, &logs).map_err(dir.failed())?;
+    empty(disk, &logs, Replacement::FirstState).map_err(dir.failed())?;
     // Without it, the node knows that it founds a cluster. It stays if it is a mount point.
-    let _ = disk.remove_dir(&logs);
+    let _ = remove::empty_dir(disk, &logs);
     disk.sync_dir(&dir.path).map_err(dir.failed())
 }
 
-/// Removes the content of a directory, durably.
-fn empty(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+/// Removes the content of a directory, durably. Nothing replaces the remains of lost values, so they stay.
+fn empty(disk: &dyn Disk, dir: &Path, by: Replacement) -> io::Result<()> {
     if !disk.exists(dir)? {
         return Ok(());
     }
-    for name in disk.list(dir)?.iter().filter(|name| *name != LOST_AND_FOUND) {
-        remove_tree(disk, &dir.join(name))?;
+    let stays = |name: &str| name == LOST_AND_FOUND || (name == REMAINS && !raft::mutant!("remains-removed"));
+    for name in disk.list(dir)?.iter().filter(|name| !stays(name)) {
+        remove::tree(disk, &dir.join(name), by)?;
     }
     disk.sync_dir(dir)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use raft::disk::SharedDisk;
-use raft::snapshot::{self, links_dir, open_despite_damaged_links};
+use raft::snapshot::{self, SnapshotError, links_dir, open_despite_damaged_links};
 
 use super::survivor::{Source, Survivor};
 use super::{DataDir, Progress, RecoveryError, scratch};
@@ -69,7 +69,7 @@ pub(super) fn repair(
             };
             survivor.unless_damaged(searched)?;
         }
-        if let Some(log) = &survivor.log {
+        for log in survivor.logs() {
             let state = (reader.applied().index, reader.revision());
             salvage::from_log(
                 &mut wanted,
@@ -90,10 +90,21 @@ pub(crate) fn from_snapshots(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, d
         if !wanted.is_empty()
             && let Err(error) = from_snapshot(wanted, disk, path)
         {
-            is_whole &= error.damage().is_some() || raft::mutant!("unreadable-value-lost");
+            is_whole &= (error.damage().is_some() && !is_unreadable(&error))
+                || raft::mutant!("unreadable-value-lost");
         }
     }
     wanted.iter_mut().for_each(|value| value.may_be_here |= !is_whole);
+}
+
+/// Whether a bad sector has caused the error. Its data may be intact.
+fn is_unreadable(error: &RecoveryError) -> bool {
+    let cause = match error {
+        RecoveryError::Snapshot(error) => Some(error),
+        RecoveryError::State(error) => error.source.get_ref().and_then(|inner| inner.downcast_ref()),
+        _ => None,
+    };
+    cause.is_some_and(SnapshotError::is_unreadable)
 }
 
 fn from_snapshot(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, path: &Path) -> Result<(), RecoveryError> {

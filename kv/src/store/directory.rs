@@ -22,7 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft::core::{Index, LogId, Term};
-use raft::disk::{OpenMode, SharedDisk};
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{OpenMode, SharedDisk, read_despite_damage};
 
 use super::StoreError;
 use super::engine::{ClosedStore, Engine, StoreKind};
@@ -201,7 +202,7 @@ impl StoreDir {
         let path = self.dir.join(CONDEMNED);
         let context = |error| StoreError::io(format!("remove {}", path.display()), error);
         if self.disk.exists(&path).map_err(context)? {
-            self.disk.remove_file(&path).map_err(context)?;
+            remove::file(&*self.disk, &path, Replacement::NoData).map_err(context)?;
             self.disk.sync_dir(&self.dir).map_err(context)?;
         }
         Ok(())
@@ -259,9 +260,7 @@ impl StoreDir {
     fn replace_file(&self, current: Current) -> Result<(), StoreError> {
         let staged = self.dir.join(STAGED);
         let context = |error| StoreError::io(format!("write {}", staged.display()), error);
-        if self.disk.exists(&staged).map_err(context)? {
-            self.disk.remove_file(&staged).map_err(context)?;
-        }
+        remove::file(&*self.disk, &staged, Replacement::Source).map_err(context)?;
         let file = self.disk.open(&staged, OpenMode::CreateNew).map_err(context)?;
         file.write_at(&encode(current), 0).map_err(context)?;
         file.sync_data().map_err(context)?;
@@ -283,7 +282,7 @@ impl StoreDir {
         };
         save().map_err(|error| {
             // It may have filled the disk.
-            let _ = self.disk.remove_file(&path);
+            let _ = remove::file(&*self.disk, &path, Replacement::Store);
             StoreError::io(format!("write {}", path.display()), error)
         })
     }
@@ -299,9 +298,9 @@ impl StoreDir {
         let file = self.disk.open(&path, OpenMode::Read).map_err(context)?;
         let length = file.len().map_err(context)?;
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
-        let read = file.read_at(&mut bytes, 0).map_err(context)?;
+        let read = read_despite_damage(&*file, &mut bytes, 0).map_err(context)?.bytes;
         drop(file);
-        self.disk.remove_file(&path).map_err(context)?;
+        remove::file(&*self.disk, &path, Replacement::Store).map_err(context)?;
         bytes.truncate(read);
         let is_valid = |bytes: &[u8]| {
             let (rest, crc) = bytes.split_last_chunk::<4>()?;
@@ -344,13 +343,7 @@ pub(crate) fn read(
     }
     let file = disk.open(&path, OpenMode::Read).map_err(context)?;
     let mut bytes = [0; READ_BYTES_MAX];
-    let mut length = 0;
-    while let Some(rest) = bytes.get_mut(length..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, length as u64).map_err(context)? {
-            0 => break,
-            read => length += read,
-        }
-    }
+    let length = read_despite_damage(&*file, &mut bytes, 0).map_err(context)?.bytes;
     match parse(bytes.get(..length).unwrap_or_default(), supported) {
         Ok(current) => Ok(Some(Ok(current))),
         Err(Unusable::Damaged) => Ok(Some(Err(format!("{} is damaged", path.display())))),

@@ -9,11 +9,12 @@
 //!
 //! Release 0.2.0 ignores this file, and removes what it names.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use raft::core::Index;
-use raft::disk::{Disk, OpenMode};
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{Disk, OpenMode, read_despite_damage};
 
 pub(super) const NAME: &str = "LOST";
 const STAGED: &str = "LOST.new";
@@ -36,7 +37,7 @@ impl Lost {
             return Ok(None);
         }
         let mut bytes = [0; LENGTH];
-        disk.open(&path, OpenMode::Read)?.read_at(&mut bytes, 0)?;
+        read_despite_damage(&*disk.open(&path, OpenMode::Read)?, &mut bytes, 0)?;
         let number = |at: usize| bytes.as_chunks().0.get(at).copied().map_or(0, u64::from_le_bytes);
         let found = Self { last_store: number(0), last_value_file: number(1), until: Index(number(2)) };
         Ok(Some(if found.encode() == bytes { found } else { everything }))
@@ -45,9 +46,7 @@ impl Lost {
     /// Replaces the file, atomically and durably.
     pub(super) fn write(self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let staged = dir.join(STAGED);
-        if disk.exists(&staged)? {
-            disk.remove_file(&staged)?;
-        }
+        remove::file(disk, &staged, Replacement::Source)?;
         let file = disk.open(&staged, OpenMode::CreateNew)?;
         file.write_at(&self.encode(), 0)?;
         file.sync_data()?;
@@ -58,8 +57,7 @@ impl Lost {
 
     /// Removes the file. Needs no sync: if it reappears after a crash, it is removed again.
     pub(super) fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-        disk.remove_file(&dir.join(NAME))
-            .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        remove::file(disk, &dir.join(NAME), Replacement::NoData)
     }
 
     fn encode(self) -> Vec<u8> {

@@ -29,6 +29,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use raft::disk::RealDisk;
+use raft::disk::remove::{self, Replacement};
+
 static RENAMES: AtomicU64 = AtomicU64::new(0);
 static RANGE_SYNCS: AtomicU64 = AtomicU64::new(0);
 static BUFFERS: AtomicU64 = AtomicU64::new(0);
@@ -195,7 +198,7 @@ pub(crate) fn assert_active(dir: &Path) -> io::Result<()> {
     let before = RENAMES.load(Ordering::Relaxed);
     std::fs::rename(&from, &to)?;
     let after = RENAMES.load(Ordering::Relaxed);
-    std::fs::remove_file(&to)?;
+    remove::file(&RealDisk, &to, Replacement::NoData)?;
     assert!(
         after > before,
         "std::fs::rename calls the C library's rename in this executable, so its stores would not survive a power cut"

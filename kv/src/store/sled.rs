@@ -37,6 +37,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{Disk, RealDisk};
 
 use super::engine::AfterFlush;
 use super::{RowChange, Store, StoreError, Visit, power_safe};
@@ -85,8 +87,7 @@ impl SledOptions {
     /// Creates the root directory if it does not exist, and checks that this process makes sled safe.
     pub(crate) fn prepare(&self) -> Result<(), StoreError> {
         let context = || format!("prepare {}", self.root.display());
-        raft::disk::Disk::create_dir_all(&raft::disk::RealDisk, &self.root)
-            .map_err(|e| StoreError::io(context(), e))?;
+        RealDisk.create_dir_all(&self.root).map_err(|e| StoreError::io(context(), e))?;
         if let Some(parent) = self.root.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             sync_path(parent)?;
         }
@@ -162,12 +163,8 @@ impl SledOptions {
     /// Removes a store, even an incomplete one. Does nothing if it does not exist.
     pub(crate) fn remove(&self, number: u64) -> Result<(), StoreError> {
         let dir = self.dir(number);
-        match std::fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(StoreError::io(format!("remove {}", dir.display()), error))
-            }
-            _ => Ok(()),
-        }
+        let removed = remove::tree(&RealDisk, &dir, Replacement::Store);
+        removed.map_err(|error| StoreError::io(format!("remove {}", dir.display()), error))
     }
 }
 
@@ -225,7 +222,7 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
 fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
     for path in entries(dir)? {
         if path.extension().is_some_and(|extension| extension == "generating") {
-            std::fs::remove_file(&path)
+            remove::file(&RealDisk, &path, Replacement::Source)
                 .map_err(|e| StoreError::io(format!("remove {}", path.display()), e))?;
         }
     }

@@ -80,7 +80,7 @@ async fn upgrade_cluster(dir: &Path, first: &[u64], late: &[u64]) {
             .map(|it| it.unwrap().file_name())
             .collect();
         names.sort();
-        assert_eq!(names, ["LOCK", "identity", "logs", "snapshots", "store"]);
+        assert_eq!(names, ["LOCK", "identity", "identity.copy", "logs", "snapshots", "store"]);
     }
 }
 

@@ -33,7 +33,7 @@
 //!
 //! Entries after the damage are not salvaged, and a leader does not repair itself from followers. So the cluster keeps
 //! working while the damaged nodes are a minority and the others are up. If so many nodes lost entries that no node can
-//! be elected, the cluster waits.
+//! be elected, the cluster waits. The nodes keep those entries on disk, so that they can be salvaged offline.
 //!
 //! The dissertation assumes that disks keep what was written. Shown in `testdata/storage/`.
 

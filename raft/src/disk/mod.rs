@@ -13,8 +13,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+mod bad_sectors;
 mod real;
+pub mod remove;
 
+pub(crate) use bad_sectors::is_damage;
+pub use bad_sectors::{PartialRead, read_despite_damage};
 pub use real::RealDisk;
 
 /// How to open a file.
@@ -186,11 +190,11 @@ pub trait Disk: Send + Sync + 'static {
 /// A shared disk.
 pub type SharedDisk = Arc<dyn Disk>;
 
-/// Copies a file, and syncs the content of the copy.
+/// Copies a file, and syncs the content of the copy. Bad sectors become zeros: the copy is as damaged as a link would be.
 fn copy(disk: &(impl Disk + ?Sized), from: &Path, to: &Path) -> io::Result<()> {
     let (from, to) = (disk.open(from, OpenMode::Read)?, disk.open(to, OpenMode::CreateNew)?);
     let (mut buffer, mut at) = (vec![0; 1 << 20], 0);
-    while let read @ 1.. = from.read_at(&mut buffer, at)? {
+    while let read @ 1.. = read_despite_damage(&*from, &mut buffer, at)?.bytes {
         to.write_at(buffer.get(..read).unwrap_or_default(), at)?;
         at += read as u64;
     }
@@ -198,7 +202,7 @@ fn copy(disk: &(impl Disk + ?Sized), from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Removes a file, or a directory with everything in it, if it exists. Follows no symbolic link. Not durable, and not
-/// atomic.
+/// atomic. In a data directory, use [`remove::tree`].
 ///
 /// # Errors
 /// As the operating system reports them.

@@ -6,7 +6,8 @@ use std::path::Path;
 use super::state::State;
 use super::versions::Versions;
 use crate::core::{Configuration, LogId, SnapshotMeta};
-use crate::disk::{LOCK_FILE, OpenMode, SharedDisk, remove_tree};
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{LOCK_FILE, OpenMode, SharedDisk};
 use crate::snapshot::{ChunkReader, NO_CLUSTER, SnapshotDir, open_backup, restore_dir};
 use crate::state_machine::Applied;
 
@@ -18,9 +19,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 pub(super) fn save(disk: &SharedDisk, mut frames: ChunkReader, path: &Path) -> io::Result<()> {
     let partial = path.with_added_extension("partial");
     let mut copy = || {
-        if disk.exists(&partial)? {
-            disk.remove_file(&partial)?;
-        }
+        remove::file(disk.as_ref(), &partial, Replacement::Source)?;
         let (file, mut offset) = (disk.open(&partial, OpenMode::CreateNew)?, 0);
         while let Some(frame) = frames.next_chunk()? {
             file.write_at(&frame, offset)?;
@@ -31,7 +30,7 @@ pub(super) fn save(disk: &SharedDisk, mut frames: ChunkReader, path: &Path) -> i
         disk.sync_dir(path.parent().unwrap_or(path))
     };
     // The first error says more.
-    copy().inspect_err(|_| _ = disk.remove_file(&partial)).map_err(at(path))
+    copy().inspect_err(|_| _ = remove::file(disk.as_ref(), &partial, Replacement::Source)).map_err(at(path))
 }
 
 /// Prepares an empty data directory, so that its node starts with the state in a backup.
@@ -57,7 +56,9 @@ pub(super) fn restore(
     // Before the lock, which leaves a file, and after it, because a node may have run meanwhile.
     disk.create_dir_all(dir).and_then(|()| check_is_empty()).map_err(at(dir))?;
     let _lock = disk.lock_dir(dir).map_err(at(dir))?;
-    check_is_empty().and_then(|()| remove_tree(disk.as_ref(), &staging)).map_err(at(dir))?;
+    check_is_empty()
+        .and_then(|()| remove::tree(disk.as_ref(), &staging, Replacement::Source))
+        .map_err(at(dir))?;
     // The new cluster determines its own members when it forms.
     let meta = SnapshotMeta { last: label.meta.last, configuration: Configuration::default() };
     let mut writer = SnapshotDir::open(disk.clone(), &staging, NO_CLUSTER)?.create(&meta)?;

@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use crate::core::LogId;
-use crate::disk::{Disk, File, OpenMode};
+use crate::disk::{Disk, File, OpenMode, read_despite_damage};
 use crate::identity;
 
 const MAGIC: &[u8] = b"raftkvA\x01";
@@ -30,7 +30,7 @@ impl PositionFile {
         let file =
             disk.open(&path, if disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew })?;
         let mut bytes = [0; 28];
-        file.read_at(&mut bytes, 0)?;
+        read_despite_damage(&*file, &mut bytes, 0)?;
         let (words, _) = bytes.as_chunks();
         let last = LogId::new(u64::from_le_bytes(words[1]), u64::from_le_bytes(words[2]));
         Ok((Self { file, incarnation }, (encode(last, incarnation) == bytes).then_some(last)))

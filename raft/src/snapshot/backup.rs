@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::error::Context;
+use super::error::{Context, read_at};
 use super::format::{FRAME_HEAD_BYTES, Fault, Sequence, peek_cluster};
 use super::linked::DamagedLinks;
 use super::reader::{ChunkReader, SnapshotReader};
@@ -61,7 +61,7 @@ fn open_with(
     let (file, links) = linked::open(disk, path, std::sync::Arc::default(), damaged_links)?;
     let bytes = file.len().during("get the length of", path)?;
     let mut head = [0; FRAME_HEAD_BYTES + 64];
-    let read = file.read_at(&mut head, 0).during("read", path)?;
+    let read = read_at(&*file, path, &mut head, 0)?;
     let Some(cluster) = head.get(..read).and_then(peek_cluster) else {
         return Err(SnapshotError::in_file(Fault::Damaged("this is not a snapshot"), path, 0, 0));
     };

@@ -5,6 +5,10 @@ use std::path::{Path, PathBuf};
 
 use super::format::{Fault, VERSION};
 use crate::core::LogId;
+use crate::disk::{File, read_despite_damage};
+
+/// The reason for a bad sector.
+pub(super) const UNREADABLE: &str = "it cannot be read";
 
 /// A snapshot cannot be written, read or accepted.
 #[derive(Debug, thiserror::Error)]
@@ -71,10 +75,16 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Whether the file was readable, but its content is invalid. An unknown format is not damage.
+    /// Whether the content of the file is invalid, or has a bad sector. An unknown format is not damage.
     #[must_use]
     pub const fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt { .. })
+    }
+
+    /// Whether the damage is a bad sector. Its data may be intact, and readable later.
+    #[must_use]
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Corrupt { reason, .. } if reason == UNREADABLE)
     }
 
     pub(super) fn in_file(fault: Fault, path: &Path, offset: u64, expected: u128) -> Self {
@@ -93,6 +103,20 @@ impl SnapshotError {
             Fault::Damaged(reason) => reason.to_owned(),
         };
         Self::BadTransfer { frame, reason }
+    }
+}
+
+/// Like [`File::read_at`]. A bad sector is damage.
+pub(super) fn read_at(
+    file: &dyn File,
+    path: &Path,
+    buf: &mut [u8],
+    offset: u64,
+) -> Result<usize, SnapshotError> {
+    let read = read_despite_damage(file, buf, offset).during("read", path)?;
+    match read.unreadable.first() {
+        Some(bad) => Err(SnapshotError::in_file(Fault::Damaged(UNREADABLE), path, bad.start, 0)),
+        None => Ok(read.bytes),
     }
 }
 

@@ -17,10 +17,10 @@ use crc32c::crc32c;
 use serde::{Deserialize, Serialize};
 
 use super::SnapshotError;
-use super::error::Context;
+use super::error::{Context, UNREADABLE, read_at};
 use super::format::{FOOTER_BYTES, FRAME_HEAD_BYTES, Fault, Sequence, Totals};
 use super::links::{Link, links_dir};
-use crate::disk::{File, OpenMode, SharedDisk};
+use crate::disk::{File, OpenMode, SharedDisk, is_damage, read_despite_damage};
 
 /// An ordinary snapshot never ends with this: its state would have 2^62 bytes.
 const MAGIC: &[u8; 7] = b"raftkvL";
@@ -58,7 +58,7 @@ impl Manifest {
     fn read(file: &dyn File, path: &Path) -> Result<Option<Self>, SnapshotError> {
         let bytes = file.len().during("get the length of", path)?;
         let (at, mut tail) = (bytes.saturating_sub(TAIL_BYTES as u64), [0; TAIL_BYTES]);
-        file.read_at(&mut tail, at).during("read", path)?;
+        read_at(file, path, &mut tail, at)?;
         let [l0, l1, l2, l3, c0, c1, c2, c3, magic @ .., format] = tail;
         if magic != *MAGIC {
             return Ok(None);
@@ -67,7 +67,7 @@ impl Manifest {
         let length = u32::from_le_bytes([l0, l1, l2, l3]);
         let begin = at.checked_sub(length.into()).ok_or_else(damaged)?;
         let mut body = vec![0; length as usize];
-        file.read_at(&mut body, begin).during("read", path)?;
+        read_at(file, path, &mut body, begin)?;
         if crc32c::crc32c_append(crc32c(&body), &[format]) != u32::from_le_bytes([c0, c1, c2, c3]) {
             return Err(damaged());
         }
@@ -159,7 +159,7 @@ impl Piece {
     /// Reads and verifies the piece in `file`, which is at `path`.
     pub(super) fn read(&self, file: &dyn File, path: &Path) -> Result<Vec<u8>, SnapshotError> {
         let mut bytes = vec![0; self.bytes.min(file.len().during("get the length of", path)?) as usize];
-        let read = file.read_at(&mut bytes, self.offset).during("read", path)?;
+        let read = read_at(file, path, &mut bytes, self.offset)?;
         let reason = if read as u64 != self.bytes {
             "it is truncated"
         } else if crc32c(&bytes) != self.crc {
@@ -197,18 +197,21 @@ impl LinkedFile {
         if piece.link.is_none() {
             return piece.read(&*self.own, &path);
         }
-        match self.disk.open(&path, OpenMode::Read) {
-            file if self.damaged_links == DamagedLinks::PassOn => {
-                let mut bytes = vec![0; piece.bytes as usize];
-                // The reader finds out which parts are wrong.
-                let _ = file.and_then(|file| file.read_at(&mut bytes, piece.offset));
-                Ok(bytes)
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                Err(SnapshotError::in_file(Fault::Damaged("it is missing"), &path, 0, 0))
-            }
-            file => piece.read(&*file.during("open", &path)?, &path),
+        let file = match self.disk.open(&path, OpenMode::Read) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Err("it is missing"),
+            Err(error) if is_damage(&error) => Err(UNREADABLE),
+            file => Ok(file.during("open", &path)?),
+        };
+        if self.damaged_links == DamagedLinks::Fail {
+            let file = file.map_err(|reason| SnapshotError::in_file(Fault::Damaged(reason), &path, 0, 0))?;
+            return piece.read(&*file, &path);
         }
+        // The reader finds out which parts are wrong.
+        let mut bytes = vec![0; piece.bytes as usize];
+        if let Ok(file) = file {
+            read_despite_damage(&*file, &mut bytes, piece.offset).during("read", &path)?;
+        }
+        Ok(bytes)
     }
 
     /// Makes the data frame with this number, counted from 0.
@@ -240,7 +243,7 @@ impl LinkedFile {
         let manifest = &self.manifest;
         let Some(after_header) = offset.checked_sub(manifest.header_bytes) else {
             let bytes = buf.len().min((manifest.header_bytes - offset) as usize);
-            return self.own.read_at(buf.get_mut(..bytes).unwrap_or_default(), offset);
+            return Ok(read_at(&*self.own, &self.path, buf.get_mut(..bytes).unwrap_or_default(), offset)?);
         };
         if let Some(in_footer) = offset.checked_sub(manifest.bytes() - FOOTER_BYTES as u64) {
             let footer = Sequence::resumed(manifest.totals, manifest.data_frames() + 1).footer();

@@ -11,9 +11,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::error::Context;
+use super::error::{Context, UNREADABLE};
 use super::{SYNC_EVERY, SnapshotError};
-use crate::disk::{OpenMode, SharedDisk};
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{OpenMode, SharedDisk, read_despite_damage};
 
 /// A linked file is verified in parts of this size.
 const READ_BYTES: u64 = 1 << 20;
@@ -151,8 +152,11 @@ impl Links {
         let (mut part, mut found) = (Vec::new(), 0);
         for at in (0..bytes).step_by(crate::drawn!(READ_BYTES, 40) as usize) {
             part.resize(crate::drawn!(READ_BYTES, 40).min(bytes - at) as usize, 0);
-            let Ok(read) = file.read_at(&mut part, at) else { return Ok(Some("it cannot be read")) };
-            found = crc32c::crc32c_append(found, part.get(..read).unwrap_or_default());
+            let read = read_despite_damage(&*file, &mut part, at).during("read", &path)?;
+            if !read.unreadable.is_empty() {
+                return Ok(Some(UNREADABLE));
+            }
+            found = crc32c::crc32c_append(found, part.get(..read.bytes).unwrap_or_default());
         }
         Ok((found != expected).then_some("its checksum is wrong"))
     }
@@ -180,10 +184,7 @@ impl Links {
         for (number, _) in unused {
             let path = self.path_of(number);
             // Needs no sync: if the name reappears after a crash, the next start removes it.
-            match self.disk.remove_large_file(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => removed.during("remove", &path)?,
-            }
+            remove::large_file(&*self.disk, &path, Replacement::Snapshot).during("remove", &path)?;
         }
         Ok(())
     }

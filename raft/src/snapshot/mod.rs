@@ -13,7 +13,7 @@
 //! - A snapshot is not committed if a file that it links is missing, or was damaged when it was linked.
 //! - Committing a snapshot that is not newer than the newest one changes nothing, unless that one is damaged. Only a node
 //!   also replaces an unused snapshot by one of the same entry, to free space.
-//! - A file that any reader fails to read is *damaged*. It no longer counts as the newest, and the next commit replaces
+//! - A file in which a reader finds wrong bytes or a bad sector is *damaged*. It no longer counts as the newest, and the next commit replaces
 //!   it. Until then it stays on disk with its links, and so does a snapshot of a wrong state.
 //! - A file is kept as long as anyone holds its [`SnapshotFile`] or reads it. If it is not the newest any more, the
 //!   next commit after that removes it, or the node does so before.
@@ -45,6 +45,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::core::{Index, LogId, SnapshotMeta};
+use crate::disk::remove::{self, Replacement};
 use crate::disk::{OpenMode, SharedDisk};
 
 pub use backup::{
@@ -62,7 +63,7 @@ pub use writer::SnapshotWriter;
 
 pub(crate) use receiver::Reception;
 
-use error::Context;
+use error::{Context, read_at};
 use format::{CHUNK_BYTES_MAX, FOOTER_BYTES, FRAME_HEAD_BYTES, peek_footer};
 use linked::{DamagedLinks, LinkedPart};
 use links::{Link, Links};
@@ -117,8 +118,12 @@ impl PartialEq for DamageFlag {
 impl Eq for DamageFlag {}
 
 impl DamageFlag {
-    fn set(&self) {
-        self.0.store(!crate::mutant!("snap-damaged"), Ordering::Relaxed);
+    fn note(&self, error: &SnapshotError) {
+        // Such errors as too many open files say nothing about this file.
+        if !matches!(error, SnapshotError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound)
+        {
+            self.0.store(!crate::mutant!("snap-damaged"), Ordering::Relaxed);
+        }
     }
 }
 
@@ -272,7 +277,7 @@ impl SnapshotDir {
             if let Some(last) = named(&name) {
                 found.push((last.index, last, path));
             } else if name.ends_with(STAGED_SUFFIX) {
-                unneeded.push(path);
+                unneeded.push((path, Replacement::Source));
             } else if name.ends_with(WRONG_SUFFIX) {
                 folder.lock().unusable.push(path.into());
             }
@@ -280,7 +285,7 @@ impl SnapshotDir {
         found.sort_unstable();
         for (_, last, path) in found.into_iter().rev() {
             if folder.lock().newest.is_some() {
-                unneeded.push(path);
+                unneeded.push((path, Replacement::Snapshot));
                 continue;
             }
             match folder.inspect(path.clone(), last) {
@@ -291,9 +296,9 @@ impl SnapshotDir {
                 }
             }
         }
-        for path in unneeded {
+        for (path, by) in unneeded {
             // Needs no sync: if the name reappears after a crash, it is removed again.
-            folder.disk.remove_file(&path).during("remove", &path)?;
+            remove::file(&*folder.disk, &path, by).during("remove", &path)?;
         }
         if !folder.lock().unusable.is_empty() {
             folder.keep_links();
@@ -338,8 +343,8 @@ impl SnapshotDir {
         self.folder.lock().newest.as_ref().map_or((Index::ZERO, 0), |file| (file.meta.last.index, file.bytes))
     }
 
-    /// Removes a snapshot whose file is damaged, durably, if it is still the newest. A node does not call this: it keeps the file
-    /// until the next one is committed.
+    /// Removes a snapshot whose file is damaged, durably, if it is still the newest. The store must have its state. A node does
+    /// not call this: it keeps the file until the next one is committed.
     ///
     /// # Errors
     /// The disk failed.
@@ -350,7 +355,7 @@ impl SnapshotDir {
         let is_same =
             |newest: &mut SnapshotFile| newest == file && (newest.is_damaged() || !file.is_damaged());
         let Some(file) = folder.lock().newest.take_if(is_same) else { return Ok(()) };
-        folder.disk.remove_file(&file.path).during("remove", &file.path)?;
+        remove::file(&*folder.disk, &file.path, Replacement::Store).during("remove", &file.path)?;
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)
     }
 
@@ -450,11 +455,7 @@ impl SnapshotDir {
     fn open_file(&self, file: &SnapshotFile) -> Result<(ChunkReader, Vec<LinkedPart>), SnapshotError> {
         let Folder { disk, cluster, .. } = &*self.folder;
         let (opened, parts) = linked::open(disk, &file.path, Arc::clone(&file.links), DamagedLinks::Fail)
-            .inspect_err(|error| match error {
-                // Such errors as too many open files say nothing about this file.
-                SnapshotError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {}
-                _ => file.damage.set(),
-            })?;
+            .inspect_err(|error| file.damage.note(error))?;
         Ok((ChunkReader::new(opened, Arc::clone(&file.path), *cluster, file.damage.clone()), parts))
     }
 }
@@ -494,7 +495,7 @@ impl Folder {
         let bytes = file.len().during("get the length of", &path)?;
         let mut footer = vec![0; FOOTER_BYTES];
         let at = bytes.saturating_sub(FOOTER_BYTES as u64);
-        let read = file.read_at(&mut footer, at).during("read", &path)?;
+        let read = read_at(&*file, &path, &mut footer, at)?;
         match footer.get(..read).and_then(peek_footer) {
             Some((state_bytes, checksum)) if state_bytes < bytes => {
                 let own_bytes = bytes.saturating_sub(parts.iter().map(|part| part.bytes).sum());
@@ -582,11 +583,7 @@ impl Folder {
         let unused: Vec<_> = self.lock().replaced.extract_if(.., |path| !is_in_use(path)).collect();
         for path in unused {
             // Needs no sync: if the name reappears after a crash, the next start removes it.
-            match self.disk.remove_large_file(&path) {
-                // An operator may have removed a damaged file.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                removed => removed.during("remove", &path)?,
-            }
+            remove::large_file(&*self.disk, &path, Replacement::Snapshot).during("remove", &path)?;
         }
         self.links.remove_unused()
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::error::Context;
+use super::error::{Context, read_at};
 use super::format::{FOOTER_BYTES, FRAME_HEAD_BYTES, Fault, Frame, Sequence, payload_bytes};
 use super::linked::{LinkedPart, link_path};
 use super::{DamageFlag, SnapshotError};
@@ -96,7 +96,7 @@ impl ChunkReader {
 
     /// The number of data frames after the header, the length of all but the last, and the offset of the footer.
     fn measure(&self) -> Result<(u64, u64, u64), SnapshotError> {
-        self.read_layout().inspect_err(|_| self.damage.set())
+        self.read_layout().inspect_err(|error| self.damage.note(error))
     }
 
     fn read_layout(&self) -> Result<(u64, u64, u64), SnapshotError> {
@@ -104,19 +104,19 @@ impl ChunkReader {
         let footer_at = bytes.saturating_sub(FOOTER_BYTES as u64);
         // The node that wrote the snapshot chose the size of its chunks, so the first one tells it.
         let mut head = [0; FRAME_HEAD_BYTES];
-        self.file.read_at(&mut head, self.at).during("read", &self.path)?;
+        read_at(&*self.file, &self.path, &mut head, self.at)?;
         let wrong = |fault| SnapshotError::in_file(fault, &self.path, self.at, self.cluster);
         let full = (FRAME_HEAD_BYTES + payload_bytes(&head).map_err(wrong)?) as u64;
         Ok((footer_at.saturating_sub(self.at).div_ceil(full), full, footer_at))
     }
 
     pub(super) fn next_frame(&mut self) -> Result<Option<(Frame, Bytes)>, SnapshotError> {
-        self.read_frame().inspect_err(|_| self.damage.set())
+        self.read_frame().inspect_err(|error| self.damage.note(error))
     }
 
     fn read_frame(&mut self) -> Result<Option<(Frame, Bytes)>, SnapshotError> {
         let mut frame = vec![0; FRAME_HEAD_BYTES];
-        let read = self.file.read_at(&mut frame, self.at).during("read", &self.path)?;
+        let read = read_at(&*self.file, &self.path, &mut frame, self.at)?;
         if read == 0 && self.sequence.is_complete() {
             return Ok(None);
         }
@@ -127,7 +127,7 @@ impl ChunkReader {
             frame.resize(FRAME_HEAD_BYTES + payload, 0);
             let rest = frame.get_mut(FRAME_HEAD_BYTES..).unwrap_or_default();
             let at = self.at + FRAME_HEAD_BYTES as u64;
-            let read = self.file.read_at(rest, at).during("read", &self.path)?;
+            let read = read_at(&*self.file, &self.path, rest, at)?;
             frame.truncate(FRAME_HEAD_BYTES + read);
         }
         let kind = self.sequence.take(&frame).map_err(wrong)?;

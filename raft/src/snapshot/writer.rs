@@ -10,6 +10,7 @@ use super::linked::{self, Manifest, Piece};
 use super::links::Link;
 use super::{Folder, SYNC_EVERY, SnapshotError, SnapshotFile};
 use crate::core::SnapshotMeta;
+use crate::disk::remove::{self, Replacement};
 use crate::disk::{File, OpenMode};
 
 /// A temporary file, removed when dropped unless it was committed.
@@ -74,7 +75,7 @@ impl Drop for Staged {
     fn drop(&mut self) {
         if !self.committed {
             // If this fails, the next start removes the file.
-            let _ = self.folder.disk.remove_file(&self.path);
+            let _ = remove::file(&*self.folder.disk, &self.path, Replacement::Source);
         }
     }
 }

@@ -35,8 +35,9 @@ pub enum WalError {
     },
     /// The log is missing. It is never treated as empty, because that would forget votes.
     #[error(
-        "no log in {}; if this node had one, restore the directory, or remove the member and add it again \
-         under a new id", .dir.display()
+        "no log in {}; if this node had one, keep its other files. If the other members have a leader, remove this one and add it \
+         again under a new id, with another directory; otherwise stop all members and run `raftkv recover` with all their data \
+         directories", .dir.display()
     )]
     Missing {
         /// The log's directory.
@@ -89,7 +90,8 @@ pub enum WalError {
     /// entries. Nothing was changed.
     #[error(
         "{} is damaged at offset {offset}: {reason}; this node may have lost entries that it acknowledged, so it does \
-         not start; restore the directory, or remove the member and add it again under a new id", .path.display()
+         not start; keep its files. If the other members have a leader, remove this one and add it again under a new id, with \
+         another directory; otherwise stop all members and run `raftkv recover` with all their data directories", .path.display()
     )]
     Corrupt {
         /// The file.

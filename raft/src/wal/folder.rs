@@ -4,6 +4,8 @@
 //! 0000000000000007.wal     a live segment; the number is its sequence number
 //! 0000000000000002.spare   an old segment's file, kept for reuse
 //! next.tmp                 a file of zeros for the next segment, growing or complete
+//! 0000000000000005-c8.cut  a segment that was cut off after damage (`cut`)
+//! 0000000000000007-….extent  an empty file: which segments the log must have (`extent`)
 //! CLOSED                   an empty file: the log was closed without an error
 //! ```
 //! A file gets its `.wal` name after its header and configuration are durable, and the name is durable before anything
@@ -13,13 +15,17 @@
 //! therefore grows in small steps along with the log, and is ready when the segment is full.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::core::{Configuration, Index, LogId};
-use crate::disk::{File, OpenMode, SharedDisk};
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{Disk, File, OpenMode, SharedDisk, read_despite_damage};
 use crate::mutant;
 
+use super::cut::CutSegments;
 use super::error::Context;
+use super::extent::Extent;
 use super::format::{Attached, HEADER_BYTES, Header, HeaderFault, InForce, LogState, Salt, VERSION};
 use super::{WalError, WalIdentity, WalOptions};
 
@@ -43,6 +49,9 @@ pub(super) struct Folder {
     next_spare: u64,
     spares: VecDeque<Spare>,
     next: Option<Next>,
+    pub(super) cut: CutSegments,
+    /// As last recorded.
+    extent: Option<Extent>,
 }
 
 struct Spare {
@@ -97,6 +106,8 @@ pub(super) struct Beginning<'a> {
     /// The configuration in force after `log_state.last`.
     pub(super) configuration: Option<&'a (Index, Configuration)>,
     pub(super) discards_from: u64,
+    /// The entry before the first one of the whole log.
+    pub(super) start: Index,
 }
 
 /// A `.wal` file with a valid header.
@@ -126,16 +137,19 @@ pub(super) struct Files {
     pub(super) was_closed: bool,
     /// Whether segments without a configuration are accepted where there should be one.
     pub(super) may_lack_configurations: bool,
+    pub(super) extent: Option<Extent>,
 }
 
 impl Files {
     /// Opens the segments in `dir` for reading. There are none if it does not exist.
-    pub(super) fn read(disk: &SharedDisk, dir: &Path) -> Result<Self, WalError> {
+    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let mut files = Self::default();
         if !disk.exists(dir).during("access", dir)? {
             return Ok(files);
         }
-        for name in disk.list(dir).during("list", dir)? {
+        let names = disk.list(dir).during("list", dir)?;
+        files.extent = Extent::among(&names);
+        for name in names {
             let Some(sequence) = sequence_of(&name) else { continue };
             let path = dir.join(name);
             let file = disk.open(&path, OpenMode::Read).during("open", &path)?;
@@ -147,9 +161,11 @@ impl Files {
     /// Reads the header and the configuration of the segment at `path`.
     pub(super) fn add(&mut self, path: PathBuf, sequence: u64, file: Box<dyn File>) -> Result<(), WalError> {
         let mut bytes = vec![0; HEADER_BYTES as usize];
-        let len = file.read_at(&mut bytes, 0).during("read", &path)?;
+        let read = read_despite_damage(&*file, &mut bytes, 0).during("read", &path)?;
+        let len = read.bytes;
         bytes.truncate(len);
         let reason = match Header::decode(&bytes) {
+            _ if !read.unreadable.is_empty() => "its header cannot be read".to_owned(),
             Ok((header, crc)) if header.sequence == sequence => {
                 let salt = Salt::of(&header, crc);
                 let configuration = read_configuration(file.as_ref(), &path, &header)?;
@@ -177,7 +193,7 @@ pub(super) fn read_configuration(
     header: &Header,
 ) -> Result<Result<InForce, String>, WalError> {
     let mut bytes = vec![0; header.configuration.len()];
-    let len = file.read_at(&mut bytes, HEADER_BYTES).during("read", path)?;
+    let len = read_despite_damage(file, &mut bytes, HEADER_BYTES).during("read", path)?.bytes;
     bytes.truncate(len);
     Ok(header.configuration.decode(&bytes))
 }
@@ -194,17 +210,20 @@ impl Folder {
         // on it.
         disk.sync_dir(dir).during("sync directory", dir)?;
         let names = disk.list(dir).during("list", dir)?;
+        let extent = Extent::among(&names);
         let mut folder = Self {
+            cut: CutSegments::among(disk.clone(), dir, &names),
+            extent,
             disk,
             dir: dir.to_owned(),
             identity,
             options,
-            next_sequence: 1,
+            next_sequence: extent.map_or(1, |extent| extent.newest.saturating_add(1)),
             next_spare: 1,
             spares: VecDeque::new(),
             next: None,
         };
-        let mut found = Files::default();
+        let mut found = Files { extent, ..Files::default() };
         for name in names {
             let path = folder.dir.join(&name);
             if let Some(sequence) = number_in(&name, SEGMENT_SUFFIX) {
@@ -219,8 +238,10 @@ impl Folder {
                 let bytes = file.len().during("get the length of", &path)?;
                 folder.next = Some(Next { file, bytes });
             } else if name == CLOSED_NAME {
-                folder.disk.remove_file(&path).during("remove", &path)?;
+                folder.remove(&path, Replacement::NoData)?;
                 found.was_closed = true;
+            } else if Extent::named(&name).is_some_and(|older| Some(older) != extent) {
+                folder.remove(&path, Replacement::NoData)?;
             }
         }
         // Names have a fixed length, so the sorted list is ordered by sequence number.
@@ -239,12 +260,42 @@ impl Folder {
             return Ok(());
         }
         // Needs no sync: if the name reappears after a crash, the next start removes it again.
-        self.disk.remove_file(&path).during("remove", &path)
+        self.remove(&path, Replacement::NoData)
+    }
+
+    fn remove(&self, path: &Path, by: Replacement) -> Result<(), WalError> {
+        remove::file(&*self.disk, path, by).during("remove", path)
+    }
+
+    /// Records the extent of the log, durably.
+    pub(super) fn record(&mut self, extent: Extent) -> Result<(), WalError> {
+        if self.extent == Some(extent) {
+            return Ok(());
+        }
+        let path = self.dir.join(extent.name());
+        let renamed = self.extent.map(|old| self.disk.rename(&self.dir.join(old.name()), &path));
+        match renamed.unwrap_or_else(|| Err(ErrorKind::NotFound.into())) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                match self.disk.open(&path, OpenMode::CreateNew) {
+                    // A node must start on a full disk. The next segment or start tries again.
+                    Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
+                    created => drop(created.during("create", &path)?),
+                }
+            }
+            renamed => renamed.during("rename", &path)?,
+        }
+        self.extent = Some(extent);
+        self.sync_dir()
+    }
+
+    /// Records that the entries up to `start` may be removed, unless that is known.
+    pub(super) fn record_start(&mut self, start: Index) -> Result<(), WalError> {
+        self.extent.filter(|old| old.start < start).map_or(Ok(()), |old| self.record(Extent { start, ..old }))
     }
 
     /// Starts a segment with space for at least `record_bytes` of records. Durable when it returns.
     pub(super) fn begin(&mut self, beginning: &Beginning<'_>, record_bytes: u64) -> Result<Begun, WalError> {
-        let Beginning { origin, mut log_state, configuration, discards_from } = *beginning;
+        let Beginning { origin, mut log_state, configuration, discards_from, start } = *beginning;
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         let prev = log_state.last;
@@ -262,10 +313,11 @@ impl Folder {
         head.extend_from_slice(&configuration);
         file.write_at(&head, 0).during("write the header of", &from)?;
         file.sync_data().during("sync", &from)?;
-        let path = self.dir.join(format!("{sequence:016x}{SEGMENT_SUFFIX}"));
+        let path = self.dir.join(name_of(sequence));
         self.disk.rename(&from, &path).during("rename", &from)?;
         if sequence == 1 || !mutant!("dirsync") {
             self.sync_dir()?;
+            self.record(Extent { newest: sequence, bytes, start })?;
         }
         let (salt, records_at) = (Salt::of(&header, crc), header.records_at());
         let segment = Segment { path, bytes, salt, records_at, prev, last: prev };
@@ -287,15 +339,17 @@ impl Folder {
     }
 
     /// Removes a segment from the log, and keeps its file if it can be reused. Durable when it returns.
-    pub(super) fn retire(&mut self, segment: impl Into<Unneeded>) -> Result<(), WalError> {
+    pub(super) fn retire(&mut self, segment: impl Into<Unneeded>, by: Replacement) -> Result<(), WalError> {
         let Unneeded { path, bytes } = segment.into();
-        if self.spares.len() < self.options.recycled_max && bytes == self.options.segment_bytes {
+        if sequence_at(&path).is_some_and(|sequence| self.cut.has(sequence)) && !mutant!("cut-reused") {
+            self.remove(&path, Replacement::OtherName)?;
+        } else if self.spares.len() < self.options.recycled_max && bytes == self.options.segment_bytes {
             let spare = self.dir.join(format!("{:016x}{SPARE_SUFFIX}", self.next_spare));
             self.next_spare += 1;
             self.disk.rename(&path, &spare).during("rename", &path)?;
             self.spares.push_back(Spare { path: spare, bytes });
         } else {
-            self.disk.remove_file(&path).during("remove", &path)?;
+            self.remove(&path, by)?;
         }
         self.sync_dir()
     }
@@ -331,7 +385,7 @@ impl Folder {
         let path = self.dir.join(CLOSED_NAME);
         match self.disk.open(&path, OpenMode::CreateNew) {
             // Without the file, the next start only takes longer.
-            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
             created => created.during("create", &path).and_then(|_| self.sync_dir()),
         }
     }
@@ -351,6 +405,11 @@ impl Folder {
     }
 }
 
+/// The file name of a segment.
+pub(super) fn name_of(sequence: u64) -> String {
+    format!("{sequence:016x}{SEGMENT_SUFFIX}")
+}
+
 /// Whether a file name belongs to a segment.
 pub(super) fn is_segment(name: &str) -> bool {
     sequence_of(name).is_some()
@@ -359,6 +418,11 @@ pub(super) fn is_segment(name: &str) -> bool {
 /// The sequence number in a segment's file name; `None` for other files.
 pub(super) fn sequence_of(name: &str) -> Option<u64> {
     number_in(name, SEGMENT_SUFFIX)
+}
+
+/// The same for its path.
+pub(super) fn sequence_at(path: &Path) -> Option<u64> {
+    sequence_of(path.file_name()?.to_str()?)
 }
 
 fn number_in(name: &str, suffix: &str) -> Option<u64> {

@@ -436,6 +436,23 @@ pub(super) fn peek_record(bytes: &[u8]) -> Option<(LogId, u64)> {
     (KIND_NOOP..=KIND_MARKER).contains(&kind).then_some((id, RECORD_BYTES + u64::from(len)))
 }
 
+/// The checksums from which the record after the damaged one at the start of `bytes` may continue: the stored one, and the one
+/// computed from `chain`. Also returns the length that it claims.
+pub(super) fn checksums(bytes: &[u8], chain: u32) -> Option<([u32; 2], u64)> {
+    let (record, rest) = bytes.split_at_checked(RECORD_BYTES as usize)?;
+    let mut reader = Reader(record);
+    let (stored, len) = (reader.u32()?, reader.u32()?);
+    let computed = seal(chain, record.get(4..)?, rest.get(..len as usize).unwrap_or_default());
+    Some(([stored, computed], RECORD_BYTES + u64::from(len)))
+}
+
+/// Whether the record at the start of `bytes` has the magic number of this segment's markers.
+pub(super) fn is_marker_of(bytes: &[u8], salt: Salt) -> bool {
+    bytes
+        .get(RECORD_BYTES as usize + 4..)
+        .is_some_and(|rest| rest.starts_with(&salt.marker_magic.to_le_bytes()))
+}
+
 fn decode_marker(last: LogId, payload: &[u8], salt: Salt, offset: u64) -> Option<SyncMarker> {
     let mut reader = Reader(payload);
     let check = reader.u32()?;

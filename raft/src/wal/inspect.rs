@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use crate::core::{Configuration, Entry, HardState, Index, LogId};
 use crate::disk::{OpenMode, SharedDisk};
 
+use super::content::Content;
 use super::error::Context;
+use super::extent::Extent;
 use super::folder::{Files, Found, sequence_of};
 use super::format::{HEADER_BYTES, InForce, Record, decode_record, find_markers};
 use super::recovery::{self, End};
@@ -95,11 +97,14 @@ pub fn inspect(disk: &SharedDisk, dir: &Path) -> Result<Inspection, WalError> {
     }
     let mut suspect = None;
     for _ in 0..ATTEMPTS {
-        let segments = list(disk, dir)?;
-        let seen = read(disk, dir, &segments);
+        // First, so that the segment that it names is in the list.
+        let extent = || disk.list(dir).during("list", dir).map(|names| Extent::among(&names));
+        let (before, segments) = (extent()?, list(disk, dir)?);
+        let seen = read(disk, dir, before, &segments);
         // A segment loses its name before its file is reused, and no name is used twice.
         let now = list(disk, dir)?;
-        if segments.iter().any(|segment| !now.contains(segment)) {
+        if segments.iter().any(|segment| !now.contains(segment)) || (!is_clean(&seen) && extent()? != before)
+        {
             continue;
         }
         let fault = seen.as_ref().ok().and_then(|seen| seen.fault.as_ref());
@@ -113,14 +118,23 @@ pub fn inspect(disk: &SharedDisk, dir: &Path) -> Result<Inspection, WalError> {
     Err(WalError::Changing { dir: dir.to_owned() })
 }
 
+fn is_clean(seen: &Result<Inspection, WalError>) -> bool {
+    seen.as_ref().is_ok_and(Inspection::is_clean)
+}
+
 /// The segments in `dir`: their sequence numbers and names.
 fn list(disk: &SharedDisk, dir: &Path) -> Result<Vec<(u64, String)>, WalError> {
     let names = disk.list(dir).during("list", dir)?;
     Ok(names.into_iter().filter_map(|name| Some((sequence_of(&name)?, name))).collect())
 }
 
-fn read(disk: &SharedDisk, dir: &Path, segments: &[(u64, String)]) -> Result<Inspection, WalError> {
-    let mut files = Files { may_lack_configurations: true, ..Files::default() };
+fn read(
+    disk: &SharedDisk,
+    dir: &Path,
+    extent: Option<Extent>,
+    segments: &[(u64, String)],
+) -> Result<Inspection, WalError> {
+    let mut files = Files { may_lack_configurations: true, extent, ..Files::default() };
     for (sequence, name) in segments {
         let path = dir.join(name);
         let file = disk.open(&path, OpenMode::Read).during("open", &path)?;
@@ -166,7 +180,7 @@ fn read(disk: &SharedDisk, dir: &Path, segments: &[(u64, String)]) -> Result<Ins
 }
 
 fn look_at(found: &Found) -> Result<SegmentInspection, WalError> {
-    let bytes = recovery::read_all(found)?;
+    let bytes = Content::read(&*found.file, &found.path)?.bytes;
     Ok(SegmentInspection {
         path: found.path.clone(),
         sequence: found.header.sequence,

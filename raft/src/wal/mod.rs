@@ -27,6 +27,8 @@
 //!   does not help to elect a leader without the lost entries (`core::damage`, `recovery`). A sync is known from the
 //!   next group of records or the next [`Wal::mark_synced`] on. Until then, damage to the last synced group looks like
 //!   a torn write. Damage to old entries that the state machine has stored only makes the log start later.
+//! - A bad sector, a truncated segment and a missing one are damage, never a torn write (`extent`). What damage cuts off stays on
+//!   disk until it is replaced (`cut`).
 //! - After any failed call, every later call fails (rule 2). Only a new process reads the disk again, and rewrites what
 //!   may never have reached it.
 //! - A missing log is an error, never an empty log: an empty log would forget votes.
@@ -40,12 +42,15 @@
 //! while the log is written.
 //!
 //! # Not supported
-//! Valid records after damage to newer entries are not used; a leader sends them again. An old copy of the whole
+//! A running node does not use valid records after damage; a leader sends them again. Only a [`Salvage`] does. An old copy of the whole
 //! log that was restored is not detected.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod content;
+mod cut;
 mod error;
+mod extent;
 mod folder;
 mod format;
 mod history;
@@ -53,6 +58,7 @@ mod inspect;
 mod reader;
 mod recovery;
 mod replay;
+mod salvage;
 mod scrub;
 mod stored;
 mod tail;
@@ -67,16 +73,20 @@ use std::path::Path;
 
 use crate::core::{Configuration, Damage, Entry, HardState, Index, LogId};
 use crate::disk::SharedDisk;
+use crate::disk::remove::Replacement;
 use crate::mutant;
 
+pub use cut::cut_segments;
 pub use error::WalError;
 pub use inspect::{Inspection, SegmentContent, SegmentInspection, inspect};
 pub use reader::LogReader;
-pub(crate) use stored::check_format;
+pub use salvage::{MendedLog, Salvage};
 pub use stored::{StoredLog, first_entries};
+pub(crate) use stored::{belongs_to, check_format};
 pub use types::{Fault, Recovered, Retain, WalIdentity, WalOptions, WalStats};
 
 use error::Context;
+use extent::Extent;
 use folder::{Beginning, Folder, Segment, Unneeded};
 use format::LogState;
 use history::History;
@@ -149,10 +159,11 @@ impl Wal {
             return Err(WalError::AlreadyExists { dir: dir.to_owned() });
         }
         let log_state = LogState::default();
-        let beginning = Beginning { origin: true, log_state, configuration: None, discards_from: 0 };
+        let beginning =
+            Beginning { origin: true, log_state, configuration: None, discards_from: 0, start: Index::ZERO };
         let begun = folder.begin(&beginning, 0)?;
         for old in found.segments.into_iter().rev() {
-            folder.retire(Unneeded { path: old.path, bytes: 0 })?;
+            folder.retire(Unneeded { path: old.path, bytes: 0 }, Replacement::NoData)?;
         }
         let (segment, tail) = Tail::begun(begun, Vec::new());
         let history = History::starting_after(LogId::ZERO, None);
@@ -221,7 +232,7 @@ impl Wal {
 
     /// Makes the recovered content durable and prepares the log for appending.
     fn resume(mut folder: Folder, scanned: ScannedLog) -> Result<(Self, Recovered), WalError> {
-        let ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, end, old_fault } =
+        let ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, cut, end, old_fault } =
             scanned;
         let LogState { hard_state, lease_ms, damage, .. } = log_state;
         let mut recovered = Recovered {
@@ -237,20 +248,43 @@ impl Wal {
             fault: None,
             old_fault,
         };
+        folder.cut.keep(&cut)?;
+        let start = recovered.start.index;
         let (segments, tail) = match end {
             End::Open(end) => {
                 recovered.torn_bytes = end.torn_bytes;
+                let bytes = live.last().map_or(0, |newest| newest.bytes);
+                folder.record(Extent { newest: end.newest.header.sequence, bytes, start })?;
                 Self::continue_newest(&mut folder, live, dead, end, log_state)?
             }
             End::Damaged { fault, discards_from, .. } => {
                 recovered.fault = Some(fault);
                 let origin = live.is_empty();
                 let configuration = history.newest_configuration();
-                let beginning = Beginning { origin, log_state, configuration, discards_from };
+                let beginning = Beginning { origin, log_state, configuration, discards_from, start };
                 Self::cut_damage(&mut folder, live, dead, &beginning)?
             }
         };
-        Ok((Self::new(folder, segments, tail, history), recovered))
+        let mut wal = Self::new(folder, segments, tail, history);
+        wal.release_regained()?;
+        Ok((wal, recovered))
+    }
+
+    /// Removes the segments that were cut off, if the log has their entries again. All records must be durable.
+    fn release_regained(&mut self) -> Result<(), WalError> {
+        let is_whole = self.tail.log_state().damage.is_none() || mutant!("cut-released-early");
+        let start = self.prev().index;
+        self.folder.cut.release(Replacement::Log, |through| is_whole && through > start)
+    }
+
+    /// Whether segments that were cut off are kept. Only opening the log adds any.
+    pub(crate) fn has_cut_segments(&self) -> bool {
+        !self.folder.cut.is_empty()
+    }
+
+    /// Removes the segments that were cut off and have no entry after `through`. A snapshot must have these entries.
+    pub(crate) fn release_covered(&mut self, through: Index) -> Result<(), WalError> {
+        self.guarded(|wal| wal.folder.cut.release(Replacement::Snapshot, |last| last <= through))
     }
 
     /// Continues in the newest segment.
@@ -266,7 +300,7 @@ impl Wal {
     ) -> Result<(Vec<Segment>, Tail), WalError> {
         for segment in dead.into_iter().rev() {
             crate::sometimes!("wal/unneeded-segment-at-recovery");
-            folder.retire(segment)?;
+            folder.retire(segment, Replacement::Log)?;
         }
         let OpenEnd { newest, bytes, scan, .. } = end;
         let capacity = live.last().map_or(0, |segment| segment.bytes);
@@ -288,7 +322,7 @@ impl Wal {
     ) -> Result<(Vec<Segment>, Tail), WalError> {
         let begun = folder.begin(beginning, 0)?;
         for segment in dead.into_iter().rev() {
-            folder.retire(segment)?;
+            folder.retire(segment, Replacement::Log)?;
         }
         let (segment, tail) = Tail::begun(begun, Vec::new());
         live.push(segment);
@@ -368,8 +402,13 @@ impl Wal {
         }
         let kept =
             if replace { 0 } else { self.segments.iter().filter(|s| s.prev.index < prev.index).count() };
+        let (start, by) =
+            if replace { (prev, Replacement::Snapshot) } else { (self.prev(), Replacement::Log) };
         if mutant!("trunc-order") {
-            self.segments.split_off(kept).into_iter().try_for_each(|segment| self.folder.retire(segment))?;
+            self.segments
+                .split_off(kept)
+                .into_iter()
+                .try_for_each(|segment| self.folder.retire(segment, by))?;
         }
         let mut log_state = LogState { last: prev, hard_state: self.hard_state, ..self.tail.log_state() };
         if replace && mutant!("reset-term") {
@@ -380,7 +419,8 @@ impl Wal {
         if let Some((_, configuration)) = configuration {
             log_state.promise(configuration);
         }
-        let beginning = Beginning { origin: replace, log_state, configuration, discards_from: 0 };
+        let beginning =
+            Beginning { origin: replace, log_state, configuration, discards_from: 0, start: start.index };
         let begun = self.folder.begin(&beginning, record_bytes)?;
         let buffer = self.tail.take_buffer();
         let (segment, tail) = Tail::begun(begun, buffer);
@@ -392,9 +432,9 @@ impl Wal {
         self.segments.push_back(segment);
         self.publish();
         for segment in unneeded.into_iter().rev() {
-            self.folder.retire(segment)?;
+            self.folder.retire(segment, by)?;
         }
-        Ok(())
+        self.release_regained()
     }
 
     /// Publishes the live segments to readers. Must happen before an old segment is recycled, because its file may then
@@ -411,6 +451,7 @@ impl Wal {
         self.guarded(|wal| {
             wal.tail.sync()?;
             wal.live.set_synced(wal.tail.synced());
+            wal.release_regained()?;
             wal.folder.keep_pace(wal.tail.position())
         })
     }
@@ -482,6 +523,7 @@ impl Wal {
     /// # Errors
     /// The disk failed, now or before.
     pub fn compact_step(&mut self, through: Index) -> Result<bool, WalError> {
+        self.release_covered(through)?;
         self.guarded(|wal| wal.remove_unneeded(through))
     }
 
@@ -494,13 +536,14 @@ impl Wal {
             return Ok(false);
         }
         crate::sometimes!("wal/segment-compacted");
+        self.folder.record_start(self.segments.get(unneeded).map_or(through, |first| first.prev.index))?;
         let at = if mutant!("trunc-order") { unneeded - 1 } else { 0 };
         let Some(segment) = self.segments.remove(at) else {
             unreachable!("{unneeded} segments are unneeded")
         };
         self.history.compact_to(self.prev().index);
         self.publish();
-        self.folder.retire(segment)?;
+        self.folder.retire(segment, Replacement::Snapshot)?;
         Ok(unneeded > 1)
     }
 

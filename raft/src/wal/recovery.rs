@@ -23,29 +23,37 @@
 //! If the state machine has stored all entries up to the end of a damaged segment, the log starts after that segment, as
 //! if it had been compacted. Nothing that the node has acknowledged is lost.
 //!
-//! Otherwise the log ends before the damage. The entries after it are dropped, and a leader sends them again. But the node
+//! Otherwise the log ends before the damage. The entries after it are set aside (`cut`), and a leader sends them again. But the node
 //! must remember *how far* its log had come, and its vote. Markers contain both, and there is always a marker after
 //! damage, because only a later marker distinguishes damage from a torn write. The records after the newest marker are
 //! read as usual, up to the first invalid one. If the damage is in an older segment, the newest one is intact and
 //! contains both.
 //!
-//! So only one kind of damage is fatal: to the header of the newest segment, if none of its markers can be verified.
-//! The vote is then unknown, and the log does not open.
+//! A bad sector reads as zeros, so it is damage like any other. But it is never a torn write: if the records after the newest marker
+//! end at one, or at the end of a truncated file, more may have been acknowledged. The vote is then unknown, and the log does not
+//! open. The same is true if the newest segment is missing (`extent`), or if its header is damaged and none of its markers can be
+//! verified.
 //!
 //! If the configuration at the start of a segment is damaged, nothing in the segment counts, and the log ends with the
 //! segment before it. The records are still read, for the last entry and the vote.
 //!
 //! Damage to the last synced group before a crash looks like a torn write if no later marker covers the group.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 
 use crate::core::{Entry, Index, LogId, Payload};
 use crate::mutant;
 
+use super::content::Content;
+use super::cut::Cut;
 use super::error::Context;
-use super::folder::{DamagedHeader, Files, Found, Segment, Unneeded};
+use super::extent::Extent;
+use super::folder::{DamagedHeader, Files, Found, Segment, Unneeded, name_of, sequence_at};
 use super::format::{
-    HEADER_BYTES, Header, InForce, LogState, Record, Salt, VERSION, decode_record, find_markers, peek_record,
+    HEADER_BYTES, Header, InForce, LogState, MARKER_BYTES, RECORD_BYTES, Record, Salt, VERSION,
+    decode_record, find_markers, peek_record,
 };
 use super::history::History;
 use super::replay::{Replay, Scan, corrupt};
@@ -66,6 +74,8 @@ pub(super) struct ScannedLog {
     pub(super) live: Vec<Segment>,
     /// Segments that are truncated, replaced, or after damage; oldest first.
     pub(super) dead: Vec<Unneeded>,
+    /// The segments with damage, and those that are dropped because of it.
+    pub(super) cut: Vec<(PathBuf, Cut)>,
     pub(super) end: End,
     /// Damage before the first live segment.
     pub(super) old_fault: Option<Fault>,
@@ -105,12 +115,15 @@ impl Part {
         }
     }
 
-    fn to_retire(&self) -> Unneeded {
-        let path = match self {
+    fn path(&self) -> &Path {
+        match self {
             Self::Whole(found) => &found.path,
             Self::DamagedHeader(segment) => &segment.path,
-        };
-        Unneeded { path: path.clone(), bytes: 0 }
+        }
+    }
+
+    fn to_retire(&self) -> Unneeded {
+        Unneeded { path: self.path().to_owned(), bytes: 0 }
     }
 }
 
@@ -121,7 +134,7 @@ pub(super) fn scan_log(
     retain: Retain,
 ) -> Result<Option<ScannedLog>, WalError> {
     let unread_through = if files.was_closed { retain.stored.min(retain.applied) } else { Index::ZERO };
-    let may_lack_configurations = files.may_lack_configurations;
+    let Files { may_lack_configurations, extent, .. } = files;
     let (mut parts, mut dead) = separate_live(files);
     for part in &parts {
         if let Part::Whole(found) = part
@@ -131,8 +144,16 @@ pub(super) fn scan_log(
             return Err(WalError::WrongIdentity { path, found, expected });
         }
     }
+    let prev = |part: &Part| match part {
+        Part::Whole(found) => Some((found.header.sequence, found.header.prev().index)),
+        Part::DamagedHeader(_) => None,
+    };
+    let prevs = parts.iter().filter_map(prev).collect();
     let Some(newest) = parts.pop() else { return Ok(None) };
-    let mut reading = Reading { retain, may_lack_configurations, ..Reading::default() };
+    let extent = current_extent(extent, &newest)?;
+    let damage =
+        extent.and_then(|extent| missing_start(extent, parts.first().unwrap_or(&newest), retain.stored));
+    let mut reading = Reading { retain, may_lack_configurations, prevs, damage, ..Reading::default() };
     let mut parts = parts.into_iter().peekable();
     while let Some(part) = parts.next() {
         let next = parts.peek().unwrap_or(&newest);
@@ -151,10 +172,32 @@ pub(super) fn scan_log(
         reading.take_older(part)?;
     }
     reading.final_through = Index(u64::MAX);
-    let mut scanned = reading.take_newest(newest, identity)?;
+    let mut scanned = reading.take_newest(newest, identity, extent.map_or(0, |extent| extent.bytes))?;
     dead.append(&mut scanned.dead);
     dead.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(Some(ScannedLog { dead, ..scanned }))
+}
+
+/// The recorded extent, unless it is out of date. Fails if its newest segment is missing.
+fn current_extent(extent: Option<Extent>, newest: &Part) -> Result<Option<Extent>, WalError> {
+    match extent.filter(|_| !mutant!("extent-ignored")) {
+        Some(extent) if extent.newest > newest.sequence() => Err(WalError::Corrupt {
+            path: newest.path().with_file_name(name_of(extent.newest)),
+            offset: 0,
+            reason: "the file is missing, so term and vote are lost".to_owned(),
+        }),
+        extent => Ok(extent.filter(|extent| extent.newest == newest.sequence())),
+    }
+}
+
+/// The damage, if segments before `first` are missing and the state machine lacks their entries.
+fn missing_start(extent: Extent, first: &Part, stored: Index) -> Option<(Fault, u64)> {
+    let Part::Whole(first) = first else { return None };
+    let prev = first.header.prev();
+    (prev.index > extent.start.max(stored) && !first.header.origin).then(|| {
+        let reason = format!("it continues after {prev}, but the segment before it is missing");
+        (Fault { path: first.path.clone(), offset: 0, reason }, first.header.sequence)
+    })
 }
 
 /// Whether the header of `next` shows the terms and configurations of all entries in the segment before it.
@@ -204,6 +247,8 @@ struct Reading {
     log: Option<Replay>,
     retain: Retain,
     may_lack_configurations: bool,
+    /// The entry before each segment, by sequence number.
+    prevs: BTreeMap<u64, Index>,
     /// The next segment does not truncate the log up to here.
     final_through: Index,
     segments: Vec<Segment>,
@@ -353,18 +398,21 @@ impl Reading {
         Ok(())
     }
 
-    fn take_newest(mut self, newest: Part, identity: WalIdentity) -> Result<ScannedLog, WalError> {
+    /// `len` is the length that its file is known to have had.
+    fn take_newest(mut self, newest: Part, identity: WalIdentity, len: u64) -> Result<ScannedLog, WalError> {
         let newest = match newest {
             Part::Whole(newest) => newest,
             Part::DamagedHeader(segment) => {
-                let known = state_without_header(&segment, identity)?;
+                let known = state_without_header(&segment, identity, len)?;
                 self.drop_damaged_header(&segment);
                 return Ok(self.damaged(known));
             }
         };
         // The end of the log may be written again, so it is kept exactly as it was verified.
-        let bytes = read_all(&newest)?;
-        let scan = self.take_whole(&newest, bytes.len() as u64, |log| log.read_segment(&newest, &bytes))?;
+        let content = Content::read(&*newest.file, &newest.path)?.expecting(len);
+        let room = room_in(&newest, &content)?;
+        let bytes = content.bytes;
+        let scan = self.take_whole(&newest, room, |log| log.read_segment(&newest, &bytes))?;
         if let Some(mut scan) = scan
             && let Some(log) = &self.log
         {
@@ -377,7 +425,7 @@ impl Reading {
         self.later_configuration = later.or(self.later_configuration);
         let known = state_at_end(newest.salt, Some(&newest.header), &bytes);
         let Some(known) = known else { panic!("a valid header contains the state of the log") };
-        Ok(self.damaged(known))
+        Ok(self.damaged(known.log_state))
     }
 
     fn whole(mut self, end: OpenEnd) -> ScannedLog {
@@ -385,7 +433,8 @@ impl Reading {
         if let Some(segment) = self.segments.last_mut() {
             segment.last = log.last();
         }
-        self.scanned(log, End::Open(end))
+        let reached = log.last().index;
+        self.scanned(log, End::Open(end), reached)
     }
 
     /// The result if the log is damaged. `known` is the state that it had reached.
@@ -414,15 +463,57 @@ impl Reading {
             damage: lost.filter(|lost| last < *lost),
         };
         let end = End::Damaged { fault, discards_from, configuration: self.later_configuration.take() };
-        self.scanned(log, end)
+        self.scanned(log, end, known.last.index)
     }
 
-    fn scanned(self, log: Replay, end: End) -> ScannedLog {
+    /// `reached` is the last entry of the newest segment.
+    fn scanned(self, log: Replay, end: End, reached: Index) -> ScannedLog {
+        let with_damage = self.segments.last().filter(|_| matches!(end, End::Damaged { .. }));
+        let paths = self.dropped.iter().map(|it| &it.path).chain(with_damage.map(|it| &it.path));
+        let cut = |path: &PathBuf| {
+            let sequence = sequence_at(path)?;
+            let through = self.prevs.range(sequence + 1..).map(|(_, prev)| *prev).min().unwrap_or(reached);
+            Some((path.clone(), Cut { sequence, through }))
+        };
+        let cut = paths.filter_map(cut).collect();
         let Replay { history, prev, entries, log_state, entries_bytes, .. } = log;
         let Self { segments: live, dropped: dead, old_fault, .. } = self;
         let entries = entries.into();
-        ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, end, old_fault }
+        ScannedLog { history, prev, entries, entries_bytes, log_state, live, dead, cut, end, old_fault }
     }
+}
+
+/// Where the records of a segment end.
+struct Reach {
+    log_state: LogState,
+    /// The offset after the last valid record.
+    end: u64,
+    /// The bytes that show that no record follows.
+    proof: Range<u64>,
+}
+
+impl Reach {
+    /// Fails if more records may follow in a part that is unknown.
+    fn expect_known(&self, content: &Content, path: &Path) -> Result<(), WalError> {
+        let unknown = content.first_unknown(self.proof.clone()).filter(|_| !mutant!("unreadable-as-torn"));
+        let Some(offset) = unknown else { return Ok(()) };
+        let what = if offset < content.bytes.len() as u64 { "cannot be read" } else { "is truncated" };
+        let reason = format!("the end of the log {what}, so term and vote are lost");
+        Err(WalError::Corrupt { path: path.to_owned(), offset, reason })
+    }
+}
+
+/// How much of the newest segment can be used. The log stays clear of a bad sector after its end, and does not reuse the file.
+fn room_in(newest: &Found, content: &Content) -> Result<u64, WalError> {
+    let len = content.bytes.len() as u64;
+    if content.unknown.is_empty() {
+        return Ok(len);
+    }
+    let Some(reach) = state_at_end(newest.salt, Some(&newest.header), &content.bytes) else { return Ok(len) };
+    reach.expect_known(content, &newest.path)?;
+    Ok(content
+        .first_unknown(reach.end..u64::MAX)
+        .map_or(len, |at| at.saturating_sub(RECORD_BYTES).max(reach.end)))
 }
 
 /// The state of the log at the end of a segment that may be damaged: from its newest marker, or else its header, and
@@ -430,22 +521,31 @@ impl Reading {
 ///
 /// Markers from the last time that the segment was opened are the newest. Older ones can remain after a torn write that
 /// was cut off.
-fn state_at_end(salt: Salt, header: Option<&Header>, bytes: &[u8]) -> Option<LogState> {
+fn state_at_end(salt: Salt, header: Option<&Header>, bytes: &[u8]) -> Option<Reach> {
     let rest_from = |at: u64| usize::try_from(at).ok().and_then(|at| bytes.get(at..)).unwrap_or_default();
     let markers = find_markers(rest_from(HEADER_BYTES), salt, HEADER_BYTES);
     let newest = markers.iter().max_by_key(|found| (found.marker.openings, found.end));
     let from_header = header.map(|header| (header.log_state, header.records_at(), salt.chain()));
     let (mut log_state, mut at, mut chain) =
         newest.map(|found| (found.marker.log_state, found.end, found.chain)).or(from_header)?;
+    // A marker does not verify its own `chain`. Only a valid record after it does.
+    let mut from = if newest.is_some() { at - MARKER_BYTES } else { at };
     while let Some((record, len, next)) = decode_record(rest_from(at), chain, salt, at) {
         match record {
             Record::Entry(entry) => log_state.push(&entry),
             Record::HardState(hard_state) => log_state.hard_state = hard_state,
             Record::Marker(_) => {}
         }
-        (at, chain) = (at + len, next);
+        (from, at, chain) = (at + len, at + len, next);
     }
-    Some(log_state)
+    let next_bytes = length_if_next(rest_from(at), log_state.last).unwrap_or(RECORD_BYTES);
+    Some(Reach { log_state, end: at, proof: from..at + next_bytes })
+}
+
+/// The length that the invalid record at the start of `bytes` claims, if it looks like the one after the entry `last`.
+fn length_if_next(bytes: &[u8], last: LogId) -> Option<u64> {
+    let (id, len) = peek_record(bytes)?;
+    ([last.index, last.index.next()].contains(&id.index) && id.term >= last.term).then_some(len)
 }
 
 /// The last configuration in a segment that may be damaged. Reads again from the next marker after each invalid record.
@@ -472,18 +572,29 @@ fn last_configuration(salt: Salt, header: &Header, bytes: &[u8]) -> InForce {
 
 /// The same as [`state_at_end`] for a newest segment with a damaged header. If no marker can be verified, the vote is
 /// lost, and this node must never vote again.
-fn state_without_header(segment: &DamagedHeader, identity: WalIdentity) -> Result<LogState, WalError> {
-    let DamagedHeader { sequence, path, file, reason } = segment;
-    let len = file.len().during("get the length of", path)?;
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0).during("read", path)?;
-    bytes.truncate(read);
-    let salts = Salt::guesses(&bytes, *sequence, identity.incarnation);
-    salts.into_iter().find_map(|salt| state_at_end(salt, None, &bytes)).ok_or_else(|| WalError::Corrupt {
-        path: path.clone(),
-        offset: 0,
-        reason: format!("{reason}, so term and vote are lost"),
-    })
+fn state_without_header(
+    segment: &DamagedHeader,
+    identity: WalIdentity,
+    len: u64,
+) -> Result<LogState, WalError> {
+    let DamagedHeader { path, file, reason, .. } = segment;
+    let content = Content::read(&**file, path)?.expecting(len);
+    let Some(reach) = reach_without_header(segment, identity, &content.bytes) else {
+        let reason = format!("{reason}, so term and vote are lost");
+        return Err(WalError::Corrupt { path: path.clone(), offset: 0, reason });
+    };
+    reach.expect_known(&content, path).map(|()| reach.log_state)
+}
+
+fn reach_without_header(segment: &DamagedHeader, identity: WalIdentity, bytes: &[u8]) -> Option<Reach> {
+    let salts = Salt::guesses(bytes, segment.sequence, identity.incarnation);
+    salts.into_iter().find_map(|salt| state_at_end(salt, None, bytes))
+}
+
+/// Whether a segment with a damaged header has markers of this incarnation.
+pub(super) fn has_markers_of(segment: &DamagedHeader, identity: WalIdentity) -> Result<bool, WalError> {
+    Ok(reach_without_header(segment, identity, &Content::read(&*segment.file, &segment.path)?.bytes)
+        .is_some())
 }
 
 /// Whether nothing was ever acknowledged from the log that starts with this segment. A torn write never was.
@@ -492,25 +603,17 @@ pub(super) fn is_unused(part: &Found) -> Result<bool, WalError> {
     if log_state != LogState::default() || part.configuration != Ok(None) {
         return Ok(false);
     }
-    let bytes = read_all(part)?;
+    let Content { bytes, unknown } = Content::read(&*part.file, &part.path)?;
     let mut log = Replay::starting_after(log_state, None);
     let mut scan = log.read_segment(part, &bytes)?;
     let is_whole = matches!(judge_tail(part, &bytes, &mut scan, log.last())?, Rest::Torn(_));
-    Ok(is_whole && log.entries.is_empty() && log.log_state == log_state)
+    Ok(is_whole && unknown.is_empty() && log.entries.is_empty() && log.log_state == log_state)
 }
 
 fn segment_of(part: &Found, bytes: u64) -> Segment {
     let (path, prev) = (part.path.clone(), part.header.prev());
     let records_at = part.header.records_at();
     Segment { path, bytes, salt: part.salt, records_at, prev, last: prev }
-}
-
-pub(super) fn read_all(part: &Found) -> Result<Vec<u8>, WalError> {
-    let len = part.file.len().during("get the length of", &part.path)?;
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = part.file.read_at(&mut bytes, 0).during("read", &part.path)?;
-    bytes.truncate(read);
-    Ok(bytes)
 }
 
 /// The data after the last valid record of the newest segment.
@@ -537,10 +640,7 @@ pub(super) fn judge_tail(part: &Found, bytes: &[u8], scan: &mut Scan, last: LogI
     }
     // If the data looks like the next record, its write probably began here. This is only for messages: it may also be
     // old data from an earlier use of the file.
-    if let Some((id, len)) = peek_record(rest)
-        && [last.index, last.index.next()].contains(&id.index)
-        && id.term >= last.term
-    {
+    if let Some(len) = length_if_next(rest, last) {
         torn_bytes = torn_bytes.max(len.min(rest.len() as u64));
     }
     if torn_bytes > 0 && mutant!("torn-fatal") {

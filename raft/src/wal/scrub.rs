@@ -13,7 +13,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::disk::{File, OpenMode};
+use crate::disk::{File, OpenMode, read_despite_damage};
 
 use super::WalError;
 use super::error::Context;
@@ -73,7 +73,7 @@ impl Scrub {
 /// Verifies the header and the configuration.
 fn check_beginning(file: &dyn File, segment: &Segment) -> Result<(), WalError> {
     let mut bytes = vec![0; HEADER_BYTES as usize];
-    let len = file.read_at(&mut bytes, 0).during("read", &segment.path)?;
+    let len = read_despite_damage(file, &mut bytes, 0).during("read", &segment.path)?.bytes;
     bytes.truncate(len);
     match Header::decode(&bytes) {
         Ok((header, crc)) if Salt::of(&header, crc) == segment.salt => {

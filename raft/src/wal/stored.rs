@@ -7,12 +7,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::core::{Configuration, Entry, HardState, Index, LogId, SnapshotMeta, Term, Terms};
-use crate::disk::SharedDisk;
+use crate::disk::{Disk, SharedDisk, read_despite_damage};
 
 use super::folder::Files;
 use super::format::{LogState, Record, decode_record};
 use super::reader::Live;
-use super::recovery::{End, scan_log};
+use super::recovery::{End, has_markers_of, scan_log};
 use super::{Fault, LogReader, Retain, Wal, WalError, WalIdentity, WalOptions, error::Context};
 
 /// How much of a log is in memory while it is copied.
@@ -29,6 +29,7 @@ pub struct StoredLog {
     first_configuration: Option<(Index, Configuration)>,
     state: LogState,
     fault: Option<Fault>,
+    has_damage: bool,
 }
 
 impl StoredLog {
@@ -43,7 +44,7 @@ impl StoredLog {
         identity: WalIdentity,
         stored: Index,
     ) -> Result<Self, WalError> {
-        let files = Files { may_lack_configurations: true, ..Files::read(&disk, dir)? };
+        let files = Files { may_lack_configurations: true, ..Files::read(&*disk, dir)? };
         let retain = Retain { applied: Index(u64::MAX), bytes: 0, stored };
         let scanned = scan_log(identity, files, retain)?;
         let scanned = scanned.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;
@@ -56,7 +57,18 @@ impl StoredLog {
             End::Damaged { fault, .. } => Some(fault),
         };
         let (first_configuration, state) = (first.cloned(), scanned.log_state);
-        Ok(Self { disk, dir: dir.to_owned(), identity, live, terms, first_configuration, state, fault })
+        let has_damage = fault.is_some() || scanned.old_fault.is_some();
+        Ok(Self {
+            disk,
+            dir: dir.to_owned(),
+            identity,
+            live,
+            terms,
+            first_configuration,
+            state,
+            fault,
+            has_damage,
+        })
     }
 
     /// Term and vote.
@@ -87,6 +99,12 @@ impl StoredLog {
     #[must_use]
     pub fn fault(&self) -> Option<&Fault> {
         self.fault.as_ref()
+    }
+
+    /// Whether damage ends the log, or makes it start later.
+    #[must_use]
+    pub fn has_damage(&self) -> bool {
+        self.has_damage
     }
 
     /// The term of the entry at `index`, from [`start`](Self::start) to [`last`](Self::last).
@@ -162,11 +180,11 @@ impl fmt::Debug for StoredLog {
 /// # Errors
 /// The log has an unknown format, or the disk failed.
 pub fn first_entries(disk: &SharedDisk, dir: &Path, bytes_max: usize) -> Result<Vec<Entry>, WalError> {
-    let files = Files::read(disk, dir)?;
+    let files = Files::read(&**disk, dir)?;
     let Some(oldest) = files.segments.first() else { return Ok(Vec::new()) };
     let len = oldest.file.len().during("get the length of", &oldest.path)?;
     let mut bytes = vec![0; usize::try_from(len).map_or(bytes_max, |len| len.min(bytes_max))];
-    oldest.file.read_at(&mut bytes, 0).during("read", &oldest.path)?;
+    read_despite_damage(&*oldest.file, &mut bytes, 0).during("read", &oldest.path)?;
     let (mut entries, mut at, mut chain) = (Vec::new(), oldest.header.records_at(), oldest.salt.chain());
     while let Some(rest) = usize::try_from(at).ok().and_then(|at| bytes.get(at..))
         && let Some((record, len, next)) = decode_record(rest, chain, oldest.salt, at)
@@ -181,5 +199,15 @@ pub fn first_entries(disk: &SharedDisk, dir: &Path, bytes_max: usize) -> Result<
 
 /// Refuses a log in `dir` that has an unknown format. Changes nothing, and leaves damage to [`Wal::open`].
 pub(crate) fn check_format(disk: &SharedDisk, dir: &Path) -> Result<(), WalError> {
-    Files::read(disk, dir).map(drop)
+    Files::read(&**disk, dir).map(drop)
+}
+
+/// Whether the newest segment in `dir` that can tell was written by `identity`.
+pub(crate) fn belongs_to(disk: &dyn Disk, dir: &Path, identity: WalIdentity) -> Result<bool, WalError> {
+    let files = Files::read(disk, dir)?;
+    match (files.segments.last(), files.damaged_headers.last()) {
+        (Some(newest), _) => Ok(newest.header.identity == identity),
+        (None, Some(newest)) => has_markers_of(newest, identity),
+        (None, None) => Ok(false),
+    }
 }

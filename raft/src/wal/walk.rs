@@ -4,7 +4,7 @@
 //! part of one.
 
 use crate::core::LogId;
-use crate::disk::File;
+use crate::disk::{File, read_despite_damage};
 
 use super::error::Context;
 use super::folder::Segment;
@@ -97,9 +97,8 @@ impl<'a> Walk<'a> {
             self.buffer.resize(wanted, 0);
         }
         let free = self.buffer.get_mut(had..wanted).unwrap_or_default();
-        let read =
-            self.file.read_at(free, self.place.offset + had as u64).during("read", &self.segment.path)?;
-        self.unread = 0..had + read;
+        let read = read_despite_damage(self.file, free, self.place.offset + had as u64);
+        self.unread = 0..had + read.during("read", &self.segment.path)?.bytes;
         self.piece = self.piece.saturating_mul(2).min(PIECE_BYTES_MAX);
         Ok(())
     }

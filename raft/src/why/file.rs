@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use super::record::{ENTRIES_MAX, Entry, FORMAT};
 use crate::core::NodeId;
-use crate::disk::{File, OpenMode, SharedDisk};
+use crate::disk::{File, OpenMode, SharedDisk, read_despite_damage};
 
 /// The file's name in the data directory.
 pub(super) const NAME: &str = "journal";
@@ -38,7 +38,7 @@ impl JournalFile {
             file => file?,
         };
         let mut bytes = vec![0; FILE_BYTES];
-        file.read_at(&mut bytes, 0)?;
+        read_despite_damage(&*file, &mut bytes, 0)?;
         let mut entries: Vec<Entry> = bytes.chunks(SLOT_BYTES).filter_map(|slot| self.decode(slot)).collect();
         entries.sort_by_key(|entry| entry.number);
         Ok(entries)

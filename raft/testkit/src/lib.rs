@@ -6,6 +6,7 @@
 #![allow(missing_docs, reason = "only tests use it")]
 
 pub mod browser;
+pub mod faulty_disk;
 pub mod golden_bytes;
 pub mod in_memory;
 pub mod ports;

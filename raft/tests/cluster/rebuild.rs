@@ -293,3 +293,41 @@ async fn a_single_node_without_its_state_does_not_start() {
         Ok(_) => panic!("it started without its state"),
     }
 }
+
+#[tokio::test]
+async fn an_intact_snapshot_replaces_a_damaged_segment_if_the_state_is_lost() {
+    for is_intact in [true, false] {
+        let (mut cluster, id) = (Cluster::new(1), NodeId(1));
+        cluster.start_with(&[1], |options| options.keep_log_bytes = 1 << 30).await;
+        for n in 1..=ITEMS {
+            cluster.propose(&format!("{n}{}", "x".repeat(4_000))).await;
+        }
+        let is_far = |status: &NodeStatus| status.snapshot.is_some_and(|(last, _)| last.index.0 > 30);
+        cluster.status(id, "it has a snapshot", is_far).await;
+        cluster.stop(id).await;
+        lose_state(&mut cluster, id);
+        let logs = snapshots(&cluster, id).with_file_name("logs");
+        let snapshot = std::fs::read_dir(snapshots(&cluster, id)).unwrap().map(|it| it.unwrap().path()).max();
+        for path in snapshot.filter(|_| !is_intact).into_iter().chain([logs.join("0000000000000001.wal")]) {
+            let mut bytes = std::fs::read(&path).unwrap();
+            bytes[20_000] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+        if !is_intact {
+            let start = within("the start", cluster.begin(id, |_| {})).await.unwrap();
+            assert!(matches!(start, Err(StartError::Wal(WalError::Corrupt { .. }))), "{:?}", start.err());
+            continue;
+        }
+        cluster.start(&[1]).await;
+        assert_eq!(cluster.propose("one more").await, ITEMS + 1);
+        let is_cut = |file: std::io::Result<std::fs::DirEntry>| {
+            file.unwrap().path().extension() == Some("cut".as_ref())
+        };
+        within("the removal of the damaged segment", async {
+            while std::fs::read_dir(&logs).unwrap().any(is_cut) {
+                super::harness::pause().await;
+            }
+        })
+        .await;
+    }
+}

@@ -119,7 +119,7 @@ fn a_failed_disk_call_stops_the_node() {
 }
 
 #[test]
-fn a_failed_read_stops_the_node() {
+fn a_single_failed_read_costs_nothing() {
     let before = SimDisk::new(99);
     let run = run_node(&before, 0, ITEMS);
     let mut reads = 0;
@@ -130,16 +130,12 @@ fn a_failed_read_stops_the_node() {
         if disk.failed().is_empty() {
             break;
         }
-        let has_failed = match &again.end {
-            End::DidNotStart(_) => true,
-            // The node reads entries that are not applied yet while it is running.
-            End::Stopped(reason) => matches!(**reason, StopReason::Failed(_)),
-            End::WasStopped(_) => false,
-        };
-        assert!(has_failed, "read {reads}: {:?}", again.end);
+        // The state machine of this test does not read its file again.
+        let is_own = disk.failed().iter().any(|(_, path)| part(path) == "state machine");
+        assert!(is_own || again.acknowledged == [ITEMS], "read {reads}: {:?}", again.end);
         reads += 1;
         let context = format!("read {reads}");
-        assert_holds(&read_back(&disk, &context), &run.acknowledged, ITEMS, &context);
+        assert_holds(&read_back(&disk, &context), &run.acknowledged, ITEMS + 1, &context);
     }
     assert!(reads > 5, "only {reads} reads");
 }

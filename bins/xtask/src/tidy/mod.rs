@@ -37,6 +37,7 @@ fn violations(root: &Path) -> Result<Vec<String>> {
         source::functions_are_short,
         source::selects_are_biased,
         source::dependencies_follow_layers,
+        source::removals_name_a_replacement,
         source::leftovers,
     ];
     let mut found = Vec::new();

@@ -149,6 +149,30 @@ pub(super) fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> 
     violations
 }
 
+/// Only `raft::disk::remove` removes files of a data directory, so that each caller says what replaces them.
+pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String> {
+    const CALLS: [&str; 5] =
+        ["remove_file", "remove_large_file", "remove_dir", "remove_dir_all", "remove_tree"];
+    const PRODUCT: [&str; 4] = ["raft/src/", "kv/src/", "kv/etcd/src/", "bins/src/"];
+    // The disk itself, and code that never sees a data directory.
+    const EXEMPT: [&str; 4] =
+        ["raft/src/disk/", "bins/src/bench/", "bins/src/net/unix.rs", "bins/src/commands/snapshot/part.rs"];
+    let is_below = |places: [&str; 4]| places.iter().any(|place| name.starts_with(place));
+    if !is_below(PRODUCT) || is_below(EXEMPT) || is_test_code(name) {
+        return Vec::new();
+    }
+    let mut violations = Vec::new();
+    for (number, line) in without_tests(text).lines().enumerate() {
+        let code = line.split("//").next().unwrap_or_default();
+        let mut words = code.split(|c: char| !(c.is_alphanumeric() || c == '_'));
+        if let Some(call) = words.find(|word| CALLS.contains(word) && !code.contains(&format!("fn {word}(")))
+        {
+            violations.push(format!("{name}:{}: `{call}`; use raft::disk::remove", number + 1));
+        }
+    }
+    violations
+}
+
 pub(super) fn leftovers(name: &str, text: &str) -> Vec<String> {
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("#[ig", "nore")];
     let mut violations = Vec::new();

@@ -100,6 +100,10 @@ impl Healing {
     /// See [`NodeError`]. A node that is not a member also fails if the list cannot be read, or does not name it.
     pub async fn start(&self, setup: &NodeSetup) -> Result<Node, NodeError> {
         self.on_disk(set_aside::finish).await?;
+        if self.identity().await?.is_none() {
+            // Otherwise the node would ask for a new id, and the cluster would give up its member.
+            self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
+        }
         Box::pin(seeker::start(self, setup)).await
     }
 

@@ -7,8 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raft::core::NodeId;
-use raft::disk::{Disk, remove_tree};
-use raft::identity::{self, IDENTITY_FILE};
+use raft::disk::Disk;
+use raft::disk::remove::{self, Replacement};
+use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
 use raft::node::StartError;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
@@ -18,7 +19,7 @@ const PREFIX: &str = "removed-";
 const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
-const FILES: [&str; 4] = ["logs", "snapshots", "store", IDENTITY_FILE];
+const FILES: [&str; 5] = ["logs", "snapshots", "store", COPY_FILE, IDENTITY_FILE];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -35,11 +36,15 @@ pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
 fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let (begun, _lock) = (dir.join(BEGUN), disk.lock_dir(dir)?);
     disk.sync_dir(dir)?;
-    for name in FILES {
+    // A start without self-healing may have made a new member here, after all files were moved.
+    let incarnation =
+        |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
+    let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
+    for name in FILES.into_iter().filter(|_| !is_new || raft::mutant!("new-member-set-aside")) {
         let (from, to) = (dir.join(name), begun.join(name));
         if disk.exists(&to)? {
             // A crash between the two syncs below can keep both names.
-            remove_tree(disk, &from)?;
+            remove::tree(disk, &from, Replacement::OtherName)?;
         } else if disk.exists(&from)? {
             disk.rename(&from, &to)?;
         }
@@ -77,10 +82,10 @@ fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> 
         {
             // The identity goes last, so that this continues after a crash.
             for name in FILES {
-                remove_tree(disk, &folder.join(name))?;
+                remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
                 disk.sync_dir(&folder)?;
             }
-            remove_tree(disk, &folder)?;
+            remove::tree(disk, &folder, Replacement::Cluster)?;
         }
     }
     Ok(())
@@ -98,6 +103,18 @@ mod tests {
     use raft::identity::{ClusterRecord, Identity};
 
     use super::*;
+
+    #[test]
+    fn the_files_of_a_newer_member_are_not_taken_for_second_names() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
+        for (folder, seed) in [(BEGUN, 1), ("", 2)] {
+            identity::open(&RealDisk, &dir.join(folder), NodeId(seed), seed).unwrap();
+            fs::create_dir_all(dir.join(folder).join("logs/a")).unwrap();
+        }
+        finish(&RealDisk, dir).unwrap();
+        assert!(dir.join("logs/a").exists() && dir.join("removed-0/logs/a").exists());
+    }
 
     #[test]
     fn an_interrupted_move_is_finished_and_other_files_and_clusters_stay() {
@@ -119,7 +136,7 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["identity", "logs", "snapshots", "store"]
+                ["identity", "identity.copy", "logs", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

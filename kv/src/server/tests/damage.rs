@@ -1,6 +1,6 @@
 //! Damaged values on running nodes: where their copies come from, and what is left if there is none.
 
-mod disk;
+mod files;
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::command::{KeyValue, OrderBy, Txn, TxnOperation, Update};
 use crate::state_machine::repair::WantedValue;
 use crate::state_machine::salvage;
 use crate::watch::WatchRequest;
-use disk::BadSectors;
+use testkit::faulty_disk::FaultyDisk;
 
 fn value(seed: u64, bytes: usize) -> Vec<u8> {
     let mut random = SplitMix64::new(seed);
@@ -36,7 +36,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
 /// Members that were restored with the keys `k0` to `k2`. So these are in a value file, and in no log.
 struct Members {
     net: Arc<TestNet>,
-    disk: BadSectors,
+    disk: FaultyDisk,
     setups: Vec<NodeSetup>,
     nodes: Vec<Option<Node>>,
     _dir: tempfile::TempDir,
@@ -75,7 +75,7 @@ impl Members {
                 .unwrap();
         }
         let mut members =
-            Self { net: net(), disk: BadSectors::default(), setups, nodes: Vec::new(), _dir: dir };
+            Self { net: net(), disk: FaultyDisk::default(), setups, nodes: Vec::new(), _dir: dir };
         members.nodes =
             futures_util::future::join_all((0..count as usize).map(|at| members.started(at))).await;
         members.are_ready().await;

@@ -1,86 +1,11 @@
 //! A leader whose disk stalls transfers the leadership. Its clients must continue with the new leader.
 
-use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex};
 
 use raft::clock::RealClock;
-use raft::disk::{DirLock, Disk, File, OpenMode};
+use testkit::faulty_disk::FaultyDisk;
 
 use super::*;
-
-/// A switch that blocks all writes and syncs of a disk while it is on.
-#[derive(Clone, Default)]
-struct Stall(Arc<(Mutex<bool>, Condvar)>);
-
-impl Stall {
-    fn set(&self, on: bool) {
-        *self.0.0.lock().unwrap() = on;
-        self.0.1.notify_all();
-    }
-
-    fn wait(&self) {
-        drop(self.0.1.wait_while(self.0.0.lock().unwrap(), |on| *on).unwrap());
-    }
-}
-
-/// The real disk, with a switch to stall it.
-struct StallingDisk(Stall);
-
-struct StallingFile(Box<dyn File>, Stall);
-
-impl File for StallingFile {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.0.read_at(buf, offset)
-    }
-    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.1.wait();
-        self.0.write_at(data, offset)
-    }
-    fn sync_data(&self) -> io::Result<()> {
-        self.1.wait();
-        self.0.sync_data()
-    }
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
-    fn preallocate(&self, len: u64) -> io::Result<()> {
-        self.0.preallocate(len)
-    }
-}
-
-impl Disk for StallingDisk {
-    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        RealDisk.create_dir_all(path)
-    }
-    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        RealDisk.list(path)
-    }
-    fn exists(&self, path: &Path) -> io::Result<bool> {
-        RealDisk.exists(path)
-    }
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
-        Ok(Box::new(StallingFile(RealDisk.open(path, mode)?, self.0.clone())))
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealDisk.rename(from, to)
-    }
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        RealDisk.remove_file(path)
-    }
-    fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        RealDisk.sync_dir(path)
-    }
-    fn lock_dir(&self, path: &Path) -> io::Result<DirLock> {
-        RealDisk.lock_dir(path)
-    }
-    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        RealDisk.free_bytes(path)
-    }
-}
 
 const CLIENTS: u64 = 8;
 /// Longer than the test, so that no client succeeds only because a request timed out.
@@ -109,9 +34,9 @@ async fn write(client: Client, acknowledged: Arc<AtomicU64>, stop: Arc<AtomicBoo
 fn clients_continue_when_the_leaders_disk_stalls() {
     run(async {
         let (net, dir) = (net(), tempfile::tempdir().unwrap());
-        let stalls: Vec<Stall> = (0..3).map(|_| Stall::default()).collect();
-        let starting = (1..).zip(&stalls).map(|(id, stall)| {
-            let disk = Arc::new(StallingDisk(stall.clone()));
+        let disks: Vec<FaultyDisk> = (0..3).map(|_| FaultyDisk::default()).collect();
+        let starting = (1..).zip(&disks).map(|(id, disk)| {
+            let disk = Arc::new(disk.clone());
             tokio::spawn(Node::start(setup(dir.path(), id, 3), Environment { disk, ..environment(&net) }))
         });
         let mut nodes = Vec::new();
@@ -138,13 +63,13 @@ fn clients_continue_when_the_leaders_disk_stalls() {
 
         let leads = |node: &&Node| node.raft().leadership().borrow().established;
         let old = nodes.iter().find(leads).unwrap().raft().id();
-        let stall = &stalls[old.0 as usize - 1];
-        stall.set(true);
+        let disk = &disks[old.0 as usize - 1];
+        disk.stall(true);
         let has_successor = || nodes.iter().filter(leads).any(|node| node.raft().id() != old);
         let is_handed_over = eventually(has_successor).await;
         let before: Vec<u64> = counts.iter().map(|count| count.load(Ordering::SeqCst)).collect();
         let go_on = eventually(|| all_beyond(&before)).await;
-        stall.set(false);
+        disk.stall(false);
         stop.store(true, Ordering::SeqCst);
         for writer in writers {
             writer.await.unwrap();

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
 pub(crate) use damage::{DamagedValue, Outlook, Repair, Search};
@@ -47,7 +48,7 @@ pub(crate) fn name(number: u64) -> String {
 }
 
 /// The folder beside it, with what was left of each lost value.
-const REMAINS: &str = "remains";
+pub(crate) const REMAINS: &str = "remains";
 /// A file ends after this many steps of a job.
 const STEPS_PER_FILE: u64 = 8;
 /// With small steps, a value counts as large if this many fill a step.
@@ -284,11 +285,13 @@ impl ValueDir {
         let Some((number, _)) = unused else { return Ok(false) };
         let path = self.path_of(number);
         // Needs no sync: if the name reappears after a crash, the next start removes it.
-        match self.table_copies.remove(number).and_then(|()| self.disk.remove_large_file(&path)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(StoreError::io(format!("remove {}", path.display()), error))
-            }
-            _ => Ok(true),
+        match self
+            .table_copies
+            .remove(number)
+            .and_then(|()| remove::large_file(&*self.disk, &path, Replacement::Store))
+        {
+            Err(error) => Err(StoreError::io(format!("remove {}", path.display()), error)),
+            Ok(()) => Ok(true),
         }
     }
 }

@@ -10,9 +10,10 @@
 //! The copies are hints. They are not synced, and each start writes those again that are missing or damaged. Release 0.2.0 ignores
 //! them, so one may describe an earlier file of the same number. The file's checksum in the table shows that.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
 use super::Table;
@@ -64,9 +65,6 @@ impl TableCopies {
     }
 
     pub(crate) fn remove(&self, number: u64) -> io::Result<()> {
-        match self.disk.remove_file(&self.path_of(number)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        remove::file(&*self.disk, &self.path_of(number), Replacement::NoData)
     }
 }

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use super::error::StartError;
 use crate::core::{Configuration, Index};
-use crate::disk::{self, SharedDisk};
+use crate::disk::SharedDisk;
+use crate::disk::remove::{self, Replacement};
 use crate::identity::{self, Identity};
 use crate::node::NodeOptions;
 use crate::snapshot::{self, SnapshotDir, restore_dir};
@@ -47,7 +48,7 @@ pub(super) fn upgrade_log(
         return Err(WalError::from(fault.clone()).into());
     }
     tracing::info!(last = %log.last(), "upgrading the log of raftkv 0.1.0 (fc3e643)");
-    disk::remove_tree(disk.as_ref(), &new).map_err(at)?;
+    remove::tree(disk.as_ref(), &new, Replacement::Source).map_err(at)?;
     log.copy_to(&new, options, None, |index| tracing::debug!(%index, "upgrading the log"))?;
     disk.rename(&logs, &dir.join(OLD_LOGS)).and_then(|()| disk.sync_dir(dir)).map_err(at)?;
     finish_upgrade(disk, dir)
@@ -63,7 +64,11 @@ pub(super) fn finish_upgrade(disk: &SharedDisk, dir: &Path) -> Result<(), StartE
             disk.rename(&dir.join(NEW_LOGS), &dir.join(LOGS))?;
         }
         disk.sync_dir(dir)?;
-        disk::remove_tree(disk.as_ref(), &dir.join(OLD_LOGS))
+        if !disk.exists(&dir.join(LOGS))? {
+            // The new log is gone. The start says so.
+            return Ok(());
+        }
+        remove::tree(disk.as_ref(), &dir.join(OLD_LOGS), Replacement::Log)
     };
     finish().map_err(|source| StartError::DataDir { path: dir.to_owned(), source })
 }

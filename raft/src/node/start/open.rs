@@ -1,5 +1,6 @@
 //! Opens the files on disk and creates a core from them.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::error::StartError;
@@ -9,13 +10,14 @@ use crate::clock::Monotonic;
 use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
 };
+use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
 use crate::identity::{self, Identity};
 use crate::node::options::NodeOptions;
 use crate::node::storage::space;
-use crate::snapshot::{Origin, SnapshotDir, SnapshotFile};
+use crate::snapshot::{Origin, SnapshotDir, SnapshotFile, verify_backup};
 use crate::state_machine::{Applied, StateMachine, StateMachineError};
-use crate::wal::{Fault, Recovered, Retain, Wal, WalIdentity};
+use crate::wal::{Fault, Recovered, Retain, StoredLog, Wal, WalError, WalIdentity};
 
 /// The open log, state machine and snapshots.
 pub(crate) struct Opened<S> {
@@ -77,8 +79,8 @@ pub(super) fn open_identity(
 
 /// Removes the files that a refused first start has created. They do no harm, so errors and crashes do not matter.
 pub(super) fn forget_identity(disk: &SharedDisk, options: &NodeOptions) {
-    for name in [identity::IDENTITY_FILE, LOCK_FILE] {
-        let _ = disk.remove_file(&options.data_dir.join(name));
+    for name in [identity::COPY_FILE, identity::IDENTITY_FILE, LOCK_FILE] {
+        let _ = remove::file(disk.as_ref(), &options.data_dir.join(name), Replacement::NoData);
     }
 }
 
@@ -121,16 +123,25 @@ pub(super) fn open_storage<S: StateMachine>(
         let Configuration { voters, voters_outgoing, .. } = newest(recovered);
         voters.iter().chain(&voters_outgoing).any(is_other) || lost.is_none_or(|lost| lost <= applied.last)
     };
-    let retain =
-        Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored: applied.last.index };
     formats::finish_upgrade(disk, &options.data_dir)?;
-    let open_log = || Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, may_cut);
-    let (wal, mut recovered) = match open_log() {
-        Err(error) if formats::needs_upgrade(&error) => {
-            formats::upgrade_log(disk, &options.data_dir, (wal_identity, options.wal), applied.last.index)?;
-            open_log()?
+    let open_log = |stored, may_lose: bool| {
+        let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored };
+        Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, |lost, newest| {
+            may_lose && may_cut(lost, newest)
+        })
+    };
+    let stored = applied.last.index;
+    let ahead = dir.newest().filter(|file| file.meta.last.index > stored);
+    let (wal, mut recovered) = match (open_log(stored, ahead.is_none()), ahead) {
+        (Err(error), _) if formats::needs_upgrade(&error) => {
+            formats::upgrade_log(disk, &options.data_dir, (wal_identity, options.wal), stored)?;
+            open_log(stored, true)?
         }
-        opened => opened?,
+        (Err(WalError::Corrupt { .. }), Some(file)) => {
+            let is_covered = covers_damage(disk, &logs, wal_identity, &file)?;
+            open_log(if is_covered { file.meta.last.index } else { stored }, true)?
+        }
+        (opened, _) => opened?,
     };
     formats::recover_configuration(&mut recovered, &dir, &formed);
     log_damage(&recovered);
@@ -150,6 +161,24 @@ pub(super) fn open_storage<S: StateMachine>(
     restart_after_state(&mut opened)?;
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     Ok(opened)
+}
+
+/// Whether a snapshot can take the place of damaged segments that the store lacks: it is intact, and the rest of the log continues it.
+fn covers_damage(
+    disk: &SharedDisk,
+    logs: &Path,
+    identity: WalIdentity,
+    file: &SnapshotFile,
+) -> Result<bool, StartError> {
+    let last = file.meta.last;
+    if StoredLog::open(Arc::clone(disk), logs, identity, last.index)?.term_at(last.index) != Some(last.term) {
+        return Ok(false);
+    }
+    // Not through the directory, which would stop offering a file with a damaged link. It can still be loaded.
+    match verify_backup(disk, file.path()) {
+        Err(error) if error.is_damage() => Ok(crate::mutant!("cover-unverified")),
+        verified => Ok(verified.map(|_| true)?),
+    }
 }
 
 /// If the log lacks the last entry of the state, it lost that entry to damage, because entries are applied only when
@@ -182,7 +211,7 @@ fn log_damage(recovered: &Recovered) {
     if let Some(Fault { path, offset, reason }) = &recovered.old_fault {
         tracing::error!(
             file = %path.display(), offset, reason,
-            "an old part of the log is damaged and was removed; the store has its entries; check the disk"
+            "an old part of the log is damaged and was cut off; the store or the snapshot has its entries; check the disk"
         );
     }
     if let Some(Fault { path, offset, reason }) = &recovered.fault {
@@ -195,7 +224,8 @@ fn log_damage(recovered: &Recovered) {
         tracing::warn!(
             last = %damage.last,
             "the log has lost entries: until it has regained them, this node cannot be elected, and votes only for \
-             logs that reach as far; if no other member has them, remove this one and add it again under a new id"
+             logs that reach as far; keep its files. If all members run and none becomes the leader, stop them and run \
+             `raftkv recover` with all their data directories"
         );
     }
 }

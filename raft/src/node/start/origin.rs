@@ -17,7 +17,8 @@
 use std::path::Path;
 
 use crate::core::{HardState, LogId, SnapshotMeta};
-use crate::disk::{Disk, SharedDisk, remove_tree};
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{Disk, SharedDisk};
 use crate::identity::{ClusterRecord, Identity};
 use crate::snapshot::{NO_CLUSTER, Origin, SnapshotDir, restore_dir};
 use crate::wal::{Wal, WalError, WalIdentity};
@@ -99,7 +100,7 @@ pub(crate) fn clear(disk: &dyn Disk, data_dir: &Path) -> Result<(), StartError> 
         return Ok(());
     }
     for name in disk.list(&dir).map_err(at)? {
-        remove_tree(disk, &dir.join(name)).map_err(at)?;
+        remove::tree(disk, &dir.join(name), Replacement::Snapshot).map_err(at)?;
     }
     Ok(())
 }

@@ -19,6 +19,8 @@ pub(crate) enum LogWork {
     Write(Box<Write>),
     /// Entries up to here are no longer needed for recovery.
     Compact { through: Index },
+    /// A snapshot has the entries up to here.
+    Covered { through: Index },
     /// The log is idle: record how far it is durable.
     MarkSynced,
     /// Verifies a part of the older log.
@@ -51,6 +53,7 @@ struct Queue {
 pub(crate) struct LogWriter {
     worker: Arc<dyn Worker>,
     inner: Arc<Inner>,
+    has_cut_segments: bool,
 }
 
 struct Inner {
@@ -65,12 +68,20 @@ impl LogWriter {
         wal: Wal,
         completions: mpsc::UnboundedSender<Completion>,
     ) -> Self {
+        let has_cut_segments = wal.has_cut_segments();
         let inner = Inner {
             shared: Mutex::new(Shared { wal, has_ended: false }),
             queue: Mutex::new(Queue { work: Vec::new(), scheduled: false }),
             completions,
         };
-        Self { worker, inner: Arc::new(inner) }
+        Self { worker, inner: Arc::new(inner), has_cut_segments }
+    }
+
+    /// A snapshot has the entries up to here, so segments that were cut off after damage need not keep them.
+    pub(crate) fn covered(&self, through: Index) {
+        if self.has_cut_segments {
+            self.submit(LogWork::Covered { through });
+        }
     }
 
     /// Submits `work`. Never blocks on the disk.
@@ -209,6 +220,7 @@ impl CarryOut for Wal {
                     durable = Some(*number);
                 }
                 LogWork::Compact { through } => compact = Some(*through),
+                LogWork::Covered { through } => self.release_covered(*through)?,
                 LogWork::MarkSynced => self.mark_synced()?,
                 // One is enough, however many are queued.
                 LogWork::Scrub { bytes_max } => scrub = Some(*bytes_max),

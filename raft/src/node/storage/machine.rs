@@ -498,7 +498,8 @@ fn is_damaged(snapshots: &SnapshotDir, file: &SnapshotFile) -> bool {
         while chunks.next_chunk()?.is_some() {}
         Ok(())
     });
-    matches!(read, Err(SnapshotError::Corrupt { .. }))
+    // Also if it is missing, or if a sector that was bad can be read now.
+    read.is_err_and(|error| error.is_damage()) || file.is_damaged()
 }
 
 fn snapshot_failed(error: &SnapshotError) -> String {

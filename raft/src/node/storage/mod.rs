@@ -220,6 +220,7 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn compact_log(&mut self, status: &Status) {
         let Some(newest) = self.snapshots.newest().filter(|_| !crate::mutant!("log-kept")) else { return };
         let mut through = newest.meta.last.index.min(self.checkpoint().index);
+        self.log.covered(through);
         if status.space == Space::Ample {
             through = through.min(self.snapshots.log_needed_from(status, self.limits.silent_ticks_max));
         }

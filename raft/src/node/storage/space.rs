@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::blocking::Worker;
 use crate::core::Space;
+use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode, SharedDisk};
 
 use super::completion::Completion;
@@ -117,7 +118,7 @@ pub(crate) fn release_if_low(disk: &dyn Disk, dir: &Path, options: &SpaceOptions
         dir = %dir.display(), free_bytes = free,
         "disk space is low: removing the ballast, so that the node can start"
     );
-    disk.remove_file(&dir.join(BALLAST_NAME))?;
+    remove::file(disk, &dir.join(BALLAST_NAME), Replacement::NoData)?;
     disk.sync_dir(dir)
 }
 
@@ -144,7 +145,7 @@ fn put_back(disk: &dyn Disk, dir: &Path, bytes: u64) {
     if let Err(error) = write() {
         tracing::warn!(path = %path.display(), %error, "cannot reserve the ballast");
         // Remove an incomplete ballast. It would count with its actual size and leave no space for another try.
-        let _ = disk.remove_file(&path);
+        let _ = remove::file(disk, &path, Replacement::NoData);
     }
 }
 

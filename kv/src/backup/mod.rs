@@ -1,0 +1,47 @@
+//! Inspecting backups, and restoring a new cluster from one.
+//!
+//! A backup is a snapshot file of a live cluster, as any member writes it. It holds the state at one log entry and
+//! includes everything that was acknowledged before the backup was requested. Checksums cover every byte, and no other
+//! file is needed. Backups of all earlier releases can be inspected and restored.
+//!
+//! Restoring creates the data directory of one member of a *new* cluster:
+//!
+//! - **Keys and cluster time** are restored unchanged.
+//! - **The revision** continues from the backup's, by default after a jump. Clients of the lost cluster may have seen
+//!   revisions newer than the backup. Those revisions must not be used again, or a compare with one of them could hold
+//!   by accident. After a jump, older revisions count as compacted, so that clients notice it and read the keys again.
+//! - **Leases** are restored with their keys, and have their full time to live again.
+//! - **Users and roles** are restored, and whether authentication is enabled.
+//! - **Alarms** are dropped.
+//! - **Lost values** are in a backup only by their keys and revisions. Restoring deletes these keys, if the caller accepts that.
+//! - **The cluster version** is the newest of this release.
+//! - **Sessions** are dropped. A session promises that each of its commands is done exactly once, but the restored
+//!   cluster lacks the commands that came after the backup. Its clients get the error that their session has expired,
+//!   so they know that they must check what was done.
+//! - **The cluster's id, its members and their disks' incarnations** are new. The members form the new cluster at their
+//!   first start, and only with members that were restored from the same file.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
+
+mod error;
+mod first_state;
+mod inspect;
+mod losses;
+mod restore;
+pub(crate) mod space;
+mod state;
+
+pub use crate::store::StoreError;
+pub use error::BackupError;
+pub(crate) use first_state::FirstState;
+pub use inspect::{Backup, Contents, inspect, inspect_despite_loss, visit};
+pub use losses::DamagedVersion;
+pub use restore::{check_data_dir, restore, restore_despite_loss, restore_state};
+pub use space::check_space;
+pub use state::{State, Version, Versions, read};
+
+/// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
+pub const REVISION_BUMP: u64 = 1_000_000_000;
+
+/// A fresh volume has this directory at its root, and still counts as empty.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";

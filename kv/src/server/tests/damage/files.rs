@@ -1,0 +1,130 @@
+//! Bad sectors in the other files of a member, and recoveries from damaged members.
+
+use raft::disk::{Disk, SharedDisk};
+use raft::snapshot::{self, restore_dir};
+
+use super::*;
+use crate::recovery::values::from_snapshots;
+use crate::recovery::{self, DataDir, Recovery, RecoveryError};
+
+impl Members {
+    fn path(&self, at: usize, name: &str) -> PathBuf {
+        self.setups[at].raft.data_dir.join(name)
+    }
+
+    fn shared_disk(&self) -> SharedDisk {
+        Arc::new(self.disk.clone())
+    }
+
+    fn snapshot(&self, at: usize) -> PathBuf {
+        snapshot::files(&self.shared_disk(), &self.path(at, "snapshots")).unwrap().pop().unwrap()
+    }
+
+    fn data_dir(&self, at: usize) -> DataDir {
+        DataDir::new(self.shared_disk(), self.path(at, ""), self.setups[at].kv.clone())
+    }
+
+    fn recovery(&self) -> Recovery {
+        Recovery::prepare(&[self.data_dir(0)], &mut |_| {}).unwrap()
+    }
+}
+
+#[test]
+fn a_member_starts_with_a_bad_sector_in_any_small_file() {
+    run(async {
+        let mut members = Members::new(1).await;
+        client(&members.net, &["client1"]).put("new", "1").await.unwrap();
+        for name in ["identity", "journal", "ballast", "store/INDEX", "store/CURRENT", "store/LOST"] {
+            members.stop(0).await;
+            let path = members.path(0, name);
+            if !path.exists() {
+                std::fs::write(&path, [1; 28]).unwrap();
+            }
+            members.disk.heal();
+            members.disk.fail([(path, 0)]);
+            members.nodes[0] = members.started(0).await;
+            members.are_ready().await;
+            assert_eq!(members.node(0).lost_store().is_some(), name == "store/CURRENT", "{name}");
+            assert_eq!(client(&members.net, &["client1"]).get("new").await.unwrap().unwrap().value, "1");
+        }
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn a_value_is_found_in_a_snapshot_or_may_be_in_one_that_cannot_be_read() {
+    run(async {
+        let mut members = Members::new(1).await;
+        let reader = members.node(0).reader().clone();
+        let (file, versions) = (reader.value_files().1.iter().next().cloned().unwrap(), reader.versions().0);
+        let search = |slot| {
+            let row = versions.blocks.row(file.table.position(slot)).unwrap().unwrap();
+            let mut wanted =
+                vec![WantedValue { file: file.clone(), slot, row, search: None, may_be_here: false }];
+            from_snapshots(&mut wanted, &members.shared_disk(), &members.path(0, "snapshots"));
+            wanted.first().map(|value| value.may_be_here)
+        };
+        members.flip(0, &stored(1));
+        assert_eq!(search(1), Some(false), "its copy there is damaged");
+        members.disk.fail([(members.snapshot(0), 0)]);
+        assert_eq!(search(1), Some(true));
+        members.disk.heal();
+        assert_eq!(search(2), None, "it is intact, in the same file");
+        members.stop(0).await;
+    });
+}
+
+#[test]
+fn a_recovery_says_that_a_lost_value_may_be_in_a_file_that_cannot_be_read() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        let has_note = |recovery: Recovery| {
+            assert_eq!(recovery.plan().lost.len(), 1, "{:?}", recovery.plan());
+            recovery.plan().survivors[0]
+                .damage
+                .iter()
+                .any(|line| line.contains("cannot be read, and may have"))
+        };
+        let copies = members.copies(0, "store/values", &stored(1));
+        members.flip(0, &stored(1));
+        assert!(!has_note(members.recovery()));
+        members.disk.fail(copies);
+        assert!(has_note(members.recovery()));
+    });
+}
+
+#[test]
+fn a_recovery_keeps_the_remains_of_lost_values() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.flip(0, &stored(1));
+        members.get(0, "k1").await.unwrap_err();
+        members.is_repaired(0).await;
+        members.stop(0).await;
+        let mut recovery = members.recovery();
+        recovery.accept_loss();
+        recovery.apply(1, &mut |_| {}).unwrap();
+        assert_eq!(RealDisk.list(&members.path(0, "store")).unwrap(), ["remains"]);
+        assert_eq!(members.copies(0, "store/remains", &stored(1)).len(), 1);
+    });
+}
+
+#[test]
+fn an_interrupted_recovery_keeps_the_old_files_if_the_new_state_is_damaged() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        members.recovery().apply(1, &mut |_| {}).unwrap();
+        let old = members.path(0, "logs/0000000000000001.wal");
+        std::fs::create_dir(members.path(0, "logs")).unwrap();
+        std::fs::write(&old, "not removed yet").unwrap();
+        let new = snapshot::files(&members.shared_disk(), &restore_dir(&members.path(0, ""))).unwrap();
+        members.disk.fail(new.into_iter().map(|path| (path, 0)));
+        assert!(
+            matches!(recovery::finish(&members.data_dir(0)), Err(RecoveryError::Snapshot(_))) && old.exists()
+        );
+        members.disk.heal();
+        assert!(recovery::finish(&members.data_dir(0)).unwrap() && !old.exists());
+    });
+}

@@ -1,0 +1,115 @@
+//! A log with bad sectors or without some of its files, and what a damaged log keeps.
+
+use super::*;
+
+fn lost(recovered: &Recovered) -> Option<LogId> {
+    recovered.damage.map(|damage| damage.last)
+}
+
+fn end_of(path: &Path) -> usize {
+    std::fs::read(path).unwrap().iter().rposition(|byte| *byte != 0).unwrap()
+}
+
+fn assert_refused(member: &Member, why: &str) {
+    let before = member.files("");
+    let error = member.open().err().unwrap_or_else(|| panic!("it opens although {why}"));
+    let text = error.to_string();
+    assert!(matches!(error, WalError::Corrupt { .. }) && text.contains(why), "{text}");
+    assert!(text.contains("raftkv recover") && member.files("") == before, "{text}");
+}
+
+#[test]
+fn a_bad_sector_is_never_a_torn_write() {
+    let all = entries(1, 1..=40);
+    let mut outcomes = [0; 3];
+    for (segment, at) in (0..3).flat_map(|segment| (0..4096).step_by(512).map(move |at| (segment, at))) {
+        let member = Member::with(&all);
+        let path = member.files(".wal").remove(segment);
+        member.disk.fail([(path.clone(), at)]);
+        let (mut wal, recovered) = match member.open() {
+            Ok(opened) => opened,
+            Err(error) => {
+                assert!(segment == 2 && (at == 0 || at + 512 > end_of(&path) - 87), "{at}: {error}");
+                assert_refused(&member, "term and vote are lost");
+                outcomes[0] += 1;
+                continue;
+            }
+        };
+        let kept = recovered.entries.len();
+        assert_eq!((&recovered.entries[..], recovered.hard_state.voted_for), (&all[..kept], Some(NodeId(2))));
+        assert_eq!(lost(&recovered), (kept < 40).then_some(LogId::new(1, 40)), "{segment} at {at}");
+        outcomes[1 + usize::from(kept < 40)] += 1;
+        // It is repaired, and nothing new is written to that sector.
+        wal.append(None, &entries(1, kept as u64 + 1..=70)).unwrap();
+        wal.mark_synced().unwrap();
+        (0..50).for_each(|_| wal.scrub(4096).unwrap());
+        assert_eq!(member.open().unwrap().1.entries, entries(1, 1..=70), "{segment} at {at}");
+    }
+    assert!(outcomes.iter().all(|count| *count > 1), "{outcomes:?}");
+}
+
+#[test]
+fn a_running_log_reports_a_bad_sector_as_damage() {
+    let member = Member::with(&entries(1, 1..=40));
+    let (mut wal, _) = member.open().unwrap();
+    member.disk.fail_once(EIO);
+    assert_eq!(wal.reader().read(Index(0), Index(9), u64::MAX).unwrap(), Some(entries(1, 1..=9)));
+    member.disk.fail([member.place(1, 5)]);
+    assert!(matches!(wal.reader().read(Index(0), Index(9), u64::MAX), Err(WalError::Decayed(_))));
+    assert!(matches!(wal.scrub(4096), Err(WalError::Decayed(_))));
+}
+
+#[test]
+fn a_missing_or_truncated_segment_is_noticed() {
+    for (segment, is_missing) in (0..3).flat_map(|segment| [(segment, true), (segment, false)]) {
+        let member = Member::with(&entries(1, 1..=40));
+        let path = member.files(".wal").remove(segment);
+        match is_missing {
+            true => std::fs::remove_file(path).unwrap(),
+            false => RealDisk.open(&path, OpenMode::Write).unwrap().set_len(1000).unwrap(),
+        }
+        if segment == 2 {
+            assert_refused(&member, if is_missing { "is missing" } else { "is truncated" });
+            continue;
+        }
+        let (_, recovered) = member.open().unwrap();
+        assert_eq!((recovered.start, lost(&recovered)), (LogId::ZERO, Some(LogId::new(1, 40))), "{segment}");
+    }
+}
+
+#[test]
+fn what_the_previous_release_has_written_and_compacted_is_not_missing() {
+    let member = Member::with(&entries(1, 1..=40));
+    let extent = member.files(".extent").remove(0);
+    let (mut wal, _) = member.open().unwrap();
+    wal.append(None, &entries(1, 41..=80)).unwrap();
+    wal.sync().unwrap();
+    wal.compact(Index(50)).unwrap();
+    std::fs::rename(member.files(".extent").remove(0), extent).unwrap();
+    let (_, recovered) = member.open().unwrap();
+    assert!(recovered.start.index > Index(30) && recovered.fault.is_none(), "{recovered:?}");
+}
+
+#[test]
+fn cut_segments_stay_until_the_log_has_regained_their_entries() {
+    let member = Member::with(&entries(1, 1..=40));
+    member.damage(1, 5);
+    let content =
+        |suffix| -> Vec<_> { member.files(suffix).iter().map(|it| std::fs::read(it).unwrap()).collect() };
+    let before = content(".wal");
+    drop(member.open().unwrap());
+    let (mut wal, _) = member.open().unwrap();
+    // The damaged segment leaves the log, and more files are needed.
+    wal.append(None, &entries(1, 5..=6)).unwrap();
+    wal.sync().unwrap();
+    wal.compact(Index(6)).unwrap();
+    wal.append(None, &entries(1, 7..=39)).unwrap();
+    wal.sync().unwrap();
+    assert!(content(".cut") == before);
+    wal.compact(Index(20)).unwrap();
+    assert!(content(".cut") == before[1..], "a snapshot has the entries of the first");
+    wal.append(None, &entries(1, 40..=40)).unwrap();
+    assert_eq!(content(".cut").len(), 2, "the last entry is not durable");
+    wal.sync().unwrap();
+    assert_eq!(content(".cut").len(), 0);
+}
