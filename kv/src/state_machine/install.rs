@@ -19,6 +19,7 @@ use super::{KvStateMachine, checkpoint};
 use crate::store::blocks::{BlockWriter, Blocks};
 use crate::store::engine::Engine;
 use crate::store::index::IndexBuilder;
+use crate::store::values::ValueDir;
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, rows, summary};
 
@@ -27,7 +28,7 @@ pub(crate) struct Install {
     meta: SnapshotMeta,
     step_bytes: usize,
     /// The new store, until it is complete. It is removed if the installation ends early.
-    incomplete: Option<Arc<Engine>>,
+    incomplete: Option<(Arc<Engine>, Arc<ValueDir>)>,
     stage: Stage,
 }
 
@@ -96,7 +97,7 @@ impl Install {
 
     fn begin(&mut self, machine: &KvStateMachine, state: &mut dyn Read) -> Result<Filling, StoreError> {
         let engine = Arc::new(machine.store_dir.create()?);
-        self.incomplete = Some(engine.clone());
+        self.incomplete = Some((engine.clone(), machine.store_dir.values.clone()));
         let (mut head, mut input) = StateReader::open_up_to(machine.mark.supported(), state)?;
         input.accepts_damaged_files = machine.expects_repairs;
         let (found, last) = (head.meta.applied, self.meta.last);
@@ -136,8 +137,11 @@ impl InstallJob<KvStateMachine> for Install {
 
 impl Drop for Install {
     fn drop(&mut self) {
-        if let Some(engine) = &self.incomplete {
+        if let Some((engine, values)) = self.incomplete.take() {
             engine.retire();
+            self.stage = Stage::Begin;
+            // The next attempt needs their space, and no cleanup runs before it. After an error, the next start removes them.
+            while let Ok(true) = values.remove_unused() {}
         }
     }
 }

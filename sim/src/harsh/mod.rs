@@ -4,10 +4,12 @@
 //! | file | rule |
 //! |---|---|
 //! | `client` | Each answer is the model's. |
+//! | `recovery` | `raftkv recover` loses no key of which a copy is left. |
 //! | `served` | *Recovery*: every key of which a copy is left is served. *Honesty*: the others are named, and only they. |
 //! | `space` | *Space* comes back after deletes, also on a full disk, and a store is rebuilt on a disk that is 60 % full. |
 
 mod client;
+mod recovery;
 mod served;
 mod space;
 
@@ -144,6 +146,7 @@ impl HarshSteps<'_> {
     pub(crate) async fn run(self, stage: Stage, members: &BTreeSet<u8>) -> Result<(), Failure> {
         match stage {
             Stage::Formed => self.fill(members).await,
+            Stage::FaultsEnd => self.recovery_keeps_all(),
             Stage::Healed => self.all_is_served(members).await,
             Stage::BeyondRepair => self.ready_members_serve().await,
             // The others keep their log for a member that is down, and ask it for their values.

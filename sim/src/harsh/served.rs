@@ -34,7 +34,7 @@ fn read(steps: &HarshSteps<'_>, reader: &KvReader, pair: &KeyValue) -> Result<()
 
 impl HarshSteps<'_> {
     /// Whether a pair must be served: the faults have left a copy of it, or it is in no value file.
-    fn must_serve(&self, pair: &KeyValue) -> bool {
+    pub(super) fn must_serve(&self, pair: &KeyValue) -> bool {
         pair.value.is_empty() || self.workload.id_of(pair).is_some_and(|id| self.is_owed(id))
     }
 

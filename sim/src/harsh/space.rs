@@ -38,8 +38,19 @@ impl HarshSteps<'_> {
             self.rebuild_on_a_small_disk(members, random.range(1..self.context.scenario.nodes + 1)).await?;
         } else if random.chance(FILLED_PER_MILLE) {
             self.fill_disks(members).await?;
+            if random.chance(400) {
+                self.note("other data takes most of what is left");
+                let free_bytes = low_space_bytes(&self.context.scenario) * 2 / 5;
+                members.iter().for_each(|node| self.cluster.machine(*node).fill_disk(Some(free_bytes)));
+            }
         }
-        self.delete_all().await?;
+        // A backup keeps the history that it reads, beyond the compaction.
+        let backup = self.cluster.view(1).filter(|_| random.chance(500));
+        let backup = async {
+            let Some(view) = backup else { return };
+            self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
+        };
+        futures_util::future::join(backup, self.delete_all()).await.1?;
         self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await?;
         let written = self.answer(HEAL_NS_MAX, self.workload.write_through(1)).await;
         if written.is_none() {
@@ -109,8 +120,8 @@ impl HarshSteps<'_> {
                 .sum()
         };
         let (storage, workload) = (&self.context.scenario.storage, &self.context.scenario.workload);
-        // The sessions are left, with their responses. A snapshot is written if it frees more than that.
-        let sessions_bytes = u64::from(workload.sessions_max * (workload.value_bytes + 200));
+        // The sessions are left, each with a response or two. A snapshot is written if it frees more than that.
+        let sessions_bytes = u64::from(workload.sessions_max * 2 * (workload.value_bytes + 200));
         // An entry can have a new value, one to compare, and a copy of the stored one.
         let entries_bytes = storage.snapshot_entries * u64::from(3 * workload.value_bytes + 200);
         let log_bytes =
@@ -119,7 +130,7 @@ impl HarshSteps<'_> {
             ("store/values", 1 << 10),
             ("snapshots/links", sessions_bytes + (2 << 10)),
             ("snapshots", 2 * sessions_bytes + (4 << 10)),
-            ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
+            ("logs", 2 * log_bytes + 8 * storage.segment_bytes.max(4 << 10)),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
         Some(format!(

@@ -182,13 +182,19 @@ impl Repairs<'_> {
             return Ok(());
         }
         let places = Places::of(local, node).await?;
+        let now = local.clock.now();
         let from_history = move |reader: &KvReader| {
             let is_due = |value: &WantedValue| {
                 value
                     .search
                     .is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
             };
-            Ok(search(left, is_due, |wanted| places.search_history(wanted, point_of(reader))))
+            let mut left = search(left, is_due, |wanted| places.search_history(wanted, point_of(reader)));
+            // A bad sector in a snapshot lasts until the next one, which cannot be written before the search ends.
+            let waited =
+                left.iter_mut().filter(|it| it.unreadable.is_empty() && has_waited_for_unreadable(it, now));
+            waited.for_each(|value| value.may_be_here = false);
+            Ok(left)
         };
         let mut left = read(local, node, from_history).await?;
         for (member, unsure) in others.into_iter().zip(unsure) {

@@ -60,8 +60,8 @@ impl Places {
         from_snapshots(wanted, &self.reader.value_files().0.disk, &self.snapshots);
     }
 
-    /// Searches for values of another member that this one has not applied, or has lost with its store. With `is_overdue`, a value
-    /// file that cannot be read counts as having none: it belongs to a lost store, which stays while any value is lacking.
+    /// Searches for values of another member that this one has not applied, or has lost with its store. With `is_overdue`, a place
+    /// that cannot be read counts as having none. If it is in a lost store, that stays while any value is lacking.
     pub(super) fn search_unapplied(&self, rows: Vec<Row>, point: Point, is_overdue: bool) -> Vec<Holding> {
         let dir = self.reader.value_files().0;
         let files: Vec<_> = rows.iter().map(|row| dir.detached(row.stamp.position())).collect();
@@ -72,12 +72,12 @@ impl Places {
         if !raft::mutant!("lost-store-silent") {
             salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir());
         }
-        wanted.iter_mut().for_each(|value| value.may_be_here &= !is_overdue);
+
         salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());
         self.search_history(&mut wanted, point);
         let holding = |(file, row): (_, &Row)| {
             let left = wanted.iter().find(|value| value.position() == row.stamp.position());
-            let has_none = left.is_some_and(|value| !value.may_be_here);
+            let has_none = left.is_some_and(|value| !value.may_be_here || is_overdue);
             match WantedValue::found(file, 0, row) {
                 Some(value) => Holding::Value(value),
                 None if has_none && is_unapplied(row) => Holding::Nothing,

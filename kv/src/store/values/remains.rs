@@ -7,11 +7,10 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
 use crate::store::row::Position;
-
-const FOLDER: &str = "remains";
 
 /// Where a file may have a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +26,7 @@ pub(crate) struct Remains {
 
 impl Remains {
     pub(crate) fn new(disk: SharedDisk, store_dir: &Path) -> Self {
-        Self { disk, path: store_dir.join(FOLDER) }
+        Self { disk, path: store_dir.join(super::REMAINS) }
     }
 
     /// Saves a damaged record, durably.
@@ -79,6 +78,6 @@ impl Remains {
     /// Removes the kept files of the values for which `is_settled` holds: the store has them again, or nobody can read them.
     pub(crate) fn release(&self, is_settled: impl Fn(Position) -> bool) -> io::Result<()> {
         let mut settled = self.unreadable().into_iter().filter(|(position, _)| is_settled(*position));
-        settled.try_for_each(|(_, place)| self.disk.remove_file(&place.path))
+        settled.try_for_each(|(_, place)| remove::file(&*self.disk, &place.path, Replacement::Store))
     }
 }

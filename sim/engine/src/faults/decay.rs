@@ -20,7 +20,8 @@ impl Nemesis {
 
     pub(super) fn decay(&self, number: u32, nodes: &BTreeSet<u8>, part: Part, harm: Harm) {
         let mut random = Random::stream(self.cluster.context().seed, &format!("decay {number}"));
-        let (before, records) = (self.census(), self.workload.records());
+        let all = self.cluster.machines().collect();
+        let (before, records) = (self.census(&all), self.workload.records());
         // A value that is in no file yet cannot be hit. A recent one is often still in the logs, and an old one is not.
         let stored: Vec<u32> =
             records.into_iter().filter(|id| before.of(*id).any(|copy| copy.kind == Kind::File)).collect();
@@ -38,16 +39,16 @@ impl Nemesis {
                 self.cluster.decay(node, &region, part, harm, &mut random);
             }
         }
-        let destroyed = self.conservation.lock().damaged(&before, &self.census());
+        let destroyed = self.conservation.lock().damaged(&before, &self.census(&all));
         for id in destroyed.into_iter().filter(|id| stored.contains(id)) {
             self.cluster.context().note(&format!("no usable copy of the value {id} is left"));
         }
     }
 
-    /// Finds the intact copies of all values on all disks.
-    pub(crate) fn census(&self) -> Census {
+    /// Finds the intact copies of all values on the disks of these nodes.
+    pub(crate) fn census(&self, nodes: &BTreeSet<u8>) -> Census {
         let mut census = Census::default();
-        for node in self.cluster.machines() {
+        for &node in nodes {
             let machine = self.cluster.machine(node);
             census.add(node, machine.disk(), &machine.usable_files(), |before| self.workload.is_put(before));
         }

@@ -51,12 +51,20 @@ impl Simulation {
         self.harshness.lock().values = records.len() as u64;
         self.harshness.lock().destroyed_values = destroyed as u64;
 
+        steps(Stage::FaultsEnd, self, &all).await?;
         let Some(serving) = self.recovers().await? else {
             self.harshness.lock().is_beyond_repair = true;
             self.note("the cluster is beyond repair");
             self.conserves()?;
             return steps(Stage::BeyondRepair, self, &all).await;
         };
+        if serving != all {
+            // Only an operator can get at the files of a member that does not start.
+            self.nemesis
+                .conservation
+                .lock()
+                .damaged(&self.nemesis.census(&all), &self.nemesis.census(&serving));
+        }
         self.harshness.lock().members_down = (all.len() - serving.len()) as u64;
         steps(Stage::Healed, self, &serving).await?;
         self.conserves()?;
@@ -151,7 +159,8 @@ impl Simulation {
     }
 
     fn conserves(&self) -> Result<(), Failure> {
-        let (census, records) = (self.nemesis.census(), self.workload.records());
+        let (census, records) =
+            (self.nemesis.census(&self.cluster.machines().collect()), self.workload.records());
         let mut conservation = self.nemesis.conservation.lock();
         let vanished = conservation.vanished(&census, &records);
         if let Some((id, files)) = vanished.into_iter().find(|(id, _)| !self.is_in_a_snapshot(*id)) {

@@ -76,7 +76,7 @@ const READ_NS: u64 = 100 * MILLISECOND;
 pub enum Stage {
     /// The cluster of a harsh run has formed, and has had no fault yet.
     Formed,
-    /// The faults are about to end. Nothing is healed yet.
+    /// The faults are about to end, and nothing is healed yet. In a harsh run they have just ended.
     FaultsEnd,
     /// The healed members have caught up, and agree.
     Healed,

@@ -9,14 +9,14 @@ use crate::report::Failure;
 const RULE: &str = "slow is not dead";
 
 /// How many of 1,000 harsh runs check this, if they can.
-const CHECKED_PER_MILLE: u32 = 250;
+const CHECKED_PER_MILLE: u32 = 400;
 
-/// So many writes must succeed one after the other, with at most so many elections.
-const WRITES: u32 = 12;
+/// So many pairs of writes must succeed one after the other, with at most so many elections.
+const WRITES: u32 = 8;
 const ELECTIONS_MAX: u64 = 2;
 
 /// The timeouts of connections are shorter here than on a real node. A round trip must fit.
-const ROUND_TRIP_NS_MAX: u64 = 200 * MILLISECOND;
+const ROUND_TRIP_NS_MAX: u64 = 240 * MILLISECOND;
 
 impl Simulation {
     pub(super) async fn slow_is_not_dead(&self) -> Result<(), Failure> {
@@ -30,9 +30,8 @@ impl Simulation {
             format!("each sync takes {} ms", slow_ns / MILLISECOND)
         } else {
             let round_trip_ns = slow_ns.min(ROUND_TRIP_NS_MAX);
-            let factor = (round_trip_ns / 2 / scenario.network.latency.longest_ns()).max(1) as u32;
-            self.slow_links(factor);
-            format!("all links are {factor} times slower")
+            self.lengthen_links(round_trip_ns / 2);
+            format!("a round trip takes {} ms", round_trip_ns / MILLISECOND)
         };
         self.note(&what);
         self.keeps_its_leader(&what).await?;
@@ -42,15 +41,15 @@ impl Simulation {
             self.cluster.start(leader);
         }
         self.cluster.slow_syncs(0);
-        self.slow_links(1);
+        self.lengthen_links(0);
         Ok(())
     }
 
-    fn slow_links(&self, factor: u32) {
+    fn lengthen_links(&self, extra_ns: u64) {
         for (from, to) in
             self.cluster.machines().flat_map(|from| self.cluster.machines().map(move |to| (from, to)))
         {
-            self.context.network.slow_down(host(from), host(to), factor);
+            self.context.network.lengthen(host(from), host(to), extra_ns);
         }
     }
 
@@ -60,9 +59,14 @@ impl Simulation {
         let mut before = None;
         for _ in 0..=WRITES {
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
+            // A second write waits behind the first one.
+            self.context.time.sleep(self.context.scenario.raft.election_timeout_ns()).await;
+            let second = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             let is_unsteady = || before.is_some_and(|before| elections() > before + ELECTIONS_MAX);
             let awaited = format!("a write succeeds while {what}");
-            let done = self.wait(&awaited, HEAL_NS_MAX, || written.is_finished() || is_unsteady());
+            let done = self.wait(&awaited, HEAL_NS_MAX, || {
+                (written.is_finished() && second.is_finished()) || is_unsteady()
+            });
             if let Err(stuck) = done.await {
                 return self.check_safety().and(Err(Failure { rule: RULE.to_owned(), ..stuck }));
             }

@@ -10,6 +10,8 @@ struct Link {
     cuts: u32,
     /// Multiplies the latency.
     factor: u32,
+    /// Is added to it.
+    extra_ns: u64,
     loss_per_mille: u32,
 }
 
@@ -26,6 +28,7 @@ impl Links {
             random: Random::new(derive(seed, &format!("{from} to {to}"))),
             cuts: 0,
             factor: 1,
+            extra_ns: 0,
             loss_per_mille: 0,
         };
         let links = names.iter().flat_map(|from| names.iter().map(move |to| link(from, to)));
@@ -46,6 +49,10 @@ impl Links {
 
     pub(super) fn factor(&self, from: HostId, to: HostId) -> u32 {
         self.links[from * self.hosts + to].factor
+    }
+
+    pub(super) fn extra_ns(&mut self, from: HostId, to: HostId) -> &mut u64 {
+        &mut self.at(from, to).extra_ns
     }
 
     pub(super) fn loss(&self, from: HostId, to: HostId) -> u32 {

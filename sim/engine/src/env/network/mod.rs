@@ -198,6 +198,11 @@ impl Network {
         self.lock().links.set_factor(from, to, factor);
     }
 
+    /// Makes the link from one host to another longer: each segment takes this much more time.
+    pub fn lengthen(&self, from: HostId, to: HostId, extra_ns: u64) {
+        *self.lock().links.extra_ns(from, to) = extra_ns;
+    }
+
     /// Makes the link from one host to another lose this many more of 1,000 segments; 0 restores its normal quality.
     pub fn lose(&self, from: HostId, to: HostId, per_mille: u32) {
         self.lock().links.set_loss(from, to, per_mille);
@@ -381,8 +386,9 @@ impl State {
     fn latency(&mut self, from: HostId, to: HostId) -> u64 {
         let factor = u64::from(self.links.factor(from, to));
         let loss = self.scenario.loss_per_mille + self.links.loss(from, to);
+        let extra_ns = *self.links.extra_ns(from, to);
         let random = self.links.random(from, to);
-        let mut latency = self.scenario.latency.draw(random) * factor;
+        let mut latency = self.scenario.latency.draw(random) * factor + extra_ns;
         let mut wait = self.scenario.retransmit_ns;
         while random.chance(loss.min(900)) {
             latency += wait;

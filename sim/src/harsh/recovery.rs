@@ -1,0 +1,71 @@
+//! The plan of `raftkv recover`, for copies of all disks at the end of the faults.
+
+use std::sync::Arc;
+
+use kv::recovery::{DataDir, Recovery};
+use kv::store::StoreKind;
+
+use super::HarshSteps;
+use crate::app::kv::kv_options;
+use crate::plan::Part;
+use crate::random::Random;
+use crate::report::Failure;
+
+const RULE: &str = "a recovery keeps what has a copy";
+
+/// How many of 1,000 runs check this.
+const CHECKED_PER_MILLE: u32 = 400;
+
+impl HarshSteps<'_> {
+    pub(super) fn recovery_keeps_all(&self) -> Result<(), Failure> {
+        let mut random = Random::stream(self.context.seed, "harsh recovery");
+        if !random.chance(CHECKED_PER_MILLE) {
+            return Ok(());
+        }
+        let dir = |node| {
+            let remains = self.cluster.machine(node).remains(&self.context, random.next_u64())?;
+            let kv =
+                kv_options(&self.context, &remains.options, *remains.store.downcast::<StoreKind>().ok()?);
+            Some(DataDir::new(Arc::new(remains.disk), remains.options.data_dir, kv))
+        };
+        let dirs: Vec<DataDir> = self.cluster.machines().filter_map(dir).collect();
+        let was_hit = |node, part| self.cluster.machine(node).was_hit(part);
+        // Such a member can lead to a state that has every committed entry, if its log has it.
+        let is_sound = |node: &u8| {
+            !was_hit(*node, Part::Log)
+                && !was_hit(*node, Part::Other)
+                && !(was_hit(*node, Part::Store) && was_hit(*node, Part::Snapshot))
+        };
+        let sound = self.cluster.machines().filter(is_sound).count();
+        let plan = match Recovery::prepare(&dirs, &mut |_| {}) {
+            Ok(recovery) => recovery.plan().clone(),
+            Err(error) if sound == 0 => {
+                self.note(&format!("a recovery would find nothing: {error}"));
+                return Ok(());
+            }
+            Err(error) => return Err(Failure::new(RULE, format!("there is no plan: {error}"))),
+        };
+        let entries = self.context.invariants.rules().committed_log.entries().to_vec();
+        let missing = entries.get(plan.last.entry.index.0 as usize..).unwrap_or_default();
+        if let Some(first) = missing.first() {
+            let is_admitted = !plan.is_complete || plan.destroyed.is_some();
+            if 2 * sound > dirs.len() || !is_admitted {
+                let text = format!("it ends before the committed entry {}: {plan:?}", first.log_id());
+                return Err(Failure::new(RULE, text));
+            }
+            return Ok(());
+        }
+        let pairs = self.workload.pairs();
+        let is_lost = |pair: &&kv::command::KeyValue| {
+            plan.lost.iter().any(|it| (&it.key, it.revision) == (&pair.key, pair.mod_revision))
+        };
+        match pairs.iter().filter(is_lost).find(|pair| self.must_serve(pair)) {
+            Some(pair) => Err(Failure::new(
+                RULE,
+                format!("it gives up {}, of which a copy is left", pair.key.escape_ascii()),
+            )),
+            None if plan.skipped.is_empty() => Ok(()),
+            None => Err(Failure::new(RULE, format!("it leaves out the entries {:?}", plan.skipped))),
+        }
+    }
+}
