@@ -32,9 +32,8 @@ impl HarshSteps<'_> {
         let was_hit = |node, part| self.cluster.machine(node).was_hit(part);
         // Such a member can lead to a state that has every committed entry, if its log has it.
         let is_sound = |node: &u8| {
-            !was_hit(*node, Part::Log)
-                && !was_hit(*node, Part::Other)
-                && !(was_hit(*node, Part::Store) && was_hit(*node, Part::Snapshot))
+            let has_state = !was_hit(*node, Part::Store) || !was_hit(*node, Part::Snapshot);
+            has_state && !was_hit(*node, Part::Log) && !was_hit(*node, Part::Other)
         };
         let sound = self.cluster.machines().filter(is_sound).count();
         let plan = match Recovery::prepare(&dirs, &mut |_| {}) {
@@ -64,7 +63,7 @@ impl HarshSteps<'_> {
                 RULE,
                 format!("it gives up {}, of which a copy is left", pair.key.escape_ascii()),
             )),
-            None if plan.skipped.is_empty() => Ok(()),
+            None if plan.skipped.is_empty() || sound == 0 => Ok(()),
             None => Err(Failure::new(RULE, format!("it leaves out the entries {:?}", plan.skipped))),
         }
     }

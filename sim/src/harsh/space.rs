@@ -33,16 +33,13 @@ const FIRST_OWN_KEY: u16 = 1_000;
 impl HarshSteps<'_> {
     pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let mut random = Random::stream(self.context.seed, "space");
-        let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
+        let mut is_squeezed = false;
+let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
         if random.chance(REBUILT_PER_MILLE) && can_rebuild {
             self.rebuild_on_a_small_disk(members, random.range(1..self.context.scenario.nodes + 1)).await?;
         } else if random.chance(FILLED_PER_MILLE) {
             self.fill_disks(members).await?;
-            if random.chance(400) {
-                self.note("other data takes most of what is left");
-                let free_bytes = low_space_bytes(&self.context.scenario) * 2 / 5;
-                members.iter().for_each(|node| self.cluster.machine(*node).fill_disk(Some(free_bytes)));
-            }
+            is_squeezed = random.chance(500);
         }
         // A backup keeps the history that it reads, beyond the compaction.
         let backup = self.cluster.view(1).filter(|_| random.chance(500));
@@ -51,7 +48,11 @@ impl HarshSteps<'_> {
             self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
         };
         futures_util::future::join(backup, self.delete_all()).await.1?;
+        if is_squeezed {
+            self.squeeze(members).await?;
+        }
         self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await?;
+        members.iter().filter(|_| is_squeezed).for_each(|node| self.cluster.machine(*node).fill_disk(None));
         let written = self.answer(HEAL_NS_MAX, self.workload.write_through(1)).await;
         if written.is_none() {
             return Err(Failure::new(
@@ -81,6 +82,17 @@ impl HarshSteps<'_> {
             // A node measures its free space only now and then.
             self.watch_until(self.context.time.now_ns() + 1).await?;
         }
+        Ok(())
+    }
+
+    /// Leaves less than the critical reserve, as soon as all members know of the compaction.
+    async fn squeeze(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        let compacted = self.workload.model.now().compacted();
+        let knows = |node: &u8| self.reader(*node).is_some_and(|reader| reader.compacted() >= compacted);
+        self.wait("all members apply the compaction", HEAL_NS_MAX, || members.iter().all(knows)).await?;
+        self.note("other data takes most of what is left");
+        let free_bytes = low_space_bytes(&self.context.scenario) * 2 / 5;
+        members.iter().for_each(|node| self.cluster.machine(*node).fill_disk(Some(free_bytes)));
         Ok(())
     }
 
@@ -130,7 +142,7 @@ impl HarshSteps<'_> {
             ("store/values", 1 << 10),
             ("snapshots/links", sessions_bytes + (2 << 10)),
             ("snapshots", 2 * sessions_bytes + (4 << 10)),
-            ("logs", 2 * log_bytes + 8 * storage.segment_bytes.max(4 << 10)),
+            ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
         Some(format!(

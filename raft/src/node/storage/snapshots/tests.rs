@@ -264,7 +264,7 @@ fn the_log_from_before_a_restart_counts() {
     let mut snapshots = snapshots().recovered(log, Index(100));
     assert_eq!(snapshots.unsaved_bytes, 80 * entry_bytes);
     let kept = snapshots.recent_log.start();
-    assert!(Index(10) <= kept && kept <= Index(50), "{kept}");
+    assert!(Index(45) <= kept && kept <= Index(50), "{kept}");
     for index in 101..105 {
         snapshots.applying(&entries(1));
         assert!(!snapshots.is_due(Index(index), &ample));
