@@ -77,7 +77,14 @@ fn a_recovery_without_space_for_its_temporary_store_says_so_and_changes_nothing(
     let mut node = on_disk_of(64 << 10, "small");
     let (dir, small) = (node.path("data"), node.path("small"));
     node.start(&[]);
-    run(client(std::slice::from_ref(&node.client), 1).put("k", "v")).unwrap();
+    run(async {
+        let client = client(std::slice::from_ref(&node.client), 1);
+        for n in 0..400 {
+            client.put(format!("k{n}"), random_value(n, 400)).await.unwrap();
+        }
+        node.process.as_ref().unwrap().terminate();
+        eventually("it has saved its store", || async { Path::new(&dir).join("store/INDEX").exists() }).await;
+    });
     node.process = None;
     let contents = || -> Vec<_> {
         files(Path::new(&dir))

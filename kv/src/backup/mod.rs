@@ -25,20 +25,20 @@
 
 mod error;
 mod first_state;
-mod inspect;
 mod losses;
-mod restore;
+mod new_member;
 pub(crate) mod space;
 mod state;
+mod summary;
 
 pub use crate::store::StoreError;
 pub use error::BackupError;
 pub(crate) use first_state::FirstState;
-pub use inspect::{Backup, Contents, inspect, inspect_despite_loss, visit};
 pub use losses::DamagedVersion;
-pub use restore::{check_data_dir, restore, restore_despite_loss, restore_state};
+pub use new_member::{check_data_dir, restore, restore_despite_loss, restore_state};
 pub use space::check_space;
 pub use state::{State, Version, Versions, read};
+pub use summary::{Backup, Contents, inspect, inspect_despite_loss, visit};
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;

@@ -145,10 +145,6 @@ pub(super) fn open_storage<S: StateMachine>(
     };
     formats::recover_configuration(&mut recovered, &dir, &formed);
     log_damage(&recovered);
-    if recovered.torn_bytes > 0 {
-        crate::sometimes!("wal/torn-tail");
-        tracing::info!(bytes = recovered.torn_bytes, "removed unfinished writes from the end of the log");
-    }
     let (store, log) = (applied.last, recovered.start);
     let reaches = |file: SnapshotFile| file.meta.last.index >= log.index;
     if store.index < log.index
@@ -206,8 +202,12 @@ fn restart_after_state<S: StateMachine>(opened: &mut Opened<S>) -> Result<(), St
     Ok(())
 }
 
-/// Logs damage. The other members repair it automatically, but somebody should check the disk.
+/// Logs torn writes and damage. The other members repair damage automatically, but somebody should check the disk.
 fn log_damage(recovered: &Recovered) {
+    if recovered.torn_bytes > 0 {
+        crate::sometimes!("wal/torn-tail");
+        tracing::info!(bytes = recovered.torn_bytes, "removed unfinished writes from the end of the log");
+    }
     if let Some(Fault { path, offset, reason }) = &recovered.old_fault {
         tracing::error!(
             file = %path.display(), offset, reason,

@@ -128,3 +128,45 @@ fn an_interrupted_recovery_keeps_the_old_files_if_the_new_state_is_damaged() {
         assert!(recovery::finish(&members.data_dir(0)).unwrap() && !old.exists());
     });
 }
+
+#[test]
+fn a_recovered_cluster_does_not_contain_the_entries_that_a_member_has_cut_off() {
+    run(async {
+        let (mut members, new) = (Members::new(3).await, value(9, 100));
+        client(&members.net, &["client1", "client2", "client3"]).put("new", new.clone()).await.unwrap();
+        members
+            .api(0)
+            .range(Range::of(KeyRange::Key("new".into())), Consistency::Linearizable)
+            .await
+            .unwrap();
+        let last = members.node(0).reader().applied();
+        for at in 0..3 {
+            members.stop(at).await;
+        }
+        let (path, offset) = members.copies(0, "logs", &new).remove(0);
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, &[!new[0]], offset as u64).unwrap();
+        members.setups[0].kv.store = StoreKind::Memory(MemoryDisk::default());
+        members.nodes[0] = members.started(0).await;
+        members.stop(0).await;
+        let is_contained = |kept| recovery::is_contained(&members.data_dir(0), kept).unwrap();
+        assert!(!is_contained(LogId { index: last.index.prev(), ..last }));
+        assert!(is_contained(LogId::new(last.term.0 + 9, last.index.0 + 9)));
+    });
+}
+
+#[test]
+fn a_self_healing_member_without_its_identity_does_not_ask_for_a_new_one() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        ["identity", "identity.copy"]
+            .map(|name| std::fs::remove_file(members.path(0, name)))
+            .into_iter()
+            .for_each(Result::unwrap);
+        let list = Arc::new(|| Err("the list must not be needed".to_owned()));
+        let healing = Healing::new("a".to_owned(), list, &members.setups[0], environment(&members.net));
+        let error = Box::pin(healing.start(&members.setups[0])).await.err().unwrap().to_string();
+        assert!(error.contains("no identity file") && !members.path(0, "identity").exists(), "{error}");
+    });
+}

@@ -11,10 +11,10 @@ use raft::snapshot::{NO_CLUSTER, Origin, SnapshotDir, restore_dir, verify_backup
 use super::LOST_AND_FOUND;
 use super::error::{BackupError, in_state};
 use super::first_state::FirstState;
-use super::inspect::{Backup, Counter, in_format_1, open, open_format_1};
 use super::losses::DamagedVersion;
 use super::space::check_space;
 use super::state::{State, Version, is_lost};
+use super::summary::{Backup, Counter, in_format_1, open, open_format_1};
 use crate::store::StoreError;
 use crate::store::row::Position;
 use crate::version::ClusterVersion;
@@ -37,7 +37,7 @@ pub fn restore(
 /// and says whether to go on. Their keys are then deleted, and all history is compacted.
 ///
 /// # Errors
-/// As for [`restore()`].
+/// As for [`restore`].
 pub fn restore_despite_loss(
     disk: &SharedDisk,
     path: &Path,
@@ -82,7 +82,7 @@ pub fn restore_despite_loss(
 /// Does the same with a state that was read from `path`, whatever the format of that file. All members need the same state.
 ///
 /// # Errors
-/// As for [`restore()`].
+/// As for [`restore`].
 pub fn restore_state(
     disk: &SharedDisk,
     path: &Path,

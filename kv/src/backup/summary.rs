@@ -22,7 +22,7 @@ use crate::timeline::Timeline;
 /// A summary of a backup's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
-    /// The id of the cluster that the backup comes from; [`NO_CLUSTER`] in a file written by [`restore`](super::restore()).
+    /// The id of the cluster that the backup comes from; [`NO_CLUSTER`] in a file written by [`restore`](super::restore).
     pub cluster: u128,
     /// The last log entry that the backup includes.
     pub last: LogId,
