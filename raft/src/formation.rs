@@ -266,6 +266,22 @@ async fn obtain(
     Ok(identity)
 }
 
+/// Gives the other founders the record until dropped, if this node has formed the cluster and not run yet. They then create their
+/// files at the same time as this node, and not after it.
+pub(crate) async fn share_record(
+    config: FormationConfig,
+    identity: &Identity,
+    listener: &mut dyn Listener,
+) -> Infallible {
+    let creator = identity.cluster.as_ref().and_then(|record| record.members.keys().next());
+    if identity.log_created || creator != Some(&identity.member) {
+        return std::future::pending().await;
+    }
+    let context = config.context(identity.member);
+    let handshakes = IncomingHandshakes::new(config.clock, identity.clone(), context, &config.options);
+    answer(&Arc::new(handshakes), &Arc::new(AcceptedNodes::Founding), listener).await
+}
+
 /// Answers the other members until dropped.
 async fn answer(
     handshakes: &Arc<IncomingHandshakes>,

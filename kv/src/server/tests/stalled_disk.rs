@@ -4,6 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 
+use raft::blocking::{Blocking, RealBlocking, Worker};
 use raft::clock::RealClock;
 use raft::disk::{DirLock, Disk, File, OpenMode};
 
@@ -155,4 +156,34 @@ fn clients_continue_when_the_leaders_disk_stalls() {
         assert!(is_handed_over, "the leader did not transfer the leadership");
         assert!(go_on, "there is a new leader, but the clients still wait for the old one");
     });
+}
+
+#[test]
+fn founders_do_not_wait_until_the_first_one_has_created_its_files() {
+    run(async {
+        let (net, dir, stall) = (net(), tempfile::tempdir().unwrap(), Stall::default());
+        stall.set(true);
+        let blocking = Arc::new(StalledLog(stall.clone()));
+        let first =
+            tokio::spawn(Node::start(setup(dir.path(), 1, 3), Environment { blocking, ..environment(&net) }));
+        let others = [2, 3].map(|id| Node::start(setup(dir.path(), id, 3), environment(&net)));
+        let others = clock::timeout(&RealClock, PATIENCE, futures_util::future::try_join_all(others)).await;
+        stall.set(false);
+        let mut nodes = others.expect("the others start").unwrap();
+        nodes.push(first.await.unwrap().unwrap());
+        formed(&nodes).await;
+    });
+}
+
+/// Holds up the worker that creates and writes the log.
+struct StalledLog(Stall);
+
+impl Blocking for StalledLog {
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        let (worker, stall) = (RealBlocking.worker(name), self.0.clone());
+        if name == "wal" {
+            worker.submit(Box::new(move || stall.wait()));
+        }
+        worker
+    }
 }

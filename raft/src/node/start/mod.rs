@@ -86,7 +86,7 @@ where
     let wal_worker = environment.blocking.worker("wal");
     // Boxed, so that the future of this function stays small.
     let entered = Box::pin(enter_cluster(&options, &environment, identity, origin)).await;
-    let (identity, listener) = entered.inspect_err(|error| {
+    let (identity, mut listener) = entered.inspect_err(|error| {
         // After these two, the record may be on the disk, and other members may rely on the incarnation.
         let is_refused =
             !matches!(error, StartError::Formation(FormationError::Identity(_) | FormationError::Stopped));
@@ -97,9 +97,15 @@ where
     let Some(record) = &identity.cluster else { panic!("formation ended without a cluster") };
     let formed = record.configuration();
     let mut opened = {
+        let config = formation_config(&options, &environment, origin);
+        let sharing = Box::pin(formation::share_record(config, &identity, listener.as_mut()));
         let (disk, options, identity) = (Arc::clone(&environment.disk), options.clone(), identity.clone());
         let opening = Box::pin(run_on(&wal_worker, move || open_storage(&disk, &options, identity, open)));
-        lock.unless_panicked(opening).await.map_err(StartError::Panicked)??
+        tokio::select! {
+            biased;
+            opened = lock.unless_panicked(opening) => opened.map_err(StartError::Panicked)??,
+            never = sharing => match never {},
+        }
     };
     let begun = Begun { options, environment, lock, identity, formed, wal_worker };
     let wire = Transport::start_speaking(

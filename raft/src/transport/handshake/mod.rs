@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::core::NodeId;
-use crate::identity::{ClusterId, Identity};
+use crate::identity::{ClusterId, ClusterRecord, Identity};
 use crate::lineage::supersedes;
 use crate::mutant;
 use crate::snapshot::Origin;
@@ -51,6 +51,8 @@ pub(crate) enum AcceptedNodes {
     Forming { listed: BTreeSet<NodeId>, origin: Option<Origin> },
     /// While waiting to be added to a cluster.
     Joining,
+    /// While opening the files of a cluster that this node has just formed. Only the other founders get an answer: the record.
+    Founding,
     /// As a member of a cluster.
     Formed(Members),
 }
@@ -133,7 +135,15 @@ pub(crate) fn judge(
         (AcceptedNodes::Joining, Purpose::Formation { .. }) => {
             return Answer::Refuse(Refusal::Joining);
         }
-        (AcceptedNodes::Forming { .. } | AcceptedNodes::Joining, _) => {
+        (AcceptedNodes::Founding, Purpose::Formation { .. }) => {
+            let is_founder = |record: &&ClusterRecord| {
+                hello.cluster.is_none()
+                    && record.members.get(&hello.member).is_some_and(|it| it.incarnation == hello.incarnation)
+            };
+            let record = local.cluster.as_ref().filter(is_founder).cloned();
+            return record.map_or(Answer::Refuse(Refusal::NotFormed), Answer::Formed);
+        }
+        (AcceptedNodes::Forming { .. } | AcceptedNodes::Joining | AcceptedNodes::Founding, _) => {
             return Answer::Refuse(Refusal::NotFormed);
         }
         (AcceptedNodes::Formed(members), _) => members,
