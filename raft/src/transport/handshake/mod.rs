@@ -135,14 +135,7 @@ pub(crate) fn judge(
         (AcceptedNodes::Joining, Purpose::Formation { .. }) => {
             return Answer::Refuse(Refusal::Joining);
         }
-        (AcceptedNodes::Founding, Purpose::Formation { .. }) => {
-            let is_founder = |record: &&ClusterRecord| {
-                hello.cluster.is_none()
-                    && record.members.get(&hello.member).is_some_and(|it| it.incarnation == hello.incarnation)
-            };
-            let record = local.cluster.as_ref().filter(is_founder).cloned();
-            return record.map_or(Answer::Refuse(Refusal::NotFormed), Answer::Formed);
-        }
+        (AcceptedNodes::Founding, Purpose::Formation { .. }) => return answer_founder(local, hello),
         (AcceptedNodes::Forming { .. } | AcceptedNodes::Joining | AcceptedNodes::Founding, _) => {
             return Answer::Refuse(Refusal::NotFormed);
         }
@@ -172,6 +165,16 @@ pub(crate) fn judge(
         Err(refusal) if asks || refusal != Refusal::UnknownMember => Answer::Refuse(refusal),
         _ => Answer::Accept { protocol, cluster: record.cluster, member, incarnation },
     }
+}
+
+/// Gives the record only to a disk that it lists. The running node judges all others, by its newest configuration.
+fn answer_founder(local: &Identity, hello: &Hello) -> Answer {
+    let is_founder = |record: &&ClusterRecord| {
+        hello.cluster.is_none()
+            && record.members.get(&hello.member).is_some_and(|it| it.incarnation == hello.incarnation)
+    };
+    let record = local.cluster.as_ref().filter(is_founder).cloned();
+    record.map_or(Answer::Refuse(Refusal::NotFormed), Answer::Formed)
 }
 
 /// Checks on the connecting side whether the right node has answered. `incarnation` is 0 if it is unknown. Returns what
