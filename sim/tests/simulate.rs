@@ -125,6 +125,12 @@ mod imp {
         let mut parts = vec![
             part("fixed_seeds_on_sled", move || run(&["--seeds", &fixed])),
             part("fixed_seeds_in_memory", move || run(&["--seeds", &in_memory, "--store", "memory"])),
+            part("harsh_seeds_in_memory", move || {
+                run(&["--seeds", &format!("0..{seeds}"), "--harsh", "--store", "memory"])
+            }),
+            part("harsh_seeds_on_sled", move || {
+                run(&["--seeds", &format!("{seeds}..{}", seeds + seeds / 4), "--harsh"])
+            }),
             part("tools_explanations_name_the_true_cause", move || explanations_name_the_true_cause(seeds)),
             part("a_seed_always_gives_the_same_run", a_seed_always_gives_the_same_run),
             part("tools_finds_stale_reads_if_clocks_drift_too_much", || {

@@ -39,6 +39,7 @@ fn engine_is_light() -> Result {
 
 pub(crate) fn determinism() -> Result {
     command("cargo sim determinism --seeds 100..112").run()?;
+    command("cargo sim determinism --seeds 100..112 --harsh").run()?;
     command("cargo sim determinism --seeds 100..112 --store memory").run()
 }
 

@@ -34,7 +34,7 @@ impl HarshSteps<'_> {
     pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let mut random = Random::stream(self.context.seed, "space");
         let mut is_squeezed = false;
-let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
+        let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
         if random.chance(REBUILT_PER_MILLE) && can_rebuild {
             self.rebuild_on_a_small_disk(members, random.range(1..self.context.scenario.nodes + 1)).await?;
         } else if random.chance(FILLED_PER_MILLE) {

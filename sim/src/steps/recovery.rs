@@ -15,9 +15,10 @@ use kv::server::{Node, NodeError, NodeSetup, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::StoreKind;
 use kv::watch::{WatchError, WatchRequest};
-use raft::core::{Entry, Index, LogId, NodeId};
+use raft::core::{Entry, Index, LogId, NodeId, Payload};
+use raft::disk::SharedDisk;
 use raft::node::{Environment, StopReason};
-use raft::wal::Recovered;
+use raft::wal::{Recovered, Salvage, WalIdentity};
 
 use super::StoreSteps;
 use crate::app::kv::kv_options;
@@ -184,7 +185,7 @@ impl StoreSteps<'_> {
             }
             let before = disk.calls();
             let done = match recovery {
-                Some(recovery) => recovery.apply(random.below(u64::MAX), &mut |_| {}).map(drop),
+                Some(recovery) => recovery.accept_loss().apply(random.below(u64::MAX), &mut |_| {}).map(drop),
                 None => recovery::finish(&self.data_dir(&survivors[at])).map(drop),
             };
             done.or_else(|error| if disk.is_off() { Ok(()) } else { Err(failed(error)) })?;
@@ -310,12 +311,37 @@ fn history(plan: &Plan, survivors: &[Remains], committed: &[Entry]) -> Result<Ve
         format!("the plan calls {safe} safe, which is not committed")
     })?;
     let chosen = survivors.iter().find(|it| id(it) == plan.chosen).and_then(|it| log(it, safe.index));
-    let entries = chosen.into_iter().flat_map(|log| log.entries);
+    let own = chosen
+        .map(|log| log.entries)
+        .filter(|entries| ids(entries).contains(&last) && plan.skipped.is_empty());
+    let entries = own.or_else(|| mended(plan, survivors)).into_iter().flatten();
     history.extend(entries.filter(|entry| entry.index > safe.index && entry.index <= last.index));
+    for entry in history.iter_mut().filter(|entry| plan.skipped.contains(&entry.index)) {
+        entry.payload = Payload::Noop;
+    }
+    require(ONLY_NAMED, plan.skipped.is_empty() || survivors.iter().any(|it| it.is_damaged), || {
+        format!("the plan skips {:?}, but nothing is damaged", plan.skipped)
+    })?;
     require(ONLY_NAMED, end(&history) == last && history.len() as u64 == last.index.0, || {
         format!("the plan keeps {last}, which the log of {} does not lead to", plan.chosen)
     })?;
     Ok(history)
+}
+
+/// The entries after the safe one, from the damaged logs of the survivors.
+fn mended(plan: &Plan, survivors: &[Remains]) -> Option<Vec<Entry>> {
+    let mut salvage = Salvage::default();
+    for machine in survivors {
+        let (disk, dir): (SharedDisk, _) =
+            (Arc::new(machine.disk.process_crash_image()), &machine.options.data_dir);
+        let identity = raft::identity::load(&*disk, dir).ok()??;
+        let owner =
+            WalIdentity { cluster: plan.cluster, member: identity.member, incarnation: identity.incarnation };
+        salvage.add(&disk, &dir.join("logs"), owner, None, &[plan.safe.entry]).ok()?;
+    }
+    let LogId { index, term } = plan.last.entry;
+    let log = salvage.mend().into_iter().flatten().find(|log| log.term_at(index) == Some(term))?;
+    Some(log.batches(plan.safe.entry.index, index, u64::MAX).flatten().flatten().collect())
 }
 
 /// Compares the kept entries with the logs that no fault has damaged, and with the committed entries.

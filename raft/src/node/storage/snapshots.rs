@@ -61,10 +61,16 @@ impl RecentLog {
         self.positions = VecDeque::from([(log.prev, 0)]);
         // In steps, as if it were applied now. Otherwise an idle node would keep all of it.
         let (count, bytes) = (applied.0.saturating_sub(log.prev.0), log.bytes - log.bytes_after(applied));
-        let steps = if crate::mutant!("restart-keeps-log") { 1 } else { (bytes / (self.bytes_min / POSITIONS).max(1)).max(1) };
+        let steps = if crate::mutant!("restart-keeps-log") {
+            1
+        } else {
+            (bytes / (self.bytes_min / POSITIONS).max(1)).max(1)
+        };
         let mut last = log.prev;
         for step in 1..=steps.min(count) {
-            let next = Index(log.prev.0 + (u128::from(count) * u128::from(step) / u128::from(steps.min(count))) as u64);
+            let next = Index(
+                log.prev.0 + (u128::from(count) * u128::from(step) / u128::from(steps.min(count))) as u64,
+            );
             self.add(next, log.bytes_after(last) - log.bytes_after(next));
             last = next;
         }

@@ -18,8 +18,8 @@ const CHECKED_PER_MILLE: u32 = 300;
 const SEGMENT_BYTES_MAX: u64 = 8 << 10;
 /// This many entries fill every limit of such a run. After them, only slow snapshots are left to wait for.
 const ENTRIES_MAX: u64 = 1_000;
-/// Besides its live segments, a log has two for reuse, one that is being prepared, and a lock.
-const SPARE_LOG_FILES_MAX: u64 = 4;
+/// Besides its live segments, a log has two for reuse, one that is being prepared, a lock and its extent.
+const SPARE_LOG_FILES_MAX: u64 = 5;
 /// The newest snapshot, one that is being written, and one that is being received or was in use.
 const SNAPSHOT_FILES_MAX: u64 = 3;
 
