@@ -185,7 +185,10 @@ impl StoreSteps<'_> {
             }
             let before = disk.calls();
             let done = match recovery {
-                Some(recovery) => recovery.accept_loss().apply(random.below(u64::MAX), &mut |_| {}).map(drop),
+                Some(mut recovery) => {
+                    recovery.accept_loss();
+                    recovery.apply(random.below(u64::MAX), &mut |_| {}).map(drop)
+                }
                 None => recovery::finish(&self.data_dir(&survivors[at])).map(drop),
             };
             done.or_else(|error| if disk.is_off() { Ok(()) } else { Err(failed(error)) })?;
