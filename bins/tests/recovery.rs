@@ -208,6 +208,7 @@ fn a_single_survivor_loses_only_the_damaged_entry() {
     assert!(code(&refused) == 2 && stderr(&refused).contains("--accept-loss"), "{}", stderr(&refused));
     let applied = plan(&cluster, &[1], &["--apply", "--accept-loss"]);
     assert_eq!(applied["skipped_entries"].as_array().unwrap().len(), 1, "{applied}");
+    assert!(applied["safe"]["index"].as_u64() < applied["skipped_entries"][0].as_u64(), "{applied}");
     cluster.start(1);
     expect_keys(&cluster, 1, 7);
     let client = client(&cluster.endpoints[..1], 2);

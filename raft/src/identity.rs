@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::{Configuration, Member, NodeId, SplitMix64};
 use crate::disk::remove::{self, Replacement};
-use crate::disk::{Disk, OpenMode, read_despite_damage};
+use crate::disk::{Disk, OpenMode, is_damage, read_despite_damage};
 use crate::snapshot::Origin;
 use crate::wal::{self, WalIdentity};
 
@@ -272,7 +272,10 @@ fn repair(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), Identi
 }
 
 fn read(disk: &dyn Disk, path: PathBuf) -> Result<Option<Identity>, IdentityError> {
-    let io = |source| IdentityError::Io { path: path.clone(), source };
+    let io = |source| match is_damage(&source) {
+        true => IdentityError::Damaged { path: path.clone(), what: "it cannot be opened" },
+        false => IdentityError::Io { path: path.clone(), source },
+    };
     if !disk.exists(&path).map_err(io)? {
         return Ok(None);
     }

@@ -250,6 +250,10 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         lines
             .push(("skipped", format!("{entries} which is damaged on every survivor or needs a lost value")));
     }
+    if !plan.skipped.is_empty() {
+        let text = "later entries are applied without these, so their conditions and revisions can differ from what clients were told";
+        lines.push(("skipped", text.to_owned()));
+    }
     for SurvivorReport { member, dropped, damage, .. } in &plan.survivors {
         let text = format!("{dropped} entries of member {} that do not continue the kept log", member.0);
         lines.extend((*dropped > 0).then_some(("dropped", text)));

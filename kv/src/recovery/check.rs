@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use raft::core::Index;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
 use raft::wal::{self, WalError};
@@ -13,6 +14,7 @@ use crate::state_machine::repair::wanted_values;
 use crate::store::panics::OnSledPanic;
 use crate::store::versions::Versions;
 use crate::store::{StoreError, directory};
+use crate::version::ClusterVersion;
 
 /// Damage in a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,10 +140,30 @@ impl Check<'_> {
         if let Some(fault) = seen.fault {
             self.found(&fault.path, format!("it is damaged at offset {} ({})", fault.offset, fault.reason));
         }
+        if seen.prev.index > self.newest_state()? {
+            self.found(
+                logs,
+                format!("it begins after entry {}, which no store or snapshot has reached", seen.prev.index),
+            );
+        }
         if let Some(lost) = seen.lost {
             self.found(logs, format!("entries up to {} are lost, unless the store has them", lost.index));
         }
         Ok(())
+    }
+
+    /// The last entry that the store or a snapshot claims to have.
+    fn newest_state(&self) -> Result<Index, RecoveryError> {
+        let DataDir { disk, path, kv, .. } = self.dir;
+        let store = directory::read(disk, &kv.dir, ClusterVersion::NEWEST)?.and_then(Result::ok);
+        let mut newest = store.map_or(Index::ZERO, |current| current.durable.index);
+        for folder in [path.join("snapshots"), restore_dir(path)] {
+            let labels = snapshot::files(disk, &folder)?
+                .into_iter()
+                .filter_map(|file| open_despite_damaged_links(disk, &file).ok());
+            newest = labels.map(|(label, _)| label.meta.last.index).fold(newest, Index::max);
+        }
+        Ok(newest)
     }
 
     fn snapshot(&mut self, path: &Path, progress: Progress<'_>) -> Result<(), RecoveryError> {

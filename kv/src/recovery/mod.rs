@@ -104,13 +104,13 @@ pub struct Plan {
     pub survivors: Vec<SurvivorReport>,
     /// The survivor that has most, and becomes the new cluster.
     pub chosen: NodeId,
-    /// The last kept entry that is known to be committed. Up to here, nothing is missing.
+    /// The last kept entry that is known to be committed, and comes before all [skipped](Self::skipped) ones. Up to here, no entry is missing.
     pub safe: Point,
     /// The last kept entry.
     pub last: Point,
     /// The newest entry that a survivor once had, if it cannot be kept because of damage.
     pub destroyed: Option<LogId>,
-    /// Whether every majority includes a survivor, so that no acknowledged write is missing. Otherwise the lost members
+    /// Whether every majority includes a survivor and all entries are kept, so that no acknowledged write is missing. Otherwise the lost members
     /// may have committed entries after `safe` that no survivor has.
     pub is_complete: bool,
     /// The keys whose value is damaged on every survivor. The new cluster does not have them.
@@ -355,6 +355,7 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result
         last,
         destroyed,
         is_complete: destroyed.is_none()
+            && rebuilt.skipped.is_empty()
             && (halves.all(needs_witness) || raft::mutant!("recover-overclaims")),
         lost: rebuilt.lost()?,
         skipped: rebuilt.skipped.clone(),

@@ -37,6 +37,8 @@ pub(super) struct Rebuilt {
     pub(super) configurations: Vec<Configuration>,
     /// The entries that were left out, because they are damaged on every survivor or their effect depends on a lost value.
     pub(super) skipped: Vec<Index>,
+    /// The point before the first entry that needed a lost value.
+    before_skip: Option<Point>,
     pub(super) machine: KvStateMachine,
     pub(super) reader: KvReader,
     /// Dropped last, when the store is closed.
@@ -170,6 +172,7 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
         last: point,
         configurations,
         skipped,
+        before_skip: None,
         machine,
         reader,
         scratch,
@@ -195,6 +198,8 @@ impl Rebuilt {
             let done = rest.partition_point(|entry| entry.index <= self.reader.applied().index);
             let Some((blocked, later)) = rest.get(done..).and_then(<[_]>::split_first) else { return Ok(()) };
             self.skipped.push(blocked.index);
+            self.before_skip
+                .get_or_insert(Point { entry: self.reader.applied(), revision: self.reader.revision() });
             self.machine.apply_unread(&[Entry { payload: Payload::Noop, ..*blocked }])?;
             rest = later;
         }
@@ -203,8 +208,9 @@ impl Rebuilt {
     /// Applies the rest of a log, which is committed up to `safe`.
     fn replay(mut self, log: Log<'_>, safe: Index, progress: Progress<'_>) -> Result<Self, RecoveryError> {
         self.skipped = log.holes_after(self.last.entry.index);
-        self.apply(log, safe, progress)?;
-        self.safe = self.last;
+        // The entries after one that is left out may have other effects than they had.
+        self.apply(log, self.skipped.first().map_or(safe, |hole| safe.min(hole.prev())), progress)?;
+        self.safe = self.before_skip.unwrap_or(self.last);
         self.configurations.drain(..self.configurations.len() - 1);
         if self.last.entry != log.last() && !raft::mutant!("recover-applied-only") {
             raft::sometimes!("recovery/entries-not-known-committed");

@@ -1,18 +1,21 @@
 //! Takes each damaged value of a rebuilt state from whichever survivor has it.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::Path;
 
 use raft::disk::SharedDisk;
-use raft::snapshot::{self, SnapshotError, links_dir, open_despite_damaged_links};
+use raft::snapshot::{self, OwnPart, SnapshotError, links_dir};
 
 use super::survivor::{Source, Survivor};
 use super::{DataDir, Progress, RecoveryError, scratch};
-use crate::backup;
+
 use crate::state_machine::repair::{WantedValue, wanted_values};
+use crate::state_machine::snapshot::{Part, StateReader};
 use crate::state_machine::{KvReader, salvage};
 use crate::store::StoreError;
-use crate::store::values::{self, Repair};
+use crate::store::row::Position;
+use crate::store::values::{self, Content, Repair};
 
 /// How much of a log is in memory at a time.
 const LOG_BYTES: u64 = 1 << 20;
@@ -53,13 +56,6 @@ pub(super) fn repair(
         salvage::from_files(&mut wanted, &*survivor.dir.disk, &files, &folders);
         salvage::from_tables(&mut wanted, &survivor.dir.disk, &kv.dir);
         salvage::from_remains(&mut wanted, &survivor.dir.disk, &kv.dir);
-        if wanted.iter_mut().fold(false, |any, value| any | std::mem::take(&mut value.may_be_here)) {
-            let text = format!(
-                "a file in {} cannot be read, and may have a lost value; check the disk and the file's rights",
-                path.display()
-            );
-            survivor.note(text);
-        }
         for base in survivor.bases.clone() {
             let searched = match &base.source {
                 _ if wanted.is_empty() => break,
@@ -69,6 +65,13 @@ pub(super) fn repair(
                 Source::Store | Source::Empty => Ok(()),
             };
             survivor.unless_damaged(searched)?;
+        }
+        if wanted.iter_mut().fold(false, |any, value| any | std::mem::take(&mut value.may_be_here)) {
+            let text = format!(
+                "a file in {} cannot be read, and may have a lost value; check the disk and the file's rights",
+                survivor.dir.path.display()
+            );
+            survivor.note(text);
         }
         for log in survivor.logs() {
             let state = (reader.applied().index, reader.revision());
@@ -109,17 +112,44 @@ fn is_unreadable(error: &RecoveryError) -> bool {
 }
 
 fn from_snapshot(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, path: &Path) -> Result<(), RecoveryError> {
-    let versions = backup::read(open_despite_damaged_links(disk, path)?.1)?.1;
-    let mut left: BTreeMap<_, _> = wanted.drain(..).map(|value| (value.position(), value)).collect();
-    let searched = versions.despite_damage().try_for_each(|version| {
-        let version = version?;
-        if left.get(&version.position()).is_some_and(|value| value.restore(&version.kv.value)) {
-            left.remove(&version.position());
-        }
-        Ok(())
-    });
+    let from = OwnPart::open(disk, path)?;
+    let mut left = wanted.drain(..).map(|value| (value.position(), value)).collect();
+    let searched = from_own_part(&mut left, disk, from);
     wanted.extend(left.into_values());
-    searched
+    Ok(searched?)
+}
+
+/// Reads only the wanted records of the linked files.
+fn from_own_part(
+    left: &mut BTreeMap<Position, WantedValue>,
+    disk: &SharedDisk,
+    mut from: OwnPart,
+) -> Result<(), StoreError> {
+    let (_, mut state) = StateReader::open(&mut from)?;
+    state.accepts_damaged_files = true;
+    let mut reached = Position::default();
+    while left.last_key_value().is_some_and(|(last, _)| *last > reached) {
+        match state.next_part(&mut from, |_| {})? {
+            Some(Part::File(Content { table, .. })) => {
+                let Some(link) = from.take_link() else { continue };
+                let found =
+                    |_: &Position, value: &mut WantedValue| salvage::from_table(value, &**disk, table, &link);
+                left.extract_if(table.first()..=table.last(), found).for_each(drop);
+            }
+            Some(Part::Block(block)) => {
+                for row in block.rows().unwrap_or_default() {
+                    if let Entry::Occupied(wanted) = left.entry(row.stamp.position())
+                        && state.value(&block, row).is_some_and(|value| wanted.get().restore(&value))
+                    {
+                        wanted.remove();
+                    }
+                }
+                reached = block.last;
+            }
+            None => break,
+        }
+    }
+    Ok(())
 }
 
 fn from_store(

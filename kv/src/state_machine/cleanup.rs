@@ -30,6 +30,7 @@ use crate::store::directory::StoreDir;
 use crate::store::engine::ClosedStore;
 use crate::store::index::{Dropped, Limit};
 use crate::store::row::Position;
+use crate::store::values::{FileList, ValueFile};
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, rows, summary};
 use crate::version::ClusterVersion;
@@ -62,6 +63,8 @@ struct Progress {
     trim: Option<Trim>,
     /// The values before this position were verified for the release of a lost store.
     verified: Position,
+    /// Whether its files could not be searched for the values that the current store lacks.
+    needs_whole_lost_store: bool,
     values: ValueCleanup,
     separation: Separation,
     copy: Option<Copying>,
@@ -221,13 +224,27 @@ impl StoreCleanup {
             progress.verified = Position { revision, order: order.saturating_add(1) };
             return Ok(Some(file.table.bytes()));
         }
-        if files.iter().any(|file| file.is_damaged() || !file.lacking().is_empty())
-            && !raft::mutant!("lost-store-unsearched")
-        {
+        if !raft::mutant!("lost-store-unsearched") && !self.has_saved_last_copies(progress, &files) {
             return Ok(None);
         }
         progress.closed.append(&mut self.store_dir.release_lost()?);
         Ok(Some(0))
+    }
+
+    /// Whether the lost stores have no copy that the current one lacks, except in files that are kept without them.
+    fn has_saved_last_copies(&self, progress: &mut Progress, files: &FileList) -> bool {
+        if files.iter().any(|file| file.is_damaged()) {
+            return false;
+        }
+        let of_file = |file: &Arc<ValueFile>| -> Vec<Position> {
+            file.lacking().into_iter().map(|(slot, _)| file.table.position(slot)).collect()
+        };
+        let holes: Vec<Position> = files.iter().flat_map(of_file).collect();
+        if !holes.is_empty() && !progress.needs_whole_lost_store {
+            progress.needs_whole_lost_store =
+                !self.store_dir.values.keep_remains_of_lost(&holes).unwrap_or(false);
+        }
+        holes.is_empty() || !progress.needs_whole_lost_store
     }
 
     /// Begins to copy the store, or continues. Returns the work done, in copied bytes.

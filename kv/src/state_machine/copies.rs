@@ -4,12 +4,17 @@
 //! later ones for ever.
 //!
 //! ```text
-//! 8  length: varint  { revision: varint  order: varint  length: varint  value }*  command
+//! 8  length: varint  { revision: varint  order: varint  ( length: varint  value | 0  number: varint ) }*  command
 //! ```
+//!
+//! The second form says that the value equals the target of a comparison in the command. Comparisons for equality are numbered from 0: those
+//! of a transaction first, then those nested in its branches, success before failure. So a compare-and-swap stays as small as its request.
 
 use bytes::Bytes;
 
-use crate::command::FORMAT_WITH_COPIES;
+use crate::command::{
+    Command, CommandBody, CompareTarget, FORMAT_WITH_COPIES, Operation, Relation, Txn, TxnOperation,
+};
 use crate::store::row::Position;
 use crate::store::values::{Repair, record};
 use crate::store::varint;
@@ -29,6 +34,14 @@ impl Copies {
         }
     }
 
+    /// Adds a value that equals the target with this number.
+    pub(super) fn push_equal(&mut self, position: Position, number: usize, bytes_max: usize) {
+        if self.0.len() < bytes_max {
+            self.push(position, &[], bytes_max);
+            varint::push(&mut self.0, number as u64);
+        }
+    }
+
     /// The payload of an entry with these copies and an encoded command.
     pub(crate) fn with(&self, command: Bytes) -> Bytes {
         if self.0.is_empty() || raft::mutant!("copies-left-out") {
@@ -41,20 +54,49 @@ impl Copies {
     }
 }
 
+/// The values that an operation tests for equality, in the order of their numbers.
+pub(super) fn equality_targets(operation: &Operation) -> impl Iterator<Item = &[u8]> {
+    fn add<'a>(txn: &'a Txn, targets: &mut Vec<&'a [u8]>) {
+        for compare in &txn.compares {
+            if let (Relation::Equal | Relation::NotEqual, CompareTarget::Value(target)) =
+                (compare.relation, &compare.target)
+            {
+                targets.push(target);
+            }
+        }
+        for step in txn.success.iter().chain(&txn.failure) {
+            if let TxnOperation::Txn(nested) = step {
+                add(nested, targets);
+            }
+        }
+    }
+    let mut targets = Vec::new();
+    if let Operation::Txn(txn) = operation {
+        add(txn, &mut targets);
+    }
+    targets.into_iter()
+}
+
 /// The copies in the payload of an entry.
-fn of(payload: &[u8]) -> impl Iterator<Item = (Position, &[u8])> {
+fn of<'a>(payload: &'a [u8], command: &'a Command) -> impl Iterator<Item = (Position, &'a [u8])> {
     let copies =
         payload.strip_prefix(&[FORMAT_WITH_COPIES]).and_then(|mut rest| varint::take_bytes(&mut rest));
     let mut rest = copies.unwrap_or_default();
     std::iter::from_fn(move || {
         let position = Position { revision: varint::take(&mut rest)?, order: varint::take_u32(&mut rest)? };
-        Some((position, varint::take_bytes(&mut rest)?))
+        let value = match (varint::take_bytes(&mut rest)?, &command.body) {
+            ([], CommandBody::Operate { operation, .. }) => {
+                equality_targets(operation).nth(varint::take(&mut rest)?.try_into().ok()?)?
+            }
+            (value, _) => value,
+        };
+        Some((position, value))
     })
 }
 
 /// Repairs the values that the store is known to lack with the copies in the payload of an entry.
-pub(super) fn restore(versions: &Versions, payload: &[u8]) {
-    for (position, value) in of(payload) {
+pub(super) fn restore(versions: &Versions, payload: &[u8], command: &Command) {
+    for (position, value) in of(payload, command) {
         let files = versions.blocks.files();
         if let Some((file, slot)) = files.find(position)
             && file.state(slot).is_some_and(|state| state.outlook().is_some())

@@ -5,7 +5,7 @@
 //! [copies](super::copies) of them to the entry.
 
 use super::access;
-use super::copies::Copies;
+use super::copies::{Copies, equality_targets};
 use super::range::State;
 use super::reader::KvReader;
 use crate::command::{
@@ -51,6 +51,7 @@ impl KvReader {
         }
         let (newest, dir) = (view.published.revision, view.versions.blocks.value_dir());
         let bytes_max = if view.published.version >= ClusterVersion::V4 { bytes_max } else { 0 };
+        let targets: Vec<&[u8]> = equality_targets(operation).collect();
         for (range, revision) in deciding(operation) {
             let revision = revision.map_or(newest, |revision| revision.min(newest));
             if revision < view.published.compacted {
@@ -59,7 +60,11 @@ impl KvReader {
             }
             let state = State { versions: &view.versions, revision, staged: &Staged::default() };
             for (_, stamp) in state.keys(&range, None).filter(|(_, it)| dir.is_large(it)) {
-                copies.push(stamp.position(), &state.value(&stamp)?, bytes_max);
+                let value = state.value(&stamp)?;
+                match targets.iter().position(|target| *target == value) {
+                    Some(number) => copies.push_equal(stamp.position(), number, bytes_max),
+                    None => copies.push(stamp.position(), &value, bytes_max),
+                }
             }
         }
         Ok(copies)

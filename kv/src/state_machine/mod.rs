@@ -324,7 +324,7 @@ impl KvStateMachine {
             }
             Action::Command(command) => {
                 if let Payload::Command(payload) = &entry.payload {
-                    copies::restore(versions, payload);
+                    copies::restore(versions, payload, &command);
                 }
                 (response, is_complete) = self.apply_command(versions, index, command, ranges_bytes_max)?;
             }
@@ -455,6 +455,12 @@ impl KvStateMachine {
             && self.meta.version < ClusterVersion::V4
         {
             // Release 0.2.0 would pass the response on. It cannot use a store with a lost value anyway.
+            if self.store_dir.current().version < ClusterVersion::V4 {
+                tracing::error!(
+                    "a write has returned a lost value; from now on this member cannot go back to release 0.2.0, and \
+                     refuses members that run it. Upgrade them, and run `raftkv upgrade finish`"
+                );
+            }
             self.mark.set(ClusterVersion::V4.min(self.mark.supported()))?;
         }
         self.meta.chain.word(EXECUTED);

@@ -14,7 +14,7 @@ use raft::disk::{Disk, File, OpenMode, SharedDisk};
 
 use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
-use crate::store::values::{self, FileList, Place, Remains, TableCopies};
+use crate::store::values::{self, FileList, Place, Remains, Table, TableCopies};
 
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
 /// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.
@@ -53,11 +53,14 @@ pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, stor
         }
         let Some(table) = copies.read(number) else { continue };
         let path = store_dir.join(values::FOLDER).join(values::name(number));
-        wanted.retain_mut(|value| {
-            let Some(slot) = table.find(value.position()) else { return true };
-            !try_place(&**disk, Place { path: path.clone(), bytes: table.place(slot) }, value)
-        });
+        wanted.retain_mut(|value| !from_table(value, &**disk, &table, &path));
     }
+}
+
+/// Tries the value file with this table. Returns whether the value is restored.
+pub(crate) fn from_table(value: &mut WantedValue, disk: &dyn Disk, table: &Table, path: &Path) -> bool {
+    let place = |slot| Place { path: path.to_owned(), bytes: table.place(slot) };
+    table.find(value.position()).is_some_and(|slot| try_place(disk, place(slot), value))
 }
 
 /// Tries the files that were kept in a store directory because they could not be read.

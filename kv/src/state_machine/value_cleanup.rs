@@ -95,7 +95,7 @@ impl ValueCleanup {
         if let Some(rewrite) =
             self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes, version))
         {
-            return match self.rewrite(rewrite, blocks, step_bytes) {
+            return match self.rewrite(rewrite, blocks, step_bytes, version) {
                 // It is chosen again when it is repaired.
                 Err(error) if error.is_damaged_value() => Ok(Some(0)),
                 done => done,
@@ -150,10 +150,10 @@ impl ValueCleanup {
         let file_bytes_max = blocks.value_dir().file_bytes_max;
         let is_due = |file: &ValueFile| 2 * live(file) <= file.table.bytes() || file.is_damaged();
         let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
-        // Release 0.2.0 takes a hole for damage, and gives up its store.
-        let may_have_holes = version >= ClusterVersion::V4 || raft::mutant!("hole-too-early");
-        let is_ready =
-            |file: &ValueFile| file.wanted().is_empty() && (may_have_holes || file.lacking().is_empty());
+
+        let is_ready = |file: &ValueFile| {
+            file.wanted().is_empty() && (may_have_holes(version) || file.lacking().is_empty())
+        };
         (0..files.len()).find_map(|first| {
             let mut bytes = 0;
             let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {
@@ -173,6 +173,7 @@ impl ValueCleanup {
         mut rewrite: Rewrite,
         blocks: &Blocks,
         step_bytes: usize,
+        version: ClusterVersion,
     ) -> Result<Option<u64>, StoreError> {
         let Rewrite { group, next: (at, slot), content } = &mut rewrite;
         let (mut bytes, mut open) = (0, None);
@@ -189,6 +190,10 @@ impl ValueCleanup {
             }
             (*at, *slot) = if *slot + 1 < file.table.len() { (*at, *slot + 1) } else { (*at + 1, 0) };
         }
+        // A value was lost since the group was chosen.
+        if !may_have_holes(version) && !content.table.holes().is_empty() {
+            return Ok(Some(bytes as u64));
+        }
         let new = match (!content.is_empty()).then(|| blocks.value_dir().write(content)).transpose() {
             Err(error) if error.source.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "stopped rewriting a value file; unused space is freed later");
@@ -200,6 +205,11 @@ impl ValueCleanup {
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
         Ok(Some(step_bytes as u64))
     }
+}
+
+/// Release 0.2.0 takes a hole for damage, and gives up its store.
+fn may_have_holes(version: ClusterVersion) -> bool {
+    version >= ClusterVersion::V4 || raft::mutant!("hole-too-early")
 }
 
 /// The values of a file below `floor`, if there are any.

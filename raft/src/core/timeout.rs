@@ -24,8 +24,8 @@ use super::role::{Cause, Role};
 const DOUBLINGS_MAX: u32 = 3;
 /// How often it doubles for the target of a transfer.
 const TRANSFER_DOUBLINGS: u32 = 2;
-/// A node's own write counts as at most this many election timeouts. A disk that hung says nothing about the others.
-const WRITE_TIMEOUTS_MAX: u32 = 4;
+/// A write counts as at most this many election timeouts. A disk that hung says nothing about the others.
+pub(super) const WRITE_TIMEOUTS_MAX: u32 = 4;
 
 impl Raft {
     /// Counts a tick of a node that does not lead. Returns whether its election timeout has passed.

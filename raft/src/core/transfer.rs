@@ -26,6 +26,7 @@ use super::outcome::Reason;
 use super::progress::Progress;
 use super::ready::Event;
 use super::role::{Leader, Role, Stall, Transfer};
+use super::timeout::WRITE_TIMEOUTS_MAX;
 use super::types::NodeId;
 
 /// A voter is clearly faster if the leader's write has taken this many times as long as the voter's do. On equal disks, a write
@@ -107,9 +108,16 @@ impl Raft {
         transfer.ticks += 1;
         // The target writes the rest of the log, and then its vote. Each write may wait for another one.
         let writes = if transfer.is_asked { 4 } else { 2 };
-        let write_ticks = leader.progress.get(&transfer.to).map_or(0, |target| target.latency.usual_ticks());
-        let ticks_max =
-            self.shared.config.election_timeout_ticks.saturating_add(write_ticks.saturating_mul(writes));
+        let timeout_ticks = self.shared.config.election_timeout_ticks;
+        // A target that campaigns answers this leader no more.
+        let target = leader
+            .progress
+            .get(&transfer.to)
+            .filter(|target| transfer.is_asked || target.silent_ticks < timeout_ticks);
+        let write_ticks = target
+            .map_or(0, |target| target.latency.usual_ticks())
+            .min(timeout_ticks.saturating_mul(WRITE_TIMEOUTS_MAX));
+        let ticks_max = timeout_ticks.saturating_add(write_ticks.saturating_mul(writes));
         if transfer.ticks >= ticks_max && !crate::mutant!("transfer-stuck") {
             self.abort_transfer();
         } else if with_heartbeat {
@@ -180,6 +188,9 @@ impl Raft {
     /// Whether a follower durably has more than the leader, and needs much less time for a write.
     fn is_faster(&self, leader: &Leader, progress: &Progress) -> bool {
         let is_quick = progress.latency.expected_ticks().saturating_mul(FASTER_FACTOR) <= leader.stall.ticks;
-        progress.matched > self.shared.log.durable() && (is_quick || crate::mutant!("slow-hands-over"))
+        // Until it has acknowledged an entry of this leader, its time is unknown.
+        let is_measured = self.shared.log.term_at(progress.matched) == Some(self.shared.term());
+        progress.matched > self.shared.log.durable()
+            && ((is_measured && is_quick) || crate::mutant!("slow-hands-over"))
     }
 }

@@ -489,10 +489,9 @@ impl<S: StateMachine> EventLoop<S> {
     fn tick_blocked(&mut self) {
         let due = self.storage.tick_blocked();
         if due.is_overdue && self.is_alone() {
-            // It would look healthy, and serve nobody.
-            return self.storage.fail(
-                "an entry needs damaged data, and there is no other member; keep the data directory, and recover \
-                 from it, which lists what is lost and keeps the rest",
+            tracing::error!(
+                "an entry still needs damaged data, and there is no other member. If this does not end within a minute, stop \
+                 the node and recover from its data directory, which lists what is lost and keeps the rest"
             );
         }
         if due.may_retry {

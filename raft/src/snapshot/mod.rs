@@ -33,6 +33,7 @@ mod error;
 mod format;
 mod linked;
 mod links;
+mod own_part;
 mod reader;
 mod receiver;
 mod stamp;
@@ -56,6 +57,7 @@ pub use backup::{
 pub use backup::{open_loose, verify_loose};
 pub use error::SnapshotError;
 pub use links::links_dir;
+pub use own_part::OwnPart;
 pub use reader::{ChunkReader, SnapshotReader};
 pub use receiver::{Import, Importer, SnapshotReceiver};
 pub use stamp::TimeStamper;
@@ -286,8 +288,12 @@ impl SnapshotDir {
         }
         found.sort_unstable();
         for (_, last, path) in found.into_iter().rev() {
-            if folder.lock().newest.is_some() {
-                unneeded.push((path, Replacement::Snapshot));
+            let newest = folder.lock().newest.clone();
+            if let Some(newest) = newest {
+                match folder.has_all_links(&newest)? {
+                    true => unneeded.push((path, Replacement::Snapshot)),
+                    false => folder.lock().unusable.push(path.into()),
+                }
                 continue;
             }
             match folder.inspect(path.clone(), last, missing_links) {
@@ -476,6 +482,16 @@ impl Folder {
     fn keep_links(&self) {
         let links = self.links.all();
         self.lock().kept_links = links;
+    }
+
+    fn has_all_links(&self, file: &SnapshotFile) -> Result<bool, SnapshotError> {
+        for piece in linked::pieces(&self.disk, &file.path)?.unwrap_or_default() {
+            let path = piece.path(&file.path);
+            if !self.disk.exists(&path).during("access", &path)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Verifies the header, footer and length of a snapshot.

@@ -14,6 +14,7 @@ use super::WalError;
 use super::error::Context;
 
 const SUFFIX: &str = ".cut";
+const STAGED: &str = "cut.tmp";
 
 /// A segment that was cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +65,11 @@ impl CutSegments {
         }
         for (path, cut) in segments {
             if !self.has(cut.sequence) {
-                self.disk.link(path, &self.dir.join(cut.name())).during("link", path)?;
+                // Without hard links it is copied, which a crash can interrupt.
+                let staged = self.dir.join(STAGED);
+                remove::file(&*self.disk, &staged, Replacement::Source).during("remove", &staged)?;
+                self.disk.link(path, &staged).during("link", path)?;
+                self.disk.rename(&staged, &self.dir.join(cut.name())).during("rename", &staged)?;
                 self.all.push(*cut);
             }
         }

@@ -4,7 +4,8 @@
 //! then forget its vote, or take entries for compacted and so for committed. So the name of an empty file records both ends. It is
 //! renamed after a segment is started and before anything is appended to it, and before old segments are removed.
 //!
-//! Release 0.2.0 ignores the file. It then names an older segment, and says nothing. A log without the file is not damaged.
+//! Release 0.2.0 ignores the file. It then names an older segment, and says nothing, or an older start, before which the state machine has
+//! stored all entries. A log without the file is not damaged.
 
 use crate::core::Index;
 

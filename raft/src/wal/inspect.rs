@@ -134,6 +134,8 @@ fn read(
     extent: Option<Extent>,
     segments: &[(u64, String)],
 ) -> Result<Inspection, WalError> {
+    // Only the state machine knows whether entries before the first segment are missing.
+    let extent = extent.map(|extent| Extent { start: Index(u64::MAX), ..extent });
     let mut files = Files { may_lack_configurations: true, extent, ..Files::default() };
     for (sequence, name) in segments {
         let path = dir.join(name);

@@ -45,7 +45,8 @@ impl FaultyDisk {
         self.change(|faults| faults.is_stalled = is_stalled);
     }
 
-    fn wait(&self) {
+    /// Blocks while the disk is stalled.
+    pub fn wait(&self) {
         drop(self.0.1.wait_while(self.0.0.lock().unwrap(), |faults| faults.is_stalled).unwrap());
     }
 }

@@ -92,6 +92,20 @@ fn an_entry_that_a_later_leader_has_replaced_fills_no_hole() {
 }
 
 #[test]
+fn truncated_entries_do_not_return_when_the_start_of_the_next_segment_is_destroyed() {
+    let (all, stale) = (three_terms(), [entries(1, 1..=9), entries(2, 10..=12)].concat());
+    let member = Member::with(&stale);
+    let (mut wal, _) = member.open().unwrap();
+    wal.append(Some(HardState { term: Term(3), voted_for: None }), &all[9..15]).unwrap();
+    wal.sync().unwrap();
+    wal.mark_synced().unwrap();
+    member.disk.fail([(member.place(3, 10).0, 0)]);
+    (10..=11).for_each(|index| member.damage(3, index));
+    let lacking = lacks(&mend(&[&member])[0], &all[..15]);
+    assert!(lacking.ends_with(&[10, 11, 12]), "{lacking:?}");
+}
+
+#[test]
 fn records_inside_a_value_are_no_entries() {
     let other = Member::with(&entries(1, 1..=8));
     let mut all = entries(1, 1..=8);

@@ -1,6 +1,6 @@
 //! Space comes back, and what fitted once fits again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kv::client::Writer;
 use kv::command::KeyRange;
@@ -33,11 +33,12 @@ const FIRST_OWN_KEY: u16 = 1_000;
 impl HarshSteps<'_> {
     pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let mut random = Random::stream(self.context.seed, "space");
-        let mut is_squeezed = false;
+        let (mut is_squeezed, mut starts) = (false, BTreeMap::new());
         let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
         if random.chance(REBUILT_PER_MILLE) && can_rebuild {
             self.rebuild_on_a_small_disk(members, random.range(1..self.context.scenario.nodes + 1)).await?;
         } else if random.chance(FILLED_PER_MILLE) {
+            starts.extend(members.iter().map(|node| (*node, self.cluster.machine(*node).starts())));
             self.fill_disks(members).await?;
             is_squeezed = random.chance(500);
         }
@@ -48,10 +49,11 @@ impl HarshSteps<'_> {
             self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
         };
         futures_util::future::join(backup, self.delete_all()).await.1?;
+        self.until_right(RULE, || self.lacks_the_compaction(&starts)).await?;
         if is_squeezed {
-            self.squeeze(members).await?;
+            self.squeeze(members);
         }
-        self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await?;
+        self.space_comes_back(members).await?;
         members.iter().filter(|_| is_squeezed).for_each(|node| self.cluster.machine(*node).fill_disk(None));
         let written = self.answer(HEAL_NS_MAX, self.workload.write_through(1)).await;
         if written.is_none() {
@@ -85,15 +87,39 @@ impl HarshSteps<'_> {
         Ok(())
     }
 
-    /// Leaves less than the critical reserve, as soon as all members know of the compaction.
-    async fn squeeze(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+    /// Waits as long as the cleanup frees something. Its pace is drawn, and can be very slow.
+    async fn space_comes_back(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        let used_bytes =
+            || members.iter().map(|node| self.cluster.machine(*node).disk().used_bytes()).sum::<u64>();
+        loop {
+            let before = used_bytes();
+            match self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await {
+                Err(failure) if failure.rule == RULE && used_bytes() < before => {}
+                ended => return ended,
+            }
+        }
+    }
+
+    /// The first member with a small disk that has not applied the compaction. `starts` says how often each had started before.
+    ///
+    /// Writes go on while a quorum has space, so a minority can stop on its full disks. It gets more space, as its message advises.
+    fn lacks_the_compaction(&self, starts: &BTreeMap<u8, u32>) -> Option<String> {
+        let has_stopped = |node: &&u8| self.cluster.machine(**node).starts() != starts[*node];
+        let stopped: Vec<&u8> = starts.keys().filter(has_stopped).collect();
+        if !stopped.is_empty() && 2 * stopped.len() >= starts.len() {
+            return Some(format!("a majority runs on full disks; {stopped:?} have stopped"));
+        }
+        stopped.into_iter().for_each(|node| self.cluster.machine(*node).fill_disk(None));
         let compacted = self.workload.model.now().compacted();
-        let knows = |node: &u8| self.reader(*node).is_some_and(|reader| reader.compacted() >= compacted);
-        self.wait("all members apply the compaction", HEAL_NS_MAX, || members.iter().all(knows)).await?;
+        let is_behind = |node: &&u8| self.reader(**node).is_none_or(|reader| reader.compacted() < compacted);
+        starts.keys().find(is_behind).map(|node| format!("n{node} applies the compaction"))
+    }
+
+    /// Leaves less than the critical reserve.
+    fn squeeze(&self, members: &BTreeSet<u8>) {
         self.note("other data takes most of what is left");
         let free_bytes = low_space_bytes(&self.context.scenario) * 2 / 5;
         members.iter().for_each(|node| self.cluster.machine(*node).fill_disk(Some(free_bytes)));
-        Ok(())
     }
 
     /// Does what the message about a lost value advises too.

@@ -31,7 +31,7 @@ const NOTHING: &[u8] = &[0];
 
 /// How long a member may take to read a value, and to search its disk.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(300);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A search is for keys and values of this size together, or for one larger value.
 pub(super) const SEARCH_BYTES_MAX: usize = 1 << 20;

@@ -86,14 +86,14 @@ fn clients_continue_when_the_leaders_disk_stalls() {
 #[test]
 fn founders_do_not_wait_until_the_first_one_has_created_its_files() {
     run(async {
-        let (net, dir, stall) = (net(), tempfile::tempdir().unwrap(), Stall::default());
-        stall.set(true);
+        let (net, dir, stall) = (net(), tempfile::tempdir().unwrap(), FaultyDisk::default());
+        stall.stall(true);
         let blocking = Arc::new(StalledLog(stall.clone()));
         let first =
             tokio::spawn(Node::start(setup(dir.path(), 1, 3), Environment { blocking, ..environment(&net) }));
         let others = [2, 3].map(|id| Node::start(setup(dir.path(), id, 3), environment(&net)));
         let others = clock::timeout(&RealClock, PATIENCE, futures_util::future::try_join_all(others)).await;
-        stall.set(false);
+        stall.stall(false);
         let mut nodes = others.expect("the others start").unwrap();
         nodes.push(first.await.unwrap().unwrap());
         formed(&nodes).await;
@@ -101,7 +101,7 @@ fn founders_do_not_wait_until_the_first_one_has_created_its_files() {
 }
 
 /// Holds up the worker that creates and writes the log.
-struct StalledLog(Stall);
+struct StalledLog(FaultyDisk);
 
 impl Blocking for StalledLog {
     fn worker(&self, name: &'static str) -> Arc<dyn Worker> {

@@ -141,10 +141,12 @@ fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
 #[test]
 fn an_entry_with_a_copy_of_a_lost_value_is_applied_and_repairs_it() {
     let keep = Operation::Update(Update { put: put(b""), keep_value: true, keep_lease: false });
-    for operation in [keep, compare(Relation::Less, b"w")] {
+    for operation in [keep, compare(Relation::Less, b"w"), compare(Relation::Equal, VALUE)] {
         let (mut intact, mut damaged) = (Member::new(0, None), Member::new(0, Some(Repair::Lost)));
         let copies = intact.reader.read_deciding(&Caller::Anonymous, &operation, usize::MAX).unwrap();
-        let payload = Payload::Command(copies.with(Command::encode_body(0, &CommandBody::of(operation))));
+        let payload = copies.with(Command::encode_body(0, &CommandBody::of(operation)));
+        assert!(payload.len() < VALUE.len() + 100, "the value is in the entry once");
+        let payload = Payload::Command(payload);
         let entries = [Entry { term: Term(1), index: Index(4), payload }];
         assert_eq!(damaged.machine.apply(&entries).unwrap(), intact.machine.apply(&entries).unwrap());
         assert_eq!(damaged.reader.audit().unwrap(), intact.reader.audit().unwrap());

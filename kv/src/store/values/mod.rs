@@ -154,6 +154,38 @@ impl ValueDir {
         self.lock().kept > 0
     }
 
+    /// Adds what the lost stores may have of these values to the [remains](Remains). Returns false if a file has no table, so that
+    /// this is unknown.
+    pub(crate) fn keep_remains_of_lost(&self, positions: &[Position]) -> io::Result<bool> {
+        let numbers: Vec<u64> = {
+            let known = self.lock();
+            known
+                .files
+                .range(..=known.kept)
+                .filter(|(_, file)| file.strong_count() == 0)
+                .map(|(number, _)| *number)
+                .collect()
+        };
+        let mut places = Vec::new();
+        for number in numbers {
+            let Some(table) = self.table_copies.read(number) else { return Ok(false) };
+            let holes = table.holes();
+            let slots = positions
+                .iter()
+                .filter_map(|position| table.find(*position))
+                .filter(|slot| !holes.contains(slot));
+            places.extend(slots.map(|slot| {
+                (table.position(slot), Place { path: self.path_of(number), bytes: table.place(slot) })
+            }));
+        }
+        for (position, place) in places {
+            if self.disk.exists(&place.path)? {
+                self.remains.keep_unreadable(position, &[place])?;
+            }
+        }
+        Ok(true)
+    }
+
     /// Whether the value of this version belongs into a file.
     pub(crate) const fn is_large(&self, stamp: &Stamp) -> bool {
         stamp.value_bytes as usize >= self.value_bytes_min

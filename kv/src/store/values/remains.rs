@@ -1,7 +1,8 @@
 //! The folder `remains` of a store directory, with what is left of each lost value.
 //!
 //! - `REVISION-ORDER` has the bytes of a damaged record. A person may still make sense of them.
-//! - `REVISION-ORDER.START-END.NUMBER` is another name of a file in which these bytes cannot be read. The node keeps trying.
+//! - `REVISION-ORDER.START-END.NUMBER` is another name of a file in which these bytes cannot be read, or of one from a lost store. The node
+//!   keeps trying.
 
 use std::io;
 use std::ops::Range;

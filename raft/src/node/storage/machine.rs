@@ -89,12 +89,6 @@ impl<S: StateMachine> MachineWorker<S> {
         self.work_off(Some((entries, waiters)));
     }
 
-    /// Reports a failure, which stops the node.
-    pub(crate) fn fail(&self, why: String) {
-        // The receiver is gone only when the node has stopped.
-        let _ = self.completions.send(Completion::Failed(why));
-    }
-
     /// Tries again to apply the entries of a blocked state machine.
     pub(crate) fn retry(&self) {
         self.work_off(None);

@@ -306,11 +306,6 @@ impl<S: StateMachine> Storage<S> {
         self.blocked.as_mut().map(Blocked::tick).unwrap_or_default()
     }
 
-    /// Stops the node, with this reason.
-    pub(crate) fn fail(&self, why: &str) {
-        self.machine.fail(why.to_owned());
-    }
-
     /// Tries again to apply the entry that waits for a repair.
     pub(crate) fn retry(&self) {
         self.machine.retry();
@@ -515,7 +510,8 @@ impl<S: StateMachine> Storage<S> {
             Ok(()) => {
                 tracing::info!(%last, "loaded a snapshot");
                 self.snapshots.set_loading(!is_newest);
-                self.snapshots.loaded(last.index);
+                let WalStats { prev, last: end, bytes, .. } = self.wal;
+                self.snapshots.loaded(last.index, LogExtent { prev: prev.index, last: end.index, bytes });
                 self.blocked = None;
                 self.checkpoints.loaded(last);
                 self.holds(last);

@@ -23,7 +23,7 @@ const SAVED_BYTES_MIN: u64 = 16 << 20;
 /// The pause after a snapshot that would have been damaged, in which the state machine can repair its store.
 const REPAIR_TICKS: u32 = 100;
 
-/// The log when this node started.
+/// The size of the log at one moment.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct LogExtent {
     /// The entry before the first.
@@ -56,9 +56,9 @@ impl RecentLog {
         Self { bytes_min, bytes: 0, positions: VecDeque::from([(Index::ZERO, 0)]) }
     }
 
-    /// Adds the part of `log` that was applied before this start.
+    /// Begins anew with the part of `log` that is in a state which was opened or loaded.
     fn recovered(&mut self, log: LogExtent, applied: Index) {
-        self.positions = VecDeque::from([(log.prev, 0)]);
+        self.positions = VecDeque::from([(log.prev, self.bytes)]);
         // In steps, as if it were applied now. Otherwise an idle node would keep all of it.
         let (count, bytes) = (applied.0.saturating_sub(log.prev.0), log.bytes - log.bytes_after(applied));
         let steps = if crate::mutant!("restart-keeps-log") {
@@ -286,7 +286,8 @@ impl Snapshots {
     }
 
     /// The state machine has loaded the file that ends at `last`.
-    pub(crate) fn loaded(&mut self, last: Index) {
+    pub(crate) fn loaded(&mut self, last: Index, log: LogExtent) {
+        self.recent_log.recovered(log, last);
         (self.loaded, self.unsaved_bytes) = (last, 0);
     }
 

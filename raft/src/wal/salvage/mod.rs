@@ -4,6 +4,9 @@
 //! member, even from a part of its log that was truncated. A log is mended backwards from its newest intact entry. The entry before
 //! another has the same term if any earlier entry of that term is known, because one leader wrote both. Otherwise a segment must show
 //! which it is. An entry of which no copy is intact is a *hole*.
+//!
+//! A segment that is missing, or has lost its header, may have truncated the entries before it. These count only as far as later entries of
+//! the same term, or a state, confirm them.
 
 mod scan;
 
@@ -12,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::core::{Entry, Index, LogId, Payload, Term, Terms};
-use crate::disk::{File, OpenMode, SharedDisk, read_despite_damage};
+use crate::disk::{File, OpenMode, SharedDisk, is_damage, read_despite_damage};
 
 use super::content::Content;
 use super::cut::Cut;
@@ -79,15 +82,32 @@ impl Salvage {
         let sequence = |name: &str| sequence_of(name).or_else(|| Some(Cut::named(name)?.sequence));
         let paths: BTreeMap<u64, PathBuf> =
             names.iter().filter_map(|name| Some((sequence(name)?, dir.join(name)))).collect();
-        let mut ids = BTreeSet::new();
+        let mut ids = BTreeSet::<LogId>::new();
+        let mut start = Extent::among(&names).map_or(Index(u64::MAX), |extent| extent.start);
         // Newest first, because a header says where the segments before it end.
         let (mut end, mut through) = (None, Index(u64::MAX));
+        let (mut next, mut may_be_truncated) = (None, false);
         for (sequence, path) in paths.into_iter().rev() {
-            let file = disk.open(&path, OpenMode::Read).during("open", &path)?;
-            let (header, seen) = scan(&Content::read(&*file, &path)?.bytes, sequence, identity, end);
+            let file = match disk.open(&path, OpenMode::Read) {
+                Err(error) if is_damage(&error) => continue,
+                file => file.during("open", &path)?,
+            };
+            may_be_truncated |= next.replace(sequence).is_some_and(|next| next != sequence + 1);
+            let Scanned { header, seen, has_start } =
+                scan(&Content::read(&*file, &path)?.bytes, sequence, identity, end);
             end = header.as_ref().map(Header::prev);
             let own = seen.iter().map(|seen| seen.id).chain(end);
-            ids.extend(own.filter(|id| id.index <= through && reached.is_none_or(|reached| *id <= reached)));
+            let mut own: Vec<LogId> = own
+                .filter(|id| id.index <= through && reached.is_none_or(|reached| *id <= reached))
+                .collect();
+            start = own.iter().map(|id| id.index).fold(start, Index::min);
+            if let Some(later) =
+                ids.first().filter(|_| may_be_truncated && !crate::mutant!("truncated-salvaged"))
+            {
+                keep_confirmed(&mut own, later.term, committed);
+            }
+            may_be_truncated = !has_start || (may_be_truncated && own.is_empty());
+            ids.extend(own);
             end.into_iter().for_each(|prev| self.pool.note(prev, None));
             self.pool.add(disk, path, seen);
             // While a log lacks entries, its new segments truncate none of those.
@@ -95,8 +115,7 @@ impl Salvage {
                 through = if header.origin { Index::ZERO } else { through.min(header.prev().index) };
             }
         }
-        let starts = ids.iter().map(|id| id.index).chain(Extent::among(&names).map(|extent| extent.start));
-        let start = starts.min().unwrap_or(Index(u64::MAX));
+
         committed.iter().for_each(|id| self.pool.note(*id, None));
         self.logs.push(Remains { ids, committed: committed.to_vec(), start });
         Ok(())
@@ -110,26 +129,39 @@ impl Salvage {
     }
 }
 
-/// The header of a segment, if it is intact, and its entries. `end` is the entry that the next segment continues.
-fn scan(
-    bytes: &[u8],
-    sequence: u64,
-    identity: WalIdentity,
-    end: Option<LogId>,
-) -> (Option<Header>, Vec<Seen>) {
+/// Keeps the entries of a segment up to the last one that cannot have been truncated. The log goes on with the term `later`.
+fn keep_confirmed(ids: &mut Vec<LogId>, later: Term, committed: &[LogId]) {
+    let is_committed =
+        |id: &LogId| committed.iter().any(|state| state.term == id.term && id.index <= state.index);
+    let confirmed = ids.iter().filter(|id| id.term >= later || is_committed(id)).map(|id| id.index).max();
+    ids.retain(|id| Some(id.index) <= confirmed);
+}
+
+/// What is left of a segment.
+#[derive(Default)]
+struct Scanned {
+    header: Option<Header>,
+    seen: Vec<Seen>,
+    /// Whether it is known with which entry it begins.
+    has_start: bool,
+}
+
+/// `end` is the entry that the next segment continues.
+fn scan(bytes: &[u8], sequence: u64, identity: WalIdentity, end: Option<LogId>) -> Scanned {
     match Header::decode(bytes) {
         Ok((header, crc)) if (header.identity, header.sequence) == (identity, sequence) => {
             let scanner = Scanner { bytes, salt: Salt::of(&header, crc), end };
             let seen = scanner.after_header(header.records_at(), header.prev());
-            (Some(header), seen)
+            Scanned { header: Some(header), seen, has_start: true }
         }
         decoded => {
             let [stored, computed] = Salt::guesses(bytes, sequence, identity.incarnation)[..] else {
-                return (None, Vec::new());
+                return Scanned::default();
             };
             // The header of another segment was written here, perhaps with its records.
             let chains = if decoded.is_ok() { [0; 2] } else { [stored.chain(), computed.chain()] };
-            (None, Scanner { bytes, salt: stored, end }.without_header(chains))
+            let (seen, has_start) = Scanner { bytes, salt: stored, end }.without_header(chains);
+            Scanned { header: None, seen, has_start }
         }
     }
 }

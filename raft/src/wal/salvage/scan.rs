@@ -56,10 +56,10 @@ impl Scanner<'_> {
         self.scan(Cursor { at: at as usize, chain: self.salt.chain(), last: Some(prev), is_own: true })
     }
 
-    /// Scans a segment with a damaged header, which may have had one of these checksums.
-    pub(super) fn without_header(&self, chains: [u32; 2]) -> Vec<Seen> {
+    /// Scans a segment with a damaged header, which may have had one of these checksums. Also returns whether its first record is intact.
+    pub(super) fn without_header(&self, chains: [u32; 2]) -> (Vec<Seen>, bool) {
         let start = Cursor { at: HEADER_BYTES as usize, chain: 0, last: None, is_own: true };
-        self.search(start, chains).map_or_else(Vec::new, |(cursor, _)| self.scan(cursor))
+        self.search(start, chains).map(|(cursor, is_first)| (self.scan(cursor), is_first)).unwrap_or_default()
     }
 
     fn rest(&self, at: usize) -> &[u8] {

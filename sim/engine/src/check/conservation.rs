@@ -150,8 +150,11 @@ impl Conservation {
             Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
             Kind::Snapshot | Kind::File => copy.is_usable,
         };
-        let is_destroyed =
-            |id: &&u32| !self.destroyed.contains(id) && !after.of(**id).any(|copy| counts(**id, copy));
+        // If a node has removed the last usable copy, a later fault does not excuse that.
+        let was_there = |id: u32| before.of(id).any(|copy| copy.kind == Kind::Snapshot || counts(id, copy));
+        let is_destroyed = |id: &&u32| {
+            self.is_owed(**id) && was_there(**id) && !after.of(**id).any(|copy| counts(**id, copy))
+        };
         let destroyed: Vec<u32> = before.0.keys().filter(is_destroyed).copied().collect();
         self.destroyed.extend(&destroyed);
         destroyed

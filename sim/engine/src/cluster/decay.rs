@@ -71,14 +71,7 @@ impl Cluster {
     /// Damages a region of a file of a node.
     pub fn decay(&self, node: u8, region: &Region, part: Part, harm: Harm, random: &mut Random) {
         let disk = self.machine(node).disk().clone();
-        let segments = || damage::log_regions(&disk, &data_dir(node).join("logs"));
-        let is_newest_segment =
-            part == Part::Log && segments().last().is_some_and(|last| last.path == region.path);
-        let harm = if is_newest_segment && matches!(harm, Harm::Truncate | Harm::Remove) {
-            Harm::Overwrite
-        } else {
-            harm
-        };
+
         let Some(damaged) = do_harm(&disk, region, harm, random) else { return };
         self.machine(node).hit(part);
         if part == Part::Store {

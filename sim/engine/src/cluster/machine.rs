@@ -233,6 +233,11 @@ impl Machine {
         self.hits.contains_key(&part)
     }
 
+    /// How many files of this kind a harsh run has damaged.
+    pub(crate) fn hits_of(&self, part: Part) -> u64 {
+        self.hits.get(&part).copied().unwrap_or(0)
+    }
+
     /// How many files a harsh run has damaged.
     pub(crate) fn hits(&self) -> u64 {
         self.hits.values().sum()

@@ -124,10 +124,14 @@ impl Simulation {
     fn refuses_to_start(&self, node: u8) -> bool {
         let machine = self.cluster.machine(node);
         let is_alone = self.context.scenario.nodes == 1;
-        let is_hit = machine.was_hit(Part::Log)
-            || machine.was_hit(Part::Other)
-            || (is_alone && machine.may_lack_state());
-        is_hit && machine.last_stop.as_ref().is_some_and(|why| why.starts_with("did not start"))
+        let Some(why) = machine.last_stop.as_ref().filter(|why| why.starts_with("did not start")) else {
+            return false;
+        };
+        // The copy of the identity counts only if the log confirms it.
+        let lacks_identity = machine.hits_of(Part::Other) + u64::from(machine.was_hit(Part::Log)) >= 2;
+        (machine.was_hit(Part::Log) && why.contains("/logs"))
+            || (lacks_identity && why.contains("identity"))
+            || (is_alone && machine.may_lack_state())
     }
 
     fn is_beyond_repair(&self, members: &[(u8, Option<NodeStatus>)]) -> bool {

@@ -59,8 +59,7 @@ fn a_value_is_found_in_a_snapshot_or_may_be_in_one_that_cannot_be_read() {
         let (file, versions) = (reader.value_files().1.iter().next().cloned().unwrap(), reader.versions().0);
         let search = |slot| {
             let row = versions.blocks.row(file.table.position(slot)).unwrap().unwrap();
-            let mut wanted =
-                vec![WantedValue { file: file.clone(), slot, row, search: None, may_be_here: false }];
+            let mut wanted = vec![WantedValue::new(file.clone(), slot, row, None)];
             from_snapshots(&mut wanted, &members.shared_disk(), &members.path(0, "snapshots"));
             wanted.first().map(|value| value.may_be_here)
         };

@@ -274,6 +274,16 @@ fn the_log_from_before_a_restart_counts() {
 }
 
 #[test]
+fn the_log_that_a_loaded_snapshot_has_skipped_is_not_kept() {
+    let at = tempfile::tempdir().unwrap();
+    let log = LogExtent { prev: Index(10), last: Index(110), bytes: 10_000 };
+    let mut snapshots = Snapshots::new(dir(&at), 1, 0, 1_000).recovered(log, Index::ZERO);
+    snapshots.loaded(Index(100), log);
+    let kept = snapshots.recent_log.start();
+    assert!(Index(85) <= kept && kept <= Index(90), "{kept}");
+}
+
+#[test]
 fn a_long_log_does_not_prevent_a_small_snapshot() {
     let at = tempfile::tempdir().unwrap();
     let dir = dir(&at);
