@@ -110,7 +110,7 @@ pub(super) fn restore(versions: &Versions, payload: &[u8], command: &Command) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, CommandBody, SessionId};
+    use crate::command::{Compare, SessionId};
 
     #[test]
     fn the_format_does_not_change() {
@@ -120,7 +120,27 @@ mod tests {
         copies.push(position, b"too long", 9);
         let payload = copies.with(command.encode());
         assert_eq!(payload, [8, 7, 0xAC, 2, 2, 3, b'a', b'b', b'c', 1, 5, 1, 6][..]);
-        assert_eq!(of(&payload).collect::<Vec<_>>(), [(position, &b"abc"[..])]);
+        assert_eq!(of(&payload, &command).collect::<Vec<_>>(), [(position, &b"abc"[..])]);
         assert_eq!(Command::decode(&payload), Ok(command));
+    }
+
+    #[test]
+    fn the_numbers_of_targets_do_not_change() {
+        let compare =
+            |relation, target: &'static str| Compare::of("k", relation, CompareTarget::Value(target.into()));
+        let txn = |compares, success, failure| Txn { compares, success, failure };
+        let nested = |target| {
+            vec![TxnOperation::Txn(Box::new(txn(vec![compare(Relation::Equal, target)], vec![], vec![])))]
+        };
+        let own = vec![compare(Relation::Less, "none"), compare(Relation::NotEqual, "a")];
+        let operation = Operation::Txn(txn(own, nested("b"), nested("c")));
+        assert_eq!(equality_targets(&operation).collect::<Vec<_>>(), [b"a", b"b", b"c"]);
+
+        let command = Command { cluster_time_ms: 0, body: CommandBody::of(operation) };
+        let (mut copies, position) = (Copies::default(), Position { revision: 3, order: 2 });
+        copies.push_equal(position, 1, 9);
+        let payload = copies.with(command.encode());
+        assert_eq!(payload[..6], [8, 4, 3, 2, 0, 1]);
+        assert_eq!(of(&payload, &command).collect::<Vec<_>>(), [(position, &b"b"[..])]);
     }
 }

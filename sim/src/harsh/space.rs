@@ -104,7 +104,11 @@ impl HarshSteps<'_> {
     ///
     /// Writes go on while a quorum has space, so a minority can stop on its full disks. It gets more space, as its message advises.
     fn lacks_the_compaction(&self, starts: &BTreeMap<u8, u32>) -> Option<String> {
-        let has_stopped = |node: &&u8| self.cluster.machine(**node).starts() != starts[*node];
+        let has_stopped = |node: &&u8| {
+            let machine = self.cluster.machine(**node);
+            machine.starts() != starts[*node]
+                && machine.last_stop.as_ref().is_some_and(|why| why.contains("no storage space"))
+        };
         let stopped: Vec<&u8> = starts.keys().filter(has_stopped).collect();
         if !stopped.is_empty() && 2 * stopped.len() >= starts.len() {
             return Some(format!("a majority runs on full disks; {stopped:?} have stopped"));

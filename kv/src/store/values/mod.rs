@@ -236,6 +236,7 @@ impl ValueDir {
             }
             create(&path)?;
             self.table_copies.write(file.number, table)?;
+            self.table_copies.sync()?;
             self.disk.sync_dir(&self.path)
         };
         add().map(|()| file).map_err(|error| StoreError::io(format!("write {}", path.display()), error))
@@ -260,7 +261,8 @@ impl ValueDir {
         orphans.retain(|number| !self.lock().files.contains_key(number));
         orphans.into_iter().try_for_each(|number| copies.remove(number))?;
         let mut lacking = files.iter().filter(|file| copies.read(file.number).as_ref() != Some(&file.table));
-        lacking.try_for_each(|file| copies.write(file.number, &file.table))
+        lacking.try_for_each(|file| copies.write(file.number, &file.table))?;
+        copies.sync()
     }
 
     /// Reads a whole file, if it is intact and has this table.

@@ -7,7 +7,7 @@
 //! table  crc32c: u32
 //! ```
 //!
-//! The copies are hints. They are not synced, and each start writes those again that are missing or damaged. Release 0.2.0 ignores
+//! A copy is durable with its file, and each start writes those again that are missing or damaged. Release 0.2.0 ignores
 //! them, so one may describe an earlier file of the same number. The file's checksum in the table shows that.
 
 use std::io;
@@ -61,7 +61,17 @@ impl TableCopies {
         self.remove(number)?;
         let mut bytes = table.encode();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        self.disk.open(&self.path_of(number), OpenMode::CreateNew)?.write_at(&bytes, 0)
+        let file = self.disk.open(&self.path_of(number), OpenMode::CreateNew)?;
+        file.write_at(&bytes, 0)?;
+        if raft::mutant!("table-copy-nosync") {
+            return Ok(());
+        }
+        file.sync_data()
+    }
+
+    /// Makes the copies that were written durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        if self.disk.exists(&self.path)? { self.disk.sync_dir(&self.path) } else { Ok(()) }
     }
 
     pub(crate) fn remove(&self, number: u64) -> io::Result<()> {
