@@ -182,12 +182,18 @@ fn a_lost_value_has_a_name_and_a_backup_needs_the_operator_to_accept_that() {
     assert_eq!(run(read(&client(&[other.client.clone()], 1), "k")), [puts[0].clone(), puts[2].clone()]);
 }
 
-/// Commits an entry that needs the value of `k001`. Member 3 is down, and does not get it.
+/// Commits an entry that needs the value of `k001`, and is too large to carry a copy. Member 3 is down, and does not get it.
 fn keep_value_without_member_3(cluster: &mut Cluster) -> u64 {
     cluster.stop(3);
     let keep = Update { put: Put::new("k001", ""), keep_value: true, keep_lease: false };
+    let padding = Put::new("never", vec![0; kv::limits::Limits::default().request_bytes_max - 500]);
+    let txn = Txn {
+        compares: Vec::new(),
+        success: vec![TxnOperation::Update(keep)],
+        failure: vec![TxnOperation::Put(padding)],
+    };
     cluster.wait_for_leader();
-    run(cluster.client(1).operate(Operation::Update(keep))).unwrap().revision
+    run(cluster.client(1).operate(Operation::Txn(txn))).unwrap().revision
 }
 
 #[test]

@@ -219,7 +219,7 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         "kept",
         format!("the log of member {} up to entry {}: revision {last}", plan.chosen.0, plan.last.entry.index),
     ));
-    if plan.is_complete {
+    if plan.is_complete && plan.skipped.is_empty() {
         lines.push((
             "safe",
             format!(
@@ -229,6 +229,8 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         ));
     } else {
         lines.push(("safe", format!("everything up to revision {safe}")));
+    }
+    if !plan.is_complete {
         if safe < last {
             let first = safe + 1;
             lines.push((
@@ -247,8 +249,10 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
             [first, .., last] => format!("entries {first} to {last}, each of"),
             _ => format!("entry {},", run[0]),
         };
-        lines
-            .push(("skipped", format!("{entries} which is damaged on every survivor or needs a lost value")));
+        lines.push((
+            "skipped",
+            format!("{entries} which has no usable copy on any survivor, or needs a lost value"),
+        ));
     }
     if !plan.skipped.is_empty() {
         let text = "later entries are applied without these, so their conditions and revisions can differ from what clients were told";
@@ -282,7 +286,7 @@ fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
         "chosen": json_id(plan.chosen.0),
         "safe": point(plan.safe),
         "kept": point(plan.last),
-        "complete": plan.is_complete,
+        "complete": plan.is_complete && plan.skipped.is_empty(),
         "lost_up_to_index": plan.destroyed.map(|entry| entry.index.0),
         "lost_values": plan.lost.iter().map(damaged_version).collect::<Value>(),
         "skipped_entries": plan.skipped.iter().map(|index| index.0).collect::<Value>(),

@@ -110,12 +110,13 @@ pub struct Plan {
     pub last: Point,
     /// The newest entry that a survivor once had, if it cannot be kept because of damage.
     pub destroyed: Option<LogId>,
-    /// Whether every majority includes a survivor and all entries are kept, so that no acknowledged write is missing. Otherwise the lost members
-    /// may have committed entries after `safe` that no survivor has.
+    /// Whether every majority includes a survivor, so that no acknowledged write is missing but those that are [lost](Self::has_loss).
+    /// Otherwise the lost members may have committed entries after `safe` that no survivor has.
     pub is_complete: bool,
     /// The keys whose value is damaged on every survivor. The new cluster does not have them.
     pub lost: Vec<DamagedVersion>,
-    /// The entries that are left out, because they are damaged on every survivor, or their effect depends on a value that is.
+    /// The entries that are left out: they are damaged on every survivor, damage hides whether they were truncated, or their effect
+    /// depends on a lost value.
     pub skipped: Vec<Index>,
 }
 
@@ -355,7 +356,6 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result
         last,
         destroyed,
         is_complete: destroyed.is_none()
-            && rebuilt.skipped.is_empty()
             && (halves.all(needs_witness) || raft::mutant!("recover-overclaims")),
         lost: rebuilt.lost()?,
         skipped: rebuilt.skipped.clone(),

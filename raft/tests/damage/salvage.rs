@@ -5,11 +5,15 @@ use raft::wal::{MendedLog, Salvage, StoredLog};
 use super::*;
 
 fn mend(members: &[&Member]) -> Vec<MendedLog> {
+    mend_with_state(members, LogId::ZERO)
+}
+
+fn mend_with_state(members: &[&Member], state: LogId) -> Vec<MendedLog> {
     let mut salvage = Salvage::default();
     for member in members {
         let log = StoredLog::open(member.disk(), &member.logs(), OWNER, Index::ZERO).ok();
         let reached = log.map(|log| log.lost().unwrap_or_else(|| log.last()));
-        salvage.add(&member.disk(), &member.logs(), OWNER, reached, &[LogId::ZERO]).unwrap();
+        salvage.add(&member.disk(), &member.logs(), OWNER, reached, &[state]).unwrap();
     }
     salvage.mend().into_iter().map(Option::unwrap).collect()
 }
@@ -99,10 +103,16 @@ fn truncated_entries_do_not_return_when_the_start_of_the_next_segment_is_destroy
     wal.append(Some(HardState { term: Term(3), voted_for: None }), &all[9..15]).unwrap();
     wal.sync().unwrap();
     wal.mark_synced().unwrap();
-    member.disk.fail([(member.place(3, 10).0, 0)]);
-    (10..=11).for_each(|index| member.damage(3, index));
-    let lacking = lacks(&mend(&[&member])[0], &all[..15]);
-    assert!(lacking.ends_with(&[10, 11, 12]), "{lacking:?}");
+    let (segment, lacking) =
+        (member.place(3, 10).0, |state| lacks(&mend_with_state(&[&member], state)[0], &all[..15]));
+    flip(&segment, 100);
+    assert_eq!(lacking(LogId::ZERO), [0; 0], "its first entry shows where it begins");
+    member.damage(3, 10);
+    assert_eq!(lacking(LogId::new(1, 9)), [10]);
+    member.disk.fail([(segment, 0)]);
+    member.damage(3, 11);
+    assert_eq!(lacking(LogId::new(1, 9)), [10, 11]);
+    assert_eq!(lacking(LogId::new(1, 7)), [8, 9, 10, 11], "these may have been truncated too");
 }
 
 #[test]

@@ -87,16 +87,15 @@ impl HarshSteps<'_> {
         Ok(())
     }
 
-    /// Waits as long as the cleanup frees something. Its pace is drawn, and can be very slow.
+    /// The pace of the cleanup is drawn, and can be very slow. So a member that makes progress gets the time once more.
     async fn space_comes_back(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
-        let used_bytes =
-            || members.iter().map(|node| self.cluster.machine(*node).disk().used_bytes()).sum::<u64>();
-        loop {
-            let before = used_bytes();
-            match self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node))).await {
-                Err(failure) if failure.rule == RULE && used_bytes() < before => {}
-                ended => return ended,
-            }
+        let used_bytes = |node: &u8| self.cluster.machine(*node).disk().used_bytes();
+        let before: BTreeMap<u8, u64> = members.iter().map(|node| (*node, used_bytes(node))).collect();
+        let wait = || self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node)));
+        let advances = |node: &u8| self.excess(*node).is_none() || used_bytes(node) < before[node];
+        match wait().await {
+            Err(failure) if failure.rule == RULE && members.iter().all(advances) => wait().await,
+            ended => ended,
         }
     }
 

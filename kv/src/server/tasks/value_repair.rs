@@ -14,7 +14,7 @@ use raft::clock::{self, Monotonic};
 use raft::core::{Index, NodeId};
 use tokio::sync::Notify;
 
-use super::value_search::{Places, point_of};
+use super::value_search::{Places, UNREADABLE_PATIENCE, point_of};
 use super::{scrub, value_requests};
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue, wanted_values};
@@ -33,8 +33,6 @@ const LOST_PAUSE: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(3);
 /// This much is looked for at a time. No more is repaired while as much waits in memory to be written.
 const BATCH_BYTES: usize = 64 << 20;
-/// After this time, a file that cannot be read is kept aside, so that the member can write snapshots again.
-const UNREADABLE_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected.
 pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
@@ -191,9 +189,10 @@ impl Repairs<'_> {
             };
             let mut left = search(left, is_due, |wanted| places.search_history(wanted, point_of(reader)));
             // A bad sector in a snapshot lasts until the next one, which cannot be written before the search ends.
-            let waited =
-                left.iter_mut().filter(|it| it.unreadable.is_empty() && has_waited_for_unreadable(it, now));
-            waited.for_each(|value| value.may_be_here = false);
+            let overdue = left
+                .iter_mut()
+                .filter(|it| it.unreadable.is_empty() && waited(it, now) >= UNREADABLE_PATIENCE);
+            overdue.for_each(|value| value.may_be_here = false);
             Ok(left)
         };
         let mut left = read(local, node, from_history).await?;
@@ -238,8 +237,9 @@ impl Repairs<'_> {
             let count = sizes.take_while(|bytes| *bytes <= value_requests::SEARCH_BYTES_MAX).count();
             let values;
             (values, rest) = rest.split_at(count.max(1));
-            let is_overdue = values.iter().all(|value| has_waited_for_unreadable(value, local.clock.now()));
-            let Some(answers) = value_requests::search(local, node, member, values, is_overdue).await else {
+            let waited =
+                values.iter().map(|value| waited(value, local.clock.now())).min().unwrap_or_default();
+            let Some(answers) = value_requests::search(local, node, member, values, waited).await else {
                 break;
             };
             for (value, answer) in values.iter().zip(answers) {
@@ -257,8 +257,9 @@ impl Repairs<'_> {
     }
 }
 
-fn has_waited_for_unreadable(value: &WantedValue, now: Monotonic) -> bool {
-    value.search.and_then(|it| it.since).is_some_and(|since| now.since(since) >= UNREADABLE_PATIENCE)
+/// How long ago the first attempt to find a value has failed.
+fn waited(value: &WantedValue, now: Monotonic) -> Duration {
+    value.search.and_then(|it| it.since).map_or(Duration::ZERO, |since| now.since(since))
 }
 
 fn report_loss(reader: &KvReader, value: &WantedValue) {
@@ -373,7 +374,7 @@ fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Mo
              The node keeps looking, and its log grows meanwhile; start all members, and check the disks"
         );
     }
-    let keeps_unreadable = has_waited_for_unreadable(value, now)
+    let keeps_unreadable = waited(value, now) >= UNREADABLE_PATIENCE
         && !value.unreadable.is_empty()
         && !raft::mutant!("unreadable-for-ever")
         && dir.remains.keep_unreadable(value.position(), &value.unreadable).is_ok();

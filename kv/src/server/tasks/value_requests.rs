@@ -17,7 +17,7 @@ use raft::core::NodeId;
 use raft::transport::PeerRequest;
 use serde::{Deserialize, Serialize};
 
-use super::value_search::{Places, Point, point_of};
+use super::value_search::{Places, Point, UNREADABLE_PATIENCE, point_of};
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue};
 use crate::store::row::{Position, Row, RowRef};
@@ -63,19 +63,21 @@ pub(super) async fn read(
     })
 }
 
-/// Returns an answer for each value, or none if the member does not answer.
+/// Returns an answer for each value, or none if the member does not answer. The values have been looked for since `waited`.
 pub(super) async fn search(
     local: &Local,
     node: &Attached,
     member: NodeId,
     values: &[&WantedValue],
-    is_overdue: bool,
+    waited: Duration,
 ) -> Option<Vec<Holding>> {
+    let is_overdue = waited >= UNREADABLE_PATIENCE;
     let mut search = Search { point: point_of(&node.reader), rows: Vec::new(), is_overdue };
     values.iter().for_each(|value| RowRef::from(&value.row).encode(0, &mut search.rows));
     let request = postcard::to_extend(&search, [MAGIC, &[SEARCH]].concat()).ok()?;
     let mut answer = std::pin::pin!(node.raft.ask(member, request.into()));
-    let deadline = local.clock.now() + SEARCH_TIMEOUT;
+    // So the time doubles with each attempt that was too short.
+    let deadline = local.clock.now() + SEARCH_TIMEOUT + waited;
     loop {
         match clock::timeout(&*local.clock, READ_TIMEOUT, &mut answer).await {
             Ok(answer) => return postcard::from_bytes(&answer.ok()?).ok(),

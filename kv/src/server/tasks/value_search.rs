@@ -1,6 +1,7 @@
 //! Looks through this member's disk for copies of values, for itself and for other members. All searches block.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use raft::core::{Entry, Index, Reason};
 use raft::node::RaftHandle;
@@ -16,6 +17,8 @@ use crate::wire::ServerReason;
 
 /// How much of the log is in memory at a time.
 const LOG_BYTES: u64 = 1 << 20;
+/// After this time, a file that cannot be read is kept aside, so that the member can write snapshots again.
+pub(super) const UNREADABLE_PATIENCE: Duration = Duration::from_secs(30);
 
 /// An entry, and the revision after it.
 pub(super) type Point = (Index, Revision);
@@ -61,7 +64,7 @@ impl Places {
     }
 
     /// Searches for values of another member that this one has not applied, or has lost with its store. With `is_overdue`, a place
-    /// that cannot be read counts as having none. If it is in a lost store, that stays while any value is lacking.
+    /// that cannot be read counts as having none. If it is in a lost store, its file stays while the value is lacking.
     pub(super) fn search_unapplied(&self, rows: Vec<Row>, point: Point, is_overdue: bool) -> Vec<Holding> {
         let dir = self.reader.value_files().0;
         let files: Vec<_> = rows.iter().map(|row| dir.detached(row.stamp.position())).collect();

@@ -86,14 +86,17 @@ impl Salvage {
         let mut start = Extent::among(&names).map_or(Index(u64::MAX), |extent| extent.start);
         // Newest first, because a header says where the segments before it end.
         let (mut end, mut through) = (None, Index(u64::MAX));
-        let (mut next, mut may_be_truncated) = (None, false);
+        // Entries after `doubt` may have been truncated, although no header says so.
+        let (mut next, mut doubt) = (None, None);
         for (sequence, path) in paths.into_iter().rev() {
             let file = match disk.open(&path, OpenMode::Read) {
                 Err(error) if is_damage(&error) => continue,
                 file => file.during("open", &path)?,
             };
-            may_be_truncated |= next.replace(sequence).is_some_and(|next| next != sequence + 1);
-            let Scanned { header, seen, has_start } =
+            if next.replace(sequence).is_some_and(|next| next != sequence + 1) {
+                doubt = Some(Index::ZERO);
+            }
+            let Scanned { header, seen, prev_min } =
                 scan(&Content::read(&*file, &path)?.bytes, sequence, identity, end);
             end = header.as_ref().map(Header::prev);
             let own = seen.iter().map(|seen| seen.id).chain(end);
@@ -101,12 +104,14 @@ impl Salvage {
                 .filter(|id| id.index <= through && reached.is_none_or(|reached| *id <= reached))
                 .collect();
             start = own.iter().map(|id| id.index).fold(start, Index::min);
-            if let Some(later) =
-                ids.first().filter(|_| may_be_truncated && !crate::mutant!("truncated-salvaged"))
-            {
-                keep_confirmed(&mut own, later.term, committed);
+            if let Some(after) = doubt.filter(|_| !ids.is_empty() && !crate::mutant!("truncated-salvaged")) {
+                let confirmed = last_confirmed(&own, &ids, committed);
+                own.retain(|id| id.index <= after.max(confirmed.unwrap_or_default()));
+                doubt = doubt.filter(|_| confirmed.is_none());
             }
-            may_be_truncated = !has_start || (may_be_truncated && own.is_empty());
+            if header.is_none() {
+                doubt = Some(doubt.map_or(prev_min, |after| after.min(prev_min)));
+            }
             ids.extend(own);
             end.into_iter().for_each(|prev| self.pool.note(prev, None));
             self.pool.add(disk, path, seen);
@@ -129,12 +134,14 @@ impl Salvage {
     }
 }
 
-/// Keeps the entries of a segment up to the last one that cannot have been truncated. The log goes on with the term `later`.
-fn keep_confirmed(ids: &mut Vec<LogId>, later: Term, committed: &[LogId]) {
-    let is_committed =
-        |id: &LogId| committed.iter().any(|state| state.term == id.term && id.index <= state.index);
-    let confirmed = ids.iter().filter(|id| id.term >= later || is_committed(id)).map(|id| id.index).max();
-    ids.retain(|id| Some(id.index) <= confirmed);
+/// The last entry of a segment that cannot have been truncated, because the `later` entries or a state continue its term.
+fn last_confirmed(own: &[LogId], later: &BTreeSet<LogId>, committed: &[LogId]) -> Option<Index> {
+    let is_continued = |id: &&LogId| {
+        let of_term =
+            later.range(LogId { index: Index::ZERO, ..**id }..).next().is_some_and(|it| it.term == id.term);
+        of_term || committed.iter().any(|state| state.term == id.term && id.index <= state.index)
+    };
+    own.iter().filter(is_continued).map(|id| id.index).max()
 }
 
 /// What is left of a segment.
@@ -142,8 +149,8 @@ fn keep_confirmed(ids: &mut Vec<LogId>, later: Term, committed: &[LogId]) {
 struct Scanned {
     header: Option<Header>,
     seen: Vec<Seen>,
-    /// Whether it is known with which entry it begins.
-    has_start: bool,
+    /// It has truncated no entry up to this one.
+    prev_min: Index,
 }
 
 /// `end` is the entry that the next segment continues.
@@ -152,7 +159,7 @@ fn scan(bytes: &[u8], sequence: u64, identity: WalIdentity, end: Option<LogId>) 
         Ok((header, crc)) if (header.identity, header.sequence) == (identity, sequence) => {
             let scanner = Scanner { bytes, salt: Salt::of(&header, crc), end };
             let seen = scanner.after_header(header.records_at(), header.prev());
-            Scanned { header: Some(header), seen, has_start: true }
+            Scanned { prev_min: header.prev().index, header: Some(header), seen }
         }
         decoded => {
             let [stored, computed] = Salt::guesses(bytes, sequence, identity.incarnation)[..] else {
@@ -160,8 +167,8 @@ fn scan(bytes: &[u8], sequence: u64, identity: WalIdentity, end: Option<LogId>) 
             };
             // The header of another segment was written here, perhaps with its records.
             let chains = if decoded.is_ok() { [0; 2] } else { [stored.chain(), computed.chain()] };
-            let (seen, has_start) = Scanner { bytes, salt: stored, end }.without_header(chains);
-            Scanned { header: None, seen, has_start }
+            let (seen, prev_min) = Scanner { bytes, salt: stored, end }.without_header(chains);
+            Scanned { header: None, seen, prev_min }
         }
     }
 }

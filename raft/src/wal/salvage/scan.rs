@@ -7,7 +7,7 @@
 //!   chain may also be old data, or part of a value. So it counts only if it has a marker of this segment, or reaches the entry that
 //!   the next segment continues.
 
-use crate::core::LogId;
+use crate::core::{Index, LogId};
 use crate::wal::format::{
     HEADER_BYTES, MARKER_BYTES, RECORD_BYTES, Salt, check_record, checksums, find_markers, is_marker_of,
     peek_record,
@@ -56,10 +56,16 @@ impl Scanner<'_> {
         self.scan(Cursor { at: at as usize, chain: self.salt.chain(), last: Some(prev), is_own: true })
     }
 
-    /// Scans a segment with a damaged header, which may have had one of these checksums. Also returns whether its first record is intact.
-    pub(super) fn without_header(&self, chains: [u32; 2]) -> (Vec<Seen>, bool) {
+    /// Scans a segment with a damaged header, which may have had one of these checksums. Also returns the entry before its first one, or 0 if
+    /// that is unknown.
+    pub(super) fn without_header(&self, chains: [u32; 2]) -> (Vec<Seen>, Index) {
         let start = Cursor { at: HEADER_BYTES as usize, chain: 0, last: None, is_own: true };
-        self.search(start, chains).map(|(cursor, is_first)| (self.scan(cursor), is_first)).unwrap_or_default()
+        let Some((cursor, is_first)) = self.search(start, chains) else { return Default::default() };
+        let (mut ahead, mut first) = (cursor, Vec::new());
+        while is_first && first.is_empty() && self.step(&mut ahead, &mut first) {}
+        // A marker names the entry before it.
+        let prev = |seen: &Seen| Index(seen.id.index.0.saturating_sub(seen.record.is_some().into()));
+        (self.scan(cursor), first.first().map_or(Index::ZERO, prev))
     }
 
     fn rest(&self, at: usize) -> &[u8] {
