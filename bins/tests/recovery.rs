@@ -200,6 +200,75 @@ fn damage_to_different_entries_on_all_members_loses_no_write() {
 }
 
 #[test]
+fn damage_to_applied_entries_on_all_members_needs_no_operator() {
+    for is_applied in [true, false] {
+        let mut cluster = filled();
+        // Otherwise the next checkpoint may take the later entries too.
+        (1..=3).for_each(|id| cluster.stop(id));
+        let stores = [1, 2, 3].map(|id| cluster.data_dir(id).join("store"));
+        let copy = |store: &PathBuf| {
+            Command::new("cp").arg("-a").arg(store).arg(store.with_extension("old")).status()
+        };
+        assert!(stores.iter().all(|store| copy(store).unwrap().success()));
+        cluster.start_all();
+        put(&cluster, KEYS..KEYS + 5);
+        for id in 1..=3 {
+            run(eventually("every member has the keys", || async {
+                cluster.node_status(id).is_some_and(|status| status["revision"] == KEYS + 6)
+            }));
+        }
+        (1..=3).for_each(|id| cluster.stop(id));
+        for (id, store) in (1..=3).zip(&stores) {
+            damage_entry(
+                &cluster,
+                id,
+                &format!("key{}", if is_applied { 3 + id } else { KEYS as usize + id }),
+            );
+            std::fs::rename(store.with_extension("old"), store).unwrap();
+            cluster.start(id);
+        }
+        let has = |line| (1..=3).all(|id| cluster.log(id).contains(line));
+        run(eventually("all find the damage", || async { has("the log has lost entries") }));
+        if is_applied {
+            expect_keys(&cluster, 1, KEYS + 5);
+        } else {
+            run(eventually("status names the way out", || async {
+                stdout(&cluster.raftkv(&["status"]))
+                    .contains("run `raftkv recover` with all their data directories")
+            }));
+        }
+    }
+}
+
+#[test]
+fn status_says_so_if_no_member_has_a_state() {
+    let mut cluster = Cluster::configured();
+    // A restored log begins after its snapshot.
+    (1..=3)
+        .for_each(|id| crate::common::values::restore(&cluster.data_dir(id), &[("k".to_owned(), vec![1])]));
+    cluster.start_all();
+    (1..=3).for_each(|id| _ = run(cluster.client(id).get("k")).unwrap());
+    for id in 1..=3 {
+        cluster.stop(id);
+        ["store", "snapshots"]
+            .iter()
+            .for_each(|name| std::fs::remove_dir_all(cluster.data_dir(id).join(name)).unwrap());
+    }
+    (1..=3).for_each(|id| cluster.start(id));
+    run(eventually("one leads", || async { stdout(&cluster.raftkv(&["status"])).contains(" leader ") }));
+    let (status, get) = (cluster.raftkv(&["status"]), cluster.raftkv(&["get", "k", "--timeout", "1s"]));
+    assert_eq!(code(&status), 1);
+    assert!(
+        !stdout(&status).contains("1 may fail") && !stdout(&status).contains("upgrade"),
+        "{}",
+        stdout(&status)
+    );
+    for text in [stdout(&status), stderr(&get)] {
+        assert!(text.contains("no member that answers can serve clients"), "{text}");
+    }
+}
+
+#[test]
 fn a_single_survivor_loses_only_the_damaged_entry() {
     let mut cluster = filled();
     (1..=3).for_each(|id| cluster.stop(id));

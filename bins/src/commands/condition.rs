@@ -1,4 +1,4 @@
-//! What is wrong with the members beyond their status: damaged values, and backups that fail.
+//! What is wrong with the members beyond their status: a state that cannot be used, damaged values, and backups that fail.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,11 @@ pub(crate) fn has_damage(conditions: &Conditions) -> bool {
     conditions.values().any(|it| it.damaged_values > 0 || it.lost_values > 0)
 }
 
+/// Whether this node has said that it serves no clients.
+pub(crate) fn is_behind(conditions: &Conditions, id: u64) -> bool {
+    conditions.get(&id).is_some_and(|it| it.behind || it.blocked)
+}
+
 /// A line for each problem.
 pub(crate) fn remarks(conditions: &Conditions) -> Vec<String> {
     let mut remarks = Vec::new();
@@ -36,9 +41,18 @@ pub(crate) fn remarks(conditions: &Conditions) -> Vec<String> {
         (damage.damaged, damage.lost, damage.is_blocked) =
             (condition.damaged_values, condition.lost_values, condition.blocked);
         remarks.extend(damage.describe().map(|damage| format!("node {id} {damage}")));
+        if condition.behind && !condition.blocked {
+            remarks.push(format!("node {id} serves no clients until it has rebuilt its state or caught up"));
+        }
         if condition.backups_failing {
             remarks.push(format!("node {id} cannot save its scheduled backups; its log says why"));
         }
+    }
+    if !conditions.is_empty() && conditions.keys().all(|id| is_behind(conditions, *id)) {
+        remarks.push(
+        "no member that answers can serve clients; start all others. If their logs show no progress, keep all files, stop all \
+         members, and run `raftkv recover` with all their data directories, or restore a backup".to_owned(),
+    );
     }
     remarks
 }

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use etcd::proto::raftkvpb::peer::Reach;
 use etcd::proto::raftkvpb::peers_client::PeersClient;
-use etcd::proto::raftkvpb::{Peer, PeersRequest};
+use etcd::proto::raftkvpb::{ConditionResponse, Peer, PeersRequest};
 use kv::client::{Client, ClientError, ClientOptions, ClientReason};
 use kv::wire::{Member, NodeReport};
 use raft::core::{Reason, majority};
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
-use crate::commands::client_with;
 use crate::commands::login::channel;
+use crate::commands::{client_with, condition};
 use crate::failure::Failure;
 
 /// How long each node may take to answer.
@@ -29,7 +29,7 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// What each node says about its connections to the others, by its id.
 type Connections = BTreeMap<u64, Vec<Peer>>;
 
-/// Replaces an error that the absence of a leader explains.
+/// Replaces an error that the absence of a leader explains, or members that cannot serve.
 pub(crate) async fn explain(error: ClientError, global: &GlobalArgs) -> Failure {
     if !may_lack_a_leader(&error) {
         return error.into();
@@ -40,7 +40,7 @@ pub(crate) async fn explain(error: ClientError, global: &GlobalArgs) -> Failure 
     else {
         return error.into();
     };
-    match diagnose(&client, &global).await {
+    match diagnose(&error, &client, &global).await {
         Some(diagnosis) => Failure::NoLeader { error, diagnosis },
         None => error.into(),
     }
@@ -55,7 +55,7 @@ fn may_lack_a_leader(error: &ClientError) -> bool {
         )
 }
 
-async fn diagnose(client: &Client, global: &GlobalArgs) -> Option<String> {
+async fn diagnose(error: &ClientError, client: &Client, global: &GlobalArgs) -> Option<String> {
     let endpoints = &global.endpoints;
     let answers = ask_all(client, endpoints).await;
     let refused =
@@ -68,7 +68,13 @@ async fn diagnose(client: &Client, global: &GlobalArgs) -> Option<String> {
         return Some(nobody_answers(endpoints));
     }
     if leader(&answers).is_some() {
-        return None;
+        let mut conditions = condition::conditions(&answers, global).await.ok()?;
+        let is_serving = |it: &ConditionResponse| !it.behind && it.damaged_values == 0;
+        conditions.values().any(|it| !is_serving(it)).then_some(())?;
+        conditions.values_mut().for_each(|it| it.backups_failing = false);
+        // An unknown outcome is shown anyway.
+        let first = matches!(error, ClientError::NotDone(_)).then(|| error.to_string());
+        return Some(first.into_iter().chain(condition::remarks(&conditions)).collect::<Vec<_>>().join("; "));
     }
     Some(no_leader(&answers, &client.members().await.ok()?, global).await)
 }

@@ -40,7 +40,8 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         }
     }
     let all_answer = answers.iter().all(|answer| answer.report.is_ok());
-    Ok(yes_if(leader(&answers).is_some() && all_answer && !condition::has_damage(&conditions)))
+    let has_leader = leader(&answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
+    Ok(yes_if(has_leader && all_answer && !condition::has_damage(&conditions)))
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.
@@ -83,6 +84,7 @@ fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names:
             "damaged_values": conditions.get(&r.id).map(|it| it.damaged_values),
             "lost_values": conditions.get(&r.id).map(|it| it.lost_values),
             "blocked": conditions.get(&r.id).map(|it| it.blocked),
+            "behind": conditions.get(&r.id).map(|it| it.behind),
             "backups_failing": conditions.get(&r.id).map(|it| it.backups_failing),
             "log_bytes": r.log_bytes,
             "log_segments": r.log_segments,
@@ -185,8 +187,10 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
         }
         text.extend(short_of_space(report));
     }
-    let of_cluster =
-        leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade::remark(releases));
+    // A member without a state does not know the cluster version.
+    let upgrade = upgrade::remark(releases)
+        .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
+    let of_cluster = leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade);
     for line in condition::remarks(conditions).into_iter().chain(of_cluster) {
         text.push_str(&line);
         text.push('\n');
@@ -195,7 +199,7 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
     text
 }
 
-/// The leader's voters. One counts as answering unless the leader or this command misses it, or it waits for a repair.
+/// The leader's voters. One counts as answering unless the leader or this command misses it, or it serves no clients.
 fn quorum(answers: &[Answer], conditions: &Conditions) -> Option<QuorumState> {
     let leader = leader(answers).filter(|leader| !leader.voters.is_empty())?;
     let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
@@ -203,8 +207,9 @@ fn quorum(answers: &[Answer], conditions: &Conditions) -> Option<QuorumState> {
     let heard = leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id).chain([leader.id]);
     let reports = |id: &u64| answers.iter().any(|it| it.report.as_ref().is_ok_and(|report| report.id == *id));
     let is_missed = |id: &u64| !reports(id) && answers.iter().any(|answer| answer.id == Some(*id));
-    let is_blocked = |id: &u64| conditions.get(id).is_some_and(|it| it.blocked);
-    let answering = heard.filter(|id| !is_missed(id) && !is_blocked(id)).map(NodeId).collect();
+
+    let answering =
+        heard.filter(|id| !is_missed(id) && !condition::is_behind(conditions, *id)).map(NodeId).collect();
     Some(QuorumState::of(&Configuration { voters, voters_outgoing, ..Configuration::default() }, &answering))
 }
 

@@ -56,6 +56,11 @@ fn leave_behind(cluster: &Cluster, keys: u64) {
 
 fn lose_engine(cluster: &Cluster) {
     std::fs::write(cluster.data_dir(ID).join("store/CURRENT"), "damaged").unwrap();
+    let is_copy = |path: &std::path::PathBuf| path.extension() == Some("current".as_ref());
+    std::fs::remove_file(
+        crate::common::values::files(&cluster.data_dir(ID)).into_iter().find(is_copy).unwrap(),
+    )
+    .unwrap();
 }
 
 fn count(cluster: &Cluster, line: &str) -> usize {

@@ -329,8 +329,9 @@ impl Files {
             if !self.disk.exists(&kv.dir)? {
                 return Ok(());
             }
-            for path in ["CURRENT", "CONDEMNED"].map(|name| kv.dir.join(name)) {
-                remove::file(self.disk.as_ref(), &path, Replacement::Snapshot)?;
+            let copies = crate::store::current_copy::names(self.disk.as_ref(), &kv.dir)?;
+            for name in copies.iter().map(String::as_str).chain(["CURRENT", "CONDEMNED"]) {
+                remove::file(self.disk.as_ref(), &kv.dir.join(name), Replacement::Snapshot)?;
             }
             self.disk.sync_dir(&kv.dir)
         };

@@ -185,6 +185,11 @@ impl Check<'_> {
                 self.found(&dir.kv.dir.join(name), what);
             }
         }
+        if let Some(Ok(_)) = directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)?
+            && let Some(why) = directory::damage(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)?
+        {
+            self.found(&dir.kv.dir, format!("{why}, but has a copy"));
+        }
         scratch::read_store(dir, progress, |versions, progress| self.values(versions, progress))
     }
 

@@ -9,6 +9,7 @@ use raft::disk::{Disk, OpenMode, RealDisk, read_despite_damage};
 use super::{DataDir, Progress, RecoveryError};
 use crate::backup::space::{expect_space, store_bytes};
 use crate::state_machine::{KvOptions, open_read_only};
+use crate::store::current_copy;
 use crate::store::directory::{self, Current};
 use crate::store::versions::Versions;
 use crate::store::{MemoryDisk, SledOptions, StoreError, StoreKind, values};
@@ -129,7 +130,8 @@ impl Scratch {
         let scratch = Self { engine: TemporaryEngine::copy_of(dir, current(dir)?, progress)? };
         let (disk, to) = (&*dir.disk, path(dir));
         disk.create_dir_all(&to).map_err(dir.failed())?;
-        for name in ["CURRENT", "CONDEMNED"] {
+        let copies = current_copy::names(disk, &dir.kv.dir).map_err(dir.failed())?;
+        for name in copies.iter().map(String::as_str).chain(["CURRENT", "CONDEMNED"]) {
             if disk.exists(&dir.kv.dir.join(name)).map_err(dir.failed())? {
                 copy(disk, &dir.kv.dir.join(name), &to.join(name), progress).map_err(dir.failed())?;
             }

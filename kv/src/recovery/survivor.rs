@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use raft::core::{Index, LogId, Term};
 use raft::disk::DirLock;
-use raft::identity::{self, ClusterRecord, Identity};
+use raft::identity::{self, ClusterRecord, Identity, IdentityError};
 use raft::snapshot::{self, SnapshotError, open_backup};
 use raft::wal::{self, MendedLog, Salvage, StoredLog, WalError, WalIdentity};
 
@@ -93,7 +93,11 @@ pub(super) fn is_unstarted(identity: &Identity) -> bool {
 }
 
 fn identity_of(dir: &DataDir) -> Result<(Identity, ClusterRecord), RecoveryError> {
-    let (identity, path) = (identity::load(&*dir.disk, &dir.path)?, dir.path.clone());
+    let path = dir.path.clone();
+    let identity = match identity::load(&*dir.disk, &dir.path) {
+        Err(IdentityError::Damaged { .. }) => return Err(RecoveryError::NoIdentity { path }),
+        identity => identity?,
+    };
     if identity.as_ref().is_some_and(is_unstarted) {
         return Err(RecoveryError::Recovered { path });
     }

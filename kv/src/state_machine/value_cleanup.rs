@@ -5,6 +5,9 @@
 //!    records are copied as they are.
 //!
 //! One atomic batch replaces the tables of the old files by that of the new one, which is durable by then.
+//!
+//! The snapshot keeps the old files until the next one, and there is none while a file is damaged. So damaged files have the first claim
+//! on free space. If they do not all fit, each is rewritten alone, and its damaged original is freed in the snapshot too.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -71,6 +74,8 @@ struct Rewrite {
     /// The next record: its file in the group, and its slot.
     next: (usize, usize),
     content: Content,
+    /// Whether the old files are freed although the snapshot links them.
+    frees_links: bool,
 }
 
 #[derive(Default)]
@@ -135,7 +140,8 @@ impl ValueCleanup {
         if self.marking.is_some() {
             return None;
         }
-        let begin = |group: Vec<_>| Rewrite { group, next: (0, 0), content: Content::default() };
+        let begin =
+            |group: Vec<_>| Rewrite { group, next: (0, 0), content: Content::default(), frees_links: false };
         let live =
             |file: &ValueFile| file.table.bytes() - self.marks.get(&file.number).map_or(0, |it| it.bytes);
         let dead: Vec<_> = files
@@ -154,12 +160,20 @@ impl ValueCleanup {
         let is_ready = |file: &ValueFile| {
             file.wanted().is_empty() && (may_have_holes(version) || file.lacking().is_empty())
         };
+        let damaged = || files.iter().filter(|file| file.is_damaged());
+        let Some(spare_bytes) = spare_bytes.checked_sub(damaged().map(|file| live(file)).sum()) else {
+            let file = damaged().find(|file| is_ready(file) && live(file) <= spare_bytes)?;
+
+            let frees_links = !raft::mutant!("damaged-link-kept");
+            return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
+        };
         (0..files.len()).find_map(|first| {
-            let mut bytes = 0;
+            let (mut bytes, mut intact_bytes) = (0, 0);
             let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {
                 let fits = bytes == 0 || bytes + live(file) <= file_bytes_max;
                 bytes += live(file);
-                fits && bytes <= spare_bytes && (is_due(file) || is_small(file)) && is_ready(file)
+                intact_bytes += if file.is_damaged() { 0 } else { live(file) };
+                fits && intact_bytes <= spare_bytes && (is_due(file) || is_small(file)) && is_ready(file)
             });
             let group: Vec<_> = group.cloned().collect();
             (group.len() >= raft::drawn!(SMALL_FILES, 2) || group.iter().any(|file| is_due(file)))
@@ -175,7 +189,7 @@ impl ValueCleanup {
         step_bytes: usize,
         version: ClusterVersion,
     ) -> Result<Option<u64>, StoreError> {
-        let Rewrite { group, next: (at, slot), content } = &mut rewrite;
+        let Rewrite { group, next: (at, slot), content, frees_links } = &mut rewrite;
         let (mut bytes, mut open) = (0, None);
         while let Some(file) = group.get(*at) {
             if bytes >= step_bytes {
@@ -203,6 +217,10 @@ impl ValueCleanup {
         };
         replace(blocks, group, new.as_slice()).inspect_err(|_| blocks.value_dir().freeze())?;
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
+        // What is left of a lost value may be another name of its file.
+        for file in group.iter().filter(|file| *frees_links && file.lacking().is_empty()) {
+            blocks.value_dir().give_up(file.number);
+        }
         Ok(Some(step_bytes as u64))
     }
 }

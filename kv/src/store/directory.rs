@@ -11,6 +11,8 @@
 //! - Its format number is the [cluster version](crate::version) that the directory is marked for, or 1 before any mark. An
 //!   older release refuses the directory by that number. The file must stay 36 bytes long: 0.1.0 takes a longer one for damage.
 //!
+//! A start replaces a damaged or missing `CURRENT` from its [copy](super::current_copy).
+//!
 //! The file `INDEX` holds what the current store needs to open without reading all of its blocks. A node writes it when it
 //! is shut down, and removes it when it starts. After a crash or a failed read there is none, and all blocks are read. So if
 //! one of them is damaged, the start finds it.
@@ -25,11 +27,11 @@ use raft::core::{Index, LogId, Term};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk, read_despite_damage};
 
-use super::StoreError;
 use super::engine::{ClosedStore, Engine, StoreKind};
 use super::lost::Lost;
 use super::panics::OnSledPanic;
 use super::values::ValueDir;
+use super::{StoreError, current_copy};
 use crate::version::{ClusterVersion, written_later};
 
 const NAME: &str = "CURRENT";
@@ -106,6 +108,9 @@ impl StoreDir {
         let values = ValueDir::open(disk.clone(), &dir, step_bytes)?;
         let (created, lost) = Default::default();
         let mut store_dir = Self { disk, dir, kind, values, current: Mutex::new(nothing), created, lost };
+        if let Some(Ok(current)) = found {
+            store_dir.repair_record(current, supported)?;
+        }
         let engine = match found {
             None => Err(None),
             Some(Err(damage)) => Err(Some(damage)),
@@ -128,6 +133,17 @@ impl StoreDir {
         let lost = Lost::read(&*store_dir.disk, &store_dir.dir, everything);
         store_dir.set_lost(lost.map_err(|error| store_dir.lost_failed(error))?);
         Ok(Found { store_dir, engine })
+    }
+
+    /// Writes `CURRENT` or its copy again, if they differ.
+    fn repair_record(&self, current: Current, supported: ClusterVersion) -> Result<(), StoreError> {
+        if let Some(why) = damage(&self.disk, &self.dir, supported)? {
+            tracing::error!(why, "replacing the file from its copy; check the disk");
+            return self.replace_file(current);
+        }
+        let copied = current_copy::write(&*self.disk, &self.dir, &encode(current));
+        let synced = copied.and_then(|is_new| if is_new { self.disk.sync_dir(&self.dir) } else { Ok(()) });
+        synced.map_err(|error| StoreError::io(format!("copy {}", self.dir.join(NAME).display()), error))
     }
 
     fn lost(&self) -> Option<Lost> {
@@ -275,6 +291,7 @@ impl StoreDir {
         file.sync_data().map_err(context)?;
         drop(file);
         self.disk.rename(&staged, &self.dir.join(NAME)).map_err(context)?;
+        current_copy::write(&*self.disk, &self.dir, &encode(current)).map_err(context)?;
         self.disk.sync_dir(&self.dir).map_err(context)
     }
 
@@ -337,9 +354,41 @@ impl StoreDir {
     }
 }
 
-/// Reads the file `CURRENT` in `dir`. Returns `None` if it does not exist, and the inner error if it is damaged. Fails if it is
-/// marked for a newer version than `supported`.
+/// Reads the file `CURRENT` in `dir`, or else its copy. Returns `None` if neither exists, and the inner error if it is damaged. Fails if it
+/// is marked for a newer version than `supported`.
 pub(crate) fn read(
+    disk: &SharedDisk,
+    dir: &Path,
+    supported: ClusterVersion,
+) -> Result<Option<Result<Current, String>>, StoreError> {
+    let found = read_file(disk, dir, supported)?;
+    if matches!(found, Some(Ok(_))) || raft::mutant!("current-uncopied") {
+        return Ok(found);
+    }
+    let operation = || format!("read the copy of {}", dir.join(NAME).display());
+    let copy = current_copy::read(&**disk, dir).map_err(|error| StoreError::io(operation(), error))?;
+    match copy.map(|bytes| parse(&bytes, supported)) {
+        Some(Ok(current)) => Ok(Some(Ok(current))),
+        Some(Err(Unusable::UnknownFormat(format))) => Err(newer_format(operation(), format)),
+        Some(Err(Unusable::Damaged)) | None => Ok(found),
+    }
+}
+
+/// Says what is wrong with the file `CURRENT` of a directory that has a store, whether its copy helps or not.
+pub(crate) fn damage(
+    disk: &SharedDisk,
+    dir: &Path,
+    supported: ClusterVersion,
+) -> Result<Option<String>, StoreError> {
+    Ok(read_file(disk, dir, supported)?
+        .map_or_else(|| Some(format!("{} is missing", dir.join(NAME).display())), Result::err))
+}
+
+fn newer_format(operation: String, format: u32) -> StoreError {
+    StoreError::unknown_format(operation, written_later(format!("it has format {format}")))
+}
+
+fn read_file(
     disk: &SharedDisk,
     dir: &Path,
     supported: ClusterVersion,
@@ -356,9 +405,7 @@ pub(crate) fn read(
     match parse(bytes.get(..length).unwrap_or_default(), supported) {
         Ok(current) => Ok(Some(Ok(current))),
         Err(Unusable::Damaged) => Ok(Some(Err(format!("{} is damaged", path.display())))),
-        Err(Unusable::UnknownFormat(format)) => {
-            Err(StoreError::unknown_format(operation(), written_later(format!("it has format {format}"))))
-        }
+        Err(Unusable::UnknownFormat(format)) => Err(newer_format(operation(), format)),
     }
 }
 

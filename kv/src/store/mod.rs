@@ -29,6 +29,7 @@ use std::ops::ControlFlow;
 pub(crate) mod block;
 pub(crate) mod blocks;
 mod cache;
+pub(crate) mod current_copy;
 pub(crate) mod directory;
 pub mod engine;
 pub(crate) mod index;

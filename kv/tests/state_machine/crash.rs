@@ -234,21 +234,34 @@ fn a_lost_memory_store_is_detected() {
     assert_eq!(node.applied(), LogId::ZERO);
 }
 
-// With a damaged CURRENT file, the store counts as lost. A file with a newer format is an error, and the store is kept,
+// With a damaged CURRENT file and no copy of it, the store counts as lost. A file with a newer format is an error, and the store is kept,
 // because a newer version can read it.
 #[test]
-fn a_damaged_current_file_loses_the_store_but_a_newer_one_does_not() {
-    for at in [0, 9, 20, 35] {
+fn a_damaged_current_file_loses_the_store_only_without_its_copy() {
+    for (at, has_copy) in [0, 9, 20, 35].into_iter().flat_map(|at| [(at, true), (at, false)]) {
         let mut node = TestNode::new(Kind::Memory);
         node.put("a", "1");
         node.checkpoint();
         node.close();
         let path = node.dir.path().join("node/store/CURRENT");
         let mut bytes = std::fs::read(&path).unwrap();
+        let intact = bytes.clone();
         bytes[at] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
+        let mut names = std::fs::read_dir(path.parent().unwrap()).unwrap().map(|it| it.unwrap().path());
+        let copy = names.find(|it| it.extension() == Some("current".as_ref())).unwrap();
+        let hex: String = intact.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(copy.file_stem().unwrap(), &*hex);
+        if !has_copy {
+            std::fs::remove_file(copy).unwrap();
+        }
         node.crash();
-        assert!(node.machine().lost().is_some_and(|why| why.contains("CURRENT")), "byte {at}");
+        assert_eq!(
+            node.machine().lost().map(|why| why.contains("CURRENT")),
+            (!has_copy).then_some(true),
+            "byte {at}"
+        );
+        assert_eq!(std::fs::read(&path).unwrap() == intact, has_copy);
     }
     let mut node = TestNode::new(Kind::Memory);
     node.close();

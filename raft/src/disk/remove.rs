@@ -7,7 +7,7 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::Disk;
+use super::{Disk, OpenMode};
 
 /// What has the data of a file that is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,14 @@ pub fn file(disk: &dyn Disk, path: &Path, by: Replacement) -> io::Result<()> {
 /// As the operating system reports them.
 pub fn large_file(disk: &dyn Disk, path: &Path, by: Replacement) -> io::Result<()> {
     logged(path, by, disk.remove_large_file(path))
+}
+
+/// Frees the space of a file, under all of its names.
+///
+/// # Errors
+/// As the operating system reports them.
+pub fn content(disk: &dyn Disk, path: &Path, by: Replacement) -> io::Result<()> {
+    logged(path, by, disk.open(path, OpenMode::Write).and_then(|file| file.set_len(0)))
 }
 
 /// Removes a file, or a directory with everything in it. Follows no symbolic link, and is not atomic.

@@ -42,7 +42,7 @@
 //! while the log is written.
 //!
 //! # Not supported
-//! A running node does not use valid records after damage; a leader sends them again. Only a [`Salvage`] does. An old copy of the whole
+//! The log itself does not use valid records after damage. Only a [`Salvage`] does. An old copy of the whole
 //! log that was restored is not detected.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]

@@ -8,6 +8,7 @@ mod disk;
 mod migration;
 mod model;
 mod snapshot;
+mod value_tables;
 mod wal_crash;
 mod wal_damage;
 mod wal_model;

@@ -15,6 +15,7 @@ impl condition_server::Condition for Condition {
             damaged_values: values.damaged,
             lost_values: values.lost,
             blocked: values.is_blocked,
+            behind: self.0.is_behind(),
             backups_failing: self.0.backup_state().is_some_and(|backups| backups.is_failing),
         }))
     }

@@ -139,6 +139,31 @@ fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
 }
 
 #[test]
+fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_otherwise() {
+    for (spare_files, is_freed) in [(1, true), (2, false)] {
+        let mut member = Member::new(0, None);
+        let other = Operation::Put(Put::new("other", VALUE));
+        member.machine.apply(&[entry(4, CommandBody::of(other))]).unwrap();
+        member.machine.begin_checkpoint().run().unwrap();
+        let (mut links, mut bytes) = (Vec::new(), 0);
+        for file in member.reader.value_files().1.iter() {
+            links.push(file.path().with_extension("link"));
+            std::fs::hard_link(file.path(), links.last().unwrap()).unwrap();
+            std::fs::write(file.path(), "damaged").unwrap();
+            file.repair(0, Repair::Done(record::encode(file.table.position(0), VALUE).into()));
+            bytes = file.table.bytes();
+        }
+        let cleanup = member.machine.cleanup().unwrap();
+        while cleanup.step(spare_files * bytes).unwrap().is_some() {}
+        assert_eq!(member.reader.value_stats().damaged_files, 0);
+        let sizes: Vec<u64> = links.iter().map(|link| link.metadata().unwrap().len()).collect();
+        assert_eq!(sizes, [if is_freed { 0 } else { 7 }, 7]);
+        let all = member.reader.range(&Range::of(KeyRange::Prefix("".into()))).unwrap();
+        assert_eq!(all.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), [VALUE; 2]);
+    }
+}
+
+#[test]
 fn an_entry_with_a_copy_of_a_lost_value_is_applied_and_repairs_it() {
     let keep = Operation::Update(Update { put: put(b""), keep_value: true, keep_lease: false });
     for operation in [keep, compare(Relation::Less, b"w"), compare(Relation::Equal, VALUE)] {

@@ -20,7 +20,7 @@ mod table;
 mod table_copies;
 mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -89,6 +89,8 @@ struct Known {
     is_frozen: bool,
     /// The files up to this number may belong to a [lost](super::lost) store, and must stay.
     kept: u64,
+    /// The files whose space is freed when they are removed, although a snapshot may link them.
+    given_up: BTreeSet<u64>,
 }
 
 impl ValueDir {
@@ -290,6 +292,11 @@ impl ValueDir {
         }
     }
 
+    /// Has the space of a file freed when it is removed, even if a snapshot links it. A durable file must have all of its values.
+    pub(crate) fn give_up(&self, number: u64) {
+        self.lock().given_up.insert(number);
+    }
+
     /// Removes one file that nothing refers to. Returns whether there was one.
     pub(crate) fn remove_unused(&self) -> Result<bool, StoreError> {
         let unused = {
@@ -301,6 +308,11 @@ impl ValueDir {
         };
         let Some((number, _)) = unused else { return Ok(false) };
         let path = self.path_of(number);
+        if self.lock().given_up.remove(&number) {
+            raft::sometimes!("values/damaged-link-freed");
+            let freed = remove::content(&*self.disk, &path, Replacement::Store);
+            freed.map_err(|error| StoreError::io(format!("truncate {}", path.display()), error))?;
+        }
         // Needs no sync: if the name reappears after a crash, the next start removes it.
         match self
             .table_copies

@@ -16,6 +16,7 @@ mod formats;
 mod lock;
 mod open;
 mod origin;
+mod regain;
 mod replay;
 
 use std::sync::Arc;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::error::StartError;
 use super::lock::DataLock;
+use super::regain::Remains;
 use super::{formats, origin, replay};
 use crate::clock::Monotonic;
 use crate::core::{
@@ -88,7 +89,7 @@ pub(super) fn forget_identity(disk: &SharedDisk, options: &NodeOptions) {
 pub(super) fn open_storage<S: StateMachine>(
     disk: &SharedDisk,
     options: &NodeOptions,
-    mut identity: Identity,
+    identity: Identity,
     open: impl FnOnce() -> Result<S, StateMachineError>,
 ) -> Result<Opened<S>, StartError> {
     let Some(record) = &identity.cluster else { panic!("storage is opened after the cluster is formed") };
@@ -97,19 +98,10 @@ pub(super) fn open_storage<S: StateMachine>(
     let wal_identity = WalIdentity { cluster, member: identity.member, incarnation: identity.incarnation };
     let dir = SnapshotDir::open_despite_damage(Arc::clone(disk), &snapshots, cluster)?
         .with_chunk_bytes(options.snapshot_chunk_bytes);
-    if !identity.log_created {
-        match origin::of(&identity, record) {
-            Some(origin) => {
-                origin::adopt(disk, &options.data_dir, record, origin, &dir)?;
-                origin::begin_log(disk, &logs, wal_identity, options, origin.last)?;
-            }
-            None => drop(Wal::create(Arc::clone(disk), &logs, wal_identity, options.wal)?),
-        }
-        identity.log_created = true;
-        identity::store(disk.as_ref(), &options.data_dir, &identity)?;
-        origin::clear(disk.as_ref(), &options.data_dir)?;
-    }
     let formed = record.configuration();
+    if !identity.log_created {
+        create_log(disk, options, identity.clone(), wal_identity, &dir)?;
+    }
     let machine = open()?;
     let dir = dir.with_importer(machine.importer());
     let applied = machine.applied();
@@ -119,9 +111,13 @@ pub(super) fn open_storage<S: StateMachine>(
     let is_other = |member: &NodeId| *member != identity.member;
     // Damaged entries are dropped only if the state contains them, or another voter may have them and can lead. A learner
     // cannot be elected, and neither can this node while it lacks entries.
+    let remains = Remains { disk, logs: &logs, identity: wal_identity, state: applied.last };
     let may_cut = |lost: Option<LogId>, recovered: Option<&(Index, Configuration)>| {
         let Configuration { voters, voters_outgoing, .. } = newest(recovered);
-        voters.iter().chain(&voters_outgoing).any(is_other) || lost.is_none_or(|lost| lost <= applied.last)
+        voters.iter().chain(&voters_outgoing).any(is_other)
+            || lost.is_none_or(|lost| {
+                lost <= applied.last || matches!(remains.intact(applied.last, lost), Ok(Some(_)))
+            })
     };
     formats::finish_upgrade(disk, &options.data_dir)?;
     let open_log = |stored, may_lose: bool| {
@@ -155,8 +151,36 @@ pub(super) fn open_storage<S: StateMachine>(
     }
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir) };
     restart_after_state(&mut opened)?;
+    if let Some(damage) = opened.recovered.damage
+        && remains.regain(&mut opened.wal, damage.last)?
+    {
+        (opened.wal, opened.recovered) = open_log(stored, true)?;
+        formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
+    }
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     Ok(opened)
+}
+
+/// Creates the log at the first start, and records that.
+fn create_log(
+    disk: &SharedDisk,
+    options: &NodeOptions,
+    mut identity: Identity,
+    owner: WalIdentity,
+    snapshots: &SnapshotDir,
+) -> Result<(), StartError> {
+    let logs = options.data_dir.join("logs");
+    match identity.cluster.as_ref().and_then(|record| Some((record, origin::of(&identity, record)?))) {
+        Some((record, origin)) => {
+            origin::adopt(disk, &options.data_dir, record, origin, snapshots)?;
+            origin::begin_log(disk, &logs, owner, options, origin.last)?;
+        }
+        None => drop(Wal::create(Arc::clone(disk), &logs, owner, options.wal)?),
+    }
+    identity.log_created = true;
+    identity::store(disk.as_ref(), &options.data_dir, &identity)?;
+    origin::clear(disk.as_ref(), &options.data_dir)?;
+    Ok(())
 }
 
 /// Whether a snapshot can take the place of damaged segments that the store lacks: it is intact, and the rest of the log continues it.

@@ -1,4 +1,4 @@
-//! Mends damaged logs offline, with the intact entries of all members that are left.
+//! Mends damaged logs, with the intact entries of all members that are left.
 //!
 //! Entries with the same index and term are the same, and so are all before them (Log Matching, §3.5). So an entry can come from any
 //! member, even from a part of its log that was truncated. A log is mended backwards from its newest intact entry. The entry before

@@ -66,13 +66,24 @@ pub(super) fn damage(disk: &SimDisk, dir: &Path, file: DamagedFile, random: &mut
     let mut regions = match file {
         DamagedFile::Log => log_regions(disk, &dir.join("logs")),
         DamagedFile::Snapshot => files_in(disk, &dir.join("snapshots")),
-        DamagedFile::Store => files_in(disk, &dir.join("store")),
+        DamagedFile::Store => {
+            lose_copy_of_current(disk, dir);
+            files_in(disk, &dir.join("store"))
+        }
     };
     regions.retain(|region| region.from < region.to);
     // Usually the newest file, which has the data that other nodes may not have.
     let last = regions.pop()?;
     let region = if regions.is_empty() || random.chance(600) { &last } else { random.pick(&regions) };
     damage_region(disk, region, random)
+}
+
+/// Removes the copy of the file that names the store. Damage to that file then loses the store.
+pub(super) fn lose_copy_of_current(disk: &SimDisk, dir: &Path) {
+    let is_copy = |path: &PathBuf| {
+        path.parent() == Some(&dir.join("store")) && path.extension() == Some("current".as_ref())
+    };
+    disk.files().into_iter().map(|(path, _)| path).filter(is_copy).for_each(|path| _ = disk.lose_name(&path));
 }
 
 /// Damages the newest snapshot of a running node, unless the node still has to load it.

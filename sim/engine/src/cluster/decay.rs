@@ -23,8 +23,7 @@ impl Machine {
         let values = [dir.join("store/values"), dir.join("snapshots/links")];
         let (logs, snapshots, current) = (dir.join("logs"), dir.join("snapshots"), dir.join("store/CURRENT"));
         let is_other = |path: &Path| {
-            *path != current
-                && !values.iter().chain([&logs, &snapshots]).any(|folder| path.parent() == Some(folder))
+            !values.iter().chain([&logs, &snapshots]).any(|folder| path.parent() == Some(folder))
         };
         let all = || disk.files().into_iter().map(|(path, bytes)| Region::new(path, 0..bytes));
         let mut regions: Vec<Region> = match part {
@@ -75,6 +74,7 @@ impl Cluster {
         let Some(damaged) = do_harm(&disk, region, harm, random) else { return };
         self.machine(node).hit(part);
         if part == Part::Store {
+            damage::lose_copy_of_current(&disk, &data_dir(node));
             self.context().invariants.rules().stable_storage.store_damaged(NodeId(node.into()));
         }
         self.note_damage(node, Some(damaged));

@@ -30,6 +30,32 @@ impl Members {
 }
 
 #[test]
+fn a_lost_store_stays_while_it_has_the_last_copy_of_a_missing_link() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        std::fs::remove_file(members.copies(0, "snapshots/links", &stored(1)).remove(0).0).unwrap();
+        let (last_copy, offset) = members.copies(0, "store/values", &stored(1)).remove(0);
+        members.disk.fail([(last_copy.clone(), offset)]);
+        members.setups[0].kv.store = StoreKind::Memory(MemoryDisk::default());
+        members.nodes[0] = members.started(0).await;
+        members.are_ready().await;
+        let (raft, applied) = (members.node(0).raft(), members.node(0).reader().applied());
+        while raft.status().await.unwrap().checkpoint < applied {
+            clock::sleep(&clock::RealClock, Duration::from_millis(20)).await;
+        }
+        // The cleanup runs meanwhile.
+        assert!(is_temporary(&members.get(0, "k1").await.unwrap_err()));
+        clock::sleep(&clock::RealClock, Duration::from_secs(2)).await;
+        assert!(last_copy.exists());
+        members.disk.heal();
+        members.is_repaired(0).await;
+        assert_eq!(members.get(0, "k1").await.unwrap(), stored(1));
+        members.stop(0).await;
+    });
+}
+
+#[test]
 fn a_member_starts_with_a_bad_sector_in_any_small_file() {
     run(async {
         let mut members = Members::new(1).await;
@@ -44,7 +70,7 @@ fn a_member_starts_with_a_bad_sector_in_any_small_file() {
             members.disk.fail([(path, 0)]);
             members.nodes[0] = members.started(0).await;
             members.are_ready().await;
-            assert_eq!(members.node(0).lost_store().is_some(), name == "store/CURRENT", "{name}");
+            assert_eq!(members.node(0).lost_store(), None, "{name}");
             assert_eq!(client(&members.net, &["client1"]).get("new").await.unwrap().unwrap().value, "1");
         }
         members.stop(0).await;
