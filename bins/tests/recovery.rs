@@ -228,7 +228,7 @@ fn damage_to_applied_entries_on_all_members_needs_no_operator() {
             cluster.start(id);
         }
         let has = |line| (1..=3).all(|id| cluster.log(id).contains(line));
-        run(eventually("all find the damage", || async { has("the log has lost entries") }));
+        run(eventually("all find the damage", || async { has("the log is damaged") }));
         if is_applied {
             expect_keys(&cluster, 1, KEYS + 5);
         } else {

@@ -151,14 +151,14 @@ async fn a_fetched_state_newer_than_the_log_survives_a_restart() {
     cluster.reads(lost, 2 * ITEMS).await;
 }
 
-/// Damages the middle of the node's newest log segment.
+/// Damages the entry `item 10`, in the node's newest log segment.
 fn damage_log(cluster: &Cluster, id: NodeId) {
     let dir = cluster.dir.path().join(id.to_string()).join("logs");
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let newest = files.filter(|path| path.extension().is_some_and(|e| e == "wal")).max().unwrap();
     let mut bytes = std::fs::read(&newest).unwrap();
-    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-    bytes[end / 2] ^= 1;
+    let at = bytes.windows(7).position(|part| part == b"item 10").unwrap();
+    bytes[at] ^= 1;
     std::fs::write(newest, bytes).unwrap();
 }
 

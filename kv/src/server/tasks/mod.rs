@@ -8,6 +8,7 @@ pub(super) mod lease_expiry;
 pub(super) mod new_members;
 pub(super) mod rights_gate;
 mod scrub;
+mod snapshot_scrub;
 pub(super) mod time_marks;
 pub(super) mod value_repair;
 pub(super) mod value_requests;

@@ -15,7 +15,7 @@ use raft::core::{Index, NodeId};
 use tokio::sync::Notify;
 
 use super::value_search::{Places, UNREADABLE_PATIENCE, point_of};
-use super::{scrub, value_requests};
+use super::{scrub, snapshot_scrub, value_requests};
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue, wanted_values};
 use crate::state_machine::{KvReader, salvage};
@@ -39,25 +39,34 @@ pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second
     let (alarm, repaired) = (Arc::new(Notify::new()), Notify::new());
     let notified = Arc::clone(&alarm);
     dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
-    while !dir.is_used() {
-        alarm.notified().await;
-    }
+
     let repairs = Repairs {
         searched: BTreeSet::new(),
         repaired_total: 0,
         reported: BTreeSet::new(),
         repaired: &repaired,
     };
+    let scrubs = bytes_per_second > 0;
+    let values = async {
+        while !dir.is_used() {
+            alarm.notified().await;
+        }
+        tokio::select! {
+            biased;
+            _ = repairs.run(&local, &alarm) => {}
+            _ = async { scrub::run(&local, &dir, bytes_per_second).await }, if scrubs => {}
+        }
+    };
     // A snapshot may have to wait for a repair, so the repairs must not wait for a snapshot.
     tokio::select! {
         biased;
-        _ = repairs.run(&local, &alarm) => {}
+        () = values => {}
         () = renew_snapshots(&local, &repaired) => {}
-        _ = async { scrub::run(&local, &dir, bytes_per_second).await }, if bytes_per_second > 0 => {}
+        _ = snapshot_scrub::run(&local, &dir.disk, bytes_per_second, &repaired), if scrubs => {}
     }
 }
 
-/// After each repair, has the newest snapshot replaced if it links a damaged file.
+/// After each repair or suspicion, has the newest snapshot replaced if it is damaged.
 async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
     loop {
         repaired.notified().await;

@@ -140,7 +140,7 @@ pub(super) fn open_storage<S: StateMachine>(
         (opened, _) => opened?,
     };
     formats::recover_configuration(&mut recovered, &dir, &formed);
-    log_damage(&recovered);
+    log_faults(&recovered);
     let (store, log) = (applied.last, recovered.start);
     let reaches = |file: SnapshotFile| file.meta.last.index >= log.index;
     if store.index < log.index
@@ -157,6 +157,7 @@ pub(super) fn open_storage<S: StateMachine>(
         (opened.wal, opened.recovered) = open_log(stored, true)?;
         formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
     }
+    log_loss(&opened.recovered);
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     Ok(opened)
 }
@@ -227,7 +228,7 @@ fn restart_after_state<S: StateMachine>(opened: &mut Opened<S>) -> Result<(), St
 }
 
 /// Logs torn writes and damage. The other members repair damage automatically, but somebody should check the disk.
-fn log_damage(recovered: &Recovered) {
+fn log_faults(recovered: &Recovered) {
     if recovered.torn_bytes > 0 {
         crate::sometimes!("wal/torn-tail");
         tracing::info!(bytes = recovered.torn_bytes, "removed unfinished writes from the end of the log");
@@ -241,9 +242,12 @@ fn log_damage(recovered: &Recovered) {
     if let Some(Fault { path, offset, reason }) = &recovered.fault {
         tracing::error!(
             file = %path.display(), offset, reason,
-            "the log is damaged; the entries from there on are fetched from the other members; check the disk"
+            "the log is damaged; the entries from there on come from its other files or from the other members; check the disk"
         );
     }
+}
+
+fn log_loss(recovered: &Recovered) {
     if let Some(damage) = recovered.damage {
         tracing::warn!(
             last = %damage.last,

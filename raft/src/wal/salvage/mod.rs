@@ -105,7 +105,7 @@ impl Salvage {
                 .collect();
             start = own.iter().map(|id| id.index).fold(start, Index::min);
             if let Some(after) = doubt.filter(|_| !ids.is_empty() && !crate::mutant!("truncated-salvaged")) {
-                let confirmed = last_confirmed(&own, &ids, committed);
+                let confirmed = last_confirmed(&own, &ids, &[committed, reached.as_slice()].concat());
                 own.retain(|id| id.index <= after.max(confirmed.unwrap_or_default()));
                 doubt = doubt.filter(|_| confirmed.is_none());
             }
@@ -134,12 +134,13 @@ impl Salvage {
     }
 }
 
-/// The last entry of a segment that cannot have been truncated, because the `later` entries or a state continue its term.
-fn last_confirmed(own: &[LogId], later: &BTreeSet<LogId>, committed: &[LogId]) -> Option<Index> {
+/// The last entry of a segment that cannot have been truncated, because the `later` entries continue its term, or one that is `known`
+/// to be in the log.
+fn last_confirmed(own: &[LogId], later: &BTreeSet<LogId>, known: &[LogId]) -> Option<Index> {
     let is_continued = |id: &&LogId| {
         let of_term =
             later.range(LogId { index: Index::ZERO, ..**id }..).next().is_some_and(|it| it.term == id.term);
-        of_term || committed.iter().any(|state| state.term == id.term && id.index <= state.index)
+        of_term || known.iter().any(|it| it.term == id.term && id.index <= it.index)
     };
     own.iter().filter(is_continued).map(|id| id.index).max()
 }

@@ -56,6 +56,25 @@ fn a_lost_store_stays_while_it_has_the_last_copy_of_a_missing_link() {
 }
 
 #[test]
+fn the_background_check_has_a_damaged_snapshot_replaced() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        let path = members.snapshot(0);
+        let mut bytes = std::fs::read(&path).unwrap();
+        let key = bytes.windows(2).rposition(|part| part == b"k2").unwrap();
+        bytes[key] ^= 1;
+        std::fs::write(path, bytes).unwrap();
+        members.setups[0].raft.scrub_bytes_per_second = 1 << 20;
+        members.nodes[0] = members.started(0).await;
+        let is_intact = || snapshot::verify_backup(&members.shared_disk(), &members.snapshot(0)).is_ok();
+        assert!(!is_intact());
+        eventually("there is an intact snapshot", is_intact).await;
+        members.stop(0).await;
+    });
+}
+
+#[test]
 fn a_member_starts_with_a_bad_sector_in_any_small_file() {
     run(async {
         let mut members = Members::new(1).await;
