@@ -127,7 +127,7 @@ impl Survivor {
         }
         for path in snapshot::files(&dir.disk, &dir.path.join("snapshots"))? {
             let base = survivor.unless_damaged(survivor.snapshot(path))?;
-            survivor.bases.extend(base);
+            survivor.bases.extend(base.filter(|base| base.last != LogId::ZERO));
         }
         survivor.log = survivor.unless_damaged(survivor.open_log())?;
         if let Some(fault) = survivor.log.as_ref().and_then(StoredLog::fault).cloned() {

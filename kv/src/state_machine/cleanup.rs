@@ -65,6 +65,7 @@ struct Progress {
     verified: Position,
     /// Whether its files could not be searched for the values that the current store lacks.
     needs_whole_lost_store: bool,
+    last_lost_revision: Option<Revision>,
     values: ValueCleanup,
     separation: Separation,
     copy: Option<Copying>,
@@ -215,6 +216,12 @@ impl StoreCleanup {
     /// has the last copy. So each step verifies a file first. Returns the work done.
     fn release_lost(&self, progress: &mut Progress, versions: &Versions) -> Result<Option<u64>, StoreError> {
         if !self.store_dir.has_replaced_lost() {
+            return Ok(None);
+        }
+        // If `CURRENT` was lost too, only its files show how far the lost store was.
+        let last =
+            *progress.last_lost_revision.get_or_insert_with(|| self.store_dir.values.last_lost_revision());
+        if versions.saved < last && !raft::mutant!("lost-store-outrun") {
             return Ok(None);
         }
         let files = versions.blocks.files();

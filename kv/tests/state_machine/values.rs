@@ -306,6 +306,29 @@ fn a_snapshot_is_given_up_if_a_file_is_damaged_after_it_was_linked() {
 }
 
 #[test]
+fn a_lost_store_without_its_record_stays_until_the_new_one_has_its_values() {
+    let mut node = raised(Kind::Memory);
+    write(&mut node, 0..20, 0);
+    node.checkpoint();
+    let old = files(&node);
+    let kept = |node: &TestNode| old.keys().filter(|path| files(node).contains_key(*path)).count();
+    node.close();
+    for file in std::fs::read_dir(node.dir.path().join("node/store")).unwrap().map(|it| it.unwrap().path()) {
+        if file.to_string_lossy().to_lowercase().ends_with("current") {
+            std::fs::remove_file(file).unwrap();
+        }
+    }
+    node.crash();
+    let first = node.log[..10].to_vec();
+    node.machine().apply(&first).unwrap();
+    node.checkpoint();
+    assert_eq!(kept(&node), old.len());
+    node.replay();
+    node.checkpoint();
+    assert_eq!(kept(&node), 0);
+}
+
+#[test]
 fn the_files_of_a_lost_store_stay_until_the_new_one_is_as_far() {
     for (kind, calls) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 3)]) {
         let mut node = raised(kind);

@@ -6,6 +6,8 @@ use super::types::Index;
 
 /// How many measurements are remembered.
 const SAMPLES: usize = 8;
+/// Among fewer than this many, none counts as an exception.
+const FEW_SAMPLES: u8 = 3;
 
 /// The latency of one follower, in ticks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -14,6 +16,8 @@ pub(super) struct Latency {
     running: Option<(Index, u32)>,
     /// The newest is first.
     samples: [u32; SAMPLES],
+    /// How many there are, up to [`FEW_SAMPLES`].
+    count: u8,
 }
 
 impl Latency {
@@ -33,6 +37,7 @@ impl Latency {
         if let Some((_, ticks)) = self.running.take_if(|(index, _)| *index <= matched) {
             self.samples.rotate_right(1);
             self.samples[0] = ticks;
+            self.count = FEW_SAMPLES.min(self.count + 1);
         }
     }
 
@@ -45,7 +50,9 @@ impl Latency {
 
     /// How long a write may take now: also as long as the last one, and as the running one so far.
     pub(super) fn expected_ticks(&self) -> u32 {
-        self.usual_ticks().max(self.samples[0]).max(self.running.map_or(0, |(_, ticks)| ticks))
+        let last =
+            if self.count < FEW_SAMPLES { self.samples[0].max(self.samples[1]) } else { self.samples[0] };
+        self.usual_ticks().max(last).max(self.running.map_or(0, |(_, ticks)| ticks))
     }
 }
 
@@ -63,6 +70,12 @@ mod tests {
             latency.acknowledged(Index(1));
             latency.expected_ticks()
         };
+        assert_eq!(
+            [50, 0, 1].map(&mut write),
+            [50, 50, 1],
+            "the second may have shared the fsync of the first"
+        );
+        (0..SAMPLES).for_each(|_| _ = write(1));
         let expected = [90, 1, 70, 1, 1, 1, 1, 1, 1].map(&mut write);
         assert_eq!(expected, [90, 1, 70, 70, 70, 70, 70, 70, 1]);
     }

@@ -304,11 +304,15 @@ impl SnapshotDir {
                 }
             }
         }
+        // The links of a snapshot whose own file is gone may have last copies. Those of an unfinished one do not.
+        let is_gone = folder.lock().newest.is_none()
+            && unneeded.is_empty()
+            && !crate::mutant!("orphaned-links-removed");
         for (path, by) in unneeded {
             // Needs no sync: if the name reappears after a crash, it is removed again.
             remove::file(&*folder.disk, &path, by).during("remove", &path)?;
         }
-        if !folder.lock().unusable.is_empty() {
+        if is_gone || !folder.lock().unusable.is_empty() {
             folder.keep_links();
         }
         folder.links.remove_unused()?;

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
@@ -18,7 +19,6 @@ use super::support::{Idle, IdleTimer, Ticker, run_on};
 use super::transfer::{FileName, Frame, KEPT_MAX, Reply, TRANSFERS_WITHOUT_PROGRESS_MAX};
 use super::{Incoming, PeerEvent, Shared};
 use crate::blocking::Worker;
-use crate::clock::sleep;
 use crate::codec::{FrameError, encode_frame};
 use crate::core::{NodeId, Term};
 use crate::mutant;
@@ -361,13 +361,27 @@ async fn closed(close: Option<&Notify>) {
 }
 
 impl Slot {
-    /// Removes the kept file of this transfer after a while, unless another transfer has continued with it.
+    /// Removes the kept file of this transfer after a while, or once this node has a snapshot that is as new, unless
+    /// another transfer has continued with it.
     async fn forget_later(&self, shared: &Shared, transfer: u64) {
         let is_this = |kept: &mut Kept| kept.transfer == transfer;
-        if self.turn.lock().await.as_mut().is_none_or(|kept| !is_this(kept)) {
+        let Some(last) = self
+            .turn
+            .lock()
+            .await
+            .as_mut()
+            .and_then(|kept| is_this(kept).then_some(kept.file.meta.last.index))
+        else {
             return;
+        };
+        let is_needed = || {
+            shared.snapshots.newest().is_none_or(|own| own.meta.last.index < last)
+                || mutant!("partial-file-kept")
+        };
+        let end = shared.clock.now() + crate::drawn!(KEPT_MAX, 300);
+        while shared.clock.now() < end && is_needed() {
+            shared.clock.sleep_until(end.min(shared.clock.now() + Duration::from_secs(1))).await;
         }
-        sleep(&*shared.clock, crate::drawn!(KEPT_MAX, 300)).await;
         let kept = self.turn.lock().await.take_if(is_this);
         drop(kept.map(|kept| kept.on(&shared.worker)));
     }

@@ -106,6 +106,23 @@ fn only_a_sector_that_fails_again_counts_as_damage() {
 }
 
 #[test]
+fn the_links_of_a_snapshot_that_is_gone_stay_until_the_next_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, meta) = (
+        dir.path().join("snapshots"),
+        SnapshotMeta { last: LogId::new(1, 5), configuration: Configuration::default() },
+    );
+    let open = || SnapshotDir::open_despite_damage(Arc::new(RealDisk), &folder, 7).unwrap();
+    let mut writer = open().create(&meta).unwrap();
+    writer.write_file(&[2; 3000]).unwrap();
+    std::fs::remove_file(writer.commit().unwrap().path()).unwrap();
+    let (snapshots, link) = (open(), folder.join("links/1"));
+    assert!(link.exists());
+    snapshots.create(&meta).unwrap().commit().unwrap();
+    assert!(!link.exists());
+}
+
+#[test]
 fn a_snapshot_with_a_bad_sector_is_damaged() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
     let (shared, folder): (SharedDisk, _) = (Arc::new(disk.clone()), dir.path().join("snapshots"));

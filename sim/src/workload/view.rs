@@ -43,6 +43,10 @@ impl View for KvView {
         self.reader.applied()
     }
 
+    fn awaits_repair(&self) -> bool {
+        self.reader.value_stats().damaged_values > 0
+    }
+
     fn runs_current_release(&self) -> bool {
         self.finish.is_some()
     }

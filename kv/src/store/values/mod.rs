@@ -156,20 +156,28 @@ impl ValueDir {
         self.lock().kept > 0
     }
 
+    /// The files that only lost stores have.
+    fn of_lost_stores(&self) -> Vec<u64> {
+        let known = self.lock();
+        known
+            .files
+            .range(..=known.kept)
+            .filter(|(_, file)| file.strong_count() == 0)
+            .map(|(number, _)| *number)
+            .collect()
+    }
+
+    /// The last revision of which a lost store is known to have a value, or 0.
+    pub(crate) fn last_lost_revision(&self) -> u64 {
+        let tables = self.of_lost_stores().into_iter().filter_map(|number| self.table_copies.read(number));
+        tables.map(|table| table.last().revision).max().unwrap_or(0)
+    }
+
     /// Adds what the lost stores may have of these values to the [remains](Remains). Returns false if a file has no table, so that
     /// this is unknown.
     pub(crate) fn keep_remains_of_lost(&self, positions: &[Position]) -> io::Result<bool> {
-        let numbers: Vec<u64> = {
-            let known = self.lock();
-            known
-                .files
-                .range(..=known.kept)
-                .filter(|(_, file)| file.strong_count() == 0)
-                .map(|(number, _)| *number)
-                .collect()
-        };
         let mut places = Vec::new();
-        for number in numbers {
+        for number in self.of_lost_stores() {
             let Some(table) = self.table_copies.read(number) else { return Ok(false) };
             let holes = table.holes();
             let slots = positions

@@ -128,6 +128,11 @@ pub trait View: Send + Sync + 'static {
         self.applied().index
     }
 
+    /// Whether it writes no snapshot until another member has sent a damaged part of its state.
+    fn awaits_repair(&self) -> bool {
+        false
+    }
+
     /// Whether the process is known to be of the current release.
     fn runs_current_release(&self) -> bool {
         false

@@ -2,14 +2,15 @@
 //!
 //! The rule of [conservation](crate::check::conservation) holds throughout. When the faults end, all nodes are healed, but their files
 //! keep the damage. Then the cluster must take writes again without an operator, unless it is *beyond repair*: the faults have left no
-//! quorum with whole logs, or no state from which those logs continue. The application judges the rest.
+//! quorum with whole logs, or no state from which those logs continue, or a quorum needs a snapshot that must wait for a member that
+//! does not start. The application judges the rest.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft::core::MachineState;
+use raft::core::{MachineState, RoleName};
 use raft::disk::SharedDisk;
 use raft::node::NodeStatus;
 
@@ -124,9 +125,11 @@ impl Simulation {
     fn refuses_to_start(&self, node: u8) -> bool {
         let machine = self.cluster.machine(node);
         let is_alone = self.context.scenario.nodes == 1;
-        let Some(why) = machine.last_stop.as_ref().filter(|why| why.starts_with("did not start")) else {
-            return false;
-        };
+        let Some(why) = &machine.last_stop else { return false };
+        if !why.starts_with("did not start") {
+            // It finds damage in its snapshot only while it loads that.
+            return is_alone && machine.may_lack_state() && why.contains("the state is lost");
+        }
         // The copy of the identity counts only if the log confirms it.
         let lacks_identity = machine.hits_of(Part::Other) + u64::from(machine.was_hit(Part::Log)) >= 2;
         (machine.was_hit(Part::Log) && why.contains("/logs"))
@@ -137,12 +140,26 @@ impl Simulation {
     fn is_beyond_repair(&self, members: &[(u8, Option<NodeStatus>)]) -> bool {
         let has_no_log = |(node, status): &&(u8, Option<NodeStatus>)| match status {
             None => self.refuses_to_start(*node),
-            Some(status) => status.core.damaged.is_some() && self.cluster.machine(*node).was_hit(Part::Log),
+            Some(status) => {
+                let machine = self.cluster.machine(*node);
+                status.core.damaged.is_some() && (machine.was_hit(Part::Log) || machine.was_damaged())
+            }
         };
         if 2 * (members.len() - members.iter().filter(has_no_log).count()) <= members.len() {
             return true;
         }
         let running = || members.iter().filter_map(|(node, status)| Some((*node, &status.as_ref()?.core)));
+        // A snapshot without a damaged value could replace its last copy, on a member that does not start.
+        let is_one_down =
+            members.iter().any(|(node, status)| status.is_none() && self.refuses_to_start(*node));
+        let awaits_repair = |node| self.cluster.view(node).is_some_and(|view| view.awaits_repair());
+        if let Some((leader, core)) = running().find(|(_, core)| core.role == RoleName::Leader) {
+            let follows = |(_, other): &(u8, &raft::core::Status)| other.durable >= core.prev.index;
+            if is_one_down && awaits_repair(leader) && 2 * running().filter(follows).count() <= members.len()
+            {
+                return true;
+            }
+        }
         running().any(|(node, core)| {
             let has_state = |(_, other): (u8, &raft::core::Status)| other.applied >= core.prev.index;
             core.machine == MachineState::NeedsSnapshot
