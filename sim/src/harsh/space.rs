@@ -174,10 +174,8 @@ impl HarshSteps<'_> {
             ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
-        let left: Vec<_> =
-            files.iter().filter(|(path, _)| path.parent() == Some(&dir.join(folder))).collect();
         Some(format!(
-            "n{node} has at most {bound} bytes in {folder} without any key; it has {}: {left:?}",
+            "n{node} has at most {bound} bytes in {folder} without any key; it has {}",
             bytes(folder)
         ))
     }

@@ -237,9 +237,7 @@ impl Snapshots {
         let bytes = entries.iter().map(Entry::size_bytes).sum::<u64>();
         self.log_bytes += bytes;
         self.unsaved_bytes += bytes;
-        if let Some(last) = entries.last() {
-            self.recent_log.add(last.index, bytes);
-        }
+        entries.iter().for_each(|entry| self.recent_log.add(entry.index, entry.size_bytes()));
     }
 
     /// Sets the size that a file would have now, if the state machine knows it.

@@ -222,8 +222,6 @@ impl Cluster {
         if let Some(log) = machine.log() {
             context.invariants.check(|rules| rules.committed_log.compare(id, &log.entries));
             context.invariants.restarted(id, &log.into(), machine.has_damage());
-        } else if machine.starts() > 0 {
-            context.invariants.rules().stable_storage.restarted_unseen(id);
         }
         self.shared.watch.started(node);
         machine.start(&self.shared.app, context, &self.shared.watch, &self.shared.signals);

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft::core::{Configuration, Index, LogId, NodeId};
-use raft::disk::SharedDisk;
+use raft::disk::{OpenMode, SharedDisk};
 use raft::wal::{Recovered, Retain, Wal, WalIdentity, WalOptions};
 
 use crate::env::disk::SimDisk;
@@ -30,6 +30,7 @@ pub fn holds(disk: &SimDisk, dir: &Path, node: NodeId, stored: Index, entry: Log
 
 /// What a node finds in the log below `dir`. `None` if there is no log, or it cannot be opened. Changes `image`.
 pub fn recovered(image: SimDisk, dir: &Path, node: NodeId, stored: Index) -> Option<Recovered> {
+    let files = image.files();
     image.trim();
     // Opening may start a segment, of another size than the node's.
     image.set_free(None);
@@ -39,8 +40,18 @@ pub fn recovered(image: SimDisk, dir: &Path, node: NodeId, stored: Index) -> Opt
     let identity =
         WalIdentity { cluster: cluster.cluster, member: identity.member, incarnation: identity.incarnation };
     let retain = Retain { stored, ..Retain::default() };
-    let opened = Wal::open_if(image, &dir.join("logs"), identity, WalOptions::default(), retain, |_, _| true);
-    opened.ok().map(|(_, recovered)| recovered)
+    let open = || {
+        Wal::open_if(image.clone(), &dir.join("logs"), identity, WalOptions::default(), retain, |_, _| true)
+            .ok()
+    };
+    // Without the zeros after it, a torn write looks like a truncated file.
+    let untrimmed = || {
+        for (path, bytes) in files.iter().filter(|(path, _)| path.extension() == Some("wal".as_ref())) {
+            image.open(path, OpenMode::Write).ok()?.set_len(*bytes).ok()?;
+        }
+        open()
+    };
+    open().or_else(untrimmed).map(|(_, recovered)| recovered)
 }
 
 /// Whether a majority of the voters satisfies `is`, in both halves of a joint configuration.

@@ -174,12 +174,6 @@ impl StableStorage {
         checked
     }
 
-    /// A new process of `node` is about to start, and the simulator cannot open its log, for example on a full disk.
-    pub(crate) fn restarted_unseen(&mut self, node: NodeId) {
-        let Stored { hard_state, last, .. } = *self.of(node);
-        *self.of(node) = Stored { hard_state, last, end: Index(u64::MAX), ..Stored::default() };
-    }
-
     /// Checks that a log holds everything that `node` had reported as durable. If a part of the log is known to be
     /// damaged, the node need only remember how far it reached.
     pub fn holds(&self, node: NodeId, found: &FoundLog, is_damaged: bool) -> Result<(), Failure> {
