@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kv::recovery::{DataDir, Recovery};
 use kv::store::StoreKind;
+use raft::core::Entry;
 
 use super::HarshSteps;
 use crate::app::kv::kv_options;
@@ -54,6 +55,18 @@ impl HarshSteps<'_> {
             }
             return Ok(());
         }
+        let has = |entry: &&Entry| {
+            let mut sound = plan.survivors.iter().filter(|it| is_sound(&(it.member.0 as u8)));
+            sound.any(|it| it.last.is_some_and(|last| last.term >= entry.term && last.index >= entry.index))
+        };
+        if let Some(entry) =
+            plan.skipped.iter().filter_map(|index| entries.get(index.0 as usize - 1)).find(has)
+        {
+            return Err(Failure::new(
+                RULE,
+                format!("it leaves out {}, which an undamaged log has", entry.log_id()),
+            ));
+        }
         let pairs = self.workload.pairs();
         let is_lost = |pair: &&kv::command::KeyValue| {
             plan.lost.iter().any(|it| (&it.key, it.revision) == (&pair.key, pair.mod_revision))
@@ -63,8 +76,7 @@ impl HarshSteps<'_> {
                 RULE,
                 format!("it gives up {}, of which a copy is left", pair.key.escape_ascii()),
             )),
-            None if plan.skipped.is_empty() || sound == 0 => Ok(()),
-            None => Err(Failure::new(RULE, format!("it leaves out the entries {:?}", plan.skipped))),
+            None => Ok(()),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The rule knows no format. Clients write [values](value) that name themselves and cannot be compressed, and a [`Census`] looks for
 //! their bytes in every file. A value is *owed* until a fault destroys its last usable copy. These copies are not usable:
 //!
-//! - One in the log, once the node has verified a file with the value. It may drop the entry at any time, and cannot know of later damage.
+//! - One in the log, once a snapshot of that node has the value. It may drop the entry at any time, and cannot know of later damage.
 //! - One in a log with damage, once the value has been in a file. A log can only be read in order.
 //! - One in a snapshot's own file, which can only be read as a whole.
 //! - One in a lost store whose other files are damaged too. Nothing may say any more where its values are.
@@ -68,7 +68,7 @@ pub(crate) struct Copy {
     pub(crate) bytes: Range<u64>,
     /// Whether its node can be expected to find it.
     is_usable: bool,
-    /// Whether a snapshot links its file, and so has verified it.
+    /// Whether it is in a snapshot, or in a file that one links and so has verified.
     is_verified: bool,
 }
 
@@ -93,10 +93,10 @@ impl Census {
     ) {
         for (path, _) in disk.files() {
             let folder = path.iter().nth(2).and_then(|name| name.to_str()).unwrap_or_default();
-            let is_verified = path.parent().is_some_and(|parent| parent.ends_with("links"));
+            let is_link = path.parent().is_some_and(|parent| parent.ends_with("links"));
             let (kind, is_usable) = match folder {
                 _ if folder.starts_with("logs") => (Kind::Log, usable.segments.contains(&path)),
-                "snapshots" if !is_verified => (Kind::Snapshot, false),
+                "snapshots" if !is_link => (Kind::Snapshot, false),
                 _ => (Kind::File, usable.has_tables),
             };
             let content = disk.content(&path).unwrap_or_default();
@@ -109,7 +109,7 @@ impl Census {
                         path,
                         bytes,
                         is_usable,
-                        is_verified,
+                        is_verified: folder == "snapshots",
                     });
                 }
             }

@@ -71,6 +71,13 @@ impl Cluster {
     pub fn decay(&self, node: u8, region: &Region, part: Part, harm: Harm, random: &mut Random) {
         let disk = self.machine(node).disk().clone();
 
+        // A running process would extend its newest segment with zeros, or write on without a name. That is damage to its last writes.
+        let segments = || damage::log_regions(&disk, &data_dir(node).join("logs"));
+        let is_open = part == Part::Log
+            && self.machine(node).is_up()
+            && segments().last().is_some_and(|last| last.path == region.path);
+        let harm =
+            if is_open && matches!(harm, Harm::Truncate | Harm::Remove) { Harm::Overwrite } else { harm };
         let Some(damaged) = do_harm(&disk, region, harm, random) else { return };
         self.machine(node).hit(part);
         if part == Part::Store {
