@@ -20,9 +20,8 @@ use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::constants::{draw, draw_ms};
 use crate::context::RunContext;
 use crate::harsh::HarshWorkload;
-use crate::random::Random;
 use crate::scenario;
-use crate::workload::view::{FinishRequest, KvView};
+use crate::workload::view::{FinishRequest, KvView, previous_release};
 use crate::workload::{etcd_api, grpc};
 
 /// The memory for recent events on the nodes, in turn.
@@ -87,13 +86,6 @@ impl App for KvApp {
     fn has_etcd_api(&self) -> bool {
         true
     }
-}
-
-/// The newest cluster version of the release from which a run upgrades.
-fn previous_release(context: &RunContext) -> ClusterVersion {
-    let is_recent =
-        !context.releases.steps().is_empty() && Random::stream(context.seed, "previous release").chance(500);
-    if is_recent { ClusterVersion::V3 } else { ClusterVersion::OLDEST }
 }
 
 /// Starts the release that the machine has, and returns the newest cluster version that it supports. If the previous release

@@ -15,9 +15,17 @@ use tokio::sync::{mpsc, oneshot};
 use crate::app::View;
 use crate::app::admin::Admin;
 use crate::context::RunContext;
+use crate::random::Random;
 
 /// A request to finish an upgrade, which receives the result.
 pub type FinishRequest = oneshot::Sender<Result<ClusterVersion, UpgradeError>>;
+
+/// The newest cluster version of the release from which a run upgrades.
+pub(crate) fn previous_release(context: &RunContext) -> ClusterVersion {
+    let is_recent =
+        !context.releases.steps().is_empty() && Random::stream(context.seed, "previous release").chance(500);
+    if is_recent { ClusterVersion::V3 } else { ClusterVersion::OLDEST }
+}
 
 /// Direct access to a running node of the key-value store.
 pub struct KvView {
@@ -45,6 +53,10 @@ impl View for KvView {
 
     fn awaits_repair(&self) -> bool {
         self.reader.value_stats().damaged_values > 0
+    }
+
+    fn understands_urls(&self, context: &RunContext) -> bool {
+        self.runs_current_release() || previous_release(context) >= ClusterVersion::V3
     }
 
     fn runs_current_release(&self) -> bool {

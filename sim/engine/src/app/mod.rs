@@ -138,6 +138,11 @@ pub trait View: Send + Sync + 'static {
         false
     }
 
+    /// Whether its release takes URLs as the addresses of members.
+    fn understands_urls(&self, _context: &RunContext) -> bool {
+        self.runs_current_release()
+    }
+
     /// Whether the cluster has finished its upgrade without the operator.
     fn has_upgraded_by_itself(&self) -> bool {
         false

@@ -192,7 +192,7 @@ impl Simulation {
             views: Arc::new({
                 let cluster = cluster.clone();
                 // A process may not have noticed yet that its power is off. All of its reads fail meanwhile.
-move |node| cluster.view(node).filter(|_| !cluster.machine(node).disk().is_off())
+                move |node| cluster.view(node).filter(|_| !cluster.machine(node).disk().is_off())
             }),
             clients: Handle::current().create_node().name("clients").build(),
             over: Arc::clone(&over),

@@ -90,10 +90,11 @@ impl Simulation {
         Ok(())
     }
 
-    /// The previous release would take a URL for the name of a host.
+    /// Release 0.1.0 would take a URL for the name of a host.
     fn are_understood(&self, members: &[u8]) -> Result<(), Failure> {
         for &node in members {
-            let Some(view) = self.cluster.view(node).filter(|view| !view.runs_current_release()) else {
+            let Some(view) = self.cluster.view(node).filter(|view| !view.understands_urls(&self.context))
+            else {
                 continue;
             };
             let configuration = view.raft().membership().configuration;
