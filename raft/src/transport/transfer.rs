@@ -13,7 +13,7 @@
 //! If a stream breaks, the receiver keeps the chunks that it has verified and written. If the same sender then starts
 //! with the same file, identified by its [`FileName`], the receiver requests only the rest. Each chunk is verified, and
 //! the footer confirms the length and checksum of the whole state, even after several transfers. The receiver forgets
-//! the chunks when its process ends, or after [`KEPT_MAX`].
+//! the chunks when its process ends, when it has a snapshot that is as new, or after [`KEPT_MAX`].
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

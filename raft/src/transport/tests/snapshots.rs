@@ -288,6 +288,18 @@ async fn only_the_same_file_of_the_same_sender_is_resumed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unfinished_snapshot_is_removed_once_the_node_has_one_that_is_as_new() {
+    let harness = Harness::new();
+    let (one, two) = (harness.node(1).await, harness.node(2).await);
+    assert_eq!(begin(&harness, 1, &frames(&one, 40, 7, 3 * MIB)[..3]).await, 0);
+    for (index, left) in [(39, 1), (40, 0)] {
+        take_snapshot(&two, index, b"its own");
+        crate::clock::sleep(&*harness.clock, KEPT_MAX / 10).await;
+        assert_eq!(staged_files(&two), left);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unfinished_snapshot_is_removed_after_a_while() {
     let harness = Harness::new();
     let one = harness.node(1).await;
