@@ -171,12 +171,6 @@ pub enum RecoveryError {
         /// The directory.
         path: PathBuf,
     },
-    /// The identity file and its copy are damaged.
-    #[error("the identity file in {} and its copy are damaged; restore it from a copy of this directory, or recover without it", .path.display())]
-    NoIdentity {
-        /// The directory.
-        path: PathBuf,
-    },
     /// The directory is the result of a recovery, and its member has not started yet.
     #[error("{} is recovered already; start its member", .path.display())]
     Recovered {
@@ -242,6 +236,12 @@ pub enum RecoveryError {
         "values or entries are damaged on every survivor, and their loss was not accepted; nothing was changed"
     )]
     Loss,
+    /// The identity file and its copy are damaged.
+    #[error("the identity file in {} and its copy are damaged; restore it from a copy of this directory, or recover without it", .path.display())]
+    NoIdentity {
+        /// The directory.
+        path: PathBuf,
+    },
 }
 
 impl From<StoreError> for RecoveryError {
