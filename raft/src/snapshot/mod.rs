@@ -78,6 +78,8 @@ const SUFFIX: &str = ".snap";
 const STAGED_SUFFIX: &str = ".tmp";
 /// A snapshot of a wrong state. It is never read.
 const WRONG_SUFFIX: &str = ".wrong";
+/// An empty file. It stands for a snapshot whose own file is gone, and so keeps its links until the next commit.
+const GONE_NAME: &str = "gone";
 /// A file is synced as it grows. A single large sync at the end would delay all other writes to the disk.
 const SYNC_EVERY: u64 = 2 << 20;
 
@@ -282,7 +284,7 @@ impl SnapshotDir {
                 found.push((last.index, last, path));
             } else if name.ends_with(STAGED_SUFFIX) {
                 unneeded.push((path, Replacement::Source));
-            } else if name.ends_with(WRONG_SUFFIX) {
+            } else if name.ends_with(WRONG_SUFFIX) || name == GONE_NAME {
                 folder.lock().unusable.push(path.into());
             }
         }
@@ -305,14 +307,15 @@ impl SnapshotDir {
             }
         }
         // The links of a snapshot whose own file is gone may have last copies. Those of an unfinished one do not.
-        let is_gone = folder.lock().newest.is_none()
-            && unneeded.is_empty()
-            && !crate::mutant!("orphaned-links-removed");
+        if folder.lock().newest.is_none() && unneeded.is_empty() && !crate::mutant!("orphaned-links-removed")
+        {
+            folder.keep_orphaned_links()?;
+        }
         for (path, by) in unneeded {
             // Needs no sync: if the name reappears after a crash, it is removed again.
             remove::file(&*folder.disk, &path, by).during("remove", &path)?;
         }
-        if is_gone || !folder.lock().unusable.is_empty() {
+        if !folder.lock().unusable.is_empty() {
             folder.keep_links();
         }
         folder.links.remove_unused()?;
@@ -486,6 +489,20 @@ impl Folder {
     fn keep_links(&self) {
         let links = self.links.all();
         self.lock().kept_links = links;
+    }
+
+    /// Keeps the links that no file names, also after a crash during the next snapshot.
+    fn keep_orphaned_links(&self) -> Result<(), SnapshotError> {
+        if self.links.all().is_empty() || !self.lock().unusable.is_empty() {
+            return Ok(());
+        }
+        let path = self.dir.join(GONE_NAME);
+        self.lock().unusable.push(path.clone().into());
+        match self.disk.open(&path, OpenMode::CreateNew) {
+            // Then no other snapshot can begin either.
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            created => created.and_then(|_| self.disk.sync_dir(&self.dir)).during("create", &path),
+        }
     }
 
     fn has_all_links(&self, file: &SnapshotFile) -> Result<bool, SnapshotError> {
