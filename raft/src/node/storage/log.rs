@@ -96,13 +96,14 @@ impl LogWriter {
         }
     }
 
-    /// Closes the log, and sends an error to `failed`. Work that has not begun is dropped, as in a crash.
-    pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
+    /// Closes the log, and sends an error to `failed`. Work that has not begun is dropped, as in a crash. The next
+    /// start leaves old segments to the background check only if the log `is_scrubbed`.
+    pub(crate) fn close(&self, is_scrubbed: bool, failed: mpsc::UnboundedSender<String>) {
         let inner = Arc::clone(&self.inner);
         self.worker.submit(Box::new(move || {
             let mut shared = inner.shared.lock().unwrap_or_else(PoisonError::into_inner);
             shared.has_ended = true;
-            if let Err(error) = shared.wal.close() {
+            if let Err(error) = if is_scrubbed { shared.wal.close() } else { shared.wal.mark_synced() } {
                 let _ = failed.send(format!("closing the log: {error}"));
             }
         }));

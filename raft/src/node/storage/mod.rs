@@ -371,10 +371,7 @@ impl<S: StateMachine> Storage<S> {
     /// Closes the log and the state machine. Call this last, when nobody waits for completions any more.
     /// `failed` gets the error if one of them cannot be closed.
     pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
-        // The start after a closed log leaves old segments to the background check.
-        if self.limits.scrub_bytes_per_tick > 0 {
-            self.log.close(failed.clone());
-        }
+        self.log.close(self.limits.scrub_bytes_per_tick > 0, failed.clone());
         self.machine.close(failed);
     }
 
