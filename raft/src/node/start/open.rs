@@ -151,8 +151,12 @@ pub(super) fn open_storage<S: StateMachine>(
     }
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir) };
     restart_after_state(&mut opened)?;
+    // A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
+    let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);
+    let spare_bytes =
+        || if is_alone { u64::MAX } else { disk.free_bytes(&logs).map_or(u64::MAX, |free| free / 2) };
     if let Some(damage) = opened.recovered.damage
-        && remains.regain(&mut opened.wal, damage.last)?
+        && remains.regain(&mut opened.wal, damage.last, spare_bytes())?
     {
         (opened.wal, opened.recovered) = open_log(stored, true)?;
         formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
