@@ -70,6 +70,7 @@ pub(super) fn open(
             "the store is lost; its files stay until it is rebuilt from a snapshot and the log"
         );
     }
+    store_dir.values.keep_unnamed_for(&loaded.versions.blocks.files());
     store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
     if let Err(error) = store_dir.values.renew_table_copies(&loaded.versions.blocks.files()) {
         tracing::warn!(%error, "cannot copy the tables of the value files; a rebuild of the store may need more space");

@@ -25,6 +25,7 @@ const MISSING: Repair = Repair::Wanted(Search {
 struct Member {
     machine: KvStateMachine,
     reader: KvReader,
+    options: KvOptions,
     _dir: tempfile::TempDir,
 }
 
@@ -47,7 +48,7 @@ impl Member {
         let dir = tempfile::tempdir().unwrap();
         let mut options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
         options.sessions.response_bytes_max = kept_bytes;
-        let (mut machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+        let (mut machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options.clone()).unwrap();
         machine.expect_repairs();
         let raise =
             Entry { term: Term(1), index: Index(1), payload: Payload::Command(encode_raise(version)) };
@@ -59,7 +60,7 @@ impl Member {
             std::fs::write(file.path(), "damaged").unwrap();
             file.repair(0, state);
         }
-        Self { machine, reader, _dir: dir }
+        Self { machine, reader, options, _dir: dir }
     }
 
     /// Applies an operation in the session, and its retry.
@@ -160,6 +161,28 @@ fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_ot
         assert_eq!(sizes, [if is_freed { 0 } else { 7 }, 7]);
         let all = member.reader.range(&Range::of(KeyRange::Prefix("".into()))).unwrap();
         assert_eq!(all.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), [VALUE; 2]);
+    }
+}
+
+/// A store that has lost its last write names a file that the cleanup has replaced.
+#[test]
+fn a_file_that_the_store_does_not_name_stays_while_a_named_one_is_missing() {
+    for is_missing in [false, true] {
+        let Member { machine, reader, options, _dir } = Member::new(0, None);
+        let named = reader.value_files().1[0].path();
+        let other = named.with_file_name("900.values");
+        drop((machine, reader));
+        if is_missing { std::fs::rename(named, &other) } else { std::fs::hard_link(named, &other) }.unwrap();
+        let (machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+        assert_eq!(other.exists(), is_missing);
+        if is_missing {
+            let file = Arc::clone(&reader.value_files().1[0]);
+            file.repair(0, Repair::Done(record::encode(file.table.position(0), VALUE).into()));
+            drop(file);
+            let cleanup = machine.cleanup().unwrap();
+            while cleanup.step(u64::MAX).unwrap().is_some() {}
+            assert!(!other.exists());
+        }
     }
 }
 

@@ -91,6 +91,9 @@ struct Known {
     kept: u64,
     /// The files whose space is freed when they are removed, although a snapshot may link them.
     given_up: BTreeSet<u64>,
+    /// The files that the store did not name at the start. They stay as long as one of the `missing` ones is in use.
+    unnamed: BTreeSet<u64>,
+    missing: Vec<Weak<ValueFile>>,
 }
 
 impl ValueDir {
@@ -149,6 +152,23 @@ impl ValueDir {
     /// Keeps the files up to this number, even if nothing refers to them.
     pub(crate) fn keep_through(&self, number: u64) {
         self.lock().kept = number;
+    }
+
+    /// Keeps the files that the store does not name, until those of its `files` that are missing or short have been replaced. An
+    /// engine that has lost its last write names a file that the cleanup has freed, and not the one that has its values now.
+    pub(crate) fn keep_unnamed_for(&self, files: &FileList) {
+        let is_unnamed =
+            |(number, file): (&u64, &Weak<ValueFile>)| (file.strong_count() == 0).then_some(*number);
+        let unnamed: BTreeSet<u64> = self.lock().files.iter().filter_map(is_unnamed).collect();
+        if unnamed.is_empty() || raft::mutant!("unnamed-file-removed") {
+            return;
+        }
+        let length = |file: &ValueFile| self.disk.open(&file.path(), OpenMode::Read)?.len();
+        let is_missing =
+            |file: &&Arc<ValueFile>| !length(file).is_ok_and(|bytes| bytes >= file.table.bytes());
+        let missing = files.iter().filter(is_missing).map(Arc::downgrade).collect();
+        let mut known = self.lock();
+        (known.unnamed, known.missing) = (unnamed, missing);
     }
 
     /// Whether files of a lost store are kept.
@@ -241,6 +261,7 @@ impl ValueDir {
         let add = || {
             if !self.lock().exists {
                 self.disk.create_dir_all(&self.path)?;
+                self.table_copies.create_folder()?;
                 self.disk.sync_dir(self.store_dir())?;
                 self.lock().exists = true;
             }
@@ -309,9 +330,13 @@ impl ValueDir {
     pub(crate) fn remove_unused(&self) -> Result<bool, StoreError> {
         let unused = {
             let known = &mut *self.lock();
+            if known.missing.iter().all(|file| file.strong_count() == 0) {
+                known.unnamed.clear();
+            }
+            let may_go = |number: &u64| !known.is_frozen && !known.unnamed.contains(number);
             known
                 .files
-                .extract_if(known.kept + 1.., |_, file| !known.is_frozen && file.strong_count() == 0)
+                .extract_if(known.kept + 1.., |number, file| may_go(number) && file.strong_count() == 0)
                 .next()
         };
         let Some((number, _)) = unused else { return Ok(false) };

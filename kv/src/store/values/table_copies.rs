@@ -53,11 +53,16 @@ impl TableCopies {
         (crc32c::crc32c(table).to_le_bytes() == *crc).then(|| Table::decode(table).ok())?
     }
 
+    /// Not durable until the store directory is synced.
+    pub(super) fn create_folder(&self) -> io::Result<()> {
+        self.disk.create_dir_all(&self.path)
+    }
+
     pub(super) fn write(&self, number: u64, table: &Table) -> io::Result<()> {
         if raft::mutant!("tables-not-copied") {
             return Ok(());
         }
-        self.disk.create_dir_all(&self.path)?;
+        self.create_folder()?;
         self.remove(number)?;
         let mut bytes = table.encode();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
