@@ -94,6 +94,7 @@ impl Census {
         for (path, _) in disk.files() {
             let folder = path.iter().nth(2).and_then(|name| name.to_str()).unwrap_or_default();
             let is_link = path.parent().is_some_and(|parent| parent.ends_with("links"));
+            let is_staged = path.extension().is_some_and(|extension| extension == "tmp");
             let (kind, is_usable) = match folder {
                 _ if folder.starts_with("logs") => (Kind::Log, usable.segments.contains(&path)),
                 "snapshots" if !is_link => (Kind::Snapshot, false),
@@ -109,11 +110,16 @@ impl Census {
                         path,
                         bytes,
                         is_usable,
-                        is_verified: folder == "snapshots",
+                        is_verified: folder == "snapshots" && !is_staged,
                     });
                 }
             }
         }
+    }
+
+    /// Whether one of these nodes has the value in a file of its store.
+    pub(crate) fn is_usable_on(&self, id: u32, nodes: &[u8]) -> bool {
+        self.of(id).any(|copy| copy.is_usable && copy.kind == Kind::File && nodes.contains(&copy.node))
     }
 
     pub(crate) fn of(&self, id: u32) -> impl Iterator<Item = &Copy> {

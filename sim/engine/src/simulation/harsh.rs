@@ -155,7 +155,10 @@ impl Simulation {
         let awaits_repair = |node| self.cluster.view(node).is_some_and(|view| view.awaits_repair());
         if let Some((leader, core)) = running().find(|(_, core)| core.role == RoleName::Leader) {
             let follows = |(_, other): &(u8, &raft::core::Status)| other.durable >= core.prev.index;
-            if is_one_down && awaits_repair(leader) && 2 * running().filter(follows).count() <= members.len()
+            if is_one_down
+                && awaits_repair(leader)
+                && 2 * running().filter(follows).count() <= members.len()
+                && self.lack_a_value(&running().map(|(node, _)| node).collect::<Vec<_>>())
             {
                 return true;
             }
@@ -167,6 +170,12 @@ impl Simulation {
                 && !running().any(has_state)
                 && !running().any(|(_, other)| matches!(other.machine, MachineState::Loading { .. }))
         })
+    }
+
+    /// Whether the committed state has a value that is in no store of these nodes. Otherwise they can repair each other.
+    fn lack_a_value(&self, nodes: &[u8]) -> bool {
+        let census = self.nemesis.census(&self.cluster.machines().collect());
+        self.workload.records().into_iter().any(|id| !census.is_usable_on(id, nodes))
     }
 
     pub(super) fn conserves_now_and_then(&self) -> Result<(), Failure> {
