@@ -105,6 +105,14 @@ impl Workload for HarshWorkload {
         self.pairs().iter().filter_map(|pair| self.id_of(pair)).collect()
     }
 
+    fn all_records(&self) -> BTreeSet<Option<u32>> {
+        let pairs: Vec<KeyValue> = {
+            let (model, all) = (self.model.now(), KeyRange::Prefix("".into()));
+            (model.compacted().max(1)..=model.revision()).flat_map(|at| model.pairs(&all, at)).collect()
+        };
+        pairs.iter().map(|pair| self.id_of(pair)).collect()
+    }
+
     /// In a put, only the two bytes of its length lie between a value and its key.
     fn is_put(&self, before: &[u8]) -> bool {
         matches!(before, [.., KEY_END, _, _])

@@ -220,6 +220,11 @@ pub trait Workload: Any + Send + Sync {
         Vec::new()
     }
 
+    /// Like [`records`](Self::records), with the history. `None` stands for a value that conservation does not follow.
+    fn all_records(&self) -> BTreeSet<Option<u32>> {
+        BTreeSet::new()
+    }
+
     /// Whether an entry writes the value that follows these bytes of the log, and does not only mention it.
     fn is_put(&self, _before: &[u8]) -> bool {
         true

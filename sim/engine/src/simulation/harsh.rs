@@ -154,7 +154,7 @@ impl Simulation {
             members.iter().any(|(node, status)| status.is_none() && self.refuses_to_start(*node));
         let awaits_repair = |node| self.cluster.view(node).is_some_and(|view| view.awaits_repair());
         if let Some((leader, core)) = running().find(|(_, core)| core.role == RoleName::Leader) {
-            let follows = |(_, other): &(u8, &raft::core::Status)| other.durable >= core.prev.index;
+            let follows = |(_, other): &(u8, &raft::core::Status)| other.commit >= core.prev.index;
             if is_one_down
                 && awaits_repair(leader)
                 && 2 * running().filter(follows).count() <= members.len()
@@ -175,7 +175,7 @@ impl Simulation {
     /// Whether the committed state has a value that is in no store of these nodes. Otherwise they can repair each other.
     fn lack_a_value(&self, nodes: &[u8]) -> bool {
         let census = self.nemesis.census(&self.cluster.machines().collect());
-        self.workload.records().into_iter().any(|id| !census.is_usable_on(id, nodes))
+        self.workload.all_records().into_iter().any(|id| id.is_none_or(|id| !census.is_usable_on(id, nodes)))
     }
 
     pub(super) fn conserves_now_and_then(&self) -> Result<(), Failure> {
