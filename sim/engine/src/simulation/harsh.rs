@@ -155,8 +155,12 @@ impl Simulation {
         let awaits_repair = |node| self.cluster.view(node).is_some_and(|view| view.awaits_repair());
         if let Some((leader, core)) = running().find(|(_, core)| core.role == RoleName::Leader) {
             let follows = |(_, other): &(u8, &raft::core::Status)| other.commit >= core.prev.index;
+            // A leader without a state must first get a snapshot itself.
+            let has_state = |core: &raft::core::Status| core.machine != MachineState::NeedsSnapshot;
+            let mut senders =
+                running().filter(|(node, other)| has_state(other) && (*node == leader || !has_state(core)));
             if is_one_down
-                && awaits_repair(leader)
+                && senders.all(|(node, _)| awaits_repair(node))
                 && 2 * running().filter(follows).count() <= members.len()
                 && self.lack_a_value(&running().map(|(node, _)| node).collect::<Vec<_>>())
             {
