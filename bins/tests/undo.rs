@@ -157,7 +157,7 @@ fn an_interrupted_undo_says_what_is_done_and_how_to_continue() {
     let puts =
         |batch| (0..100).map(move |n| TxnOperation::Put(Put::new(format!("k{batch}-{n}"), "v"))).collect();
     let txn = |batch| run(client.txn(Txn { compares: vec![], success: puts(batch), failure: vec![] }));
-    let good = (0..50).map(|batch| txn(batch).unwrap().revision).last().unwrap().to_string();
+    let good = (0..50).map(|batch| txn(batch).unwrap().revision).max().unwrap().to_string();
     let before = keys(&cluster);
     let deleted: u64 = revision(&cluster, &["del", "k", "--prefix"]).parse().unwrap();
     let command = ["undo", "--prefix", "k", "--json", "--to", &good];

@@ -13,7 +13,7 @@ pub(crate) struct UndoArgs {
     #[arg(long)]
     pub(crate) prefix: String,
     /// A revision, or a time: '10m ago', 14:05, '2030-01-31 14:05:30' (local time) or 2030-01-31T14:05:30Z
-    #[arg(long, value_name = "REVISION|TIME", value_parser = moment, required_unless_present = "from", overrides_with = "to")]
+    #[arg(long, value_name = "REVISION|TIME", value_parser = moment, required_unless_present = "from")]
     pub(crate) to: Option<Moment>,
     /// Take the keys from this backup instead of the cluster's history; without --to, its newest state
     #[arg(long, value_name = "BACKUP")]

@@ -234,7 +234,11 @@ impl<S: StateMachine> EventLoop<S> {
         reads: &mut Vec<ReadWaiter>,
     ) -> Option<StopReason> {
         // Sending an answer fails only if the client has gone away.
+        let no_leader = Reason::NotLeader { leader: None };
         match request {
+            Request::Propose { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
+            Request::Read { waiter } if self.is_fenced() => Reads::refuse(vec![waiter], &no_leader),
+            Request::Change { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
             Request::Propose { command, growth, waiter } => match self.raft.propose_as(command, growth) {
                 Ok(id) => self.pending.proposals.insert(id, waiter),
                 Err(reason) => _ = waiter.send(Err(reason.into())),
@@ -337,6 +341,9 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn step(&mut self, message: Message) {
+        if self.is_fenced() {
+            return;
+        }
         let (from, kind) = (message.from, message.body.name());
         if let Some(observer) = &self.options.observer {
             observer.received(&message);

@@ -96,6 +96,11 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
+    /// Whether this node takes no more requests and messages. Its cluster may have been replaced, and would lose what it acknowledges.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.removal.was_told() && !crate::mutant!("fenced-acknowledges")
+    }
+
     /// The index of the configuration that removed this node, if this node has applied it.
     fn known_removed(&self) -> Option<Index> {
         let now = self.membership.borrow();

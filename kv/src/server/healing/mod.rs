@@ -38,6 +38,7 @@ use raft::node::{Environment, StartError, StopReason};
 use super::node::{Node, NodeError, NodeSetup};
 use super::tasks::new_members;
 use crate::state_machine::KvOptions;
+pub(super) use set_aside::is_set_aside;
 use standing::{Relation, Standing};
 
 /// How often a member checks that it still has a leader, and how long it waits for the proof.
@@ -60,6 +61,7 @@ pub struct Healing {
     worker: Arc<dyn Worker>,
     inquirer: Inquirer,
     environment: Environment,
+    restores_alone: bool,
 }
 
 /// The members that answered an inquiry, with their addresses.
@@ -90,7 +92,14 @@ impl Healing {
             kv: setup.kv.clone(),
             worker: blocking.worker("healing"),
             environment,
+            restores_alone: false,
         }
+    }
+
+    /// A node that has a backup to restore then forms a cluster alone, which the other listed nodes join.
+    #[must_use]
+    pub fn restoring_alone(self, restores_alone: bool) -> Self {
+        Self { restores_alone, ..self }
     }
 
     /// Like [`Node::start`], but the id and the other members follow from the data directory, the list and the cluster. Of the

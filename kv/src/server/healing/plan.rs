@@ -23,17 +23,21 @@ pub(super) struct Situation<'a> {
 }
 
 impl Situation<'_> {
-    /// The members with this name, oldest first. One that `etcdctl member add` has announced has only an address.
+    /// The name under which a member counts; empty if it has none. That is the one listed for its address if its own is listed
+    /// elsewhere, as after a copied command line. One that `etcdctl member add` has announced has only an address.
+    fn name_of(&self, member: &Member) -> String {
+        let own = Contact::of(member).name;
+        let is_elsewhere = self.list.get(&own).is_some_and(|listed| !overlap(listed, &member.address));
+        let is_by_address = (own.is_empty() && member.incarnation == 0)
+            || (is_elsewhere && !raft::mutant!("heal-trusts-names"));
+        let listed = self.list.iter().find(|(_, listed)| is_by_address && overlap(listed, &member.address));
+        listed.map_or(own, |(name, _)| name.clone())
+    }
+
+    /// The members that count under this name, oldest first.
     fn members_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
-        let has_name = |member: &Member| match Contact::of(member).name {
-            own if own.is_empty() => {
-                member.incarnation == 0
-                    && self.list.get(name).is_some_and(|listed| overlap(listed, &member.address))
-            }
-            own => own == name,
-        };
         let members = self.configuration.nodes.iter().map(|(id, member)| (*id, member));
-        members.filter(|(_, member)| has_name(member)).collect()
+        members.filter(|(_, member)| self.name_of(member) == name).collect()
     }
 
     /// Whether the member votes, or will when it has caught up.
@@ -43,12 +47,18 @@ impl Situation<'_> {
 
     /// Removes silent members that have a successor or are not listed. A successor takes over the vote.
     pub(super) fn removals(&self) -> Vec<Change> {
-        let names = self.configuration.nodes.values().map(|member| Contact::of(member).name);
+        let names = self.configuration.nodes.values().map(|member| self.name_of(member));
         let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
         let mut changes = Vec::new();
         for name in names {
-            let ids: Vec<NodeId> = self.members_named(&name).into_iter().map(|(id, _)| id).collect();
-            let successor = ids.iter().copied().rfind(|id| self.caught_up.contains(id));
+            let members = self.members_named(&name);
+            let is_in_place = |member: &Member| {
+                self.list.get(&name).is_none_or(|listed| overlap(listed, &member.address))
+                    || raft::mutant!("heal-trusts-names")
+            };
+            let successor =
+                members.iter().rfind(|(id, member)| self.caught_up.contains(id) && is_in_place(member));
+            let (successor, ids) = (successor.map(|(id, _)| *id), members.iter().map(|(id, _)| *id));
             let is_listed = self.list.contains_key(&name);
             if successor.is_none() && is_listed && !raft::mutant!("heal-removes-listed") {
                 continue;
@@ -56,7 +66,7 @@ impl Situation<'_> {
             let is_gone = |id: &NodeId| {
                 self.silent.contains(id) || (!is_listed && raft::mutant!("heal-removes-answering"))
             };
-            let gone: Vec<NodeId> = ids.into_iter().filter(is_gone).collect();
+            let gone: Vec<NodeId> = ids.filter(is_gone).collect();
             let promoted = successor
                 .filter(|id| !self.configuration.voters.contains(id))
                 .filter(|_| gone.iter().any(|id| self.is_to_vote(*id)));
@@ -163,6 +173,17 @@ mod tests {
         for (members, silent, behind, expected) in cases {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
             assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
+        }
+    }
+
+    #[test]
+    fn a_copied_name_makes_no_successor_and_no_former_self() {
+        for address in ["c:1", "unlisted:1"] {
+            let mut members = configuration("1a 2b 3b");
+            members.nodes.get_mut(&NodeId(3)).unwrap().address = address.to_owned();
+            assert_eq!(text(judge(&members, &[2], &[], |it| it.removals())), "", "{address}");
+            let former = if address == "c:1" { "" } else { "remove 3" };
+            assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), former);
         }
     }
 

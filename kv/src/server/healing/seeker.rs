@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft::clock;
@@ -73,7 +74,8 @@ impl Role {
     fn setup(&self, mut setup: NodeSetup) -> NodeSetup {
         let mut own = setup.raft.members.remove(&setup.raft.core.id).unwrap_or_default();
         own.address = self.addresses.get(&self.id).cloned().unwrap_or(own.address);
-        setup.server.clients = [(self.id, Contact::of(&own).client)].into();
+        let urls = setup.server.clients.remove(&setup.server.id);
+        setup.server.clients = [(self.id, urls.unwrap_or_else(|| Contact::of(&own).client))].into();
         let listed = self.addresses.iter().map(|(id, address)| (*id, Member::at(address)));
         setup.raft.members = listed.chain([(self.id, own)]).collect();
         setup.raft.join = matches!(self.kind, Kind::Joiner { .. } | Kind::Member { is_founder: false });
@@ -84,7 +86,7 @@ impl Role {
 }
 
 pub(super) async fn start(healing: &Healing, setup: &NodeSetup) -> Result<Node, NodeError> {
-    let seeker = Seeker { healing, may_form: !setup.raft.join };
+    let seeker = Seeker { healing, may_form: AtomicBool::new(!setup.raft.join) };
     let (mut role, mut listen_failures) = (seeker.role().await?, 0);
     loop {
         let mut setup = role.setup(setup.clone());
@@ -134,7 +136,8 @@ const fn is_wrong_role(error: &NodeError) -> bool {
 
 struct Seeker<'a> {
     healing: &'a Healing,
-    may_form: bool,
+    /// False once a cluster without this node has answered. It may be silent or unlisted later, but it exists.
+    may_form: AtomicBool,
 }
 
 impl Seeker<'_> {
@@ -169,10 +172,16 @@ impl Seeker<'_> {
         };
         let survey = self.healing.survey(&list).await;
         let role = if self.has_backup().await? {
-            self.founder(Kind::Restored, &list, &survey)
+            let mut founders = list.clone();
+            founders.retain(|listed, _| listed == name || !self.healing.restores_alone);
+            self.founder(Kind::Restored, &founders, &survey)
         } else if !survey.answering.is_empty() {
-            self.joiner(own, survey, identity.map_or(0, |identity| identity.incarnation)).await
-        } else if self.may_form {
+            let role = self.joiner(own, survey, identity.map_or(0, |identity| identity.incarnation)).await;
+            if role.kind == (Kind::Joiner { is_added: false }) && !raft::mutant!("heal-forgets-cluster") {
+                self.may_form.store(false, Ordering::Relaxed);
+            }
+            role
+        } else if self.may_form.load(Ordering::Relaxed) {
             self.founder(Kind::Founder, &list, &survey)
         } else {
             let id = |(listed, id): (&String, u64)| if listed == name { NO_ID } else { NodeId(id) };

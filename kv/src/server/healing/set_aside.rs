@@ -65,6 +65,11 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.sync_dir(dir).map(|()| folder)
 }
 
+/// Whether a name in a data directory is that of such a folder.
+pub(in crate::server) fn is_set_aside(name: &str) -> bool {
+    name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
+}
+
 /// The cluster and the member whose files are in a folder.
 fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
     let identity = identity::load(disk, folder).ok()??;
@@ -74,12 +79,9 @@ fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
 /// Removes the folders of earlier members of this cluster. That of another cluster may be the only copy of its writes: 0.2.0 set
 /// files aside without comparing them.
 fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
-    let is_number = |part: &str| part.parse::<u64>().is_ok();
     for name in disk.list(dir)? {
         let folder = dir.join(&name);
-        if name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(is_number))
-            && owner(disk, &folder).is_some_and(|(its, _)| its == cluster)
-        {
+        if is_set_aside(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
             // The identity goes last, so that this continues after a crash.
             for name in FILES {
                 remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
