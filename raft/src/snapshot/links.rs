@@ -72,6 +72,11 @@ impl Links {
         Arc::clone(known.links.entry(number).or_insert_with(|| Arc::new(number)))
     }
 
+    /// The highest number so far.
+    pub(super) fn last(&self) -> u64 {
+        self.lock().last
+    }
+
     pub(super) fn all(&self) -> Vec<Link> {
         self.lock().links.values().cloned().collect()
     }

@@ -75,11 +75,11 @@ use writer::Staged;
 pub const FRAME_BYTES_MAX: usize = FRAME_HEAD_BYTES + CHUNK_BYTES_MAX;
 
 const SUFFIX: &str = ".snap";
+/// The name before it is a number, `-`, and the number of the last link that existed before the file.
 const STAGED_SUFFIX: &str = ".tmp";
 /// A snapshot of a wrong state. It is never read.
 const WRONG_SUFFIX: &str = ".wrong";
-/// An empty file. It stands for a snapshot whose own file is gone, and so keeps its links until the next commit.
-const GONE_NAME: &str = "gone";
+
 /// A file is synced as it grows. A single large sync at the end would delay all other writes to the disk.
 const SYNC_EVERY: u64 = 2 << 20;
 
@@ -277,14 +277,16 @@ impl SnapshotDir {
             state: Mutex::default(),
             committing: Mutex::default(),
         };
-        let (mut found, mut unneeded) = (Vec::new(), Vec::new());
+        let (mut found, mut unneeded, mut last_older_link) = (Vec::new(), Vec::new(), u64::MAX);
         for name in folder.disk.list(dir).during("list", dir)? {
             let path = folder.dir.join(&name);
             if let Some(last) = named(&name) {
                 found.push((last.index, last, path));
-            } else if name.ends_with(STAGED_SUFFIX) {
+            } else if let Some(stem) = name.strip_suffix(STAGED_SUFFIX) {
+                let last_link = stem.split_once('-').and_then(|(_, last)| last.parse().ok());
+                last_older_link = last_older_link.min(last_link.unwrap_or(u64::MAX));
                 unneeded.push((path, Replacement::Source));
-            } else if name.ends_with(WRONG_SUFFIX) || name == GONE_NAME {
+            } else if name.ends_with(WRONG_SUFFIX) {
                 folder.lock().unusable.push(path.into());
             }
         }
@@ -307,18 +309,17 @@ impl SnapshotDir {
             }
         }
         // The links of a snapshot whose own file is gone may have last copies. Those of an unfinished one do not.
-        if folder.lock().newest.is_none() && unneeded.is_empty() && !crate::mutant!("orphaned-links-removed")
-        {
-            folder.keep_orphaned_links()?;
+        if !folder.lock().unusable.is_empty() {
+            folder.keep_links();
+        } else if folder.lock().newest.is_none() && !crate::mutant!("orphaned-links-removed") {
+            let older = folder.links.all().into_iter().filter(|link| **link <= last_older_link).collect();
+            folder.lock().kept_links = older;
         }
+        folder.links.remove_unused()?;
         for (path, by) in unneeded {
             // Needs no sync: if the name reappears after a crash, it is removed again.
             remove::file(&*folder.disk, &path, by).during("remove", &path)?;
         }
-        if !folder.lock().unusable.is_empty() {
-            folder.keep_links();
-        }
-        folder.links.remove_unused()?;
         Ok(Self { folder: Arc::new(folder) })
     }
 
@@ -491,20 +492,6 @@ impl Folder {
         self.lock().kept_links = links;
     }
 
-    /// Keeps the links that no file names, also after a crash during the next snapshot.
-    fn keep_orphaned_links(&self) -> Result<(), SnapshotError> {
-        if self.links.all().is_empty() || !self.lock().unusable.is_empty() {
-            return Ok(());
-        }
-        let path = self.dir.join(GONE_NAME);
-        self.lock().unusable.push(path.clone().into());
-        match self.disk.open(&path, OpenMode::CreateNew) {
-            // Then no other snapshot can begin either.
-            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
-            created => created.and_then(|_| self.disk.sync_dir(&self.dir)).during("create", &path),
-        }
-    }
-
     fn has_all_links(&self, file: &SnapshotFile) -> Result<bool, SnapshotError> {
         for piece in linked::pieces(&self.disk, &file.path)?.unwrap_or_default() {
             let path = piece.path(&file.path);
@@ -568,7 +555,7 @@ impl Folder {
             state.staged += 1;
             state.staged
         };
-        let path = folder.dir.join(format!("{number}{STAGED_SUFFIX}"));
+        let path = folder.dir.join(format!("{number}-{}{STAGED_SUFFIX}", folder.links.last()));
         let file = folder.disk.open(&path, OpenMode::CreateNew).during("create", &path)?;
         Ok(Staged::new(Arc::clone(folder), path, file, meta.clone()))
     }

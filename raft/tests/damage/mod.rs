@@ -115,14 +115,16 @@ fn the_links_of_a_snapshot_that_is_gone_stay_until_the_next_one() {
     let open = || SnapshotDir::open_despite_damage(Arc::new(RealDisk), &folder, 7).unwrap();
     let mut writer = open().create(&meta).unwrap();
     writer.write_file(&[2; 3000]).unwrap();
-    std::fs::remove_file(writer.commit().unwrap().path()).unwrap();
+    let own = writer.commit().unwrap().path().to_owned();
     // The node crashes while it writes the next one.
-    std::mem::forget(open().create(&meta).unwrap());
+    let mut unfinished = open().create(&meta).unwrap();
+    unfinished.write_file(&[3; 3000]).unwrap();
+    std::mem::forget(unfinished);
+    std::fs::remove_file(own).unwrap();
     let (snapshots, link) = (open(), folder.join("links/1"));
-    assert!(link.exists());
+    assert!(link.exists() && !folder.join("links/2").exists());
     snapshots.create(&meta).unwrap().commit().unwrap();
     assert!(!link.exists());
-    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 2, "the snapshot and the folder of the links");
 }
 
 #[test]
