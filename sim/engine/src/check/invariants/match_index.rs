@@ -31,7 +31,7 @@ struct Log {
     restart: Option<Index>,
     /// The writes that are not durable yet.
     writes: VecDeque<(ReadyNumber, Option<Index>, Vec<LogId>)>,
-    /// It may have lost entries up to this one. Its state may have them, and then its log restarts there unseen.
+    /// It may have lost entries up to this one. Its log may then begin elsewhere than this rule has seen.
     lost: Index,
 }
 
@@ -46,7 +46,8 @@ impl Log {
 
     fn write(&mut self, restart: Option<Index>, entries: &[LogId]) {
         let before = entries.first().map(|first| first.index.prev());
-        let unseen = before.filter(|before| self.end() < *before && *before <= self.lost);
+        let unseen =
+            before.filter(|before| !(self.prev..=self.end()).contains(before) && *before <= self.lost);
         if let Some(prev) = restart.or(unseen) {
             (self.prev, self.terms) = (prev, Vec::new());
         }
