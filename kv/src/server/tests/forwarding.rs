@@ -145,11 +145,21 @@ fn impatient_writers_reach_the_successor_of_a_silent_leader() {
     });
 }
 
+/// Another stream ends the one for forwarding, whose replacement is then the follower's newest connection.
+async fn renew_forwarding(leader: &Member, follower: &Member) {
+    follower.api.operate(write("other", vec![])).await.unwrap();
+    let mut stream = follower.node.raft().connect(leader.node.raft().id()).await.unwrap();
+    while clock::timeout(&RealClock, Duration::from_millis(50), stream.read_u8()).await.is_err() {
+        follower.api.operate(write("other", vec![])).await.unwrap();
+    }
+}
+
 #[test]
 fn a_slow_leader_loses_no_answer_that_is_too_large_for_the_session() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
-        let [_leader, follower, _other] = three(dir.path(), 100).await;
+        let [leader, follower, _other] = three(dir.path(), 100).await;
+        renew_forwarding(&leader, &follower).await;
         let keys = || (0..16).map(|n| format!("k{n}"));
         for key in keys() {
             follower.api.operate(write(&key, vec![7; 100_000])).await.unwrap();
@@ -176,12 +186,7 @@ fn a_connection_that_dies_silently_is_replaced_and_its_command_is_applied_once()
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let [leader, follower, _other] = three(dir.path(), 100).await;
-        follower.api.operate(write("other", vec![])).await.unwrap();
-        // Another stream ends the one for forwarding, whose replacement is then the newest connection.
-        let mut stream = follower.node.raft().connect(leader.node.raft().id()).await.unwrap();
-        while clock::timeout(&RealClock, Duration::from_millis(50), stream.read_u8()).await.is_err() {
-            follower.api.operate(write("other", vec![])).await.unwrap();
-        }
+        renew_forwarding(&leader, &follower).await;
         let first = follower.api.operate(write("k", vec![])).await.unwrap();
         follower.net.connections.lock().unwrap().last().unwrap().set(true);
         let opened = follower.net.connections.lock().unwrap().len();

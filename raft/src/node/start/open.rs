@@ -141,13 +141,8 @@ pub(super) fn open_storage<S: StateMachine>(
     };
     formats::recover_configuration(&mut recovered, &dir, &formed);
     log_faults(&recovered);
-    let (store, log) = (applied.last, recovered.start);
-    let reaches = |file: SnapshotFile| file.meta.last.index >= log.index;
-    if store.index < log.index
-        && !newest(recovered.newest_configuration()).members().iter().any(is_other)
-        && !dir.newest().is_some_and(reaches)
-    {
-        return Err(StartError::StoreBehindLog { store, log });
+    if !newest(recovered.newest_configuration()).members().iter().any(is_other) {
+        refuse_gap(applied.last, recovered.start, &dir)?;
     }
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir) };
     restart_after_state(&mut opened)?;
@@ -164,6 +159,15 @@ pub(super) fn open_storage<S: StateMachine>(
     log_loss(&opened.recovered);
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     Ok(opened)
+}
+
+/// Fails if the log starts after the store ends and no snapshot fills the gap. A lone member has nobody to ask for one.
+fn refuse_gap(store: LogId, log: LogId, snapshots: &SnapshotDir) -> Result<(), StartError> {
+    let reaches = |file: SnapshotFile| file.meta.last.index >= log.index;
+    if store.index < log.index && !snapshots.newest().is_some_and(reaches) {
+        return Err(StartError::StoreBehindLog { store, log });
+    }
+    Ok(())
 }
 
 /// Creates the log at the first start, and records that.
