@@ -158,8 +158,13 @@ impl Conservation {
         };
         // If a node has removed the last usable copy, a later fault does not excuse that.
         let was_there = |id: u32| before.of(id).any(|copy| copy.kind == Kind::Snapshot || counts(id, copy));
+        // This fault has taken the last file, whether its node could have found the value there or not.
+        let is_filed = |census: &Census, id: u32| census.of(id).any(|copy| copy.kind == Kind::File);
+        let was_taken = |id: u32| is_filed(before, id) && !is_filed(after, id);
         let is_destroyed = |id: &&u32| {
-            self.is_owed(**id) && was_there(**id) && !after.of(**id).any(|copy| counts(**id, copy))
+            self.is_owed(**id)
+                && (was_there(**id) || was_taken(**id))
+                && !after.of(**id).any(|copy| counts(**id, copy))
         };
         let destroyed: Vec<u32> = before.0.keys().filter(is_destroyed).copied().collect();
         self.destroyed.extend(&destroyed);

@@ -250,6 +250,9 @@ impl Cluster {
         let context = &self.shared.context;
         let damaged = self.machine(node).damage(file, context.seed);
         let id = NodeId(u64::from(node));
+        if damaged.is_some() && file == DamagedFile::Store && context.scenario.harsh {
+            self.machine(node).hit(Part::Store);
+        }
         match damaged.as_ref().map(|_| file) {
             Some(DamagedFile::Log) => context.invariants.rules().match_index.lost_entries(id),
             Some(DamagedFile::Store) => context.invariants.rules().stable_storage.store_damaged(id),
