@@ -54,7 +54,7 @@ pub(super) fn repair(
         progress(format_args!("looking for {} damaged values in {}", wanted.len(), path.display()));
         let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join("snapshots"))];
         salvage::from_files(&mut wanted, &*survivor.dir.disk, &files, &folders);
-        salvage::from_tables(&mut wanted, &survivor.dir.disk, &kv.dir);
+        salvage::from_tables(&mut wanted, &survivor.dir.disk, &kv.dir, &folders[1]);
         salvage::from_remains(&mut wanted, &survivor.dir.disk, &kv.dir);
         for base in survivor.bases.clone() {
             let searched = match &base.source {

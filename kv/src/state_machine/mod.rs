@@ -184,6 +184,8 @@ pub struct KvStateMachine {
     lost: Option<String>,
     /// Whether a server repairs damaged values, so that an entry can wait for one.
     expects_repairs: bool,
+    /// Whether value files that a crash left behind may still exist.
+    has_leftovers: bool,
     /// The state hash after each of the last entries.
     hashes: Arc<StateHashes>,
 }
@@ -223,6 +225,7 @@ impl KvStateMachine {
         let cleanup = StoreCleanup::new(store_dir.clone(), shared.clone(), step_bytes, dead_bytes_min);
         let machine = Self {
             hashes,
+            has_leftovers: true,
             store_dir,
             mark: mark.clone(),
             shared: shared.clone(),
@@ -259,6 +262,10 @@ impl KvStateMachine {
         ranges_bytes_max: u64,
         mut respond: impl FnMut(Response),
     ) -> Result<(), StoreError> {
+        // Not earlier: these files have the values of entries that no checkpoint has, and a damaged log may have lost those.
+        if std::mem::take(&mut self.has_leftovers) {
+            while self.store_dir.values.remove_unused()? {}
+        }
         let versions = self.shared.lock().versions.clone();
         let mut is_blocked = false;
         for entry in entries {

@@ -44,16 +44,25 @@ pub(crate) fn from_files(
 }
 
 /// Tries the value files of a store directory with the copies of their tables. They have a value at another place than its own file,
-/// if the cleanup has rewritten one of the two. They may belong to a lost store.
-pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, store_dir: &Path) {
-    let copies = TableCopies::new(disk.clone(), store_dir);
+/// if the cleanup has rewritten one of the two. They may belong to a lost store. A file that has lost its name may still have one in
+/// the folder `links`, also if no snapshot can be read any more.
+pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, store_dir: &Path, links: &Path) {
+    if wanted.is_empty() {
+        return;
+    }
+    let (copies, mut by_length) = (TableCopies::new(disk.clone(), store_dir), BTreeMap::new());
+    if add_lengths(&**disk, links, &mut by_length).is_err() {
+        wanted.iter_mut().for_each(|value| value.may_be_here = true);
+    }
     for number in copies.numbers() {
         if wanted.is_empty() {
             return;
         }
         let Some(table) = copies.read(number) else { continue };
         let path = store_dir.join(values::FOLDER).join(values::name(number));
-        wanted.retain_mut(|value| !from_table(value, &**disk, &table, &path));
+        let alike = by_length.get(&table.bytes()).filter(|_| !raft::mutant!("link-without-snapshot"));
+        let paths = || [&path].into_iter().chain(alike.into_iter().flatten());
+        wanted.retain_mut(|value| !paths().any(|path| from_table(value, &**disk, &table, path)));
     }
 }
 

@@ -167,13 +167,15 @@ impl ValueCleanup {
             let frees_links = !raft::mutant!("damaged-link-kept");
             return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
         };
+        // Clients write meanwhile. If that left less than the critical limit, they could not even delete.
+        let intact_bytes_max = if raft::mutant!("merge-fills-disk") { spare_bytes } else { spare_bytes / 2 };
         (0..files.len()).find_map(|first| {
             let (mut bytes, mut intact_bytes) = (0, 0);
             let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {
                 let fits = bytes == 0 || bytes + live(file) <= file_bytes_max;
                 bytes += live(file);
                 intact_bytes += if file.is_damaged() { 0 } else { live(file) };
-                fits && intact_bytes <= spare_bytes && (is_due(file) || is_small(file)) && is_ready(file)
+                fits && intact_bytes <= intact_bytes_max && (is_due(file) || is_small(file)) && is_ready(file)
             });
             let group: Vec<_> = group.cloned().collect();
             (group.len() >= raft::drawn!(SMALL_FILES, 2) || group.iter().any(|file| is_due(file)))

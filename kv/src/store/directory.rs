@@ -340,7 +340,7 @@ impl StoreDir {
         }))
     }
 
-    /// Removes the stores and value files that a crash left behind: all except `keep` and those that are lost.
+    /// Removes the stores that a crash left behind: all except `keep` and those that are lost.
     pub(crate) fn remove_leftovers(&self, keep: u64) -> Result<(), StoreError> {
         let last_lost = self.lost().map_or(0, |lost| lost.last_store);
         for number in self.kind.numbers()? {
@@ -349,7 +349,6 @@ impl StoreDir {
                 self.kind.remove(number)?;
             }
         }
-        while self.values.remove_unused()? {}
         Ok(())
     }
 }

@@ -54,7 +54,7 @@ impl Places {
         let (dir, files) = self.reader.value_files();
         let folders = [dir.path.clone(), raft::snapshot::links_dir(&self.snapshots)];
         salvage::from_files(wanted, &*dir.disk, &files, &folders);
-        salvage::from_tables(wanted, &dir.disk, dir.store_dir());
+        salvage::from_tables(wanted, &dir.disk, dir.store_dir(), &folders[1]);
     }
 
     /// Searches the log and the snapshots. The values were written up to `point`.
@@ -73,7 +73,12 @@ impl Places {
         let mut wanted =
             asked.map(|(file, row)| WantedValue::new(file.clone(), 0, row.clone(), None)).collect();
         if !raft::mutant!("lost-store-silent") {
-            salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir());
+            salvage::from_tables(
+                &mut wanted,
+                &dir.disk,
+                dir.store_dir(),
+                &raft::snapshot::links_dir(&self.snapshots),
+            );
         }
 
         salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());

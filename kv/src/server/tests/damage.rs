@@ -227,7 +227,7 @@ fn a_value_is_found_in_another_file_by_the_copy_of_its_table() {
         let (file, versions) = (reader.value_files().1.iter().next().cloned().unwrap(), reader.versions().0);
         let row = versions.blocks.row(file.table.position(1)).unwrap().unwrap();
         let mut wanted = vec![WantedValue::new(file, 1, row, None)];
-        salvage::from_tables(&mut wanted, &(Arc::new(RealDisk) as _), &store);
+        salvage::from_tables(&mut wanted, &(Arc::new(RealDisk) as _), &store, &store.join("links"));
         assert!(wanted.is_empty());
         members.stop(0).await;
     });

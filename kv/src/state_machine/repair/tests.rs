@@ -164,6 +164,35 @@ fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_ot
     }
 }
 
+#[test]
+fn a_merge_of_intact_files_leaves_half_of_the_spare_space() {
+    let mut member = Member::new(0, None);
+    for index in 4..11 {
+        let other = Operation::Put(Put::new(format!("k{index}"), VALUE));
+        member.machine.apply(&[entry(index, CommandBody::of(other))]).unwrap();
+        member.machine.begin_checkpoint().run().unwrap();
+    }
+    let bytes: u64 = member.reader.value_files().1.iter().map(|file| file.table.bytes()).sum();
+    for (spare_bytes, files) in [(2 * bytes - 1, 8), (2 * bytes, 1)] {
+        while member.machine.cleanup().unwrap().step(spare_bytes).unwrap().is_some() {}
+        assert_eq!(member.reader.value_files().1.len(), files);
+    }
+}
+
+#[test]
+fn a_value_is_found_in_a_link_whose_snapshot_and_other_name_are_gone() {
+    let member = Member::new(0, None);
+    let (dir, files) = member.reader.value_files();
+    let links = dir.store_dir().join("links");
+    std::fs::create_dir(&links).unwrap();
+    std::fs::rename(files[0].path(), links.join("7")).unwrap();
+    files[0].verify();
+    let mut wanted = wanted_values(&member.reader.versions().0, 0, &files[0]).unwrap();
+    assert_eq!(wanted.len(), 1);
+    salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir(), &links);
+    assert_eq!(member.reader.range(&Range::of(KeyRange::Key("k".into()))).unwrap().kvs[0].value, VALUE);
+}
+
 /// A store that has lost its last write names a file that the cleanup has replaced.
 #[test]
 fn a_file_that_the_store_does_not_name_stays_while_a_named_one_is_missing() {
@@ -173,7 +202,9 @@ fn a_file_that_the_store_does_not_name_stays_while_a_named_one_is_missing() {
         let other = named.with_file_name("900.values");
         drop((machine, reader));
         if is_missing { std::fs::rename(named, &other) } else { std::fs::hard_link(named, &other) }.unwrap();
-        let (machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+        let (mut machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+        assert!(other.exists(), "the log may lack its entries, and refuse the start");
+        machine.apply(&[entry(4, CommandBody::OpenSession { ttl_ms: 1_000 })]).unwrap();
         assert_eq!(other.exists(), is_missing);
         if is_missing {
             let file = Arc::clone(&reader.value_files().1[0]);
