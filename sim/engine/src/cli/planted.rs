@@ -20,7 +20,7 @@ const IN_SIMULATOR: [(&str, &str, bool); 4] = [
     ("checker-search-blind", "local-read", true),
     ("checker-witness-time", "read-unapplied", true),
     // These bugs disable a fault. Then the simulator no longer finds the bugs that need it.
-    ("injector-keeps-unsynced", "vote-nosync", false),
+    ("injector-keeps-unsynced", "ack-nosync", false),
     ("injector-cuts-nothing", "local-read", false),
 ];
 
