@@ -4,6 +4,7 @@ mod etcd;
 mod lease;
 mod member;
 mod snapshot;
+mod start;
 #[cfg(test)]
 mod tests;
 mod top;
@@ -39,6 +40,8 @@ pub(crate) use member::{
 pub(crate) use snapshot::{
     CheckArgs, RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
 };
+pub(crate) use start::ForMember;
+use start::StartArgs;
 pub(crate) use top::{Sort, TopArgs};
 pub(crate) use undo::{Moment, UndoArgs};
 pub(crate) use watch::WatchArgs;
@@ -356,13 +359,15 @@ pub(crate) struct ServeArgs {
     #[command(flatten)]
     pub(crate) backups: BackupArgs,
     #[command(flatten)]
+    pub(crate) start: StartArgs,
+    #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
 }
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the
-    /// format of the log.
+    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin` and [`StartArgs`], which etcd does not
+    /// have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
         log_format: Option<LogFormat>,
@@ -386,6 +391,7 @@ impl ServeArgs {
             config: self.config,
             stop_with_stdin: self.stop_with_stdin,
             backups: self.backups,
+            start: self.start,
             client_threads: self.client_threads.or(args.client_threads),
             ..*args
         };

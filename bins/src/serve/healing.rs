@@ -5,7 +5,8 @@ use std::sync::Arc;
 use kv::server::{Healing, Node, NodeError, NodeSetup};
 use raft::node::{Environment, StopReason};
 
-use crate::cli::ServeArgs;
+use super::first_start::Founding;
+use crate::cli::{ServeArgs, is_restored};
 use crate::config::{ConfigError, NodeConfig};
 
 /// Starts the nodes of this process. With self-healing, a removed member is followed by a new one.
@@ -18,6 +19,7 @@ pub(super) struct Starter {
 impl Starter {
     pub(super) fn new(
         (args, config): (&ServeArgs, &NodeConfig),
+        founding: Founding,
         mut setup: NodeSetup,
         environment: Environment,
     ) -> Result<Self, ConfigError> {
@@ -31,10 +33,17 @@ impl Starter {
         };
         // A member does not need the list to start, but a mistake in it should show now.
         args.etcd.listed()?;
-        let flags = args.etcd.clone();
-        let list = Arc::new(move || flags.listed().map_err(|error| error.to_string()));
+        let (flags, own, dir) = (args.etcd.clone(), name.clone(), config.data_dir.clone());
+        let list = Arc::new(move || {
+            let mut list = flags.listed().map_err(|error| error.to_string())?;
+            // The first start takes the backup away.
+            if founding == Founding::Alone && is_restored(&dir) {
+                list.retain(|name, _| *name == own);
+            }
+            Ok(list)
+        });
         // This also holds for the successor of a member.
-        setup.raft.join = args.join || args.etcd.is_existing();
+        setup.raft.join = args.join || args.etcd.is_existing() || founding != Founding::Listed;
         let healing = Some(Healing::new(name, list, &setup, environment.clone()));
         Ok(Self { setup, environment, healing })
     }
