@@ -43,7 +43,11 @@ pub(super) enum Founding {
 }
 
 /// Restores the backup if that is due, which may wait for the other members.
-pub(super) async fn prepare(args: &ServeArgs, config: &NodeConfig, peers: &SharedNet) -> Result<Founding, Failure> {
+pub(super) async fn prepare(
+    args: &ServeArgs,
+    config: &NodeConfig,
+    peers: &SharedNet,
+) -> Result<Founding, Failure> {
     let start = &args.start;
     let Some(name) = config.name.as_deref().filter(|_| config.self_healing) else {
         if start.restore().is_some() || start.recover().is_some() || start.guards_backups() {
@@ -144,7 +148,8 @@ async fn restore_file(file: &Path, dir: &Path) -> Result<(), Failure> {
     tracing::warn!(file = %file.display(), "all members are empty, so this one restores the backup");
     let (worker, file, dir) = (RealBlocking.worker("restore"), file.to_owned(), dir.to_owned());
     let restored = run_on(&*worker, move || restore_whole(&file, &dir)).await;
-    let backup = restored.ok_or_else(|| Failure::NotDone("the thread of the restore has ended".to_owned()))??;
+    let backup =
+        restored.ok_or_else(|| Failure::NotDone("the thread of the restore has ended".to_owned()))??;
     tracing::warn!(revision = backup.revision, keys = backup.keys, "restored the backup");
     Ok(())
 }

@@ -318,7 +318,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         "starting"
     );
     loop {
-        if let Some(code) = Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await? {
+        if let Some(code) =
+            Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await?
+        {
             return Ok(code);
         }
     }

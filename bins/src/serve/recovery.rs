@@ -85,13 +85,22 @@ pub(super) async fn follow_request(
 ) -> Result<(), Failure> {
     let (dir, marker) = (&config.data_dir, config.data_dir.join(REFUSED_MARKER));
     let Some(request) = request.filter(|request| Some(&request.name) == config.name.as_ref()) else {
-        return if marker.exists() { set_marker(dir, REFUSED_MARKER, false).map_err(at(&marker)) } else { Ok(()) };
+        return if marker.exists() {
+            set_marker(dir, REFUSED_MARKER, false).map_err(at(&marker))
+        } else {
+            Ok(())
+        };
     };
     let identity = identity::load(&RealDisk, dir).map_err(failed)?.filter(|identity| identity.log_created);
     if identity.and_then(|identity| identity.cluster).is_none_or(|record| record.cluster != request.value) {
-        tracing::info!("--recover does nothing, because this member is not in cluster {}", ClusterId(request.value));
+        tracing::info!(
+            "--recover does nothing, because this member is not in cluster {}",
+            ClusterId(request.value)
+        );
     } else if marker.exists() {
-        tracing::warn!("--recover is ignored, because it was refused before; to try again, start once without it");
+        tracing::warn!(
+            "--recover is ignored, because it was refused before; to try again, start once without it"
+        );
     } else if let Outcome::Refused(why) = force(config, peers, seed).await? {
         set_marker(dir, REFUSED_MARKER, true).map_err(at(&marker))?;
         tracing::warn!("--recover is refused, and this member starts as usual: {why}");
@@ -115,7 +124,10 @@ fn expect_restored_members(config: &NodeConfig) -> Result<(), Failure> {
 fn set_marker(dir: &Path, name: &str, is_set: bool) -> std::io::Result<()> {
     if is_set {
         std::fs::create_dir_all(dir)?;
-        std::fs::write(dir.join(name), "The last start was asked to recover, so the next one ignores that.\n")?;
+        std::fs::write(
+            dir.join(name),
+            "The last start was asked to recover, so the next one ignores that.\n",
+        )?;
     } else {
         remove::file(&RealDisk, &dir.join(name), Replacement::NoData)?;
     }

@@ -69,7 +69,8 @@ impl RootPassword {
         }
         let (password, cost, salt) = (self.password.clone(), api.auth_settings().bcrypt_cost(), random()?);
         let worker = RealBlocking.worker("password");
-        let Some(Ok(hash)) = run_on(&*worker, move || bcrypt::hash_with_salt(password, cost, salt)).await else {
+        let Some(Ok(hash)) = run_on(&*worker, move || bcrypt::hash_with_salt(password, cost, salt)).await
+        else {
             return Err(Failure::NotDone("cannot hash the password".to_owned()));
         };
         let (name, password) = (ROOT.to_owned(), hash.format_for_version(bcrypt::Version::TwoB));
