@@ -1,8 +1,10 @@
 //! The procedures of docs/kubernetes.md for a lost majority and for a lost cluster.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
 
-use crate::common::{eventually, raftkv, run};
+use crate::common::single::Single;
+use crate::common::{Process, RAFTKV, eventually, raftkv, run};
 use crate::pods::{Pods, ip};
 use crate::{ADDITIONS, SECURE, succeeds};
 
@@ -166,4 +168,35 @@ fn pods_recover_with_the_flag_on_all_of_them() {
     pods.upgrade(&[SECURE]);
     pods.settle();
     assert_eq!(pods.client.keys(), ["a"]);
+}
+
+#[test]
+fn the_program_refuses_options_that_cannot_work() {
+    let node = Single::new();
+    let (empty, long) = (node.path("empty"), node.path("long"));
+    std::fs::write(&empty, "\n").unwrap();
+    std::fs::write(&long, "x".repeat(73)).unwrap();
+    let list = format!("--initial-cluster=default=http://{}", node.peer);
+    let cases: [(&[&str], _); 7] = [
+        (&["--guard-backups"], "need --self-healing"),
+        (&["--restore=backup.snap"], "the name of a member, a colon"),
+        (&["--recover=default:7"], "32 hexadecimal digits"),
+        (&["--self-healing", &list, "--restore=other:backup.snap"], "other, which is not listed"),
+        (&["--self-healing", &list, &format!("--restore=default:{}", node.path("none"))], "check the path"),
+        (&["--root-password-file", &empty], "has 0 bytes"),
+        (&["--root-password-file", &long], "has 73 bytes"),
+    ];
+    for (options, why) in cases {
+        let mut serve = Command::new(RAFTKV);
+        serve.args(["serve", "--data-dir", &node.path("data"), "--stop-with-stdin"]).args(options);
+        serve.args(["--listen-peer-urls", &format!("http://{}", node.peer)]);
+        for flag in ["listen", "advertise"] {
+            serve.arg(format!("--{flag}-client-urls=http://{}", node.client));
+        }
+        let mut process =
+            Process { child: serve.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap() };
+        run(eventually(why, || std::future::ready(process.child.try_wait().unwrap().is_some())));
+        let log = std::io::read_to_string(process.child.stderr.take().unwrap()).unwrap();
+        assert!(log.contains(why) && !process.child.wait().unwrap().success(), "{options:?}: {log}");
+    }
 }

@@ -203,9 +203,12 @@ impl Pods {
                     self.start(pod);
                 }
             }
-            let members = || items(&self.client.json(&["member", "list", "--timeout", "5"])["members"]).len();
+            let members = || {
+                let list = self.client.json(&["member", "list", "--timeout", "5"]);
+                (list["joint"] == false).then(|| items(&list["members"]).len())
+            };
             std::future::ready(
-                self.running.keys().all(|pod| self.is_ready(*pod)) && members() == self.running.len(),
+                self.running.keys().all(|pod| self.is_ready(*pod)) && members() == Some(self.running.len()),
             )
         }));
     }
