@@ -80,6 +80,8 @@ pub mod formation;
 #[cfg(feature = "node")]
 pub mod identity;
 #[cfg(feature = "node")]
+pub mod lifecycle;
+#[cfg(feature = "node")]
 pub mod lineage;
 #[cfg(feature = "node")]
 pub mod machine;

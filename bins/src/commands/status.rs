@@ -7,6 +7,7 @@ use kv::client::{ClientError, ClientReason};
 use kv::dry_run::QuorumState;
 use kv::wire::{NodeReport, PeerReport};
 use raft::core::{Configuration, NodeId, RoleName, Space};
+use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
@@ -35,6 +36,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let names = Names::of_members(&client.members().await.unwrap_or_default(), cluster);
     if global.json {
         let mut all = json(&answers, &releases, &conditions, &names);
+        all["cluster"] = upgrade::cluster_of(&releases).map(|id| ClusterId(id).to_string()).into();
         all["other_clusters_at"] = foreign.clone().into();
         print_json(&all)?;
     } else {
@@ -230,7 +232,8 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
     let upgrade = upgrade::remark(releases)
         .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
     let of_cluster = leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade);
-    for line in condition::remarks(conditions).into_iter().chain(of_cluster) {
+    let id = upgrade::cluster_of(releases).map(|id| format!("cluster {}", ClusterId(id)));
+    for line in id.into_iter().chain(condition::remarks(conditions)).chain(of_cluster) {
         text.push_str(&line);
         text.push('\n');
     }

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use kv::server::{Healing, Lookout, Node, NodeError, NodeSetup, ReadMemberList};
+use raft::lifecycle::Founding;
 use raft::node::{Environment, StopReason};
 
+use super::first_start;
 use crate::cli::ServeArgs;
 use crate::config::{ConfigError, NodeConfig};
 
@@ -19,6 +21,7 @@ pub(super) struct Starter {
 impl Starter {
     pub(super) fn new(
         (args, config): (&ServeArgs, &NodeConfig),
+        founding: Founding,
         mut setup: NodeSetup,
         environment: Environment,
     ) -> Result<Self, ConfigError> {
@@ -36,11 +39,14 @@ impl Starter {
         let flags = args.etcd.clone();
         let list: ReadMemberList = Arc::new(move || flags.listed().map_err(|error| error.to_string()));
         // This also holds for the successor of a member.
-        setup.raft.join = args.join || args.etcd.is_existing();
+        setup.raft.join = (args.join || args.etcd.is_existing()) && founding != Founding::Alone;
         let lookout = Lookout::new(Some(Arc::clone(&list)), &setup, environment.clone());
-        let is_forced = args.etcd.force_new_cluster == Some(true);
-        let healing = Some(Healing::new(name, list, &setup, environment.clone()).restoring_alone(is_forced));
-        Ok(Self { setup, environment, healing, lookout })
+        let mut healing =
+            Healing::new(name, list, &setup, environment.clone()).founding(founding, args.start.cluster());
+        if let Some(restore) = first_start::restorer(args, config) {
+            healing = healing.restoring(restore);
+        }
+        Ok(Self { setup, environment, healing: Some(healing), lookout })
     }
 
     pub(super) async fn start(&self) -> Result<Node, NodeError> {

@@ -59,6 +59,8 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) peers: Peers,
     pub(super) divergence: Divergence,
     pub(super) removal: Removal,
+    /// Whether the node is about to stop, because its cluster has lost entries that are committed here.
+    pub(super) is_held: bool,
     pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
@@ -95,6 +97,7 @@ impl<S: StateMachine> EventLoop<S> {
             peers,
             divergence,
             removal: Removal::new(timeout_ticks),
+            is_held: false,
             recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),
             received: Vec::new(),
@@ -347,6 +350,11 @@ impl<S: StateMachine> EventLoop<S> {
         let (from, kind) = (message.from, message.body.name());
         if let Some(observer) = &self.options.observer {
             observer.received(&message);
+        }
+        if let Some(entry) =
+            self.raft.contradiction(&message).filter(|_| !crate::mutant!("conflict-unnoticed"))
+        {
+            return self.hold(from, entry);
         }
         self.observe_time();
         self.recorder.received(&message);

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use crate::core::{Configuration, Event, Index, NodeId, RoleName};
+use crate::core::{Configuration, Event, Index, LogId, NodeId, RoleName};
+use crate::lifecycle::Hold;
 use crate::state_machine::StateMachine;
 
 use super::event_loop::EventLoop;
@@ -35,6 +36,7 @@ impl<S: StateMachine> EventLoop<S> {
                     None => tracing::info!(%id, %term, reason, "there is no leader"),
                 }
                 self.pending.transfers.leader_changed(*leader);
+                self.peers.set_has_leader(leader.is_some());
                 self.peers.follow(&self.raft, false);
                 self.leadership.send_modify(|now| {
                     now.leader = *leader;
@@ -98,7 +100,19 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Whether this node takes no more requests and messages. Its cluster may have been replaced, and would lose what it acknowledges.
     pub(super) fn is_fenced(&self) -> bool {
-        self.removal.was_told() && !crate::mutant!("fenced-acknowledges")
+        self.is_held || (self.removal.was_told() && !crate::mutant!("fenced-acknowledges"))
+    }
+
+    /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
+    pub(super) fn hold(&mut self, leader: NodeId, entry: LogId) {
+        crate::sometimes!("membership/histories-conflict");
+        self.is_held = true;
+        let reason = format!(
+            "the leader, member {}, has another entry {} than the one that is committed here, so the cluster has lost writes. That \
+             happens if the disk of a member is put back to an earlier state",
+            leader.0, entry.index
+        );
+        self.storage.hold(Hold { addresses: Vec::new(), reason });
     }
 
     /// The index of the configuration that removed this node, if this node has applied it.

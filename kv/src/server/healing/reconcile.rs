@@ -10,10 +10,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raft::clock::{self, Monotonic};
 use raft::core::{Change, Configuration, Index, Member, NodeId, Status};
-use raft::lineage::supersedes;
+use raft::lifecycle::Situation;
 
-use super::plan::Situation;
-use super::{Healing, MemberList};
+use super::{Healing, MemberList, NAMING};
 use crate::server::local::Attached;
 use crate::server::service::{Service, next_id};
 use crate::version::ClusterVersion;
@@ -118,6 +117,7 @@ impl Rounds<'_> {
         Situation {
             configuration,
             list,
+            naming: NAMING,
             silent: silent.map(|peer| peer.id).collect(),
             caught_up: caught_up.map(|peer| peer.id).chain([status.id]).collect(),
         }
@@ -127,13 +127,8 @@ impl Rounds<'_> {
     async fn admissions(&mut self, own: &Attached, situation: &Situation<'_>) -> Vec<Change> {
         let asked = situation.vacancies().map(|(_, address)| self.healing.inquirer.identify(address));
         let answers = join_all(asked).await;
-        // A stray volume at a listed address leads a cluster of its own, and must not take the empty members of the real one.
-        let is_foreign =
-            |cluster| own.raft.cluster().is_some_and(|own| own != cluster && !supersedes(own, cluster));
-        let foreign = answers.iter().flatten().filter(|node| node.cluster.is_some_and(is_foreign)).count();
-        let is_outnumbered = foreign >= situation.list.len() - answers.len()
-            && foreign > 0
-            && !raft::mutant!("heal-stray-admits");
+        let found: Vec<_> = answers.iter().flatten().collect();
+        let is_outnumbered = own.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));
         let (mut changes, mut id) = (Vec::new(), next_id(situation.configuration));
         for ((name, address), node) in situation.vacancies().zip(answers) {
             let node = match node {

@@ -10,6 +10,7 @@ use raft::core::NodeId;
 use raft::disk::Disk;
 use raft::disk::remove::{self, Replacement};
 use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
+use raft::lifecycle::HOLD_FILE;
 use raft::node::StartError;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
@@ -19,7 +20,7 @@ const PREFIX: &str = "removed-";
 const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
-const FILES: [&str; 5] = ["logs", "snapshots", "store", COPY_FILE, IDENTITY_FILE];
+const FILES: [&str; 6] = ["logs", "snapshots", "store", HOLD_FILE, COPY_FILE, IDENTITY_FILE];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -131,6 +132,7 @@ mod tests {
             for folder in [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a"] {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
+            fs::write(dir.join(HOLD_FILE), "").unwrap();
             for name in &FILES[..moved] {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
@@ -138,7 +140,7 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["identity", "identity.copy", "logs", "snapshots", "store"]
+                ["CONFLICT", "identity", "identity.copy", "logs", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

@@ -35,6 +35,7 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
     });
     json!({
         "cluster": cluster(api),
+        "cluster_id": raft::identity::ClusterId(api.member_state().cluster).to_string(),
         "cluster_version": api.cluster_version().map(ClusterVersion::get),
         "member": api.member_state().member.to_string(),
         "now_ms": api.unix_ms(),

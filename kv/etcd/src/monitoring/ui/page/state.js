@@ -3,6 +3,7 @@
 /**
  * @typedef {object} State
  * @property {string | null} cluster
+ * @property {string} [cluster_id] The id as all commands show it. `cluster` is the one in etcd's API.
  * @property {number | null} cluster_version
  * @property {string} member The id of the member that collected this.
  * @property {number | null} now_ms Its wall clock.
