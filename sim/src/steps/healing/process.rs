@@ -94,8 +94,8 @@ impl Pods {
         let writes = async {
             loop {
                 time.sleep(150 * MILLISECOND).await;
-                let api = self.state.lock().pods[pod].api.clone().filter(|_| self.has_clients());
-                let Some(api) = api else { continue };
+                let api = self.state.lock().pods[pod].api.clone();
+                let Some(api) = api.filter(|_| self.has_clients()) else { continue };
                 let (key, sent_ns) = (self.ledger(|ledger| ledger.next_key()), time.now_ns());
                 let put = api.operate(Operation::Put(Put::new(format!("k{key}"), "v")));
                 if let Ok(Ok(_)) = timeout(&self.clock(), Duration::from_secs(2), put).await {
