@@ -139,7 +139,7 @@ impl StoreDir {
     fn repair_record(&self, current: Current, supported: ClusterVersion) -> Result<(), StoreError> {
         if let Some(why) = damage(&self.disk, &self.dir, supported)? {
             tracing::error!(why, "replacing the file from its copy; check the disk");
-            return self.replace_file(current);
+            return self.record(current);
         }
         let copied = current_copy::write(&*self.disk, &self.dir, &encode(current));
         let synced = copied.and_then(|is_new| if is_new { self.disk.sync_dir(&self.dir) } else { Ok(()) });
@@ -271,28 +271,34 @@ impl StoreDir {
         let mut current = self.lock();
         if current.version < version {
             let next = Current { version, ..*current };
-            self.replace_file(next)?;
+            self.record(next)?;
             *current = next;
         }
         Ok(())
     }
 
-    /// If this fails, it is unknown which store is the current one.
     fn record(&self, current: Current) -> Result<(), StoreError> {
-        self.replace_file(current).inspect_err(|_| self.values.freeze())
-    }
-
-    fn replace_file(&self, current: Current) -> Result<(), StoreError> {
         let staged = self.dir.join(STAGED);
         let context = |error| StoreError::io(format!("write {}", staged.display()), error);
-        remove::file(&*self.disk, &staged, Replacement::Source).map_err(context)?;
-        let file = self.disk.open(&staged, OpenMode::CreateNew).map_err(context)?;
-        file.write_at(&encode(current), 0).map_err(context)?;
-        file.sync_data().map_err(context)?;
-        drop(file);
-        self.disk.rename(&staged, &self.dir.join(NAME)).map_err(context)?;
-        current_copy::write(&*self.disk, &self.dir, &encode(current)).map_err(context)?;
-        self.disk.sync_dir(&self.dir).map_err(context)
+        let stage = || {
+            remove::file(&*self.disk, &staged, Replacement::Source)?;
+            let file = self.disk.open(&staged, OpenMode::CreateNew)?;
+            file.write_at(&encode(current), 0)?;
+            file.sync_data()
+        };
+        let replace = || {
+            self.disk.rename(&staged, &self.dir.join(NAME))?;
+            current_copy::write(&*self.disk, &self.dir, &encode(current))?;
+            self.disk.sync_dir(&self.dir)
+        };
+        let staging = stage();
+        // From the rename on, a failure leaves it unknown which store is the current one. A full disk comes earlier.
+        let may_replace = staging.is_ok() || raft::mutant!("full-disk-freezes-values");
+        let replaced = staging.and_then(|()| replace());
+        if replaced.is_err() && may_replace {
+            self.values.freeze();
+        }
+        replaced.map_err(context)
     }
 
     /// Leaves the index of the current store for the next start.

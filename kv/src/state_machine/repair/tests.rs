@@ -193,6 +193,19 @@ fn a_value_is_found_in_a_link_whose_snapshot_and_other_name_are_gone() {
     assert_eq!(member.reader.range(&Range::of(KeyRange::Key("k".into()))).unwrap().kvs[0].value, VALUE);
 }
 
+#[test]
+fn value_files_are_still_freed_after_a_switch_that_could_not_begin() {
+    let Member { machine, reader, options, _dir } = Member::new(0, None);
+    let unused = reader.value_files().1[0].path().with_file_name("900.values");
+    drop((machine, reader));
+    std::fs::write(&unused, "left over").unwrap();
+    let (machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options.clone()).unwrap();
+    std::fs::create_dir(options.dir.join("CURRENT.new")).unwrap();
+    assert!(machine.store_dir.switch(reader.versions().0.blocks.engine(), reader.applied()).is_err());
+    while machine.cleanup().unwrap().step(u64::MAX).unwrap().is_some() {}
+    assert!(!unused.exists());
+}
+
 /// A store that has lost its last write names a file that the cleanup has replaced.
 #[test]
 fn a_file_that_the_store_does_not_name_stays_while_a_named_one_is_missing() {
