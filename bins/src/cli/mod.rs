@@ -41,7 +41,6 @@ pub(crate) use snapshot::{
     CheckArgs, ConflictArgs, RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand,
     SnapshotStatusArgs,
 };
-pub(crate) use start::ForMember;
 use start::StartArgs;
 pub(crate) use top::{Sort, TopArgs};
 pub(crate) use undo::{Moment, UndoArgs};

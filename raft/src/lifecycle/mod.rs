@@ -169,6 +169,13 @@ impl LifeCycle {
         let objection = if let Some(sight) = view.sights.iter().find(|it| it.replaces(own.cluster)) {
             Objection::Recovered { member: sight.id, address: sight.address.clone() }
         } else if !others.is_empty() && own.voters.iter().all(has_majority) {
+            // Each of the others must meet a claim too. Otherwise it would end, and the majority might need it.
+            if claims().any(|it| it.last.is_none()) {
+                self.quiet_rounds = 0;
+            }
+            if self.has_met_claim && !self.is_quiet() {
+                return Step::Listen;
+            }
             Objection::Majority { members: there }
         } else if let Some(sight) = claims().find(|it| (it.last, Reverse(Some(it.id))) > own_rank) {
             Objection::MoreUpToDate { member: sight.id, address: sight.address.clone() }

@@ -61,6 +61,8 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) removal: Removal,
     /// Whether the node is about to stop, because its cluster has lost entries that are committed here.
     pub(super) is_held: bool,
+    /// The last entry of the log at the start. Only later ones are known to come from today's cluster.
+    pub(super) inherited: Index,
     pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
@@ -91,6 +93,7 @@ impl<S: StateMachine> EventLoop<S> {
     ) -> Self {
         let timeout_ticks = options.core.election_timeout_ticks;
         Self {
+            inherited: raft.last_log_id().index,
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
@@ -293,7 +296,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.observe_time();
         let reads = &mut self.pending.reads;
-        let context = reads.begin(waiters);
+        let context = reads.begin(waiters, self.raft.commit());
         if let Err(reason) = self.raft.read_index(context) {
             reads.fail(context, &reason);
         }
@@ -354,7 +357,10 @@ impl<S: StateMachine> EventLoop<S> {
         if let Some(entry) =
             self.raft.contradiction(&message).filter(|_| !crate::mutant!("conflict-unnoticed"))
         {
-            return self.hold(from, entry);
+            return self.hold(&format!(
+                "member {} leads with another entry {} than the one that is committed here",
+                from.0, entry.index
+            ));
         }
         self.observe_time();
         self.recorder.received(&message);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::core::{Configuration, Event, Index, LogId, NodeId, RoleName};
+use crate::core::{Configuration, Event, Index, NodeId, RoleName};
 use crate::lifecycle::Hold;
 use crate::state_machine::StateMachine;
 
@@ -104,14 +104,13 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
-    pub(super) fn hold(&mut self, leader: NodeId, entry: LogId) {
+    pub(super) fn hold(&mut self, finding: &str) {
         crate::sometimes!("membership/histories-conflict");
-        self.is_held = true;
-        let reason = format!(
-            "the leader, member {}, has another entry {} than the one that is committed here, so the cluster has lost writes. That \
-             happens if the disk of a member is put back to an earlier state",
-            leader.0, entry.index
-        );
+        if std::mem::replace(&mut self.is_held, true) {
+            return;
+        }
+        let reason =
+            format!("{finding}. That happens if the disk of another member is put back to an earlier state");
         self.storage.hold(Hold { addresses: Vec::new(), reason });
     }
 

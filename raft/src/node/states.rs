@@ -60,7 +60,12 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn condemn(&mut self, at: Index) {
-        if let Some(reason) = self.divergence.condemn(at) {
+        // Two leaders may have had the same term, so that different entries look alike. Then this state is not wrong.
+        if at <= self.inherited && !crate::mutant!("conflict-condemned") {
+            self.hold(&format!(
+                "its state differs from that of a quorum at entry {at}, which it had before it started"
+            ));
+        } else if let Some(reason) = self.divergence.condemn(at) {
             tracing::error!(first = %at, "{reason}");
             self.storage.condemn(at, reason);
         }
