@@ -19,6 +19,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
+mod conflicts;
 mod mistakes;
 mod recovery;
 

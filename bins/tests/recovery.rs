@@ -123,6 +123,21 @@ fn one_survivor_becomes_a_cluster_of_three_again() {
 }
 
 #[test]
+fn old_members_acknowledge_nothing_once_they_are_told() {
+    let mut cluster = filled();
+    kill_all(&mut cluster);
+    plan(&cluster, &[2], &["--apply"]);
+    [1, 3].into_iter().for_each(|id| cluster.start(id));
+    let old = [0, 2].map(|at| cluster.endpoints[at].clone()).join(",");
+    let put = || code(&raftkv(&["put", "late", "v", "--timeout=1", "--endpoints", &old], ""));
+    run(eventually("the old members have a leader", || std::future::ready(put() == 0)));
+    cluster.start(2);
+    let are_told = || [1, 3].iter().all(|id| cluster.log(*id).contains("says that this node was removed"));
+    run(eventually("they are told", || std::future::ready(are_told())));
+    assert_ne!(put(), 0, "{}", cluster.logs());
+}
+
+#[test]
 fn the_survivor_that_has_most_is_chosen_and_damaged_files_are_named() {
     let mut cluster = filled();
     cluster.stop(1);

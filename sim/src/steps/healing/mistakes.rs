@@ -335,15 +335,12 @@ impl Operator<'_> {
         self.settle().await?;
         self.pods.stop(lagging);
         self.wait_for_leader(&[intact, old]).await?;
-        // The others may get further than this or not, before the third one returns.
-        let (before_ns, after_ns) =
-            *self.random.pick(&[(3 * PATIENCE_NS, SECOND), (2 * SECOND, PATIENCE_NS)]);
-        self.pass(before_ns).await?;
+        self.pass(3 * PATIENCE_NS).await?;
         self.stop_all();
         self.pods.swap_volume(old, Some(copy));
         [old, lagging].into_iter().for_each(|pod| self.pods.start(pod));
         self.wait_for_leader(&[old, lagging]).await?;
-        self.pass_up_to(after_ns).await?;
+        self.pass_up_to(SECOND).await?;
         self.pods.allow_exit(CONFLICT);
         self.pods.start(intact);
         self.pass(PATIENCE_NS).await?;

@@ -64,6 +64,8 @@ impl Operator<'_> {
     async fn run(&mut self) -> Result<(), Failure> {
         self.start_all();
         self.settle().await?;
+        // A founder without any entry has nothing to recover from.
+        self.pass(SECOND).await?;
         for &OperatorStep { act, seed } in self.context.operator.iter() {
             self.random = Random::new(seed);
             if self.size > 3 && matches!(act, Act::AbandonRecovery | Act::ShortList | Act::OldVolume) {
