@@ -62,6 +62,12 @@ fn bytes(node: &TestNode) -> u64 {
     bytes
 }
 
+/// They stay until the node applies its log, because that may have lost the entries with their values.
+fn expect_no_leftovers(node: &mut TestNode) {
+    node.machine().apply(&[]).unwrap();
+    bytes(node);
+}
+
 #[test]
 fn large_values_are_compressed_and_their_space_is_freed_after_a_compaction() {
     for kind in KINDS {
@@ -133,7 +139,7 @@ fn crash_everywhere(prepare: impl Fn(Kind) -> TestNode, job: impl Fn(&mut TestNo
             let is_done = job(&mut node);
             node.crash();
             assert_eq!(node.machine().lost(), None, "{kind:?}, {calls} calls");
-            bytes(&node);
+            expect_no_leftovers(&mut node);
             node.replay();
             assert_eq!(node.fingerprint(), before, "{kind:?}, {calls} calls");
             node.checkpoint();
@@ -186,7 +192,7 @@ fn a_crash_at_any_point_of_installing_files_is_safe() {
         node.cut_power_after(calls);
         let is_done = node.install(&meta, &state).is_ok();
         node.crash();
-        bytes(&node);
+        expect_no_leftovers(&mut node);
         let is_installed = node.applied() == meta.last;
         assert_eq!(&node.fingerprint(), if is_installed { &expected } else { &old }, "{calls} calls");
         if is_done {
