@@ -148,7 +148,7 @@ fn threshold_ms(text: &str) -> Result<u64, String> {
 
 /// Options that etcd's server does not have. So variables such as `ETCD_ENDPOINTS` and `ETCD_ID` are meant for other
 /// programs.
-const OTHER_FLAGS: [&str; 24] = [
+const OTHER_FLAGS: [&str; 25] = [
     "abandon",
     "backup-dir",
     "backup-interval",
@@ -156,6 +156,7 @@ const OTHER_FLAGS: [&str; 24] = [
     "cacert",
     "cert",
     "client-listen",
+    "cluster-id",
     "config",
     "endpoints",
     "guard-backups",

@@ -8,6 +8,7 @@ use jiff::{Timestamp, ZonedDateTime, civil};
 use crate::config::units;
 
 #[derive(Debug, Args)]
+#[command(args_override_self = true)]
 pub(crate) struct UndoArgs {
     /// Put back all keys that begin with this; '' means all keys
     #[arg(long)]

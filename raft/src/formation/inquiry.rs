@@ -122,7 +122,7 @@ impl Inquirer {
                     let parent = origin.map(|(cluster, origin)| Parent { cluster, kept: origin.last });
                     return Ok((Sight { has_leader, parent, last, ..sight }, context));
                 }
-                _ if is_last => return Ok((sight, context)),
+                _ if is_last => return Ok((Sight { is_old: true, ..sight }, context)),
                 _ => is_last = true,
             }
         }

@@ -206,12 +206,18 @@ fn working<'a>(own: &Standing, view: &'a View) -> impl Iterator<Item = (u128, Ve
     let mut clusters = clusters(&view.sights);
     clusters.remove(&own.cluster);
     clusters.values_mut().for_each(|nodes| nodes.retain(|it| it.has_listed_name));
-    clusters.into_iter().filter(|(_, nodes)| nodes.iter().any(|it| it.has_leader))
+    let majority = view.list.len() / 2 + 1;
+    let may_have_leader = move |nodes: &[&Sight]| nodes.len() >= majority && nodes.iter().any(|it| it.is_old);
+    clusters
+        .into_iter()
+        .filter(move |(_, nodes)| nodes.iter().any(|it| it.has_leader) || may_have_leader(nodes))
 }
 
 /// A cluster that works, has as many listed nodes as the member's own, and is not stopped by it.
 fn rival(own: &Standing, view: &View) -> Option<Conflict> {
-    let size = 1 + view.sights.iter().filter(|it| it.cluster == Some(own.cluster)).count();
+    let answering = 1 + view.sights.iter().filter(|it| it.cluster == Some(own.cluster)).count();
+    // A member still knows its leader for a moment after the majority has fallen silent.
+    let size = answering.max(own.voters / 2 + 1);
     let (cluster, nodes) = working(own, view)
         .find(|(cluster, nodes)| nodes.len() >= size && !fences(own.cluster, own.parent, *cluster))?;
     (!mutant!("two-clusters-serve")).then(|| Conflict::of(Cause::SecondCluster, cluster, &nodes))
@@ -221,4 +227,38 @@ fn rival(own: &Standing, view: &View) -> Option<Conflict> {
 fn working_ancestor(own: &Standing, view: &View) -> Option<Conflict> {
     let (cluster, nodes) = working(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
     (!own.has_run).then(|| Conflict::of(Cause::NotLost, cluster, &nodes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lineage::successor;
+
+    /// The step of the member `a` that sees this at `b` and `c`.
+    fn step(own: Standing, others: &[Sight]) -> Step {
+        let list = ["a", "b", "c"].map(|name| (name.to_owned(), name.to_owned())).into();
+        let named = |(sight, at): (&Sight, &str)| Sight {
+            address: at.to_owned(),
+            has_listed_name: true,
+            ..sight.clone()
+        };
+        let sights = others.iter().zip(["b", "c"]).map(named).collect();
+        LifeCycle::new(Wishes::new("a".to_owned())).step(&View::new(Own::Member(own), list, sights))
+    }
+
+    #[test]
+    fn a_recovery_does_not_start_beside_a_majority_of_an_old_release() {
+        let own = Standing { cluster: successor(7, 1), parent: Some(7), ..Standing::default() };
+        let old = Sight { is_old: true, ..Sight::new(String::new(), NodeId(2), Some(7)) };
+        assert_eq!(step(own.clone(), std::slice::from_ref(&old)), Step::Serve);
+        assert!(matches!(step(own, &[old.clone(), old]), Step::Stop(Conflict { cause: Cause::NotLost, .. })));
+    }
+
+    #[test]
+    fn a_stray_member_stops_no_larger_cluster_whose_other_member_restarts() {
+        let own = Standing { cluster: 7, phase: Phase::Running { has_leader: true }, ..Standing::default() };
+        let stray = [Sight { has_leader: true, ..Sight::new(String::new(), NodeId(1), Some(9)) }];
+        assert_eq!(step(Standing { voters: 3, ..own.clone() }, &stray), Step::Serve);
+        assert!(matches!(step(Standing { voters: 1, ..own }, &stray), Step::Stop(_)));
+    }
 }

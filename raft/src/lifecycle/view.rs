@@ -94,6 +94,8 @@ pub struct Standing {
     pub parent: Option<u128>,
     /// Whether it was the only member at first. It may still be, and then acknowledges writes as soon as it runs.
     pub has_founded_alone: bool,
+    /// How many voters its cluster has, if it runs.
+    pub voters: usize,
     /// Whether it has run in this cluster.
     pub has_run: bool,
     /// The [addresses](super::Hold::addresses) of its hold, if it has one.
@@ -158,8 +160,10 @@ pub struct Sight {
     pub is_empty: bool,
     /// Whether it has the name that is listed for its address.
     pub has_listed_name: bool,
-    /// Whether it knows a leader. Release 0.2.0 does not say so.
+    /// Whether it knows a leader.
     pub has_leader: bool,
+    /// Whether it runs release 0.2.0, which names neither a leader nor a parent.
+    pub is_old: bool,
     /// The origin of its cluster, if that is known.
     pub parent: Option<Parent>,
     /// Whether a committed configuration of its cluster has removed the member that looks.
@@ -183,6 +187,7 @@ impl Sight {
             is_empty: cluster.is_none(),
             has_listed_name: false,
             has_leader: false,
+            is_old: false,
             parent: None,
             says_removed: false,
             contains_own: false,

@@ -161,7 +161,7 @@ fn advice(dir: &Path) -> String {
          To go on with the data there: move the files in {dir} elsewhere, and start this member. Without self-healing, add it as a new \
          one.\n\
          To go on with the data here: stop all members of the other side, and move their files elsewhere. Then start all members. If this \
-         one still stops, or its side has no majority, stop them again, and run `raftkv recover {dir} --apply` first.\n\
+         one still stops, or its side has no majority, stop them again, and first run `raftkv recover {dir} --apply`, with the directories of all members of this side.\n\
          If the other side is gone for good, delete {} and start this member.",
         file.display()
     )

@@ -81,7 +81,8 @@ pub(crate) async fn undo(args: UndoArgs, global: &GlobalArgs) -> Result<ExitCode
     } else if planned > 0 && is_applied {
         print_outcome(&plan, &was_skipped)?;
     } else if planned > 0 {
-        print(format!("nothing was changed; for these changes, add: {}", plan.flags()).as_bytes())?;
+        let without = if args.dry_run { "leave out --dry-run, and " } else { "" };
+        print(format!("nothing was changed; for these changes, {without}add: {}", plan.flags()).as_bytes())?;
     }
     Ok(yes_if(
         count(&plan.changes, Outcome::ChangedMeanwhile) + count(&plan.changes, Outcome::Impossible) == 0,

@@ -36,7 +36,7 @@ use raft::core::Member;
 use raft::disk::{Disk, SharedDisk};
 use raft::formation::Inquirer;
 use raft::identity::{self, Identity};
-use raft::lifecycle::{Cause, Conflict, Founding, Hold, LifeCycle, Naming, Phase, Step, Wishes};
+use raft::lifecycle::{Cause, Conflict, Founding, Hold, LifeCycle, Naming, Own, Phase, Step, Wishes};
 use raft::node::{Environment, StartError, StopReason};
 use raft::transport::Reach;
 
@@ -209,7 +209,12 @@ impl Healing {
             if has_leader && list.iter().all(is_connected) {
                 continue;
             }
-            let Ok(view) = self.view(list, Phase::Running { has_leader }, Vec::new()).await else { continue };
+            let Ok(mut view) = self.view(list, Phase::Running { has_leader }, Vec::new()).await else {
+                continue;
+            };
+            if let Own::Member(standing) = &mut view.own {
+                standing.voters = node.raft().membership().borrow().configuration.voters.len();
+            }
             match self.decide(&view) {
                 Step::Leave => {
                     raft::sometimes!("healing/removal-learned-from-list");

@@ -25,6 +25,8 @@ use crate::recovery::{self, DataDir, Plan, Recovery};
 
 const MARKER: &str = "FORCED";
 
+const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
+
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How a start is asked to recover.
@@ -69,9 +71,9 @@ impl StartRecovery {
             let (disk, path) = dir.place();
             let is_recovered = recovery::finish(dir).map_err(|error| error.to_string())?;
             let identity = identity::load(disk, path).map_err(|error| error.to_string())?;
-            Ok((is_recovered, identity, disk.exists(&path.join(MARKER)).map_err(|error| at(path, &error))?))
+            Ok((is_recovered, identity, marker(disk, path).map_err(|error| at(path, &error))?))
         });
-        let (mut is_recovered, identity, was_requested) = read.await?;
+        let (mut is_recovered, identity, marked) = read.await?;
         let member = identity.filter(|identity| identity.log_created);
         let cluster = member.as_ref().and_then(|identity| Some(identity.cluster.as_ref()?.cluster));
         let request = request.filter(|request| match *request {
@@ -84,6 +86,12 @@ impl StartRecovery {
             }
             _ => true,
         });
+        // A request for another cluster is a new one.
+        let mark = request.map(|request| match request {
+            RecoveryRequest::Forced => MARKER_TEXT.to_owned(),
+            RecoveryRequest::Of(cluster) => format!("{MARKER_TEXT}{}\n", ClusterId(cluster)),
+        });
+        let was_requested = marked.is_some() && (marked == mark || request == Some(RecoveryRequest::Forced));
         let flag = if request == Some(RecoveryRequest::Forced) { "--force-new-cluster" } else { "--recover" };
         match member.filter(|_| request.is_some()) {
             None => {}
@@ -99,12 +107,12 @@ impl StartRecovery {
                 Err((why, _)) => tracing::warn!("{flag} is refused, and this member starts as usual: {why}"),
             },
         }
-        if request.is_some() != was_requested {
-            let mark = move |dir: &DataDir| {
+        if marked != mark && !was_requested {
+            let set = move |dir: &DataDir| {
                 let (disk, path) = dir.place();
-                set_marker(disk, path, !was_requested).map_err(|error| at(path, &error))
+                set_marker(disk, path, mark.as_deref()).map_err(|error| at(path, &error))
             };
-            self.on_disk(&*worker, mark).await?;
+            self.on_disk(&*worker, set).await?;
         }
         Ok(is_recovered)
     }
@@ -222,13 +230,24 @@ async fn contest(
     }
 }
 
-fn set_marker(disk: &dyn Disk, dir: &Path, is_set: bool) -> io::Result<()> {
-    if is_set {
-        disk.create_dir_all(dir)?;
+fn marker(disk: &dyn Disk, dir: &Path) -> io::Result<Option<String>> {
+    let path = dir.join(MARKER);
+    if !disk.exists(&path)? {
+        return Ok(None);
+    }
+    let file = disk.open(&path, OpenMode::Read)?;
+    let mut bytes = vec![0; file.len()?.min(1 << 10) as usize];
+    file.read_at(&mut bytes, 0)?;
+    Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+fn set_marker(disk: &dyn Disk, dir: &Path, text: Option<&str>) -> io::Result<()> {
+    disk.create_dir_all(dir)?;
+    remove::file(disk, &dir.join(MARKER), Replacement::NoData)?;
+    if let Some(text) = text {
         let file = disk.open(&dir.join(MARKER), OpenMode::CreateNew)?;
-        file.write_at(b"The last start was asked to recover, so the next one ignores that.\n", 0)?;
-    } else {
-        remove::file(disk, &dir.join(MARKER), Replacement::NoData)?;
+        file.write_at(text.as_bytes(), 0)?;
+        file.sync_data()?;
     }
     disk.sync_dir(dir)
 }

@@ -32,7 +32,7 @@
  * @property {boolean} is_short_of_space
  * @property {boolean} is_damaged
  * @property {string | null} value_damage What is wrong with its values, to follow its name.
- * @property {{kind: string, member: string | null, text: string}[]} concerns Each text follows its name.
+ * @property {{kind: string, member: string | null, text: string}[]} [concerns] Each text follows its name. Release 0.2.0 sends none.
  * @property {number | null} diverged
  * @property {{interval_s: number, age_s: number | null} | null} backups
  */
