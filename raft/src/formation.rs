@@ -496,7 +496,7 @@ impl Asking<'_> {
         match self.accepted_nodes {
             AcceptedNodes::Joining if not_added => tracing::info!(
                 "waiting until the cluster has added {member}: add it with the id {} and the address {} (`raftkv \
-                 member add`)",
+                 member add`), unless self-healing does that",
                 member.0,
                 self.address(member)
             ),

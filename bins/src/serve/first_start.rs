@@ -35,6 +35,11 @@ pub(super) fn founding(args: &ServeArgs, config: &NodeConfig) -> Result<Founding
         return Ok(Founding::WithAll);
     };
     let is_member = member_id::of(&config.data_dir)?.is_some();
+    if start.cluster().is_some() && !is_member && (start.restore().is_some() || is_restored(&config.data_dir))
+    {
+        let message = "a restored backup forms a new cluster, which --cluster-id forbids; remove that option";
+        return Err(Failure::NotDone(message.to_owned()));
+    }
     match start.restore() {
         Some(_) if is_member => tracing::info!("--restore does nothing, because this member has data"),
         Some(restore) if !args.etcd.listed()?.contains_key(&restore.name) => {

@@ -24,7 +24,7 @@ fn a_recovery_beside_a_cluster_that_works_stops_and_either_side_can_be_compared_
     pods.recover(2);
     (0..2).for_each(|pod| pods.start(pod, &[]));
     pods.put("later\x1b[2J");
-    assert_eq!(code(&pods.raftkv(&["delete", "deleted"])), 0);
+    assert_eq!(code(&pods.raftkv(&["del", "deleted"])), 0);
     pods.expect_hold(2, "has a majority and works");
 
     let shown = pods.conflict(2, &[]);
@@ -51,11 +51,7 @@ fn a_recovery_beside_a_cluster_that_works_stops_and_either_side_can_be_compared_
     // Silence of the other side decides nothing.
     pods.expect_hold(2, "has a majority and works");
     (0..2).for_each(|pod| pods.wipe(pod));
-    (0..2).for_each(|pod| pods.start(pod, &[]));
-    pods.wait("the conflict ends", || {
-        (0..2).all(|pod| std::net::TcpStream::connect(("localhost", pods.ports[pod].1)).is_ok()).then_some(())
-    });
-    pods.start(2, &[]);
+    (0..3).for_each(|pod| pods.start(pod, &[]));
     pods.wait_for_voters(3, &[]);
     pods.expect_key("deleted");
 }

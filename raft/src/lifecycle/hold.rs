@@ -83,7 +83,7 @@ impl Hold {
     #[must_use]
     pub fn explain(&self, dir: &Path) -> String {
         format!(
-            "this member stops with its data in place, which may be the only copy of acknowledged writes: {}. Run `raftkv conflict {}` \
+            "this member stops with its data in place, which may be the only copy of acknowledged writes: {}. For a key-value store, run `raftkv conflict {}` \
              with the endpoints of the other side: it shows what each side has, and how to go on with either",
             self.reason,
             dir.display()

@@ -23,7 +23,7 @@ use crate::transport::{Incoming, IncomingReceiver};
 use crate::wal::WalStats;
 use crate::why::Journal;
 
-use super::divergence::Divergence;
+use super::divergence::{Divergence, Inherited};
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::options::NodeOptions;
 use super::peers::Peers;
@@ -61,8 +61,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) removal: Removal,
     /// Whether the node is about to stop, because its cluster has lost entries that are committed here.
     pub(super) is_held: bool,
-    /// The last entry of the log at the start. Only later ones are known to come from today's cluster.
-    pub(super) inherited: Index,
+    pub(super) inherited: Inherited,
     pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
@@ -93,7 +92,7 @@ impl<S: StateMachine> EventLoop<S> {
     ) -> Self {
         let timeout_ticks = options.core.election_timeout_ticks;
         Self {
-            inherited: raft.last_log_id().index,
+            inherited: Inherited::new(raft.last_log_id(), storage.applied().index),
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
@@ -364,6 +363,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.observe_time();
         self.recorder.received(&message);
+        self.inherited.received(&message.body);
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%from, kind, %error, "rejected a message");
         }

@@ -60,10 +60,11 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn condemn(&mut self, at: Index) {
-        // Two leaders may have had the same term, so that different entries look alike. Then this state is not wrong.
-        if at <= self.inherited && !crate::mutant!("conflict-condemned") {
+        if self.inherited.may_be_another_history(at, self.raft.hard_state().term)
+            && !crate::mutant!("conflict-condemned")
+        {
             self.hold(&format!(
-                "its state differs from that of a quorum at entry {at}, which it had before it started. Either its state is wrong, or the cluster has lost that entry"
+                "its state differs from that of a quorum at entry {at}, which it had before it started"
             ));
         } else if let Some(reason) = self.divergence.condemn(at) {
             tracing::error!(first = %at, "{reason}");

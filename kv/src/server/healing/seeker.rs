@@ -25,6 +25,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How many starts in a row may find a port in use. The start before may not have closed it yet.
 const LISTEN_FAILURES_MAX: u32 = 4;
 
+/// How often a member with a hold looks again before it ends. The other side may have been emptied, and started at the same time.
+const HELD_ROUNDS_MAX: u32 = 12;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// It has the cluster's record.
@@ -146,8 +149,14 @@ impl Seeker<'_> {
     /// Carries out the steps that need no node, until one does.
     async fn first_role(&mut self) -> Result<Role, StartError> {
         let (healing, mut presence, mut listen_failures) = (self.healing, None::<Presence>, 0);
+        let mut held_rounds = 0;
         loop {
             let (step, view) = self.round(presence.as_ref().is_some_and(Presence::is_called)).await?;
+            if step == Step::Stay && held_rounds < HELD_ROUNDS_MAX {
+                held_rounds += 1;
+                clock::sleep(&*healing.clock, PAUSE).await;
+                continue;
+            }
             healing.change_files(&step).await?;
             if let Some(role) = self.role(&step, &view).await? {
                 if presence.take().is_some() {

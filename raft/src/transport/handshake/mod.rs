@@ -221,7 +221,9 @@ pub(crate) fn check_accept(
         return Err(format!("it is in cluster {}: correct the address of {to}", ClusterId(*its_cluster)));
     }
     if *member != to {
-        return Err(format!("{member} is at that address: correct the address of {to}"));
+        return Err(format!(
+            "{member} is at that address: correct the address of {to}, unless {member} is replacing it"
+        ));
     }
     if incarnation != 0 && *its_incarnation != incarnation && !mutant!("wiped-id") {
         return Err(format!("it is {to} with another disk (wrong incarnation)"));
