@@ -19,6 +19,8 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
+mod conflicts;
+mod mistakes;
 mod recovery;
 
 /// Five servers that are set up like the pods of a StatefulSet. Their names are `m0` to `m4`.

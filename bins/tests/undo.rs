@@ -1,8 +1,15 @@
-//! The procedure of docs/operations.md for keys that were changed by mistake.
+//! The procedure of docs/disasters.md for keys that were changed by mistake.
 
-use crate::common::{Cluster, code, eventually, run, sleep_ms, stderr, stdout};
-use kv::client::Writer;
-use kv::command::{KeyRange, Put, Txn, TxnOperation};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kv::client::{Client, ClientError, Consistency, Done, Writer};
+use kv::command::{KeyRange, Operation, Put, Range, Txn, TxnOperation};
+use kv::undo::{self, Outcome};
+use kv::watch::WatchRequest;
+
+use crate::common::single::Single;
+use crate::common::{Cluster, client, code, eventually, patient, raftkv, run, sleep_ms, stderr, stdout};
 
 fn keys(cluster: &Cluster) -> String {
     stdout(&cluster.raftkv(&["range"])).replace('\t', "=").replace('\n', " ")
@@ -81,4 +88,117 @@ fn many_keys_and_large_values_stay_within_the_limits_of_requests() {
     run(cluster.client(2).delete(KeyRange::Prefix("k".into()), false)).unwrap();
     cluster.json(&["undo", "--prefix", "", "--to", &good.to_string(), "--yes"]);
     assert!(keys(&cluster) == before);
+}
+
+/// The flags that a text advises to add.
+fn advised(text: &str) -> Vec<&str> {
+    text.lines().rev().find_map(|line| line.split_once("add: ")).expect(text).1.split(' ').collect()
+}
+
+#[test]
+fn the_advice_applies_the_plan_that_was_shown_also_later_and_twice() {
+    let cluster = Cluster::started();
+    cluster.json(&["put", "app/a", "old"]);
+    let good: u64 = revision(&cluster, &["put", "app/b", "old"]).parse().unwrap();
+    let command = ["undo", "--prefix", "app/", "--to", "0s ago"];
+    let is_at = |revision: u64| {
+        run(eventually("it has a time", || async { cluster.json_of(&command)["to_revision"] == revision }))
+    };
+    is_at(good);
+    let began = jiff::Timestamp::now();
+    cluster.json(&["del", "app/", "--prefix"]);
+    cluster.json(&["put", "app/c", "bad"]);
+    let plan = stdout(&cluster.raftkv(&["undo", "--prefix", "app/", "--to", &began.to_string()]));
+    cluster.json(&["put", "app/b", "brief"]);
+    cluster.json(&["del", "app/b"]);
+    // The same words now mean the state after the mistake.
+    is_at(good + 4);
+    let refused = cluster.raftkv(&[&command[..], &advised(&plan)[2..]].concat());
+    assert!(code(&refused) == 2 && stderr(&refused).contains("give --to as the revision"), "{refused:?}");
+    for _ in 0..2 {
+        let applied = cluster.raftkv(&[&command[..], &advised(&plan)].concat());
+        let ending = "skip\tapp/b\tit has changed meanwhile\nkeys put back: 2, skipped: 1";
+        assert!(code(&applied) == 1 && stdout(&applied).contains(ending), "{applied:?}");
+        assert_eq!(keys(&cluster), "app/a=old ");
+    }
+}
+
+/// A writer before whose first request another client writes a key and deletes it again.
+struct Overtaken(Client, AtomicBool);
+
+impl Writer for Overtaken {
+    async fn operate(&self, operation: Operation) -> Result<Done, ClientError> {
+        if !self.1.swap(true, Ordering::Relaxed) {
+            self.0.put("b", "brief").await?;
+            self.0.delete(KeyRange::Key("b".into()), false).await?;
+        }
+        self.0.operate(operation).await
+    }
+}
+
+#[test]
+fn a_key_that_comes_and_goes_just_before_its_transaction_does_not_come_back() {
+    let cluster = Cluster::started();
+    let (client, all) = (cluster.client(1), KeyRange::Prefix("".into()));
+    _ = ["a", "b"].map(|key| cluster.json(&["put", key, "old"]));
+    let old = run(client.range(Range::of(all.clone()), Consistency::Linearizable)).unwrap();
+    cluster.json(&["del", "", "--prefix"]);
+    let mut changes = undo::plan(Vec::new(), old.kvs, &[].into());
+    let writer = Overtaken(client.clone(), AtomicBool::new(false));
+    run(undo::apply_since((&client, &writer), (all, old.revision + 1), &mut changes, |_| {})).unwrap();
+    assert_eq!([changes[0].outcome, changes[1].outcome], [Outcome::Done, Outcome::ChangedMeanwhile]);
+    assert_eq!(keys(&cluster), "a=old ");
+}
+
+#[test]
+fn an_interrupted_undo_says_what_is_done_and_how_to_continue() {
+    let cluster = Cluster::started();
+    let client = cluster.client(1);
+    let puts =
+        |batch| (0..100).map(move |n| TxnOperation::Put(Put::new(format!("k{batch}-{n}"), "v"))).collect();
+    let txn = |batch| run(client.txn(Txn { compares: vec![], success: puts(batch), failure: vec![] }));
+    let good = (0..50).map(|batch| txn(batch).unwrap().revision).max().unwrap().to_string();
+    let before = keys(&cluster);
+    let deleted: u64 = revision(&cluster, &["del", "k", "--prefix"]).parse().unwrap();
+    let command = ["undo", "--prefix", "k", "--json", "--to", &good];
+    let request = WatchRequest { from: Some(deleted + 1), ..WatchRequest::new(KeyRange::Prefix("k".into())) };
+    let mut watch = run(client.watch(request)).unwrap();
+    let mut child = Command::new(env!("CARGO_BIN_EXE_raftkv"));
+    child.args(patient(&command)).args(["--yes", "--endpoints", &cluster.endpoints.join(",")]);
+    let child = child.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    run(watch.next()).unwrap();
+    assert!(Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap().success());
+    let stopped = child.wait_with_output().unwrap();
+    assert!(
+        stdout(&stopped).contains("of 5000 keys were put back, then: the command was interrupted"),
+        "{stopped:?}"
+    );
+    let advice = stderr(&stopped);
+    let continued = cluster.json(&[&command[..3], &advised(&advice)].concat());
+    assert!(continued["changes"].as_array().unwrap().iter().all(|change| change["outcome"] == "done"));
+    assert!(keys(&cluster) == before);
+}
+
+#[test]
+fn a_backup_of_another_cluster_gets_a_warning_and_a_value_that_does_not_fit_is_named() {
+    let (mut roomy, mut narrow) = (Single::new(), Single::new());
+    roomy.start(&[]);
+    narrow.start(&["--max-request-bytes", "100000"]);
+    for (key, bytes) in [("a", 1), ("b", 100_000), ("c", 99_999)] {
+        run(client(&[roomy.client.clone()], 1).put(key, vec![b'v'; bytes])).unwrap();
+    }
+    let file = roomy.path("backup");
+    let on = |node: &Single, args: &[&str]| raftkv(&[args, &["--endpoints", &node.client]].concat(), "");
+    assert_eq!(code(&on(&roomy, &["snapshot", "save", &file])), 0);
+    let undo = |node| on(node, &["undo", "--prefix", "", "--from", &file, "--yes"]);
+    assert_eq!(stderr(&undo(&roomy)), "");
+    let undone = undo(&narrow);
+    assert!(stderr(&undone).contains("warning: the backup is of another cluster"), "{undone:?}");
+    assert!(
+        code(&undone) == 1
+            && stdout(&undone).contains("skip\tb\t")
+            && stdout(&undone).contains("the limit is 100000"),
+        "{undone:?}"
+    );
+    assert_eq!(stdout(&on(&narrow, &["range", "--keys-only"])), "a\nc\n");
 }

@@ -3,6 +3,7 @@
 pub(crate) mod answers;
 pub(crate) mod check;
 pub(crate) mod condition;
+pub(crate) mod conflict;
 pub(crate) mod diagnosis;
 pub(crate) mod keys;
 pub(crate) mod lease;

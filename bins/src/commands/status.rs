@@ -2,10 +2,12 @@
 
 use std::process::ExitCode;
 
+use etcd::proto::raftkvpb::Concern;
 use kv::client::{ClientError, ClientReason};
 use kv::dry_run::QuorumState;
 use kv::wire::{NodeReport, PeerReport};
 use raft::core::{Configuration, NodeId, RoleName, Space};
+use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
@@ -26,22 +28,59 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     if answers.iter().all(|answer| answer.report.is_err()) {
         return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
     }
+    let foreign = take_foreign(&mut answers, global).await?;
     answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
     let releases = upgrade::releases(&answers, global).await?;
     let conditions = condition::conditions(&answers, global).await?;
     let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
     let names = Names::of_members(&client.members().await.unwrap_or_default(), cluster);
     if global.json {
-        print_json(&json(&answers, &releases, &conditions, &names))?;
+        let mut all = json(&answers, &releases, &conditions, &names);
+        all["cluster"] = upgrade::cluster_of(&releases).map(|id| ClusterId(id).to_string()).into();
+        all["other_clusters_at"] = foreign.clone().into();
+        print_json(&all)?;
     } else {
         print(table(&answers, &releases, &conditions, &names).trim_end().as_bytes())?;
+        if !foreign.is_empty() {
+            let line = format!(
+                "another cluster answers at {}, and is not shown; clients with these endpoints see two sets of data. Correct the \
+                 endpoints, or stop the nodes with the wrong data and keep their files",
+                foreign.join(", ")
+            );
+            print(line.as_bytes())?;
+        }
         if leader(&answers).is_none() {
             print(no_leader(&answers, &client.members().await?, global).await.as_bytes())?;
         }
     }
     let all_answer = answers.iter().all(|answer| answer.report.is_ok());
     let has_leader = leader(&answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
-    Ok(yes_if(has_leader && all_answer && !condition::has_damage(&conditions)))
+    let is_one_cluster = foreign.is_empty() && condition::displaced(&conditions).is_empty();
+    Ok(yes_if(has_leader && all_answer && is_one_cluster && !condition::has_damage(&conditions)))
+}
+
+/// Finds the endpoints that lead to another cluster than most members do, and removes their answers. Their ids mean other members.
+async fn take_foreign(answers: &mut Vec<Answer>, global: &GlobalArgs) -> Result<Vec<String>, Failure> {
+    let mut endpoints: Vec<String> =
+        answers.iter().filter(|it| it.report.is_ok()).map(|it| it.endpoint.clone()).collect();
+    endpoints.extend(
+        global.endpoints.iter().filter(|it| answers.iter().all(|answer| answer.endpoint != **it)).cloned(),
+    );
+    let clusters = upgrade::clusters(&endpoints, global).await?;
+    // The endpoint of a member may lead elsewhere by now, so the id there must be the listed one.
+    let is_in_place = |endpoint: &String| {
+        answers.iter().any(|it| {
+            it.endpoint == *endpoint && it.report.as_ref().is_ok_and(|report| it.id == Some(report.id))
+        })
+    };
+    let size = |cluster: u64| {
+        clusters.iter().filter(|(endpoint, id)| *id == cluster && is_in_place(endpoint)).count()
+    };
+    let own = clusters.iter().rev().map(|(_, cluster)| *cluster).max_by_key(|cluster| size(*cluster));
+    let foreign = clusters.iter().filter(|(_, cluster)| Some(*cluster) != own);
+    let foreign: Vec<String> = foreign.map(|(endpoint, _)| endpoint.clone()).collect();
+    answers.retain(|answer| !foreign.contains(&answer.endpoint));
+    Ok(foreign)
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.
@@ -63,6 +102,7 @@ fn role(report: &NodeReport) -> &'static str {
 fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names: &Names) -> Value {
     let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
     let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
+    let concern = |it: &Concern| json!({ "kind": it.kind, "text": it.text });
     let node = |answer: &Answer| match &answer.report {
         Err(error) => {
             json!({ "id": answer.id.map(json_id), "endpoint": answer.endpoint, "error": error.to_string() })
@@ -86,6 +126,7 @@ fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names:
             "blocked": conditions.get(&r.id).map(|it| it.blocked),
             "behind": conditions.get(&r.id).map(|it| it.behind),
             "backups_failing": conditions.get(&r.id).map(|it| it.backups_failing),
+            "concerns": conditions.get(&r.id).map(|it| it.concerns.iter().map(concern).collect::<Value>()),
             "log_bytes": r.log_bytes,
             "log_segments": r.log_segments,
             "snapshot": r.snapshot,
@@ -191,7 +232,8 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
     let upgrade = upgrade::remark(releases)
         .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
     let of_cluster = leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade);
-    for line in condition::remarks(conditions).into_iter().chain(of_cluster) {
+    let id = upgrade::cluster_of(releases).map(|id| format!("cluster {}", ClusterId(id)));
+    for line in id.into_iter().chain(condition::remarks(conditions)).chain(of_cluster) {
         text.push_str(&line);
         text.push('\n');
     }

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use kv::server::{Healing, Node, NodeError, NodeSetup};
+use kv::server::{Healing, Lookout, Node, NodeError, NodeSetup, ReadMemberList};
+use raft::lifecycle::Founding;
 use raft::node::{Environment, StopReason};
 
+use super::first_start;
 use crate::cli::ServeArgs;
 use crate::config::{ConfigError, NodeConfig};
 
@@ -13,16 +15,19 @@ pub(super) struct Starter {
     setup: NodeSetup,
     environment: Environment,
     healing: Option<Healing>,
+    lookout: Lookout,
 }
 
 impl Starter {
     pub(super) fn new(
         (args, config): (&ServeArgs, &NodeConfig),
+        founding: Founding,
         mut setup: NodeSetup,
         environment: Environment,
     ) -> Result<Self, ConfigError> {
         if !config.self_healing {
-            return Ok(Self { setup, environment, healing: None });
+            let lookout = Lookout::new(None, &setup, environment.clone());
+            return Ok(Self { setup, environment, healing: None, lookout });
         }
         let Some(name) = config.name.clone().filter(|_| args.etcd.has_list()) else {
             let message = "--self-healing knows members by their names, so it needs --name, and --initial-cluster or \
@@ -32,11 +37,16 @@ impl Starter {
         // A member does not need the list to start, but a mistake in it should show now.
         args.etcd.listed()?;
         let flags = args.etcd.clone();
-        let list = Arc::new(move || flags.listed().map_err(|error| error.to_string()));
+        let list: ReadMemberList = Arc::new(move || flags.listed().map_err(|error| error.to_string()));
         // This also holds for the successor of a member.
-        setup.raft.join = args.join || args.etcd.is_existing();
-        let healing = Some(Healing::new(name, list, &setup, environment.clone()));
-        Ok(Self { setup, environment, healing })
+        setup.raft.join = (args.join || args.etcd.is_existing()) && founding != Founding::Alone;
+        let lookout = Lookout::new(Some(Arc::clone(&list)), &setup, environment.clone());
+        let mut healing =
+            Healing::new(name, list, &setup, environment.clone()).founding(founding, args.start.cluster());
+        if let Some(restore) = first_start::restorer(args, config) {
+            healing = healing.restoring(restore);
+        }
+        Ok(Self { setup, environment, healing: Some(healing), lookout })
     }
 
     pub(super) async fn start(&self) -> Result<Node, NodeError> {
@@ -48,9 +58,16 @@ impl Starter {
 
     /// Waits until the node stops by itself.
     pub(super) async fn stopped(&self, node: &Node) -> Arc<StopReason> {
-        match &self.healing {
-            Some(healing) => healing.run(node).await,
-            None => node.stopped().await,
+        let stopped = async {
+            match &self.healing {
+                Some(healing) => healing.run(node).await,
+                None => node.stopped().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            reason = stopped => reason,
+            never = self.lookout.run(node) => match never {},
         }
     }
 

@@ -80,6 +80,10 @@ impl DataDir {
         Self { temporary: Some(path), ..self }
     }
 
+    pub(crate) fn place(&self) -> (&dyn raft::disk::Disk, &std::path::Path) {
+        (&*self.disk, &self.path)
+    }
+
     fn failed(&self) -> impl Fn(io::Error) -> RecoveryError {
         |source| RecoveryError::Directory { path: self.path.clone(), source }
     }
@@ -316,6 +320,12 @@ impl Recovery {
     #[must_use]
     pub const fn plan(&self) -> &Plan {
         &self.plan
+    }
+
+    /// Reads the state that [`apply`](Self::apply) would keep, with its old revisions.
+    #[must_use]
+    pub const fn reader(&self) -> &crate::state_machine::KvReader {
+        &self.rebuilt.reader
     }
 
     /// Makes the chosen survivor the only member of a new cluster, and returns that cluster's id. The other directories stay

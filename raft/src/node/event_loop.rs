@@ -23,7 +23,7 @@ use crate::transport::{Incoming, IncomingReceiver};
 use crate::wal::WalStats;
 use crate::why::Journal;
 
-use super::divergence::Divergence;
+use super::divergence::{Divergence, Inherited};
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::options::NodeOptions;
 use super::peers::Peers;
@@ -59,6 +59,9 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) peers: Peers,
     pub(super) divergence: Divergence,
     pub(super) removal: Removal,
+    /// Whether the node is about to stop, because its cluster has lost entries that are committed here.
+    pub(super) is_held: bool,
+    pub(super) inherited: Inherited,
     pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
@@ -89,12 +92,14 @@ impl<S: StateMachine> EventLoop<S> {
     ) -> Self {
         let timeout_ticks = options.core.election_timeout_ticks;
         Self {
+            inherited: Inherited::new(raft.last_log_id(), storage.applied().index),
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
             peers,
             divergence,
             removal: Removal::new(timeout_ticks),
+            is_held: false,
             recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),
             received: Vec::new(),
@@ -234,7 +239,11 @@ impl<S: StateMachine> EventLoop<S> {
         reads: &mut Vec<ReadWaiter>,
     ) -> Option<StopReason> {
         // Sending an answer fails only if the client has gone away.
+        let no_leader = Reason::NotLeader { leader: None };
         match request {
+            Request::Propose { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
+            Request::Read { waiter } if self.is_fenced() => Reads::refuse(vec![waiter], &no_leader),
+            Request::Change { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
             Request::Propose { command, growth, waiter } => match self.raft.propose_as(command, growth) {
                 Ok(id) => self.pending.proposals.insert(id, waiter),
                 Err(reason) => _ = waiter.send(Err(reason.into())),
@@ -286,7 +295,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.observe_time();
         let reads = &mut self.pending.reads;
-        let context = reads.begin(waiters);
+        let context = reads.begin(waiters, self.raft.commit());
         if let Err(reason) = self.raft.read_index(context) {
             reads.fail(context, &reason);
         }
@@ -337,12 +346,24 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn step(&mut self, message: Message) {
+        if self.is_fenced() {
+            return;
+        }
         let (from, kind) = (message.from, message.body.name());
         if let Some(observer) = &self.options.observer {
             observer.received(&message);
         }
+        if let Some(entry) =
+            self.raft.contradiction(&message).filter(|_| !crate::mutant!("conflict-unnoticed"))
+        {
+            return self.hold(&format!(
+                "member {} leads with another entry {} than the one that is committed here",
+                from.0, entry.index
+            ));
+        }
         self.observe_time();
         self.recorder.received(&message);
+        self.inherited.received(&message.body);
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%from, kind, %error, "rejected a message");
         }

@@ -59,7 +59,7 @@ async fn serve(shared: Arc<Shared>, connection: NewConnection) {
             serve_program(&shared, &shared.opened_streams, &hello, streams::serve(&shared, accepted)).await;
         }
         // The answer to the hello was all that these needed.
-        Purpose::Formation { .. } | Purpose::Join | Purpose::Probe | Purpose::Find => {}
+        Purpose::Formation { .. } | Purpose::Join | Purpose::Probe | Purpose::Find | Purpose::Look => {}
     }
 }
 

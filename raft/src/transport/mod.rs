@@ -411,6 +411,11 @@ impl Transport {
         Caller::new(Arc::clone(&self.shared))
     }
 
+    /// Sets what this node tells those who [look](crate::formation::Inquirer::look).
+    pub(crate) fn set_has_leader(&self, has_leader: bool) {
+        self.shared.directory.set_has_leader(has_leader);
+    }
+
     /// Queues a message for `message.to`. Never waits: a message that does not fit is dropped.
     ///
     /// A message to a node that is neither a member nor connected is dropped silently, because the configuration may be

@@ -102,6 +102,8 @@ impl Probes {
             self.damage().filter(|_| !serializable)
         } else if self.api.member_state().leader.is_none() && !serializable {
             Some("RAFT NO LEADER".to_owned())
+        } else if let Some(why) = self.api.role_obstacle().filter(|_| !serializable) {
+            Some(why.to_owned())
         } else if query.contains("exclude=NOSPACE") {
             self.reads(consistency).await.err()
         } else {
@@ -131,7 +133,7 @@ impl Probes {
                 }
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
-                "non_learner" if !self.api.is_voter() => Err("this member does not vote".to_owned()),
+                "non_learner" => self.api.role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),
                 _ => Ok(()),
             };
             match checked {

@@ -10,6 +10,7 @@ use raft::core::NodeId;
 use raft::disk::Disk;
 use raft::disk::remove::{self, Replacement};
 use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
+use raft::lifecycle::HOLD_FILE;
 use raft::node::StartError;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
@@ -19,7 +20,7 @@ const PREFIX: &str = "removed-";
 const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
-const FILES: [&str; 5] = ["logs", "snapshots", "store", COPY_FILE, IDENTITY_FILE];
+const FILES: [&str; 6] = ["logs", "snapshots", "store", HOLD_FILE, COPY_FILE, IDENTITY_FILE];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -65,6 +66,11 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.sync_dir(dir).map(|()| folder)
 }
 
+/// Whether a name in a data directory is that of such a folder.
+pub(in crate::server) fn is_set_aside(name: &str) -> bool {
+    name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
+}
+
 /// The cluster and the member whose files are in a folder.
 fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
     let identity = identity::load(disk, folder).ok()??;
@@ -74,12 +80,9 @@ fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
 /// Removes the folders of earlier members of this cluster. That of another cluster may be the only copy of its writes: 0.2.0 set
 /// files aside without comparing them.
 fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
-    let is_number = |part: &str| part.parse::<u64>().is_ok();
     for name in disk.list(dir)? {
         let folder = dir.join(&name);
-        if name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(is_number))
-            && owner(disk, &folder).is_some_and(|(its, _)| its == cluster)
-        {
+        if is_set_aside(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
             // The identity goes last, so that this continues after a crash.
             for name in FILES {
                 remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
@@ -129,6 +132,7 @@ mod tests {
             for folder in [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a"] {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
+            fs::write(dir.join(HOLD_FILE), "").unwrap();
             for name in &FILES[..moved] {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
@@ -136,7 +140,7 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["identity", "identity.copy", "logs", "snapshots", "store"]
+                ["CONFLICT", "identity", "identity.copy", "logs", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

@@ -9,6 +9,7 @@
 
 mod addresses;
 mod backup;
+mod concerns;
 mod damage;
 mod lease;
 mod limits;
@@ -55,6 +56,7 @@ use tokens::Tokens;
 use write::Writes;
 
 pub use backup::SavedState;
+pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
 pub(crate) use limits::{Limiter, Permit, Reservation};
 pub use limits::{Unread, UnreadAnswer};
@@ -93,6 +95,8 @@ pub(crate) struct Service {
     pub(super) founding: tokio::sync::Mutex<()>,
     /// See [`Node::set_backup_state`](super::Node::set_backup_state).
     pub(crate) backup_state: OnceLock<overview::ReadBackupState>,
+    /// What the [`Lookout`](super::Lookout) has found last.
+    pub(crate) concerns: std::sync::Mutex<Vec<Concern>>,
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
 }
@@ -169,6 +173,7 @@ impl Service {
                 changing: tokio::sync::Mutex::new(()),
                 founding: tokio::sync::Mutex::new(()),
                 backup_state: OnceLock::new(),
+                concerns: std::sync::Mutex::default(),
                 client: OnceLock::new(),
             }
         })

@@ -14,6 +14,7 @@ use crate::core::{
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
 use crate::identity::{self, Identity};
+use crate::lifecycle::Hold;
 use crate::node::options::NodeOptions;
 use crate::node::storage::space;
 use crate::snapshot::{Origin, SnapshotDir, SnapshotFile, verify_backup};
@@ -70,6 +71,9 @@ pub(super) fn open_identity(
         options.core.id,
         SplitMix64::derived(options.core.seed, now.0).next_u64(),
     )?;
+    if let Some(hold) = Hold::load(disk.as_ref(), dir, identity.incarnation).map_err(at)? {
+        return Err(at(std::io::Error::other(hold.explain(dir))));
+    }
     if identity.log_created {
         origin::clear(disk.as_ref(), dir)?;
         return Ok(Claimed { lock, identity, is_new, origin: None });

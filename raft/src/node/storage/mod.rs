@@ -375,6 +375,20 @@ impl<S: StateMachine> Storage<S> {
         self.machine.close(failed);
     }
 
+    /// Records a hold, and stops the node.
+    pub(crate) fn hold(&self, hold: crate::lifecycle::Hold) {
+        self.space.in_data_dir(move |disk, dir| {
+            let store = || {
+                let identity = crate::identity::load(disk, dir).map_err(std::io::Error::other)?;
+                hold.store(disk, dir, identity.map_or(0, |identity| identity.incarnation))
+            };
+            let failure = store()
+                .err()
+                .map(|error| format!("; do not start it again, because it cannot record that: {error}"));
+            Completion::Failed(hold.explain(dir) + &failure.unwrap_or_default())
+        });
+    }
+
     /// The state is wrong from the entry at `from` on. Condemns it, and stops the node.
     pub(crate) fn condemn(&self, from: Index, why: String) {
         self.machine.condemn(from, why);

@@ -35,6 +35,7 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
     });
     json!({
         "cluster": cluster(api),
+        "cluster_id": raft::identity::ClusterId(api.member_state().cluster).to_string(),
         "cluster_version": api.cluster_version().map(ClusterVersion::get),
         "member": api.member_state().member.to_string(),
         "now_ms": api.unix_ms(),
@@ -123,6 +124,11 @@ fn describe_member(
         "is_short_of_space": report.is_some_and(|report| report.space != Space::Ample),
         "is_damaged": report.is_some_and(|report| report.damaged.is_some()),
         "value_damage": health.as_ref().ok().and_then(|health| health.values.describe()),
+        "concerns": health.iter().flat_map(|health| &health.concerns).map(|concern| json!({
+            "kind": concern.kind.name(),
+            "member": concern.member.map(|id| id.to_string()),
+            "text": printable(&concern.text),
+        })).collect::<Value>(),
         "diverged": report.and_then(|report| report.diverged),
         "backups": backups.map(|backups| json!({
             "interval_s": backups.interval.as_secs_f64(),

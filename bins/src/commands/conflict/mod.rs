@@ -1,0 +1,180 @@
+//! `raftkv conflict`: compares the keys of a stopped member with those of the other side, and says how to go on with either.
+
+mod side;
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use kv::command::Revision;
+use raft::disk::RealDisk;
+use raft::identity::{self, ClusterId};
+use raft::lifecycle::{HOLD_FILE, Hold};
+use serde_json::{Map, Value, json};
+
+use super::answers::ask_all;
+use super::recover::throttled;
+use super::{client, process_seed, upgrade, yes_if};
+use crate::cli::{ConflictArgs, GlobalArgs};
+use crate::failure::Failure;
+use crate::output::table::aligned;
+use crate::output::{json::insert_bytes, print, print_json, terminal};
+use side::{Side, Version};
+
+/// The versions that one side has and the other lacks.
+#[derive(Default)]
+struct Surplus {
+    keys: u64,
+    /// The lowest and the highest of their revisions.
+    revisions: Option<(Revision, Revision)>,
+}
+
+/// What one side has of a key: the revision, and the size of the value unless that is damaged.
+type Has = Option<(Revision, Option<usize>)>;
+
+#[derive(Default)]
+struct Comparison {
+    equal: u64,
+    different: u64,
+    /// Here and there.
+    surplus: [Surplus; 2],
+    /// The first keys that differ.
+    shown: Vec<(Bytes, [Has; 2])>,
+}
+
+pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let temp_dir = args.temp_dir.as_deref();
+    let here = Side::of_directory(&args.dir, temp_dir)?;
+    let (there, place, cluster) = match &args.other {
+        Some(dir) => {
+            let side = Side::of_directory(dir, temp_dir)?;
+            let cluster = side.cluster();
+            (side, dir.display().to_string(), cluster)
+        }
+        None => {
+            let client = client(global, process_seed())?;
+            let releases = upgrade::releases(&ask_all(&client, &global.endpoints).await, global).await?;
+            (Side::of_cluster(client).await?, global.endpoints.join(","), upgrade::cluster_of(&releases))
+        }
+    };
+    let places = [(args.dir.display().to_string(), here.cluster()), (place, cluster)];
+    let revisions = [here.revision, there.revision];
+    let (comparison, hold) = (compare([here, there], args.limit).await?, hold(&args.dir));
+    if global.json {
+        let side = |at: usize| {
+            let (Surplus { keys, revisions: span }, (place, cluster)) =
+                (&comparison.surplus[at], &places[at]);
+            json!({
+                "place": place,
+                "cluster": cluster.map(|it| ClusterId(it).to_string()),
+                "revision": revisions[at],
+                "own_keys": keys,
+                "own_revisions": span,
+            })
+        };
+        print_json(&json!({
+            "reason": hold.map(|hold| hold.reason),
+            "here": side(0),
+            "there": side(1),
+            "equal_keys": comparison.equal,
+            "different_keys": comparison.different,
+            "keys": comparison.shown.iter().map(json_key).collect::<Value>(),
+        }))?;
+    } else {
+        let side = |(at, name): (usize, &str)| {
+            let (place, cluster) = &places[at];
+            let cluster = cluster.map(|it| format!("cluster {} ", ClusterId(it))).unwrap_or_default();
+            vec![name.to_owned(), format!("{place}: {cluster}at revision {}", revisions[at])]
+        };
+        let reason =
+            hold.iter().map(|hold| vec!["stopped".to_owned(), terminal::cell(hold.reason.as_bytes())]);
+        let head: Vec<_> = reason.chain(["here", "there"].into_iter().enumerate().map(side)).collect();
+        print(format!("{}\n{}\n{}", aligned(&head), text(&comparison), advice(&args.dir)).as_bytes())?;
+    }
+    Ok(yes_if(comparison.different == 0))
+}
+
+fn hold(dir: &Path) -> Option<Hold> {
+    Hold::load(&RealDisk, dir, identity::load(&RealDisk, dir).ok()??.incarnation).ok()?
+}
+
+async fn compare(mut sides: [Side; 2], limit: usize) -> Result<Comparison, Failure> {
+    let (mut comparison, mut progress) = (Comparison::default(), throttled(|step| eprintln!("{step}")));
+    while let Some(key) = [sides[0].peek().await?, sides[1].peek().await?].into_iter().flatten().min() {
+        progress(format_args!("compared {} keys", comparison.equal + comparison.different));
+        let versions = sides.each_mut().map(|side| side.take(&key));
+        if let [Some(here), Some(there)] = &versions
+            && here.revision == there.revision
+            && here.value.is_some()
+            && here.value == there.value
+        {
+            comparison.equal += 1;
+            continue;
+        }
+        comparison.different += 1;
+        for (surplus, version) in comparison.surplus.iter_mut().zip(&versions) {
+            let Some(Version { revision, .. }) = *version else { continue };
+            let (first, last) = surplus.revisions.unwrap_or((revision, revision));
+            *surplus = Surplus {
+                keys: surplus.keys + 1,
+                revisions: Some((first.min(revision), last.max(revision))),
+            };
+        }
+        if limit == 0 || comparison.shown.len() < limit {
+            comparison.shown.push((
+                key,
+                versions.map(|it| it.map(|it| (it.revision, it.value.map(|value| value.len())))),
+            ));
+        }
+    }
+    Ok(comparison)
+}
+
+fn text(comparison: &Comparison) -> String {
+    let cell = |has: Has| match has {
+        None => "absent".to_owned(),
+        Some((revision, None)) => format!("revision {revision}, damaged"),
+        Some((revision, Some(bytes))) => format!("revision {revision}, {bytes} bytes"),
+    };
+    let row = |(key, [here, there]): &(Bytes, [Has; 2])| vec![terminal::cell(key), cell(*here), cell(*there)];
+    let head = ["key", "here", "there"].map(str::to_owned).to_vec();
+    let rows: Vec<_> = [head].into_iter().chain(comparison.shown.iter().map(row)).collect();
+    let table = match comparison.different - comparison.shown.len() as u64 {
+        _ if comparison.different == 0 => String::new(),
+        0 => format!("{}\n", aligned(&rows)),
+        more => format!("{}and {more} more; --limit 0 shows all\n\n", aligned(&rows)),
+    };
+    let line = |(name, surplus): (&str, &Surplus)| {
+        let span = surplus.revisions.map(|(first, last)| format!(", of revisions {first} to {last}"));
+        vec![name.to_owned(), format!("{}{}", surplus.keys, span.unwrap_or_default())]
+    };
+    let own = ["versions only here", "versions only there"].into_iter().zip(&comparison.surplus).map(line);
+    let counts: Vec<_> =
+        [vec!["equal keys".to_owned(), comparison.equal.to_string()]].into_iter().chain(own).collect();
+    table + &aligned(&counts)
+}
+
+fn advice(dir: &Path) -> String {
+    let (file, dir) = (dir.join(HOLD_FILE), dir.display());
+    format!(
+        "Nothing was changed. An absent key may have been deleted on that side. Leases and users are not compared.\n\
+         To go on with the data there: move the files in {dir} elsewhere, and start this member. Without self-healing, add it as a new \
+         one.\n\
+         To go on with the data here: stop all members of the other side, and move their files elsewhere. Then start all members. If this \
+         one still stops, or its side has no majority, stop them again, and first run `raftkv recover {dir} --apply`, with the directories of all members of this side.\n\
+         If the other side is gone for good, delete {} and start this member.",
+        file.display()
+    )
+}
+
+fn json_key((key, sides): &(Bytes, [Has; 2])) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", key);
+    for (name, has) in ["here", "there"].into_iter().zip(sides) {
+        object.insert(
+            name.to_owned(),
+            json!(has.map(|(revision, bytes)| json!({"revision": revision, "bytes": bytes}))),
+        );
+    }
+    object.into()
+}
