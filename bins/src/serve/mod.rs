@@ -292,8 +292,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
 
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
     let prepared = Box::pin(async {
-        let founding = first_start::founding(&args, &config)?;
-        let config = recovery::prepare(&args, config, &nets.peers, seed()?).await?;
+        let mut founding = first_start::founding(&args, &config)?;
+        let config = recovery::prepare(&args, config, &mut founding, &nets.peers, seed()?).await?;
         Ok::<_, Failure>((member_id::settle(config, &args, &nets.peers).await?, founding))
     });
     let (config, founding) = tokio::select! {

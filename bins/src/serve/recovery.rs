@@ -3,6 +3,7 @@
 use kv::server::{RecoveryRequest, StartRecovery};
 use raft::disk::RealDisk;
 use raft::identity;
+use raft::lifecycle::Founding;
 use raft::net::SharedNet;
 use raft::node::Environment;
 use raft::transport::PeerOptions;
@@ -16,17 +17,38 @@ use crate::failure::Failure;
 pub(super) async fn prepare(
     args: &ServeArgs,
     mut config: NodeConfig,
+    founding: &mut Founding,
     peers: &SharedNet,
     seed: u64,
 ) -> Result<NodeConfig, Failure> {
     let (dir, is_forced) = (config.data_dir.clone(), args.etcd.force_new_cluster == Some(true));
     let identity = identity::load(&RealDisk, &dir).map_err(|error| Failure::NotDone(error.to_string()))?;
+    let recovery = StartRecovery {
+        dir: data_dir(&dir),
+        listen: config.peer_listen.clone(),
+        addresses: config.other_addresses(),
+        peer: PeerOptions::default(),
+        environment: Environment { net: SharedNet::clone(peers), ..Environment::real() },
+        seed,
+    };
+    let founders = identity.as_ref().and_then(|it| Some(it.cluster.as_ref()?.members.len()));
     match identity.filter(|identity| identity.log_created) {
         Some(_) => {}
         None if !is_forced => expect_restored_members(&config)?,
         None if is_restored(&dir) => {
-            config.join = false;
-            config.members.retain(|id, _| *id == config.id);
+            let is_alone = match founders {
+                Some(founders) => founders == 1,
+                None => recovery.may_begin_alone().await.map_err(Failure::NotDone)?,
+            };
+            if is_alone {
+                config.join = false;
+                config.members.retain(|id, _| *id == config.id);
+            } else {
+                tracing::warn!(
+                    "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+                );
+                *founding = Founding::WithAll;
+            }
         }
         None if config.join || config.members.len() > 1 => {
             return Err(Failure::NotDone(format!(
@@ -39,15 +61,6 @@ pub(super) async fn prepare(
     let named = args.start.recover().filter(|request| Some(&request.name) == config.name.as_ref());
     let request =
         is_forced.then_some(RecoveryRequest::Forced).or(named.map(|it| RecoveryRequest::Of(it.value)));
-    let others = config.members.iter().filter(|(id, _)| **id != config.id || config.name.is_some());
-    let recovery = StartRecovery {
-        dir: data_dir(&dir),
-        listen: config.peer_listen.clone(),
-        addresses: others.map(|(_, listed)| listed.peer.clone()).collect(),
-        peer: PeerOptions::default(),
-        environment: Environment { net: SharedNet::clone(peers), ..Environment::real() },
-        seed,
-    };
     let show = |plan: &_| {
         describe(plan).iter().for_each(|(topic, text)| tracing::warn!("recovering: {topic}: {text}"))
     };

@@ -61,7 +61,11 @@ fn a_recovery_beside_a_cluster_that_works_stops_and_either_side_can_be_compared_
 fn the_intact_member_stops_if_an_old_disk_elects_a_second_leader_of_its_term() {
     let mut pods = Pods::started(&["--self-healing"]);
     pods.put("both");
-    pods.wait("m2 leads", || (code(&pods.raftkv(&["leader", "transfer", "m2"])) == 0).then_some(()));
+    pods.wait("m2 leads", || {
+        pods.raftkv(&["leader", "transfer", "m2"]);
+        let status: Value = serde_json::from_slice(&pods.raftkv(&["status", "--json"]).stdout).ok()?;
+        (status["leader"] == pods.member(2)["id"]).then_some(())
+    });
     pods.processes[1] = None;
     let old = pods.dir.path().join("old");
     assert!(Command::new("cp").arg("-a").args([&pods.volume(1), &old]).status().unwrap().success());
@@ -110,6 +114,10 @@ fn members_with_a_cluster_id_join_that_cluster_and_form_no_other() {
     assert!(pods.refusal(0).contains("not to the one that it is set to"));
     let former = pods.member(0);
     pods.wipe(0);
+    pods.start(0, &[&wrong]);
+    let found = format!("but {} answers", ClusterId(cluster));
+    pods.wait("it names the other cluster", || pods.log(0).contains(&found).then_some(()));
+    pods.processes[0] = None;
     pods.start(0, &[&right]);
     pods.wait_for_voters(3, &[former]);
 
@@ -119,4 +127,47 @@ fn members_with_a_cluster_id_join_that_cluster_and_form_no_other() {
     let waits = |pod: usize| pods.log(pod)[since[pod]..].contains("waiting for a cluster to join");
     pods.wait("all wait", || (0..3).all(waits).then_some(()));
     assert!((0..3).all(|pod| !pods.volume(pod).join("logs").exists()));
+}
+
+#[test]
+fn without_self_healing_a_stale_recovery_is_a_conflict_in_either_order() {
+    let mut pods = Pods::started(&[]);
+    pods.processes[2] = None;
+    pods.put("acknowledged");
+    pods.processes.fill_with(|| None);
+    pods.recover(2);
+    (0..2).for_each(|pod| pods.start(pod, &[]));
+    pods.expect_key("acknowledged");
+    pods.expect_hold(2, "has a majority and works");
+    pods.expect_key("acknowledged");
+
+    pods.processes.fill_with(|| None);
+    std::fs::remove_file(pods.volume(2).join("CONFLICT")).unwrap();
+    pods.start(2, &[]);
+    pods.put("recovered");
+    (0..2).for_each(|pod| pods.expect_hold(pod, "may have later writes"));
+    pods.wipe(2);
+    (0..2).for_each(|pod| std::fs::remove_file(pods.volume(pod).join("CONFLICT")).unwrap());
+    (0..2).for_each(|pod| pods.start(pod, &[]));
+    pods.expect_key("acknowledged");
+}
+
+#[test]
+fn restored_members_that_are_all_forced_form_one_cluster() {
+    for flags in [&["--self-healing"][..], &[]] {
+        let mut pods = Pods::started(flags);
+        pods.put("k");
+        let file = pods.dir.path().join("backup").display().to_string();
+        assert_eq!(code(&pods.raftkv(&["snapshot", "save", &file])), 0);
+        for pod in 0..3 {
+            pods.wipe(pod);
+            let restored =
+                raftkv(&["snapshot", "restore", &file, "--data-dir", pods.volume(pod).to_str().unwrap()], "");
+            assert_eq!(code(&restored), 0, "{restored:?}");
+        }
+        (0..3).for_each(|pod| pods.start(pod, &["--force-new-cluster"]));
+        pods.wait_for_voters(3, &[]);
+        assert_eq!([1, 2].map(|pod| pods.cluster(pod)), [pods.cluster(0); 2]);
+        pods.expect_key("k");
+    }
 }

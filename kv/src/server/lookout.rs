@@ -28,6 +28,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Keeps the [concerns](super::Api::concerns) of a node up to date.
 pub struct Lookout {
     list: Option<ReadMemberList>,
+    also: Vec<String>,
     clock: SharedClock,
     disk: SharedDisk,
     data_dir: PathBuf,
@@ -42,7 +43,13 @@ impl Lookout {
         let Environment { clock, net, disk, blocking } = environment;
         let inquirer = Inquirer::new(Arc::clone(&clock), net, setup.raft.peer.clone());
         let (data_dir, worker) = (setup.raft.data_dir.clone(), blocking.worker("lookout"));
-        Self { list, clock, disk, data_dir, worker, inquirer }
+        Self { list, also: Vec::new(), clock, disk, data_dir, worker, inquirer }
+    }
+
+    /// Also looks for a second cluster at these addresses for peers.
+    #[must_use]
+    pub fn also_at(self, also: Vec<String>) -> Self {
+        Self { also, ..self }
     }
 
     /// Looks every second, until it is dropped.
@@ -69,7 +76,12 @@ impl Lookout {
         let unreached = peers.filter(|peer| matches!(peer.reach, Reach::Absent(_) | Reach::Refused(_)));
         let is_of_member =
             |listed: &&String| configuration.nodes.values().any(|it| overlap(&it.address, listed));
-        let listed = list.iter().flatten().flat_map(MemberList::values).filter(|it| !is_of_member(it));
+        let listed = list
+            .iter()
+            .flatten()
+            .flat_map(MemberList::values)
+            .chain(&self.also)
+            .filter(|it| !is_of_member(it));
         let addresses: Vec<String> = unreached.map(|peer| peer.address).chain(listed.cloned()).collect();
         let answers = join_all(addresses.iter().map(|address| self.inquirer.identify(address))).await;
         let found = addresses.iter().zip(answers).filter_map(|(address, found)| {

@@ -57,7 +57,7 @@ use tasks::{announce, cluster_time, compaction, lease_expiry, new_members, right
 pub use crate::state_machine::pinned_range::EncodedBytes;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
 pub use healing::{
-    Healing, MemberList, ReadMemberList, RecoveryRequest, RestoreBackup, StartRecovery, objection,
+    Guard, Healing, MemberList, ReadMemberList, RecoveryRequest, RestoreBackup, StartRecovery, objection,
 };
 pub use lookout::Lookout;
 pub use node::{Node, NodeError, NodeSetup};

@@ -33,6 +33,9 @@ pub use members::{Naming, Situation};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub use view::{Claim, Founding, List, Own, Parent, Phase, Sight, Standing, View, Wishes};
 
+/// How many times as long an empty member listens if the list names only itself.
+const LONE_PATIENCE: u32 = 4;
+
 /// The decisions of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LifeCycle {
@@ -43,13 +46,22 @@ pub struct LifeCycle {
     quiet_rounds: u32,
     has_seen_cluster: bool,
     has_met_claim: bool,
+    /// The other members that have answered a recovery in any round. One that gives way is silent until it has started.
+    met: BTreeSet<NodeId>,
 }
 
 impl LifeCycle {
     /// It has seen nothing yet.
     #[must_use]
     pub const fn new(wishes: Wishes) -> Self {
-        Self { wishes, list: List::new(), quiet_rounds: 0, has_seen_cluster: false, has_met_claim: false }
+        Self {
+            wishes,
+            list: List::new(),
+            quiet_rounds: 0,
+            has_seen_cluster: false,
+            has_met_claim: false,
+            met: BTreeSet::new(),
+        }
     }
 
     /// What the operator has set.
@@ -60,17 +72,14 @@ impl LifeCycle {
     /// Decides one round.
     pub fn step(&mut self, view: &View) -> Step {
         if self.list == view.list {
-            self.quiet_rounds = self.wishes.quiet_rounds.min(self.quiet_rounds + 1);
+            self.quiet_rounds = self.rounds_before_forming().min(self.quiet_rounds + 1);
         } else {
             (self.list, self.quiet_rounds) = (view.list.clone(), 0);
         }
         match &view.own {
             Own::Empty | Own::Backup if !view.list.contains_key(&self.wishes.name) => Step::Exit,
             Own::Empty => self.when_empty(view),
-            Own::Backup if !self.is_quiet() => Step::Listen,
-            Own::Backup => {
-                Step::Form { is_alone: matches!(self.wishes.founding, Founding::Alone | Founding::Restore) }
-            }
+            Own::Backup => self.with_backup(view),
             Own::Member(standing) => {
                 self.has_seen_cluster = true;
                 self.as_member(standing, view)
@@ -81,6 +90,21 @@ impl LifeCycle {
 
     fn is_quiet(&self) -> bool {
         self.quiet_rounds >= self.wishes.quiet_rounds
+    }
+
+    /// A list of one name may be half-written, and only a call shows that. A member calls seldom at a host that was down.
+    fn rounds_before_forming(&self) -> u32 {
+        self.wishes.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
+    }
+
+    /// Members that are all told to begin alone would be as many clusters.
+    fn with_backup(&mut self, view: &View) -> Step {
+        self.has_met_claim |= view.sights.iter().any(|it| it.is_recovering || it.has_leader);
+        let is_alone = match self.wishes.founding {
+            Founding::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
+            founding => founding == Founding::Restore,
+        };
+        if self.is_quiet() { Step::Form { is_alone } } else { Step::Listen }
     }
 
     fn when_empty(&mut self, view: &View) -> Step {
@@ -99,10 +123,14 @@ impl LifeCycle {
         match (&ranked[..], self.wishes.founding) {
             ([.., (second, _), (first, _)], _) if first == second => Step::Wait(Waiting::SeveralClusters),
             ([.., (_, cluster)], _) => Step::Join { cluster: *cluster },
-            _ if self.wishes.cluster.is_some() => Step::Wait(Waiting::NeverForms),
+            _ if let Some(wanted) = self.wishes.cluster => {
+                Step::Wait(Waiting::Pinned { wanted, found: view.sights.iter().find_map(|it| it.cluster) })
+            }
             (_, Founding::Never) => Step::Wait(Waiting::NeverForms),
             _ if self.has_seen_cluster => Step::Wait(Waiting::ClusterExists),
-            _ if !self.is_quiet() && !mutant!("heal-believes-list") => Step::Listen,
+            _ if self.quiet_rounds < self.rounds_before_forming() && !mutant!("heal-believes-list") => {
+                Step::Listen
+            }
             // A silent node may have the data.
             (_, Founding::Restore) if view.sights.iter().filter(|it| it.is_empty).count() < others => {
                 Step::Listen
@@ -160,15 +188,16 @@ impl LifeCycle {
         let others: Vec<&Sight> = view.sights.iter().filter(is_other).collect();
         let claims = || others.iter().filter(|it| it.is_recovering && !mutant!("recover-deaf"));
         self.has_met_claim |= claims().next().is_some();
-        let there: BTreeSet<NodeId> =
-            others.iter().map(|it| it.id).chain(own.survivors.iter().copied()).collect();
+        self.met.retain(|_| !mutant!("recover-forgets"));
+        self.met.extend(others.iter().map(|it| it.id));
+        let there = &self.met | &own.survivors;
         let has_majority = |voters: &BTreeSet<NodeId>| {
             voters.is_empty() || voters.intersection(&there).count() > voters.len() / 2
         };
         let own_rank = (Some(own.last), Reverse(own.survivors.first().copied()));
         let objection = if let Some(sight) = view.sights.iter().find(|it| it.replaces(own.cluster)) {
             Objection::Recovered { member: sight.id, address: sight.address.clone() }
-        } else if !others.is_empty() && own.voters.iter().all(has_majority) {
+        } else if !self.met.is_empty() && own.voters.iter().all(has_majority) {
             // Each of the others must meet a claim too. Otherwise it would end, and the majority might need it.
             if claims().any(|it| it.last.is_none()) {
                 self.quiet_rounds = 0;

@@ -56,6 +56,13 @@ pub enum Step {
 pub enum Waiting {
     /// The operator has said so.
     NeverForms,
+    /// The operator has named a cluster, and that does not answer.
+    Pinned {
+        /// That cluster.
+        wanted: u128,
+        /// Another one, which does.
+        found: Option<u128>,
+    },
     /// A cluster has answered or called before.
     ClusterExists,
     /// Two clusters answer, and are equally strong.
@@ -66,6 +73,15 @@ impl fmt::Display for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NeverForms => "waiting for a cluster to join",
+            Self::Pinned { wanted, found } => {
+                write!(f, "waiting for a cluster to join: this node is set to cluster {}, ", ClusterId(*wanted))?;
+                return match found {
+                    Some(found) => write!(f, "but {} answers. Correct --cluster-id or the list", ClusterId(*found)),
+                    None => f.write_str(
+                        "which does not answer. If all members have lost their data, remove --cluster-id, and restore a backup",
+                    ),
+                };
+            }
             Self::ClusterExists => {
                 "waiting for a cluster to join: one has answered or called since this node started. If it is gone for good, restart \
                  this node to form a new one"

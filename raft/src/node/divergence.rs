@@ -69,6 +69,11 @@ impl Inherited {
         Self { last, applied, matched: None }
     }
 
+    /// The log ended here. No history explains a state beyond it.
+    pub(crate) fn end_at(&mut self, logged: Index) {
+        self.last.index = self.last.index.min(logged);
+    }
+
     pub(crate) fn received(&mut self, message: &MessageBody) {
         if let MessageBody::Heartbeat { matched, .. } = message {
             self.matched.get_or_insert(matched.index);

@@ -48,7 +48,9 @@ impl Healing {
                 true => clock::timeout(&*self.clock, START_TIMEOUT, looking).await.ok()?.ok()?,
                 false => looking.await.ok()?,
             };
-            sight.has_listed_name = list.get(&(NAMING.read)(&context)) == Some(address);
+            // A list without names has the addresses in their place.
+            sight.has_listed_name =
+                [&(NAMING.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
             Some(sight)
         };
         let mut sights: Vec<Sight> =

@@ -17,6 +17,7 @@
 //! No node can ask to be added: the leader dials only addresses from its own list. And safety does not depend on the list,
 //! because every step is an ordinary membership change, and a cluster [forms](raft::formation) only of all listed nodes.
 
+mod guard;
 mod look;
 mod reconcile;
 mod recovery;
@@ -44,6 +45,7 @@ use super::node::{Node, NodeError, NodeSetup};
 use super::tasks::new_members;
 use crate::state_machine::KvOptions;
 use crate::wire::Contact;
+pub use guard::Guard;
 pub use recovery::{RecoveryRequest, StartRecovery, objection};
 pub(super) use set_aside::is_set_aside;
 
@@ -169,19 +171,7 @@ impl Healing {
     /// The list cannot be read, or the disk failed. Or the node's history conflicts with that of another cluster. Its files then stay
     /// in place.
     pub async fn set_aside(&self, node: Node) -> Result<bool, NodeError> {
-        let (id, membership) = (node.raft().id(), node.raft().membership().borrow().clone());
-        node.shutdown().await;
-        let conflict = lock(&self.conflict).take();
-        let step = match conflict {
-            Some(conflict) => Step::Stop(conflict),
-            None => {
-                let is_removed = membership.committed && membership.configuration.removed.contains(&id);
-                let known = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
-                let known = known.map(|(_, member)| member.address.clone()).collect();
-                let list = self.list().await.map_err(StartError::Options)?;
-                self.decide(&self.view(list, Phase::Left { is_removed }, known).await?)
-            }
-        };
+        let step = self.leave(node).await?;
         if step == Step::Serve {
             tracing::warn!(
                 "nobody confirms that {} was removed, so it starts again with its data",
@@ -190,6 +180,23 @@ impl Healing {
         }
         self.change_files(&step).await?;
         Ok(step != Step::Exit)
+    }
+
+    /// Shuts down a node that was told of its removal, and decides what that means.
+    async fn leave(&self, node: Node) -> Result<Step, StartError> {
+        let (id, membership) = (node.raft().id(), node.raft().membership().borrow().clone());
+        node.shutdown().await;
+        let conflict = lock(&self.conflict).take();
+        Ok(match conflict {
+            Some(conflict) => Step::Stop(conflict),
+            None => {
+                let is_removed = membership.committed && membership.configuration.removed.contains(&id);
+                let known = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
+                let known = known.map(|(_, member)| member.address.clone()).collect();
+                let list = self.list().await.map_err(StartError::Options)?;
+                self.decide(&self.view(list, Phase::Left { is_removed }, known).await?)
+            }
+        })
     }
 
     /// Returns when a listed address says that this member must not go on. The transport hears that only from members that this one

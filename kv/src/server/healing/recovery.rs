@@ -9,14 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use raft::blocking::{Worker, run_on};
 use raft::clock::{self, Clock};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode};
-use raft::formation::{Inquirer, Presence};
+use raft::formation::{Inquirer, NO_ID, Presence};
 use raft::identity::{self, ClusterId, Identity};
-use raft::lifecycle::{Claim, LifeCycle, List, Objection, Own, Step, View, Wishes};
+use raft::lifecycle::{Claim, Founding, LifeCycle, List, Objection, Own, Step, View, Wishes};
 use raft::node::Environment;
 use raft::transport::PeerOptions;
 
@@ -26,6 +27,9 @@ use crate::recovery::{self, DataDir, Plan, Recovery};
 const MARKER: &str = "FORCED";
 
 const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
+
+/// How the context of a member begins while it asks whether it may begin alone. It is no contact.
+const BEGINS_ALONE: &[u8] = b"\xffalone";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -117,6 +121,57 @@ impl StartRecovery {
         Ok(is_recovered)
     }
 
+    /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no
+    /// cluster works at their addresses. Otherwise it starts as usual.
+    ///
+    /// # Errors
+    /// It cannot listen.
+    pub async fn may_begin_alone(&self) -> Result<bool, String> {
+        if self.addresses.is_empty() {
+            return Ok(true);
+        }
+        let (inquirer, clock) = (self.inquirer(), &*self.environment.clock);
+        let own = Bytes::from([BEGINS_ALONE, &self.seed.to_be_bytes()].concat());
+        let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
+        let presence = self.presence(&inquirer, empty, own.clone()).await?;
+        let mut wishes = Wishes::new(String::new());
+        wishes.founding = Founding::Alone;
+        let list: List =
+            self.addresses.iter().chain([&wishes.name]).map(|it| (it.clone(), it.clone())).collect();
+        let mut life_cycle = LifeCycle::new(wishes);
+        let is_alone = loop {
+            let mut view = View::new(Own::Backup, list.clone(), Vec::new());
+            let answers = join_all(self.addresses.iter().map(|address| inquirer.look(address, None))).await;
+            for (mut sight, context) in answers.into_iter().flatten() {
+                sight.is_recovering |= context.starts_with(BEGINS_ALONE) && context != own;
+                view.sights.push(sight);
+            }
+            if let Step::Form { is_alone } = life_cycle.step(&view) {
+                break is_alone;
+            }
+            clock::sleep(clock, PAUSE).await;
+        };
+        // The port is closed meanwhile.
+        drop(presence);
+        clock::sleep(clock, PAUSE / 10).await;
+        Ok(is_alone)
+    }
+
+    fn inquirer(&self) -> Inquirer {
+        let Environment { clock, net, .. } = &self.environment;
+        Inquirer::new(Arc::clone(clock), Arc::clone(net), self.peer.clone())
+    }
+
+    async fn presence(
+        &self,
+        inquirer: &Inquirer,
+        identity: Identity,
+        context: Bytes,
+    ) -> Result<Presence, String> {
+        let begun = Presence::begin(inquirer, &self.listen, identity, context).await;
+        begun.map_err(|error| format!("cannot listen for peers on {}: {error}", self.listen))
+    }
+
     /// Recovers from this directory alone, unless that needs a decision of the operator.
     async fn recover(
         &self,
@@ -124,11 +179,8 @@ impl StartRecovery {
         identity: Identity,
         show: impl Fn(&Plan),
     ) -> Result<Result<(), Refusal>, String> {
-        let Environment { clock, net, .. } = &self.environment;
-        let inquirer = Inquirer::new(Arc::clone(clock), Arc::clone(net), self.peer.clone());
-        let presence = Presence::begin(&inquirer, &self.listen, identity, bytes::Bytes::new()).await;
-        let presence =
-            presence.map_err(|error| format!("cannot listen for peers on {}: {error}", self.listen))?;
+        let (inquirer, clock) = (self.inquirer(), &self.environment.clock);
+        let presence = self.presence(&inquirer, identity, Bytes::new()).await?;
         let (mut progress, seed) = (self.progress(), self.seed);
         let prepare = move |dir: &DataDir| {
             Recovery::prepare(std::slice::from_ref(dir), &mut progress).map_err(|error| error.to_string())

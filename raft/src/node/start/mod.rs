@@ -200,7 +200,7 @@ fn run<S: StateMachine>(
     raft: Raft,
 ) -> RaftHandle<S::Response> {
     let Begun { options, environment, mut lock, identity, wal_worker, formed } = begun;
-    let Opened { machine, wal, recovered, snapshots } = opened;
+    let Opened { machine, wal, recovered, snapshots, logged } = opened;
     let journal = options.journal(&identity, &environment.clock);
     let context = HandleContext {
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
@@ -253,7 +253,9 @@ fn run<S: StateMachine>(
         context: Arc::new(context),
     };
     let clock = Arc::clone(&environment.clock);
-    let event_loop = EventLoop::new(options, environment.clock, raft, storage, reached, divergence, watched);
+    let mut event_loop =
+        EventLoop::new(options, environment.clock, raft, storage, reached, divergence, watched);
+    event_loop.inherited.end_at(logged);
     tokio::spawn(async move {
         let (close_failed, mut close_error) = mpsc::unbounded_channel();
         let running = Box::pin(event_loop.run(Inputs { completions, peers, requests }, close_failed));

@@ -27,6 +27,8 @@ pub(crate) struct Opened<S> {
     pub(crate) wal: Wal,
     pub(crate) recovered: Recovered,
     pub(crate) snapshots: Arc<SnapshotDir>,
+    /// The last entry that the log had. The state may be ahead of it.
+    pub(super) logged: Index,
 }
 
 /// A locked data directory.
@@ -148,7 +150,8 @@ pub(super) fn open_storage<S: StateMachine>(
     if !newest(recovered.newest_configuration()).members().iter().any(is_other) {
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
-    let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir) };
+    let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
+    let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged };
     restart_after_state(&mut opened)?;
     // A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
     let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);

@@ -2,6 +2,7 @@
 //! started again.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 use raft::clock::timeout;
 use raft::core::NodeId;
+use raft::disk::Disk;
 use raft::identity::{self, Identity};
 use raft::lifecycle::Hold;
 use raft::lineage;
@@ -75,6 +77,13 @@ impl Volume {
         self.disk.power_off();
         self.store.cut_power();
         self.disk = image;
+    }
+
+    /// Empties the store if the member's files are gone.
+    pub(super) fn follow_files(&self) {
+        if !self.disk.is_off() && matches!(self.disk.exists(&Path::new(DATA_DIR).join("store")), Ok(false)) {
+            self.store.clear();
+        }
     }
 
     fn identity(&self) -> Option<Identity> {

@@ -56,8 +56,14 @@ impl Pods {
             .run(is_forced.then_some(RecoveryRequest::Forced), |_| self.note(&format!("p{pod} recovers")))
             .await?;
         self.renew_store(pod);
-        let state = Arc::clone(&self.state);
-        let list = Arc::new(move || Ok(state.lock().pods[pod].list.clone()));
+        let pods = self.clone();
+        // Each round begins here, also the one after the files were set aside.
+        let list = Arc::new(move || {
+            pods.configure(pod, |it| {
+                it.volume.follow_files();
+                Ok(it.list.clone())
+            })
+        });
         let healing = Healing::new(own, list, &self.setup(pod, seed), environment);
         loop {
             let (mut setup, state) = (self.setup(pod, seed), Arc::clone(&self.state));
@@ -80,7 +86,6 @@ impl Pods {
             if !healing.set_aside(node).await.map_err(|error| error.to_string())? {
                 return Ok(());
             }
-            self.renew_store(pod);
         }
     }
 
