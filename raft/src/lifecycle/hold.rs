@@ -106,6 +106,12 @@ mod tests {
             hold.store(&RealDisk, dir, 7).unwrap();
             assert_eq!((load(7), load(8)), (Some(hold), None));
         }
+        let stored = "conflict 1 0000000000000007\nhttp://a:1,http://b:1 c:1\nsome reason\n";
+        assert_eq!(
+            std::fs::read_to_string(dir.join(HOLD_FILE)).unwrap(),
+            stored,
+            "the format does not change"
+        );
         std::fs::write(dir.join(HOLD_FILE), "conflict 1 7").unwrap();
         assert_eq!(load(8).unwrap().addresses, [""; 0]);
         Hold::end(&RealDisk, dir).unwrap();

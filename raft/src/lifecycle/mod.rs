@@ -284,6 +284,19 @@ mod tests {
     }
 
     #[test]
+    fn a_recovery_counts_a_member_that_has_given_way_and_is_starting() {
+        let voters = [(1..=3).map(NodeId).collect(), BTreeSet::new()];
+        let own =
+            Own::Recovering(Claim { cluster: 7, survivors: [NodeId(1)].into(), voters, ..Claim::default() });
+        let other = Sight { is_recovering: true, ..Sight::new("b".to_owned(), NodeId(2), Some(7)) };
+        let view = |sights| View::new(own.clone(), [("b".to_owned(), "b".to_owned())].into(), sights);
+        let mut life_cycle = LifeCycle::new(Wishes::new(String::new()));
+        assert_eq!(life_cycle.step(&view(vec![other])), Step::Listen);
+        let step = (0..10).map(|_| life_cycle.step(&view(Vec::new()))).find(|step| *step != Step::Listen);
+        assert!(matches!(step, Some(Step::Refuse { is_shared: true, .. })), "{step:?}");
+    }
+
+    #[test]
     fn a_stray_member_stops_no_larger_cluster_whose_other_member_restarts() {
         let own = Standing { cluster: 7, phase: Phase::Running { has_leader: true }, ..Standing::default() };
         let stray = [Sight { has_leader: true, ..Sight::new(String::new(), NodeId(1), Some(9)) }];

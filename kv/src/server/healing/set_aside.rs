@@ -20,7 +20,8 @@ const PREFIX: &str = "removed-";
 const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
-const FILES: [&str; 6] = ["logs", "snapshots", "store", HOLD_FILE, COPY_FILE, IDENTITY_FILE];
+/// A power cut can bring back the backup in `restore`, with which a new member would try to form a cluster.
+const FILES: [&str; 7] = ["logs", "snapshots", "store", "restore", HOLD_FILE, COPY_FILE, IDENTITY_FILE];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -42,6 +43,9 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
     let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
     for name in FILES.into_iter().filter(|_| !is_new || raft::mutant!("new-member-set-aside")) {
+        if name == "restore" && raft::mutant!("backup-left-behind") {
+            continue;
+        }
         let (from, to) = (dir.join(name), begun.join(name));
         if disk.exists(&to)? {
             // A crash between the two syncs below can keep both names.
@@ -129,7 +133,9 @@ mod tests {
                 let cluster = Some(ClusterRecord { cluster, members: [].into(), origin: None });
                 identity::store(&RealDisk, &dir.join(folder), &Identity { cluster, ..empty }).unwrap();
             }
-            for folder in [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a"] {
+            for folder in
+                [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a", "restore/a"]
+            {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
             fs::write(dir.join(HOLD_FILE), "").unwrap();
@@ -140,7 +146,7 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["CONFLICT", "identity", "identity.copy", "logs", "snapshots", "store"]
+                ["CONFLICT", "identity", "identity.copy", "logs", "restore", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

@@ -452,6 +452,7 @@ impl Pods {
             self.fail("an empty disk is a new identity", format!("p{pod} runs as {id} with another disk"));
         }
         state.pods[pod].member = Some((raft.clone(), node.reader().clone()));
+        state.pods[pod].last_exit = None;
         state.take_stock(pod);
     }
 
