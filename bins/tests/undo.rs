@@ -115,12 +115,102 @@ fn the_advice_applies_the_plan_that_was_shown_also_later_and_twice() {
     is_at(good + 4);
     let refused = cluster.raftkv(&[&command[..], &advised(&plan)[2..]].concat());
     assert!(code(&refused) == 2 && stderr(&refused).contains("give --to as the revision"), "{refused:?}");
-    for _ in 0..2 {
+    for counts in ["2, skipped: 1; to reverse", "0, skipped: 1, back already: 2\n"] {
         let applied = cluster.raftkv(&[&command[..], &advised(&plan)].concat());
-        let ending = "skip\tapp/b\tit has changed meanwhile\nkeys put back: 2, skipped: 1";
-        assert!(code(&applied) == 1 && stdout(&applied).contains(ending), "{applied:?}");
+        let ending = format!("skip\tapp/b\tit has changed meanwhile\nkeys put back: {counts}");
+        assert!(code(&applied) == 1 && stdout(&applied).contains(&ending), "{applied:?}");
         assert_eq!(keys(&cluster), "app/a=old ");
     }
+}
+
+#[test]
+fn the_advice_to_reverse_an_undo_keeps_the_writes_of_others() {
+    let cluster = Cluster::started();
+    let [good, bad] = ["good", "bad"].map(|value| revision(&cluster, &["put", "a", value]));
+    let undo = |more: &[&str]| stdout(&cluster.raftkv(&[&["undo", "--prefix", "", "--yes"], more].concat()));
+    cluster.json(&["put", "before", "other"]);
+    let undone = undo(&["--to", &good, "--as-of", &bad]);
+    cluster.json(&["put", "after", "other"]);
+    undo(
+        &undone.split_once("to reverse this, use ").expect(&undone).1.split_whitespace().collect::<Vec<_>>(),
+    );
+    assert_eq!(keys(&cluster), "a=bad after=other before=other ");
+}
+
+#[test]
+fn a_target_after_the_revision_of_the_plan_is_refused() {
+    let cluster = Cluster::started();
+    let [first, second] = ["1", "2"].map(|value| revision(&cluster, &["put", "a", value]));
+    let backup = cluster.dir.path().join("backup").display().to_string();
+    cluster.json(&["snapshot", "save", &backup]);
+    for target in [["--to", &second], ["--from", &backup]] {
+        let refused = cluster.raftkv(&[&["undo", "--prefix", "", "--as-of", &first], &target[..]].concat());
+        assert!(code(&refused) == 2 && stderr(&refused).contains("is before"), "{refused:?}");
+    }
+}
+
+/// The age that means this time now.
+fn age(time: jiff::Timestamp) -> String {
+    format!("{}ms ago", jiff::Timestamp::now().as_millisecond() - time.as_millisecond())
+}
+
+/// Makes a change. Returns a time that means its revision, with room for a command that starts late.
+fn time_after(cluster: &Cluster, change: &[&str]) -> jiff::Timestamp {
+    let revision = cluster.json(change)["revision"].clone();
+    let plan = || cluster.json_of(&["undo", "--prefix", "", "--to", "0s ago"]);
+    run(eventually("the revision has a time", || async { plan()["to_revision"] == revision }));
+    let time = jiff::Timestamp::now();
+    run(sleep_ms(2000));
+    time
+}
+
+#[test]
+fn a_repeated_age_does_not_take_back_what_the_first_run_has_restored() {
+    let cluster = Cluster::started();
+    let backup = cluster.dir.path().join("backup").display().to_string();
+    cluster.json(&["put", "changed", "good"]);
+    let good = time_after(&cluster, &["put", "deleted", "good"]);
+    cluster.json(&["put", "changed", "bad"]);
+    let bad = time_after(&cluster, &["del", "deleted"]);
+    cluster.json(&["snapshot", "save", &backup]);
+    let undo = |prefix, time, more: &[&str]| {
+        cluster.raftkv(&[&["undo", "--prefix", prefix, "--to", &age(time)], more].concat())
+    };
+    assert_eq!(code(&undo("", good, &["--yes"])), 0);
+    for prefix in ["", "changed", "deleted"] {
+        for more in [&["--yes"][..], &["--yes", "--from", &backup]] {
+            let repeated = undo(prefix, bad, more);
+            assert!(code(&repeated) == 2 && stderr(&repeated).contains("earlier undo"), "{repeated:?}");
+        }
+    }
+    assert_eq!(keys(&cluster), "changed=good deleted=good ");
+    assert!(stderr(&undo("", bad, &[])).contains("warning: "));
+    let refusal = stderr(&undo("", bad, &["--yes"]));
+    assert_eq!(code(&undo("", bad, &advised(&refusal))), 0);
+    assert_eq!(keys(&cluster), "changed=bad ");
+}
+
+#[test]
+fn an_age_puts_back_deleted_keys_beside_one_that_alternates() {
+    let cluster = Cluster::started();
+    let written = ["app/a", "app/b", "flag"].map(|key| revision(&cluster, &["put", key, "on"]));
+    cluster.json(&["compact", &written[2]]);
+    let good = time_after(&cluster, &["put", "flag", "off"]);
+    cluster.json(&["put", "flag", "on"]);
+    cluster.json(&["del", "app/", "--prefix"]);
+    cluster.json(&["undo", "--prefix", "", "--to", &age(good), "--yes"]);
+    assert_eq!(keys(&cluster), "app/a=on app/b=on flag=off ");
+}
+
+#[test]
+fn a_backup_from_before_a_recovery_is_not_called_one_of_another_cluster() {
+    let mut node = Single::started(&[]);
+    let (file, endpoint) = (node.path("backup"), node.client.clone());
+    let on = |args: &[&str]| raftkv(&[args, &["--endpoints", &endpoint]].concat(), "");
+    assert_eq!(code(&on(&["snapshot", "save", &file])), 0);
+    node.start(&["--force-new-cluster"]);
+    let said = stderr(&on(&["undo", "--prefix", "", "--from", &file]));
+    assert!(said.contains("before a recovery") && !said.contains("another cluster"), "{said}");
 }
 
 /// A writer before whose first request another client writes a key and deletes it again.

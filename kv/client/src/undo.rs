@@ -4,6 +4,7 @@
 //! the plan saw it, so it never overwrites what others write meanwhile. The changes are not atomic as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -32,6 +33,8 @@ pub struct Change {
     pub outcome: Outcome,
     /// Why it is [impossible](Outcome::Impossible).
     pub obstacle: Option<String>,
+    /// The revision that has made the change. A key that is [done](Outcome::Done) without one was back already.
+    pub revision: Option<Revision>,
 }
 
 impl Change {
@@ -86,6 +89,7 @@ pub fn plan(current: Vec<KeyValue>, target: Vec<KeyValue>, leases: &BTreeSet<Lea
             target,
             outcome: if has_ended { Outcome::LeaseEnded } else { Outcome::Planned },
             obstacle: None,
+            revision: None,
         }
     });
     changes.collect()
@@ -141,6 +145,38 @@ pub async fn apply_since(
     apply_batches(writer, Some(deletions), changes, progress).await
 }
 
+/// Passes each pair of `range` that one of `revisions` has overwritten or deleted to `visit`. Leaves out compacted revisions.
+///
+/// # Errors
+/// A request failed.
+pub async fn visit_replaced(
+    client: &Client,
+    range: KeyRange,
+    revisions: RangeInclusive<Revision>,
+    mut visit: impl FnMut(&KeyValue),
+) -> Result<(), ClientError> {
+    let (mut next, last) = revisions.into_inner();
+    while next <= last {
+        let request = WatchRequest { from: Some(next), prev_kv: true, ..WatchRequest::new(range.clone()) };
+        let mut watch = client.watch(request).await?;
+        // One answer at a time, which bounds the memory.
+        match watch.through(next).await {
+            Ok(events) => {
+                let events = events.iter().filter(|event| event.kv.mod_revision <= last);
+                events.filter_map(|event| event.prev_kv.as_ref()).for_each(&mut visit);
+                next = watch.next_revision();
+            }
+            Err(ClientError::NotDone(ClientReason::Refused(Refusal::RevisionCompacted {
+                oldest, ..
+            }))) => {
+                next = oldest.max(next + 1);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
 /// The keys that were deleted since the plan.
 struct Deletions {
     watch: Watch,
@@ -173,7 +209,7 @@ impl Deletions {
         }
         for change in batch.iter_mut().filter(|it| is_created(it) && self.has(&it.key, revision - 1)) {
             writer.txn(guarded(&change.key, revision, None)).await?;
-            change.outcome = Outcome::ChangedMeanwhile;
+            (change.outcome, change.revision) = (Outcome::ChangedMeanwhile, None);
         }
         Ok(())
     }
@@ -251,6 +287,7 @@ async fn apply_batch(
     };
     for (change, succeeded) in planned.into_iter().zip(succeeded) {
         change.outcome = if succeeded { Outcome::Done } else { Outcome::ChangedMeanwhile };
+        change.revision = succeeded.then_some(revision);
     }
     Ok(Some(revision))
 }

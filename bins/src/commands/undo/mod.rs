@@ -1,5 +1,6 @@
 //! `raftkv undo`: shows how a prefix differs from an earlier state, and puts that state back.
 
+mod repetition;
 mod state;
 mod target;
 
@@ -20,7 +21,8 @@ use super::{client, process_seed, yes_if};
 use crate::cli::{GlobalArgs, Moment, UndoArgs};
 use crate::failure::Failure;
 use crate::output::{json::insert_bytes, print, print_json, terminal, time};
-use target::Target;
+use repetition::Returns;
+use target::{Source, Target};
 
 const SESSION_TTL: Duration = Duration::from_secs(60);
 
@@ -33,13 +35,26 @@ struct Plan {
     to_unix_ms: Option<u64>,
     /// The keys whose values are damaged now.
     damaged: BTreeSet<Bytes>,
-    warning: Option<String>,
+    /// Of the backup.
+    source: Option<Source>,
+    /// Why it may take back an earlier undo.
+    suspicion: Option<String>,
 }
 
 impl Plan {
     /// The flags with which a later command has the same plan.
     fn flags(&self) -> String {
         format!("--to {} --yes --as-of {}", self.to, self.as_of)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let foreign = match self.source {
+            Some(Source::Other(id)) => Some(format!(
+                "the backup is of another cluster, {id}; that is right only if this cluster was restored or recovered from that one"
+            )),
+            _ => None,
+        };
+        foreign.into_iter().chain(self.suspicion.clone()).reduce(|first, second| format!("{first}; {second}"))
     }
 }
 
@@ -59,7 +74,14 @@ pub(crate) async fn undo(args: UndoArgs, global: &GlobalArgs) -> Result<ExitCode
         let of = if args.from.is_some() { " of the backup" } else { "" };
         print(format!("keys to put back to revision {}{at}{of}: {planned}", plan.to).as_bytes())?;
     }
-    if let Some(warning) = &plan.warning {
+    if let Some(Source::Ancestor(id)) = plan.source {
+        eprintln!("note: the backup is from before a recovery of this cluster, whose id was {id} then");
+    }
+    if let Some(warning) = plan.warning() {
+        if args.yes && plan.suspicion.is_some() {
+            let advice = format!("nothing was changed; if you mean these changes, add: {}", plan.flags());
+            return Err(Failure::NotDone(format!("{warning}; {advice}")));
+        }
         eprintln!("warning: {warning}");
     }
     let is_applied = args.yes || (planned > 0 && !args.dry_run && !global.json && confirms()?);
@@ -75,7 +97,7 @@ pub(crate) async fn undo(args: UndoArgs, global: &GlobalArgs) -> Result<ExitCode
             "to_unix_ms": plan.to_unix_ms,
             "as_of": plan.as_of,
             "applied": is_applied,
-            "warning": plan.warning,
+            "warning": plan.warning(),
             "changes": changes,
         }))?;
     } else if planned > 0 && is_applied {
@@ -103,21 +125,33 @@ async fn plan(client: &Client, args: &UndoArgs, global: &GlobalArgs) -> Result<P
         }
         current => current?,
     };
-    let (Target { state: earlier, unix_ms }, warning) = match (&args.from, args.to) {
-        (Some(file), moment) => {
-            (target::in_backup(file, &prefix, moment)?, target::other_cluster(file, client, global).await)
+    let mut returns = Returns::new(args.to, &current.pairs);
+    let (Target { state: earlier, unix_ms }, source) = match (&args.from, args.to) {
+        (Some(file), moment) => (
+            target::in_backup(file, &prefix, moment, returns.as_mut())?,
+            target::source(file, client, global).await,
+        ),
+        (None, Some(moment)) => {
+            (target::in_history(client, global, &prefix, moment, returns.as_mut()).await?, None)
         }
-        (None, Some(moment)) => (target::in_history(client, global, &prefix, moment).await?, None),
         (None, None) => return Err(Failure::NotDone("give --to or --from".to_owned())),
     };
+    let (as_of, to) = (current.revision, earlier.revision);
+    // The revisions of another cluster say nothing about the order.
+    if args.as_of.is_some() && as_of < to && (args.from.is_none() || source == Some(Source::Own)) {
+        return Err(Failure::NotDone(format!(
+            "--as-of {as_of} is before revision {to}, to which the keys would be put back; --to is the earlier revision, and --as-of \
+             the later one"
+        )));
+    }
     let mut changes = undo::plan(current.pairs, earlier.pairs, &client.leases().await?.into_iter().collect());
     for change in
         changes.iter_mut().filter(|it| it.outcome == Outcome::Planned && earlier.damaged.contains(&it.key))
     {
         change.give_up("its earlier value is damaged; a backup may have it".to_owned());
     }
-    let (as_of, to) = (current.revision, earlier.revision);
-    Ok(Plan { prefix, changes, as_of, to, to_unix_ms: unix_ms, damaged: current.damaged, warning })
+    let suspicion = returns.and_then(|returns| returns.suspicion(&changes));
+    Ok(Plan { prefix, changes, as_of, to, to_unix_ms: unix_ms, damaged: current.damaged, source, suspicion })
 }
 
 fn count(changes: &[Change], outcome: Outcome) -> usize {
@@ -200,16 +234,27 @@ fn why_skipped(change: &Change) -> Option<&str> {
 }
 
 /// Names the skipped keys that the plan has not named so.
-fn print_outcome(Plan { changes, as_of, .. }: &Plan, was_skipped: &[bool]) -> Result<(), Failure> {
+fn print_outcome(Plan { changes, .. }: &Plan, was_skipped: &[bool]) -> Result<(), Failure> {
     for (change, _) in changes.iter().zip(was_skipped).filter(|(_, was_skipped)| !**was_skipped) {
         why_skipped(change).map_or(Ok(()), |why| print_line("skip", &change.key, why))?;
     }
-    let done = count(changes, Outcome::Done);
-    let line = format!(
-        "keys put back: {done}, skipped: {}; to reverse this, use --to {as_of}",
-        changes.len() - done
-    );
+    let (done, back) = (count(changes, Outcome::Done), changes.iter().filter(|it| was_back(it)).count());
+    let mut line = format!("keys put back: {}, skipped: {}", done - back, changes.len() - done);
+    if back > 0 {
+        line.push_str(&format!(", back already: {back}"));
+    }
+    let revisions: BTreeSet<Revision> = changes.iter().filter_map(|change| change.revision).collect();
+    if let (Some(first), Some(last)) = (revisions.first(), revisions.last()) {
+        if last - first >= revisions.len() as u64 {
+            line.push_str("; others have written in between, so check the plan of a reversal");
+        }
+        line.push_str(&format!("; to reverse this, use --to {} --as-of {last}", first - 1));
+    }
     print(line.as_bytes())
+}
+
+fn was_back(change: &Change) -> bool {
+    change.outcome == Outcome::Done && change.revision.is_none()
 }
 
 fn json_change(change: &Change) -> Value {
@@ -224,5 +269,7 @@ fn json_change(change: &Change) -> Value {
     insert_bytes(&mut object, "key", &change.key);
     object.extend([("action".to_owned(), action(change).into()), ("outcome".to_owned(), outcome.into())]);
     object.extend(change.obstacle.clone().map(|obstacle| ("obstacle".to_owned(), obstacle.into())));
+    object.extend(change.revision.map(|revision| ("revision".to_owned(), revision.into())));
+    object.extend(was_back(change).then(|| ("back_already".to_owned(), true.into())));
     object.into()
 }

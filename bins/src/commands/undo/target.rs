@@ -9,18 +9,21 @@ use etcd::proto::raftkvpb::history_client::HistoryClient;
 use etcd::proto::raftkvpb::{RevisionAtRequest, RevisionAtResponse};
 use kv::backup::{self, Contents};
 use kv::client::{Client, ClientError, ClientReason};
-use kv::command::Refusal;
+use kv::command::{KeyRange, Refusal};
+use kv::undo;
 use raft::disk::{RealDisk, SharedDisk};
 use raft::identity::ClusterId;
+use raft::lineage::supersedes;
 use raft::snapshot::{NO_CLUSTER, open_backup};
 use tonic::Code;
 
+use super::repetition::Returns;
 use super::state::{self, State};
 use crate::cli::{GlobalArgs, Moment};
 use crate::commands::answers::ask_all;
 use crate::commands::login::{channel, with_token};
 use crate::commands::snapshot::check_file;
-use crate::commands::upgrade::releases;
+use crate::commands::upgrade::{cluster_of, releases};
 use crate::failure::Failure;
 use crate::output::time;
 
@@ -42,6 +45,7 @@ pub(super) async fn in_history(
     global: &GlobalArgs,
     prefix: &Bytes,
     moment: Moment,
+    returns: Option<&mut Returns>,
 ) -> Result<Target, Failure> {
     const ADVICE: &str = "give a backup with --from";
     let (revision, unix_ms) = match moment {
@@ -53,13 +57,22 @@ pub(super) async fn in_history(
             RevisionAtResponse { revision, unix_ms } => (revision, Some(unix_ms)),
         },
     };
-    match state::read(client, prefix, Some(revision)).await {
-        Ok(state) => Ok(Target { state, unix_ms }),
+    let state = match state::read(client, prefix, Some(revision)).await {
         Err(ClientError::NotDone(ClientReason::Refused(refusal @ Refusal::RevisionCompacted { .. }))) => {
-            Err(Failure::NotDone(format!("{refusal}; {ADVICE}")))
+            return Err(Failure::NotDone(format!("{refusal}; {ADVICE}")));
         }
-        Err(error) => Err(error.into()),
+        state => state?,
+    };
+    if let Some(returns) = returns {
+        let revisions = revision_at(global, returns.since_unix_ms).await?.revision + 1..=revision;
+        let range = KeyRange::Prefix(prefix.clone());
+        match undo::visit_replaced(client, range, revisions, |pair| returns.note(pair)).await {
+            // A damaged value must not keep the others from being put back.
+            Err(error) if error.reason().damaged_value().is_some() => {}
+            visited => visited?,
+        }
     }
+    Ok(Target { state, unix_ms })
 }
 
 async fn revision_at(global: &GlobalArgs, unix_ms: u64) -> Result<RevisionAtResponse, Failure> {
@@ -80,10 +93,15 @@ async fn revision_at(global: &GlobalArgs, unix_ms: u64) -> Result<RevisionAtResp
     Err(Failure::NotDone(format!("cannot find the revision of {}: {last}", time(unix_ms))))
 }
 
-pub(super) fn in_backup(file: &Path, prefix: &Bytes, moment: Option<Moment>) -> Result<Target, Failure> {
+pub(super) fn in_backup(
+    file: &Path,
+    prefix: &Bytes,
+    moment: Option<Moment>,
+    returns: Option<&mut Returns>,
+) -> Result<Target, Failure> {
     check_file(file)?;
     let disk: SharedDisk = Arc::new(RealDisk);
-    let select = |contents: Contents<'_>| select(contents, prefix, moment);
+    let select = |contents: Contents<'_>| select(contents, prefix, moment, returns);
     let selected = match etcd::database::is_database(&disk, file) {
         true => etcd::database::visit(&disk, file, select).map(|target| (target, Vec::new())),
         false => backup::visit_despite_loss(&disk, file, select),
@@ -103,21 +121,38 @@ pub(super) fn in_backup(file: &Path, prefix: &Bytes, moment: Option<Moment>) -> 
     Ok(Target { state, unix_ms })
 }
 
-/// Says so if a backup is known to be of another cluster. One in etcd's format names none.
-pub(super) async fn other_cluster(file: &Path, client: &Client, global: &GlobalArgs) -> Option<String> {
+/// The cluster that has saved a backup, compared with the one at the endpoints.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Own,
+    /// This cluster was recovered from it, in one step or several.
+    Ancestor(ClusterId),
+    Other(ClusterId),
+}
+
+/// `None` if that is not known. A backup in etcd's format names no cluster.
+pub(super) async fn source(file: &Path, client: &Client, global: &GlobalArgs) -> Option<Source> {
     let theirs = open_backup(&(Arc::new(RealDisk) as SharedDisk), file).ok()?.0.cluster;
     let releases = releases(&ask_all(client, &global.endpoints).await, global).await.ok()?;
     let ours = releases.values().map(|release| release.cluster_id).find(|id| *id != 0)?;
-    (theirs != NO_CLUSTER && etcd::cluster_id(theirs) != ours).then(|| {
-        format!(
-            "the backup is of another cluster, {}; that is right only if this cluster was restored or recovered from that one",
-            ClusterId(theirs)
-        )
-    })
+    if theirs == NO_CLUSTER {
+        None
+    } else if etcd::cluster_id(theirs) == ours {
+        Some(Source::Own)
+    } else if cluster_of(&releases).is_some_and(|ours| supersedes(ours, theirs)) {
+        Some(Source::Ancestor(ClusterId(theirs)))
+    } else {
+        Some(Source::Other(ClusterId(theirs)))
+    }
 }
 
 /// The last version of each key, which may be a deletion.
-fn select(contents: Contents<'_>, prefix: &Bytes, moment: Option<Moment>) -> Result<Target, Failure> {
+fn select(
+    contents: Contents<'_>,
+    prefix: &Bytes,
+    moment: Option<Moment>,
+    mut returns: Option<&mut Returns>,
+) -> Result<Target, Failure> {
     let Contents { state, timeline, versions, .. } = contents;
     let (revision, unix_ms) = match moment {
         None => (state.revision, None),
@@ -135,12 +170,17 @@ fn select(contents: Contents<'_>, prefix: &Bytes, moment: Option<Moment>) -> Res
             "the backup has revisions {oldest} to {newest}, not {revision}"
         )));
     }
+    let since = returns.as_ref().and_then(|it| timeline.at(it.since_unix_ms)).map_or(0, |mark| mark.revision);
     let mut pairs = BTreeMap::new();
     // Reads to the end, where the checksum is.
     for version in versions {
         let pair = version.map_err(|error| Failure::NotDone(error.to_string()))?.kv;
         if pair.mod_revision <= revision && pair.key.starts_with(prefix) {
-            pairs.insert(pair.key.clone(), pair);
+            let is_recent = pair.mod_revision > since;
+            let replaced = pairs.insert(pair.key.clone(), pair).filter(|it| is_recent && it.version > 0);
+            if let (Some(returns), Some(replaced)) = (&mut returns, replaced) {
+                returns.note(&replaced);
+            }
         }
     }
     Ok(Target {
