@@ -55,6 +55,7 @@ use read::Reads;
 use tokens::Tokens;
 use write::Writes;
 
+pub(crate) use addresses::without_repeats;
 pub use backup::SavedState;
 pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
