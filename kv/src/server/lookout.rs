@@ -2,6 +2,7 @@
 //!
 //! It only reports. While all members are connected and as listed, it sends nothing but one read.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
@@ -19,6 +20,7 @@ use raft::node::Environment;
 use raft::transport::{Probe, Reach};
 
 use super::healing::is_set_aside;
+use super::service::without_repeats;
 use super::{Concern, ConcernKind, MemberList, Node, NodeSetup, ReadMemberList};
 use crate::wire::Contact;
 
@@ -73,8 +75,11 @@ impl Lookout {
         let addresses: Vec<String> = unreached.map(|peer| peer.address).chain(listed.cloned()).collect();
         let answers = join_all(addresses.iter().map(|address| self.inquirer.identify(address))).await;
         let found = addresses.iter().zip(answers).filter_map(|(address, found)| {
-            of_address((node.raft().cluster()?, &configuration), address, &found.ok()?)
+            of_address((node.raft().cluster()?, &configuration), &without_repeats(address), &found.ok()?)
         });
+        // A member and its successor have the same address.
+        let mut seen = BTreeSet::new();
+        let found = found.filter(|concern| concern.member.is_none_or(|id| seen.insert(id)));
         let differences = list.iter().flat_map(|list| of_list(&configuration, list));
         let folders = files.iter().filter(|name| is_set_aside(name)).map(|name| Concern {
             kind: ConcernKind::DataSetAside,
@@ -97,7 +102,7 @@ fn of_address(
         (Some(other), _) if other != cluster => (
             ConcernKind::SecondCluster,
             format!(
-                "finds a second cluster, {}, at {address}; clients that reach it see other data. Stop that node, and keep its files",
+                "finds a second cluster, {}, at {address}; clients that reach it see other data. Keep the files of both; `raftkv status` says how to choose",
                 ClusterId(other)
             ),
         ),
