@@ -14,6 +14,7 @@ pub(crate) mod member;
 pub(crate) mod recover;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod survey;
 pub(crate) mod top;
 pub(crate) mod undo;
 pub(crate) mod upgrade;

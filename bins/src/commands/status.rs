@@ -11,76 +11,46 @@ use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::commands::answers::{Answer, ask_all, leader};
+use crate::commands::answers::{Answer, leader};
 use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers};
 use crate::commands::member::{Names, lease_json, lease_text};
+use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
-use crate::commands::{client, process_seed, yes_if};
+use crate::commands::yes_if;
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
 use crate::output::{print, print_json};
 
 pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let client = client(global, process_seed())?;
-    let mut answers = ask_all(&client, &global.endpoints).await;
+    let mut survey = Survey::take(global).await?;
+    survey.answers.sort_by_key(|answer| (id(answer).0 == 0, id(answer)));
+    let Survey { answers, members, others, .. } = &survey;
     if answers.iter().all(|answer| answer.report.is_err()) {
         return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
     }
-    let foreign = take_foreign(&mut answers, global).await?;
-    answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
-    let releases = upgrade::releases(&answers, global).await?;
-    let conditions = condition::conditions(&answers, global).await?;
+    let releases = upgrade::releases(answers, global).await?;
+    let conditions = condition::conditions(answers, global).await?;
     let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
-    let names = Names::of_members(&client.members().await.unwrap_or_default(), cluster);
+    let names = Names::of_members(members, cluster);
     if global.json {
-        let mut all = json(&answers, &releases, &conditions, &names);
+        let mut all = json(answers, &releases, &conditions, &names);
         all["cluster"] = upgrade::cluster_of(&releases).map(|id| ClusterId(id).to_string()).into();
-        all["other_clusters_at"] = foreign.clone().into();
+        all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
+        all["other_clusters"] = others.iter().map(Side::json).collect();
         print_json(&all)?;
     } else {
-        print(table(&answers, &releases, &conditions, &names).trim_end().as_bytes())?;
-        if !foreign.is_empty() {
-            let line = format!(
-                "another cluster answers at {}, and is not shown; clients with these endpoints see two sets of data. Correct the \
-                 endpoints, or stop the nodes with the wrong data and keep their files",
-                foreign.join(", ")
-            );
-            print(line.as_bytes())?;
-        }
-        if leader(&answers).is_none() {
-            print(no_leader(&answers, &client.members().await?, global).await.as_bytes())?;
+        print(table(answers, &releases, &conditions, &names).trim_end().as_bytes())?;
+        survey.remarks().try_for_each(|line| print(line.as_bytes()))?;
+        if leader(answers).is_none() {
+            print(no_leader(answers, members, global).await.as_bytes())?;
         }
     }
     let all_answer = answers.iter().all(|answer| answer.report.is_ok());
-    let has_leader = leader(&answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
-    let is_one_cluster = foreign.is_empty() && condition::displaced(&conditions).is_empty();
+    let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
+    let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
     Ok(yes_if(has_leader && all_answer && is_one_cluster && !condition::has_damage(&conditions)))
-}
-
-/// Finds the endpoints that lead to another cluster than most members do, and removes their answers. Their ids mean other members.
-async fn take_foreign(answers: &mut Vec<Answer>, global: &GlobalArgs) -> Result<Vec<String>, Failure> {
-    let mut endpoints: Vec<String> =
-        answers.iter().filter(|it| it.report.is_ok()).map(|it| it.endpoint.clone()).collect();
-    endpoints.extend(
-        global.endpoints.iter().filter(|it| answers.iter().all(|answer| answer.endpoint != **it)).cloned(),
-    );
-    let clusters = upgrade::clusters(&endpoints, global).await?;
-    // The endpoint of a member may lead elsewhere by now, so the id there must be the listed one.
-    let is_in_place = |endpoint: &String| {
-        answers.iter().any(|it| {
-            it.endpoint == *endpoint && it.report.as_ref().is_ok_and(|report| it.id == Some(report.id))
-        })
-    };
-    let size = |cluster: u64| {
-        clusters.iter().filter(|(endpoint, id)| *id == cluster && is_in_place(endpoint)).count()
-    };
-    let own = clusters.iter().rev().map(|(_, cluster)| *cluster).max_by_key(|cluster| size(*cluster));
-    let foreign = clusters.iter().filter(|(_, cluster)| Some(*cluster) != own);
-    let foreign: Vec<String> = foreign.map(|(endpoint, _)| endpoint.clone()).collect();
-    answers.retain(|answer| !foreign.contains(&answer.endpoint));
-    Ok(foreign)
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.
@@ -177,7 +147,7 @@ fn table(answers: &[Answer], releases: &Releases, conditions: &Conditions, names
     for answer in answers {
         let mut row = match &answer.report {
             Ok(r) => vec![
-                r.id.to_string(),
+                if r.id == 0 { "-".to_owned() } else { r.id.to_string() },
                 answer.endpoint.clone(),
                 role(r).to_owned(),
                 r.term.to_string(),

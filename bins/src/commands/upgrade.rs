@@ -63,11 +63,11 @@ pub(crate) fn cluster_of(releases: &Releases) -> Option<u128> {
     releases.values().find_map(|release| u128::from_str_radix(&release.cluster, 16).ok())
 }
 
-/// The cluster at each of these endpoints that names one, in their order.
+/// The answer at each of these endpoints that names a cluster.
 pub(crate) async fn clusters(
     endpoints: &[String],
     global: &GlobalArgs,
-) -> Result<Vec<(String, u64)>, Failure> {
+) -> Result<Vec<(String, ReleaseResponse)>, Failure> {
     let (mut asked, mut clusters) = (Vec::new(), Vec::new());
     for endpoint in endpoints {
         let mut client = UpgradeClient::new(channel(global, endpoint, global.timeout)?);
@@ -75,10 +75,10 @@ pub(crate) async fn clusters(
     }
     for (endpoint, answer) in asked {
         if let Ok(Ok(release)) = answer.await {
-            clusters.push((endpoint.clone(), release.into_inner().cluster_id));
+            clusters.push((endpoint.clone(), release.into_inner()));
         }
     }
-    clusters.retain(|(_, cluster)| *cluster != 0);
+    clusters.retain(|(_, release)| release.cluster_id != 0);
     Ok(clusters)
 }
 
