@@ -67,7 +67,7 @@ pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
     Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
     MemberState, RangePages, RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError,
-    ValueDamage, WatchPermit,
+    ValueDamage, WatchPermit, with_member_names,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

@@ -71,6 +71,7 @@ pub use range_parts::RangeParts;
 pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
 pub use upgrade::UpgradeError;
+pub use why::with_member_names;
 
 /// No further large ranges are read while the answers that clients have not read yet take this much memory.
 const UNREAD_BYTES_MAX: u64 = 256 << 20;

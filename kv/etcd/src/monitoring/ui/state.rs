@@ -2,7 +2,7 @@
 
 use kv::dry_run::QuorumState;
 use kv::server::usage::{Load, Top, TopOptions};
-use kv::server::{Api, MemberHealth};
+use kv::server::{Api, MemberHealth, with_member_names};
 use kv::version::ClusterVersion;
 use kv::wire::{Member, MemberRole, NodeReport};
 use raft::core::{NodeId, RoleName, Space};
@@ -33,6 +33,8 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         json["origins"] = origins(&api.client_urls(member.id), scheme).into();
         json
     });
+    let named: Vec<Member> = overview.iter().map(|(member, _)| member.clone()).collect();
+    let events = why.explanations.iter().rev().take(EVENTS_MAX).map(|event| describe_event(event, &named));
     json!({
         "cluster": cluster(api),
         "cluster_id": raft::identity::ClusterId(api.member_state().cluster).to_string(),
@@ -44,7 +46,7 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         "has_alarm": !api.known_alarms().is_empty(),
         "quorum": quorum(&overview, leader),
         "members": members.collect::<Value>(),
-        "events": why.explanations.iter().rev().take(EVENTS_MAX).map(describe_event).collect::<Value>(),
+        "events": events.collect::<Value>(),
         "usage": usage(&top),
     })
 }
@@ -137,7 +139,8 @@ fn describe_member(
     })
 }
 
-fn describe_event(event: &Explanation) -> Value {
+fn describe_event(event: &Explanation, members: &[Member]) -> Value {
+    let text = |sentence: &String| printable(with_member_names(sentence, members));
     json!({
         "kind": event.kind,
         "end_ms": event.unix_ms,
@@ -146,8 +149,8 @@ fn describe_event(event: &Explanation) -> Value {
         "leader": event.leader.map(|id| id.0.to_string()),
         "previous": event.previous.map(|id| id.0.to_string()),
         "cause": event.cause.name(),
-        "summary": printable(&event.summary),
-        "evidence": event.evidence.iter().map(printable).collect::<Value>(),
+        "summary": text(&event.summary),
+        "evidence": event.evidence.iter().map(text).collect::<Value>(),
     })
 }
 
