@@ -2,6 +2,7 @@
 
 mod side;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -44,6 +45,7 @@ struct Comparison {
 
 pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let temp_dir = args.temp_dir.as_deref();
+    args.other.iter().try_for_each(|other| expect_different(&args.dir, other))?;
     let here = Side::of_directory(&args.dir, temp_dir)?;
     let (there, place, cluster) = match &args.other {
         Some(dir) => {
@@ -58,7 +60,7 @@ pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result
         }
     };
     let places = [(args.dir.display().to_string(), here.cluster()), (place, cluster)];
-    let revisions = [here.revision, there.revision];
+    let (revisions, is_recovered) = ([here.revision, there.revision], here.is_recovered());
     let (comparison, hold) = (compare([here, there], args.limit).await?, hold(&args.dir));
     if global.json {
         let side = |at: usize| {
@@ -89,9 +91,25 @@ pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result
         let reason =
             hold.iter().map(|hold| vec!["stopped".to_owned(), terminal::cell(hold.reason.as_bytes())]);
         let head: Vec<_> = reason.chain(["here", "there"].into_iter().enumerate().map(side)).collect();
-        print(format!("{}\n{}\n{}", aligned(&head), text(&comparison), advice(&args.dir)).as_bytes())?;
+        let situation =
+            Situation { differs: comparison.different > 0, is_held: hold.is_some(), is_recovered };
+        print(
+            format!("{}\n{}\n{}", aligned(&head), text(&comparison), advice(&args.dir, situation)).as_bytes(),
+        )?;
     }
     Ok(yes_if(comparison.different == 0))
+}
+
+fn expect_different(dir: &Path, other: &Path) -> Result<(), Failure> {
+    let inode = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    if inode(dir).is_some() && inode(dir) == inode(other) {
+        return Err(Failure::NotDone(format!(
+            "{} and {} are the same directory; give that of a member of the other side, or only one and its --endpoints",
+            dir.display(),
+            other.display()
+        )));
+    }
+    Ok(())
 }
 
 fn hold(dir: &Path) -> Option<Hold> {
@@ -123,7 +141,7 @@ async fn compare(mut sides: [Side; 2], limit: usize) -> Result<Comparison, Failu
         if limit == 0 || comparison.shown.len() < limit {
             comparison.shown.push((
                 key,
-                versions.map(|it| it.map(|it| (it.revision, it.value.map(|value| value.len())))),
+                versions.map(|it| it.map(|it| (it.revision, it.value.map(|value| value.bytes)))),
             ));
         }
     }
@@ -154,17 +172,51 @@ fn text(comparison: &Comparison) -> String {
     table + &aligned(&counts)
 }
 
-fn advice(dir: &Path) -> String {
-    let (file, dir) = (dir.join(HOLD_FILE), dir.display());
-    format!(
-        "Nothing was changed. An absent key may have been deleted on that side. Leases and users are not compared.\n\
-         To go on with the data there: move the files in {dir} elsewhere, and start this member. Without self-healing, add it as a new \
-         one.\n\
-         To go on with the data here: stop all members of the other side, and move their files elsewhere. Then start all members. If this \
-         one still stops, or its side has no majority, stop them again, and first run `raftkv recover {dir} --apply`, with the directories of all members of this side.\n\
-         If the other side is gone for good, delete {} and start this member.",
-        file.display()
-    )
+/// What decides the advice.
+#[derive(Clone, Copy)]
+struct Situation {
+    differs: bool,
+    /// Whether a conflict keeps the member stopped.
+    is_held: bool,
+    /// Whether the member was recovered and has never started. It cannot be recovered again.
+    is_recovered: bool,
+}
+
+fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -> String {
+    let file = dir.join(HOLD_FILE);
+    let (file, dir) = (file.display(), dir.display());
+    let finding = if differs {
+        "An absent key may have been deleted on that side"
+    } else {
+        "Both sides have the same keys"
+    };
+    let mut lines = vec![format!("Nothing was changed. {finding}. Leases and users are not compared.")];
+    if differs || is_held {
+        lines.push(format!(
+            "To go on with the data there: move the files in {dir} elsewhere, and start this member. Without self-healing, add it as a \
+             new one."
+        ));
+    }
+    if differs {
+        let then = if is_recovered {
+            let first = if is_held { format!("delete {file}, and ") } else { String::new() };
+            format!(
+                "Then {first}start all members. This one is recovered already. Without self-healing, add the others as new ones."
+            )
+        } else {
+            format!(
+                "Then start all members. If this one still stops, or its side has no majority, stop them again, and first run `raftkv \
+                 recover {dir} --apply`, with the directories of all members of this side."
+            )
+        };
+        lines.push(format!(
+            "To go on with the data here: stop all members of the other side, and move their files elsewhere. {then}"
+        ));
+    }
+    if is_held {
+        lines.push(format!("If the other side is gone for good, delete {file} and start this member."));
+    }
+    lines.join("\n")
 }
 
 fn json_key((key, sides): &(Bytes, [Has; 2])) -> Value {
