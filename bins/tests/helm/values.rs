@@ -85,7 +85,9 @@ fn the_alerts_use_metrics_that_a_member_serves() {
     let served = http(&node.metrics, "GET /metrics", "", "").body;
     let objects = Objects::render(CHART, &[SECURE, OPERATOR]);
     let rules = items(&objects.get("PrometheusRule")["spec"]["groups"][0]["rules"]);
-    assert!(rules.iter().any(|rule| rule["alert"] == "RaftkvBackupsFail"));
+    for alert in ["RaftkvBackupsFail", "RaftkvConcern"] {
+        assert!(rules.iter().any(|rule| rule["alert"] == alert), "{alert}");
+    }
     for rule in rules {
         let expression = text(&rule["expr"]).replace(r#"{namespace="test",pod=~"kv-raftkv-[0-9]+"}"#, "@");
         let words = expression.split(|c: char| !c.is_alphanumeric() && !"_@".contains(c));

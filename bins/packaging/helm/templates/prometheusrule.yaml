@@ -47,6 +47,11 @@ spec:
           expr: raftkv_lost_values{{ $pods }} > 0
           labels: {severity: critical}
           annotations: {summary: "{{ $pod }} has values of which no copy is left. Its log names their keys."}
+        - alert: RaftkvConcern
+          expr: raftkv_concerns{{ $pods }} > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations: {summary: "{{ $pod }} has a concern of the kind {{ "{{ $labels.kind }}" }}. Run raftkv status."}
         {{- if .Values.backups.enabled }}
         - alert: RaftkvBackupsFail
           expr: increase(raftkv_backup_failures_total{{ $pods }}[10m]) > 0
