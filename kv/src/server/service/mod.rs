@@ -55,6 +55,7 @@ use read::Reads;
 use tokens::Tokens;
 use write::Writes;
 
+pub(crate) use addresses::without_repeats;
 pub use backup::SavedState;
 pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
@@ -70,6 +71,7 @@ pub use range_parts::RangeParts;
 pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
 pub use upgrade::UpgradeError;
+pub use why::with_member_names;
 
 /// No further large ranges are read while the answers that clients have not read yet take this much memory.
 const UNREAD_BYTES_MAX: u64 = 256 << 20;
