@@ -58,6 +58,10 @@ impl Operator<'_> {
             .await
     }
 
+    async fn status(&self, pod: usize) -> Option<raft::node::NodeStatus> {
+        self.pods.raft(pod)?.status().await.ok()
+    }
+
     fn expect_undisturbed(&self, pods: &[usize]) -> Result<(), Failure> {
         match pods.iter().find(|pod| self.pods.hold(**pod).is_some() || self.pods.raft(**pod).is_none()) {
             Some(_) => Err(Failure::new(UNDISTURBED, self.describe())),
@@ -114,16 +118,22 @@ impl Operator<'_> {
         let (chosen, others) = (order[0], &order[1..]);
         self.pods.set_clients(is_stale);
         self.pass(3 * SECOND).await?;
+        let kept = self.status(chosen).await.map(|it| it.core.commit);
         self.pods.stop(chosen);
         self.pass(2 * SECOND).await?;
         self.wait_for_leader(others).await?;
+        // A member cannot tell whether the entries in its snapshot were writes.
+        let mut may_lack = is_stale;
+        for pod in others {
+            may_lack |= self.status(*pod).await.and_then(|it| Some(it.snapshot?.0.index)) > kept;
+        }
         if all_stop {
             // They forget what is committed.
             self.stop_all();
         }
         self.recover(&[chosen])?;
         self.pods.start(chosen);
-        if all_stop && !is_stale {
+        if all_stop && !may_lack {
             self.wait("a recovered member starts", || self.pods.raft(chosen).is_some()).await?;
             self.start_all();
             self.settle().await?;
@@ -230,8 +240,9 @@ impl Operator<'_> {
         (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.is_forced = false));
         self.start_all();
         self.settle().await?;
-        self.pods.stop(forced[0]);
-        self.pods.start(forced[0]);
+        // Each one forgets that it had the flag.
+        self.stop_all();
+        self.start_all();
         Ok(())
     }
 
