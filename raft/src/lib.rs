@@ -79,6 +79,8 @@ pub mod driver;
 #[cfg(feature = "node")]
 pub mod formation;
 #[cfg(feature = "node")]
+mod history;
+#[cfg(feature = "node")]
 pub mod identity;
 #[cfg(feature = "node")]
 pub mod lifecycle;

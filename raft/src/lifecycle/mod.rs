@@ -26,6 +26,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::NodeId;
+pub use crate::history::HISTORY_FILE;
 use crate::lineage::{fences, supersedes};
 use crate::mutant;
 pub use hold::{HOLD_FILE, Hold};

@@ -14,7 +14,7 @@
 //! - If a quorum of voters has the same hash at that entry, their state is right, and any other is wrong, even the
 //!   leader's. A node with a wrong state *condemns* it: it durably disables its store and all snapshots that contain
 //!   the wrong state, and stops. At its next start it rebuilds the state from an older snapshot or from another member.
-//! - If the node's log may be of another history ([`Inherited`]), it condemns nothing, and stops with its data in place.
+//! - If the node's log may be of another history ([`Inherited`](super::conflicts::Inherited)), it condemns nothing, and stops with its data in place.
 //! - Without such a quorum (a cluster of two, or too few answers), nobody can tell which state is wrong. Then the
 //!   leader reports the difference in its log and status, and the nodes keep running.
 //! - Only applied entries are compared, and those are committed. So an answer is valid in any term and under any
@@ -27,7 +27,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::core::{Configuration, HashAnswer, Index, LogId, MessageBody, NodeId, Term};
+use crate::core::{Configuration, HashAnswer, Index, MessageBody, NodeId};
 use crate::state_machine::StateHashes;
 
 /// How many hashes one request contains at most.
@@ -53,38 +53,6 @@ pub(crate) enum Finding {
 struct Compared {
     agree: Index,
     differ: Option<(Index, u64)>,
-}
-
-/// What a node had at its start. If the disk of another member was put back, that one has forgotten its vote, and two leaders may have had
-/// the same term. Different entries then look alike, and only the states show it.
-pub(crate) struct Inherited {
-    last: LogId,
-    applied: Index,
-    /// How far the first leader that this node has heard knew its log.
-    matched: Option<Index>,
-}
-
-impl Inherited {
-    pub(crate) const fn new(last: LogId, applied: Index) -> Self {
-        Self { last, applied, matched: None }
-    }
-
-    /// The log ended here. No history explains a state beyond it.
-    pub(crate) fn end_at(&mut self, logged: Index) {
-        self.last.index = self.last.index.min(logged);
-    }
-
-    pub(crate) fn received(&mut self, message: &MessageBody) {
-        if let MessageBody::Heartbeat { matched, .. } = message {
-            self.matched.get_or_insert(matched.index);
-        }
-    }
-
-    /// Whether the log explains a state that differs at the entry `at`: the node has just applied that entry from its own log, or the
-    /// leader of its term did not know that the node has it.
-    pub(crate) fn may_be_another_history(&self, at: Index, term: Term) -> bool {
-        at <= self.last.index && (at > self.applied || (term == self.last.term && self.matched < Some(at)))
-    }
 }
 
 /// Compares hashes as the leader, and answers the requests of other leaders.

@@ -23,7 +23,8 @@ use crate::transport::{Incoming, IncomingReceiver};
 use crate::wal::WalStats;
 use crate::why::Journal;
 
-use super::divergence::{Divergence, Inherited};
+use super::conflicts::Conflicts;
+use super::divergence::Divergence;
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::options::NodeOptions;
 use super::peers::Peers;
@@ -59,9 +60,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) peers: Peers,
     pub(super) divergence: Divergence,
     pub(super) removal: Removal,
-    /// Whether the node is about to stop, because its cluster has lost entries that are committed here.
-    pub(super) is_held: bool,
-    pub(super) inherited: Inherited,
+    pub(super) conflicts: Conflicts,
     pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
@@ -87,19 +86,19 @@ impl<S: StateMachine> EventLoop<S> {
         raft: Raft,
         storage: Storage<S>,
         peers: Peers,
-        divergence: Divergence,
+        (divergence, conflicts): (Divergence, Conflicts),
         watched: Watched,
     ) -> Self {
         let timeout_ticks = options.core.election_timeout_ticks;
         Self {
-            inherited: Inherited::new(raft.last_log_id(), storage.applied().index),
+            conflicts,
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
             peers,
             divergence,
             removal: Removal::new(timeout_ticks),
-            is_held: false,
+
             recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),
             received: Vec::new(),
@@ -224,6 +223,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.tick_membership();
         self.compare_states();
+        self.tick_history();
         if self.raft.role() == RoleName::Leader
             && let Some(after) = self.storage.tick_log_needed(|| self.raft.status())
         {
@@ -363,7 +363,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.observe_time();
         self.recorder.received(&message);
-        self.inherited.received(&message.body);
+        self.conflicts.inherited.received(&message.body);
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%from, kind, %error, "rejected a message");
         }

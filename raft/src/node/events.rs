@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use crate::core::{Configuration, Event, Index, NodeId, RoleName};
-use crate::lifecycle::Hold;
 use crate::state_machine::StateMachine;
 
 use super::event_loop::EventLoop;
@@ -100,18 +99,7 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Whether this node takes no more requests and messages. Its cluster may have been replaced, and would lose what it acknowledges.
     pub(super) fn is_fenced(&self) -> bool {
-        self.is_held || (self.removal.was_told() && !crate::mutant!("fenced-acknowledges"))
-    }
-
-    /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
-    pub(super) fn hold(&mut self, finding: &str) {
-        crate::sometimes!("membership/histories-conflict");
-        if std::mem::replace(&mut self.is_held, true) {
-            return;
-        }
-        let reason =
-            format!("{finding}. That happens if the disk of another member is put back to an earlier state");
-        self.storage.hold(Hold { addresses: Vec::new(), reason });
+        self.conflicts.is_held || (self.removal.was_told() && !crate::mutant!("fenced-acknowledges"))
     }
 
     /// The index of the configuration that removed this node, if this node has applied it.

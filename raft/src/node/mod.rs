@@ -19,6 +19,7 @@
 //! Only the event loop calls the core. The other parts return what the event loop should tell it.
 
 mod cluster_time;
+mod conflicts;
 mod divergence;
 mod effects;
 mod event_loop;

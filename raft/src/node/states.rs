@@ -60,7 +60,7 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn condemn(&mut self, at: Index) {
-        if self.inherited.may_be_another_history(at, self.raft.hard_state().term)
+        if self.conflicts.inherited.may_be_another_history(at, self.raft.hard_state().term)
             && !crate::mutant!("conflict-condemned")
         {
             self.hold(&format!(

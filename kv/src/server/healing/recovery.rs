@@ -214,7 +214,11 @@ impl StartRecovery {
         };
         let mut progress = self.progress();
         if refusal.is_some() {
-            self.on_disk(worker, move |_| Ok(drop(recovery))).await?;
+            self.on_disk(worker, move |_| {
+                drop(recovery);
+                Ok(())
+            })
+            .await?;
         } else {
             show(plan);
             let apply =

@@ -10,7 +10,7 @@ use raft::core::NodeId;
 use raft::disk::Disk;
 use raft::disk::remove::{self, Replacement};
 use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
-use raft::lifecycle::HOLD_FILE;
+use raft::lifecycle::{HISTORY_FILE, HOLD_FILE};
 use raft::node::StartError;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
@@ -21,7 +21,8 @@ const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
 /// A power cut can bring back the backup in `restore`, with which a new member would try to form a cluster.
-const FILES: [&str; 7] = ["logs", "snapshots", "store", "restore", HOLD_FILE, COPY_FILE, IDENTITY_FILE];
+const FILES: [&str; 8] =
+    ["logs", "snapshots", "store", "restore", HISTORY_FILE, HOLD_FILE, COPY_FILE, IDENTITY_FILE];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -139,6 +140,7 @@ mod tests {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
             fs::write(dir.join(HOLD_FILE), "").unwrap();
+            fs::write(dir.join(HISTORY_FILE), "").unwrap();
             for name in &FILES[..moved] {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
@@ -146,7 +148,7 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["CONFLICT", "identity", "identity.copy", "logs", "restore", "snapshots", "store"]
+                ["CONFLICT", "history", "identity", "identity.copy", "logs", "restore", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

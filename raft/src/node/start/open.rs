@@ -13,6 +13,7 @@ use crate::core::{
 };
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
+use crate::history::History;
 use crate::identity::{self, Identity};
 use crate::lifecycle::Hold;
 use crate::node::options::NodeOptions;
@@ -29,6 +30,7 @@ pub(crate) struct Opened<S> {
     pub(crate) snapshots: Arc<SnapshotDir>,
     /// The last entry that the log had. The state may be ahead of it.
     pub(super) logged: Index,
+    pub(super) history: History,
 }
 
 /// A locked data directory.
@@ -151,7 +153,8 @@ pub(super) fn open_storage<S: StateMachine>(
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
     let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
-    let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged };
+    let history = History::load(disk.as_ref(), &options.data_dir, identity.incarnation);
+    let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged, history };
     restart_after_state(&mut opened)?;
     // A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
     let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);
@@ -165,6 +168,7 @@ pub(super) fn open_storage<S: StateMachine>(
     }
     log_loss(&opened.recovered);
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
+    opened.history.jump_to(opened.machine.applied().last);
     Ok(opened)
 }
 

@@ -375,6 +375,16 @@ impl<S: StateMachine> Storage<S> {
         self.machine.close(failed);
     }
 
+    /// Writes the outline. Without space, the old one stays.
+    pub(crate) fn store_history(&self, history: crate::history::History, incarnation: u64) {
+        self.space.in_data_dir(move |disk, dir| {
+            let error = history.store(disk, dir, incarnation).err()?;
+            let path = dir.join(crate::history::HISTORY_FILE);
+            (error.kind() != std::io::ErrorKind::StorageFull)
+                .then(|| Completion::Failed(format!("cannot write {}: {error}", path.display())))
+        });
+    }
+
     /// Records a hold, and stops the node.
     pub(crate) fn hold(&self, hold: crate::lifecycle::Hold) {
         self.space.in_data_dir(move |disk, dir| {
@@ -385,7 +395,7 @@ impl<S: StateMachine> Storage<S> {
             let failure = store()
                 .err()
                 .map(|error| format!("; do not start it again, because it cannot record that: {error}"));
-            Completion::Failed(hold.explain(dir) + &failure.unwrap_or_default())
+            Some(Completion::Failed(hold.explain(dir) + &failure.unwrap_or_default()))
         });
     }
 

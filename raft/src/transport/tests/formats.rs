@@ -1,4 +1,4 @@
-//! The bytes of the peer protocol. Its versions 1 to 3 have the same messages.
+//! The bytes of the peer protocol. Its versions 1 to 3 have the same messages, and 3 adds the outline of the history.
 
 use crate::transport::frame::{Frame, Outgoing, Pong};
 use crate::transport::handshake::{Answer, Hello};
@@ -17,6 +17,7 @@ fn the_messages_do_not_change() {
         let outgoing = match &frame {
             Frame::Message(message) => Outgoing::Message(message),
             Frame::Ping => Outgoing::Ping,
+            Frame::History(marks) => Outgoing::History(marks),
         };
         postcard::to_stdvec(&outgoing).unwrap()
     });
@@ -27,4 +28,12 @@ fn the_messages_do_not_change() {
 fn the_transfer_of_a_snapshot_does_not_change() {
     check::<transfer::Frame>("peer-1-transfer");
     check::<transfer::Reply>("peer-1-transfer-reply");
+}
+
+#[test]
+fn the_outline_of_the_history_does_not_change() {
+    let bytes = [2, 2, 3, 8, 0, 3, 9, 1, 7];
+    let Frame::History(marks) = postcard::from_bytes(&bytes).unwrap() else { panic!("another frame") };
+    assert_eq!(postcard::to_stdvec(&Outgoing::History(&marks)).unwrap(), bytes);
+    assert!(format!("{marks:?}").contains("checksum: Some(7)"), "{marks:?}");
 }

@@ -59,7 +59,7 @@ impl Operator<'_> {
     }
 
     async fn status(&self, pod: usize) -> Option<raft::node::NodeStatus> {
-        self.pods.raft(pod)?.status().await.ok()
+        self.pods.raft(pod)?.status().await
     }
 
     fn expect_undisturbed(&self, pods: &[usize]) -> Result<(), Failure> {
@@ -347,12 +347,20 @@ impl Operator<'_> {
         self.pods.stop(lagging);
         self.wait_for_leader(&[intact, old]).await?;
         self.pass(3 * PATIENCE_NS).await?;
-        self.stop_all();
+        self.pods.allow_exit(CONFLICT);
+        let keeps_running = self.random.chance(300);
+        if keeps_running {
+            self.cut_off(intact, true);
+        } else {
+            self.pods.stop(intact);
+        }
         self.pods.swap_volume(old, Some(copy));
         [old, lagging].into_iter().for_each(|pod| self.pods.start(pod));
         self.wait_for_leader(&[old, lagging]).await?;
-        self.pass_up_to(SECOND).await?;
-        self.pods.allow_exit(CONFLICT);
+        // After the longer time, the others have more entries, and no log of the common ones.
+        let apart_ns = *self.random.pick(&[SECOND, 10 * PATIENCE_NS]);
+        self.pass_up_to(apart_ns).await?;
+        self.cut_off(intact, false);
         self.pods.start(intact);
         self.pass(PATIENCE_NS).await?;
         if self.pods.hold(intact).is_none() {
