@@ -268,7 +268,8 @@ mod tests {
         let load = |incarnation| History::load(&RealDisk, dir, incarnation).lock().outline();
         assert_eq!((load(7), load(8)), (history.lock().outline(), Vec::new()));
         let mut bytes = std::fs::read(dir.join(HISTORY_FILE)).unwrap();
-        assert_eq!(bytes[8..], [0]);
+        let command = postcard::to_stdvec(&crc32c::crc32c(b"x")).unwrap();
+        assert_eq!(bytes[8..], [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 0, 3, 4, 0]].concat());
         bytes[12] ^= 1;
         std::fs::write(dir.join(HISTORY_FILE), bytes).unwrap();
         assert_eq!(load(7), []);

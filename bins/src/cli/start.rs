@@ -1,4 +1,4 @@
-//! The options with which all members of a self-healing cluster get the same settings for a disaster. Each can be left on.
+//! The options with which all members of a self-healing cluster get the same settings for a disaster. Each acts once.
 
 use std::path::PathBuf;
 

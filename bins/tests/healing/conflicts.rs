@@ -171,3 +171,31 @@ fn restored_members_that_are_all_forced_form_one_cluster() {
         pods.expect_key("k");
     }
 }
+
+#[test]
+fn the_list_of_another_cluster_stops_nobody() {
+    let (mut pods, other) = (Pods::started(&["--self-healing"]), Pods::started(&["--self-healing"]));
+    pods.processes[2] = None;
+    pods.put("before");
+    std::fs::copy(other.dir.path().join("list"), pods.dir.path().join("list.new")).unwrap();
+    std::fs::rename(pods.dir.path().join("list.new"), pods.dir.path().join("list")).unwrap();
+    pods.wait("it is noticed", || stdout(&pods.raftkv(&["status"])).contains("second cluster").then_some(()));
+    // A member looks once per second.
+    run(sleep_ms(3_000));
+    pods.put("after");
+    other.put("after");
+}
+
+#[test]
+fn a_request_to_recover_that_is_older_than_the_disk_does_nothing() {
+    let mut pods = Pods::started(&["--self-healing"]);
+    let (cluster, former) = (pods.cluster(0), pods.member(0));
+    let flag = format!("--recover=m0:{}", ClusterId(cluster));
+    pods.wipe(0);
+    pods.start(0, &[&flag]);
+    pods.wait_for_voters(3, &[former]);
+    pods.processes.fill_with(|| None);
+    pods.start(0, &[&flag]);
+    pods.wait("it is ignored", || pods.log(0).contains("--recover is ignored").then_some(()));
+    assert_eq!(pods.cluster(0), cluster);
+}

@@ -123,10 +123,12 @@ pub async fn apply_since(
 ) -> Result<(), ClientError> {
     let filter = Filter { mod_revision_min: as_of + 1, ..Filter::default() };
     let newer = Range { filter, ..Range::of(range.clone()) };
+    let mut has_values = true;
     let newer = match client.range(newer.clone(), Consistency::Linearizable).await {
         // The guards hold without the values.
         Err(error) if error.reason().damaged_value().is_some() => {
-            client.range(Range { count_only: true, ..newer }, Consistency::Linearizable).await?
+            has_values = false;
+            client.range(Range { keys_only: true, ..newer }, Consistency::Linearizable).await?
         }
         read => read?,
     };
@@ -137,7 +139,7 @@ pub async fn apply_since(
         let found = newer.kvs.binary_search_by(|pair| pair.key.cmp(&change.key));
         let now = found.ok().and_then(|at| newer.kvs.get(at));
         if now.is_some() || deletions.has(&change.key, newer.revision) {
-            let is_back = content(now) == content(change.target.as_ref());
+            let is_back = (has_values || now.is_none()) && content(now) == content(change.target.as_ref());
             change.outcome = if is_back { Outcome::Done } else { Outcome::ChangedMeanwhile };
             progress(1);
         }

@@ -111,7 +111,9 @@ impl Inquirer {
                 return Ok((sight, context));
             }
             if let Some(own) = own.filter(|_| cluster == ours) {
-                sight.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed);
+                // A cluster that has just been recovered there would say the same.
+                sight.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed)
+                    && self.identify(address).await?.cluster == ours;
                 return Ok((sight, context));
             }
             match self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await {

@@ -105,7 +105,10 @@ impl LifeCycle {
             Founding::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
             founding => founding == Founding::Restore,
         };
-        if self.is_quiet() { Step::Form { is_alone } } else { Step::Listen }
+        // The old volumes may have returned during the restore.
+        let is_needless =
+            self.wishes.founding == Founding::Restore && view.sights.iter().any(|it| it.cluster.is_some());
+        if self.is_quiet() && !is_needless { Step::Form { is_alone } } else { Step::Listen }
     }
 
     fn when_empty(&mut self, view: &View) -> Step {
@@ -199,13 +202,11 @@ impl LifeCycle {
         let objection = if let Some(sight) = view.sights.iter().find(|it| it.replaces(own.cluster)) {
             Objection::Recovered { member: sight.id, address: sight.address.clone() }
         } else if !self.met.is_empty() && own.voters.iter().all(has_majority) {
-            // Each of the others must meet a claim too. Otherwise it would end, and the majority might need it.
+            // One that still reads its files has not looked yet.
             if claims().any(|it| it.last.is_none()) {
                 self.quiet_rounds = 0;
             }
-            if self.has_met_claim && !self.is_quiet() {
-                return Step::Listen;
-            }
+
             Objection::Majority { members: there }
         } else if let Some(sight) = claims().find(|it| (it.last, Reverse(Some(it.id))) > own_rank) {
             Objection::MoreUpToDate { member: sight.id, address: sight.address.clone() }
@@ -218,6 +219,10 @@ impl LifeCycle {
         } else {
             return Step::Listen;
         };
+        if self.has_met_claim && !self.is_quiet() {
+            // The others must meet this claim too. Otherwise they would end, and the majority might need them.
+            return Step::Listen;
+        }
         Step::Refuse { objection, is_shared: self.has_met_claim }
     }
 }
@@ -295,6 +300,17 @@ mod tests {
         assert_eq!(life_cycle.step(&view(vec![other])), Step::Listen);
         let step = (0..10).map(|_| life_cycle.step(&view(Vec::new()))).find(|step| *step != Step::Listen);
         assert!(matches!(step, Some(Step::Refuse { is_shared: true, .. })), "{step:?}");
+    }
+
+    #[test]
+    fn a_restored_backup_forms_no_cluster_beside_one_that_answers() {
+        let list: List = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
+        let wishes = Wishes { founding: Founding::Restore, quiet_rounds: 0, ..Wishes::new("a".to_owned()) };
+        for (cluster, expected) in [(Some(7), Step::Listen), (None, Step::Form { is_alone: true })] {
+            let view =
+                View::new(Own::Backup, list.clone(), vec![Sight::new("b".to_owned(), NodeId(2), cluster)]);
+            assert_eq!(LifeCycle::new(wishes.clone()).step(&view), expected);
+        }
     }
 
     #[test]

@@ -313,6 +313,8 @@ impl<S: StateMachine> EventLoop<S> {
                 }
             }
             Incoming::Message(message) => self.step(message),
+            // It may have been under way when the outlines were compared.
+            Incoming::Snapshot { from, .. } if self.conflicts.history.strangers().contains_key(&from) => {}
             Incoming::Snapshot { from, term, file } => {
                 let body = MessageBody::InstallSnapshot { meta: file.meta.clone() };
                 self.received.push(file);

@@ -216,12 +216,20 @@ impl Healing {
             if has_leader && list.iter().all(is_connected) {
                 continue;
             }
-            let Ok(mut view) = self.view(list, Phase::Running { has_leader }, Vec::new()).await else {
+            let configuration = Arc::clone(&node.raft().membership().borrow().configuration);
+            let members = || configuration.nodes.values().map(|member| &member.address);
+            let is_own_list = members().any(|address| list.values().any(|listed| overlap(listed, address)));
+            let others = peers.iter().map(|peer| peer.address.clone()).collect();
+            let Ok(mut view) = self.view(list, Phase::Running { has_leader }, others).await else {
                 continue;
             };
             if let Own::Member(standing) = &mut view.own {
-                standing.voters = node.raft().membership().borrow().configuration.voters.len();
+                standing.voters = configuration.voters.len();
             }
+            // The list of another cluster may have the same names.
+            view.sights
+                .iter_mut()
+                .for_each(|it| it.has_listed_name &= is_own_list || raft::mutant!("foreign-list-believed"));
             match self.decide(&view) {
                 Step::Leave => {
                     raft::sometimes!("healing/removal-learned-from-list");

@@ -81,7 +81,8 @@ impl StartRecovery {
         let member = identity.filter(|identity| identity.log_created);
         let cluster = member.as_ref().and_then(|identity| Some(identity.cluster.as_ref()?.cluster));
         let request = request.filter(|request| match *request {
-            RecoveryRequest::Of(named) if cluster != Some(named) => {
+            // A member without data only records the request. It may join that cluster, and the request is then older than its disk.
+            RecoveryRequest::Of(named) if cluster.is_some_and(|own| own != named) => {
                 tracing::info!(
                     "--recover does nothing, because this member is not in cluster {}",
                     ClusterId(named)

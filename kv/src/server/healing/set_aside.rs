@@ -47,12 +47,10 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         if name == "restore" && raft::mutant!("backup-left-behind") {
             continue;
         }
-        let (from, to) = (dir.join(name), begun.join(name));
-        if disk.exists(&to)? {
-            // A crash between the two syncs below can keep both names.
-            remove::tree(disk, &from, Replacement::OtherName)?;
-        } else if disk.exists(&from)? {
-            disk.rename(&from, &to)?;
+        let from = dir.join(name);
+        if disk.exists(&from)? {
+            // A crash between the two syncs below can keep both names. Removing one of them would empty the folder behind both.
+            disk.rename(&from, &unused(disk, &begun, name)?)?;
         }
     }
     disk.sync_dir(&begun)?;
@@ -62,13 +60,19 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         remove_earlier(disk, dir, cluster)?;
     }
     let name = format!("{PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
-    let (mut folder, mut number) = (dir.join(&name), 1);
-    while disk.exists(&folder)? {
-        number += 1;
-        folder = dir.join(format!("{name}.{number}"));
-    }
+    let folder = unused(disk, dir, &name)?;
     disk.rename(&begun, &folder)?;
     disk.sync_dir(dir).map(|()| folder)
+}
+
+/// A path in `dir` that does not exist: this name, or it with a number.
+fn unused(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<PathBuf> {
+    let (mut path, mut number) = (dir.join(name), 1);
+    while disk.exists(&path)? {
+        number += 1;
+        path = dir.join(format!("{name}.{number}"));
+    }
+    Ok(path)
 }
 
 /// Whether a name in a data directory is that of such a folder.

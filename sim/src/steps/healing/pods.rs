@@ -407,7 +407,9 @@ impl Pods {
         let text = error.unwrap_or_else(|| "it is not listed".to_owned());
         self.note(&format!("p{pod} exits: {text}"));
         if !state.allowed_exit.is_some_and(|allowed| text.contains(allowed)) && text != "it is not listed" {
-            self.fail("no node stops unexpectedly", format!("p{pod}: {text}"));
+            let files: Vec<_> =
+                state.pods[pod].volume.disk.files().into_iter().map(|(path, _)| path).collect();
+            self.fail("no node stops unexpectedly", format!("p{pod}: {text}; its files are {files:?}"));
         }
         state.pods[pod].last_exit = Some(text);
         state.pods[pod].restart_ns = Some(self.context.time.now_ns() + RESTART_NS);
