@@ -54,6 +54,9 @@ use rebuild::Rebuilt;
 use survivor::Survivor;
 pub use switch::finish;
 
+/// Records in a data directory that the last start was asked to recover.
+pub(crate) const REQUEST_FILE: &str = "FORCED";
+
 /// Is told what a long step is doing, about once per MiB.
 pub type Progress<'a> = &'a mut dyn FnMut(fmt::Arguments<'_>);
 

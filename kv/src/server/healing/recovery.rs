@@ -22,9 +22,7 @@ use raft::node::Environment;
 use raft::transport::PeerOptions;
 
 use super::{PANICKED, PAUSE};
-use crate::recovery::{self, DataDir, Plan, Recovery};
-
-const MARKER: &str = "FORCED";
+use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery};
 
 const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
 
@@ -288,7 +286,7 @@ async fn contest(
 }
 
 fn marker(disk: &dyn Disk, dir: &Path) -> io::Result<Option<String>> {
-    let path = dir.join(MARKER);
+    let path = dir.join(REQUEST_FILE);
     if !disk.exists(&path)? {
         return Ok(None);
     }
@@ -300,9 +298,9 @@ fn marker(disk: &dyn Disk, dir: &Path) -> io::Result<Option<String>> {
 
 fn set_marker(disk: &dyn Disk, dir: &Path, text: Option<&str>) -> io::Result<()> {
     disk.create_dir_all(dir)?;
-    remove::file(disk, &dir.join(MARKER), Replacement::NoData)?;
+    remove::file(disk, &dir.join(REQUEST_FILE), Replacement::NoData)?;
     if let Some(text) = text {
-        let file = disk.open(&dir.join(MARKER), OpenMode::CreateNew)?;
+        let file = disk.open(&dir.join(REQUEST_FILE), OpenMode::CreateNew)?;
         file.write_at(text.as_bytes(), 0)?;
         file.sync_data()?;
     }
@@ -310,5 +308,5 @@ fn set_marker(disk: &dyn Disk, dir: &Path, text: Option<&str>) -> io::Result<()>
 }
 
 fn at(dir: &Path, error: &io::Error) -> String {
-    format!("{}: {error}", dir.join(MARKER).display())
+    format!("{}: {error}", dir.join(REQUEST_FILE).display())
 }
