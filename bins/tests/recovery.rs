@@ -127,6 +127,10 @@ fn old_members_acknowledge_nothing_once_they_are_told() {
     let mut cluster = filled();
     kill_all(&mut cluster);
     plan(&cluster, &[2], &["--apply"]);
+    // Its first start would be refused beside a majority.
+    cluster.start(2);
+    expect_keys(&cluster, 2, KEYS);
+    cluster.stop(2);
     [1, 3].into_iter().for_each(|id| cluster.start(id));
     let old = [0, 2].map(|at| cluster.endpoints[at].clone()).join(",");
     let put = || code(&raftkv(&["put", "late", "v", "--timeout=1", "--endpoints", &old], ""));

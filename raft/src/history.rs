@@ -37,6 +37,9 @@ const FILE_BYTES_MAX: u32 = 16 << 10;
 /// Enough for the last 42 terms that had a leader.
 const MARKS_MAX: usize = 256;
 
+/// Of how many peers the outlines are kept. The lowest ids are those of the oldest members.
+const OUTLINES_MAX: usize = 128;
+
 /// Which entries after the first one of a term get a mark.
 const SAMPLES: [u64; 4] = [1, 4, 16, 64];
 
@@ -66,6 +69,10 @@ struct State {
     head: LogId,
     /// Counts the changes of `marks`.
     version: u64,
+    /// The last outline of each peer. A later mark of this member may contradict it.
+    outlines: BTreeMap<NodeId, Vec<Mark>>,
+    /// The version with which those were compared last.
+    compared: u64,
     /// With an entry at which the histories differ.
     strangers: BTreeMap<NodeId, Index>,
 }
@@ -92,6 +99,21 @@ impl State {
     /// The first entry of the head's term that this member has seen.
     fn term_start(&self) -> Option<Index> {
         self.marks.iter().rev().take_while(|it| it.id.term == self.head.term).last().map(|it| it.id.index)
+    }
+
+    fn judge(&mut self, peer: NodeId) -> Option<Index> {
+        let ours = self.outline();
+        let differs = |mark: &Mark| {
+            let other = ours.iter().find(|it| it.contradicts(mark))?;
+            Some(other.id.index.min(mark.id.index))
+        };
+        let its = self.outlines.get(&peer).into_iter().flatten();
+        let at = its.filter(|_| !crate::mutant!("history-uncompared")).find_map(differs);
+        match at {
+            Some(at) => self.strangers.insert(peer, at),
+            None => self.strangers.remove(&peer),
+        };
+        at
     }
 
     fn outline(&self) -> Vec<Mark> {
@@ -175,26 +197,24 @@ impl History {
     /// Compares a peer's outline with this one. Returns an entry at which they differ.
     pub(crate) fn compare(&self, peer: NodeId, its: &[Mark]) -> Option<Index> {
         let mut state = self.lock();
-        let ours = state.outline();
-        let differs = |mark: &Mark| {
-            let other = ours.iter().find(|it| it.contradicts(mark))?;
-            Some(other.id.index.min(mark.id.index))
-        };
-        let at = its
-            .iter()
-            .take(MARKS_MAX + 1)
-            .find_map(differs)
-            .filter(|_| !crate::mutant!("history-uncompared"));
-        match at {
-            Some(at) => state.strangers.insert(peer, at),
-            None => state.strangers.remove(&peer),
-        };
-        at
+        if state.outlines.len() >= OUTLINES_MAX
+            && let Some((oldest, _)) = state.outlines.pop_first()
+        {
+            state.strangers.remove(&oldest);
+        }
+        state.outlines.insert(peer, its.iter().take(MARKS_MAX + 1).copied().collect());
+        state.judge(peer)
     }
 
     /// The peers whose last outline contradicts this one.
     pub(crate) fn strangers(&self) -> BTreeMap<NodeId, Index> {
-        self.lock().strangers.clone()
+        let state = &mut *self.lock();
+        if std::mem::replace(&mut state.compared, state.version) != state.version {
+            for peer in Vec::from_iter(state.outlines.keys().copied()) {
+                state.judge(peer);
+            }
+        }
+        state.strangers.clone()
     }
 }
 
@@ -258,6 +278,14 @@ mod tests {
         let (ours, terms) = (of(&log(&[1; 3], "x")), [1; 900]);
         assert!(differ(&ours, &of(&log(&terms, "y"))) && ours.strangers().contains_key(&NodeId(2)));
         assert!(!differ(&ours, &of(&log(&terms, "x"))) && ours.strangers().is_empty());
+    }
+
+    #[test]
+    fn a_peer_becomes_a_stranger_when_this_member_commits_another_entry() {
+        let (entries, ours) = (log(&[1; 3], "x"), History::default());
+        assert!(!differ(&ours, &of(&log(&[1; 900], "y"))));
+        ours.extend(&entries);
+        assert_eq!(ours.strangers(), [(NodeId(2), Index(2))].into());
     }
 
     #[test]

@@ -84,7 +84,8 @@ fn newest(config: &NodeConfig, abandoned: &[u128]) -> Result<Option<Named>, Fail
 fn explain_guard(name: &str, Named { path, cluster, .. }: &Named) -> String {
     format!(
         "{name} has no data, but there are backups, so it forms no empty cluster. If a cluster answers, it joins. If all members \
-         have lost their data, set --restore {name}:{} (in the Helm chart: restore). To begin without data, set --abandon {} \
+         have lost their data, set --restore {name}:{} (in the Helm chart: restore). If another member \
+         proposes a newer file, take its value instead, and give all members the same one. To begin without data, set --abandon {} \
          (backups.abandon)",
         path.display(),
         ClusterId(*cluster)

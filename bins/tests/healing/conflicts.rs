@@ -146,6 +146,8 @@ fn without_self_healing_a_stale_recovery_is_a_conflict_in_either_order() {
     pods.start(2, &[]);
     pods.put("recovered");
     (0..2).for_each(|pod| pods.expect_hold(pod, "may have later writes"));
+    let same = pods.conflict(0, &[pods.volume(1).to_str().unwrap()]);
+    assert!(code(&same) == 2 && stderr(&same).contains("on the same side"), "{same:?}");
     pods.wipe(2);
     (0..2).for_each(|pod| std::fs::remove_file(pods.volume(pod).join("CONFLICT")).unwrap());
     (0..2).for_each(|pod| pods.start(pod, &[]));
@@ -198,4 +200,26 @@ fn a_request_to_recover_that_is_older_than_the_disk_does_nothing() {
     pods.start(0, &[&flag]);
     pods.wait("it is ignored", || pods.log(0).contains("--recover is ignored").then_some(()));
     assert_eq!(pods.cluster(0), cluster);
+}
+
+#[test]
+fn members_that_are_each_told_to_restore_form_one_cluster() {
+    let mut pods = Pods::started(&["--self-healing"]);
+    pods.put("k");
+    let file = pods.dir.path().join("backup").display().to_string();
+    assert_eq!(code(&pods.raftkv(&["snapshot", "save", &file])), 0);
+    (0..3).for_each(|pod| pods.wipe(pod));
+    (0..3).for_each(|pod| pods.start(pod, &[&format!("--restore=m{pod}:{file}")]));
+    pods.wait_for_voters(3, &[]);
+    assert_eq!((0..3).filter(|pod| pods.log(*pod).contains("restored the backup")).count(), 1);
+    pods.expect_key("k");
+}
+
+#[test]
+fn conflict_refuses_endpoints_of_two_clusters() {
+    let (mut pods, other) = (Pods::started(&[]), Pods::started(&[]));
+    pods.processes[2] = None;
+    let endpoints = format!("--endpoints={},{}", pods.endpoints()[0], other.endpoints()[0]);
+    let refused = raftkv(&["conflict", pods.volume(2).to_str().unwrap(), &endpoints], "");
+    assert!(code(&refused) == 2 && stderr(&refused).contains("in different clusters"), "{refused:?}");
 }

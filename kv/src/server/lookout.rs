@@ -1,6 +1,6 @@
 //! Finds what the members cannot see through Raft: who runs at their addresses, how the operator's list differs, and old files.
 //!
-//! It only reports. While all members are connected and as listed, it sends nothing but one read.
+//! It only reports. While all members are connected and as listed, it sends nothing.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -56,11 +56,6 @@ impl Lookout {
 
     /// Looks every second, until it is dropped.
     pub async fn run(&self, node: &Node) -> Infallible {
-        // A read stops the node if its cluster has committed less than it.
-        futures_util::future::join(node.ready(), self.keep_looking(node)).await.1
-    }
-
-    async fn keep_looking(&self, node: &Node) -> Infallible {
         loop {
             let concerns = self.look(node).await;
             *node.server.service.concerns.lock().unwrap_or_else(PoisonError::into_inner) = concerns;

@@ -98,6 +98,12 @@ impl LifeCycle {
         self.wishes.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
     }
 
+    /// Of several members that are told to restore, the one at the lowest address does.
+    fn gives_way(&self, view: &View) -> bool {
+        let own = view.list.get(&self.wishes.name);
+        view.sights.iter().any(|it| it.is_recovering && Some(&it.address) < own) && !mutant!("all-restore")
+    }
+
     /// Members that are all told to begin alone would be as many clusters.
     fn with_backup(&mut self, view: &View) -> Step {
         self.has_met_claim |= view.sights.iter().any(|it| it.is_recovering || it.has_leader);
@@ -139,6 +145,7 @@ impl LifeCycle {
             (_, Founding::Restore) if view.sights.iter().filter(|it| it.is_empty).count() < others => {
                 Step::Listen
             }
+            (_, Founding::Restore) if self.gives_way(view) => Step::Listen,
             (_, Founding::Restore) => Step::Restore,
             (_, Founding::WithAll | Founding::Alone) => Step::Form { is_alone: false },
         }
@@ -158,9 +165,7 @@ impl LifeCycle {
                 return Step::Stop(Conflict::of(Cause::NotWanted, own.cluster, &[]));
             }
             Phase::Running { .. } if is_removed || !successors.is_empty() => return Step::Leave,
-            Phase::Running { has_leader } => {
-                return rival(own, view).filter(|_| has_leader).map_or(Step::Serve, Step::Stop);
-            }
+            Phase::Running { .. } => return rival(own, view).map_or(Step::Serve, Step::Stop),
             Phase::Left { .. } if !is_listed => return Step::Exit,
             Phase::Starting | Phase::Left { .. } => {}
         }
@@ -318,6 +323,9 @@ mod tests {
         let own = Standing { cluster: 7, phase: Phase::Running { has_leader: true }, ..Standing::default() };
         let stray = [Sight { has_leader: true, ..Sight::new(String::new(), NodeId(1), Some(9)) }];
         assert_eq!(step(Standing { voters: 3, ..own.clone() }, &stray), Step::Serve);
-        assert!(matches!(step(Standing { voters: 1, ..own }, &stray), Step::Stop(_)));
+        assert!(matches!(step(Standing { voters: 1, ..own.clone() }, &stray), Step::Stop(_)));
+        let lonely = Standing { voters: 3, phase: Phase::Running { has_leader: false }, ..own };
+        assert_eq!(step(lonely.clone(), &stray), Step::Serve);
+        assert!(matches!(step(lonely, &[stray[0].clone(), stray[0].clone()]), Step::Stop(_)));
     }
 }

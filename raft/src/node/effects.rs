@@ -48,11 +48,6 @@ impl<S: StateMachine> EventLoop<S> {
         for read in ready.reads {
             let reads = &mut self.pending.reads;
             match read.index {
-                Some(index) if reads.contradicts(read.context, index) && !crate::mutant!("conflict-read") => {
-                    self.hold(&format!(
-                        "the cluster has committed only {index} entries, and more were committed here"
-                    ));
-                }
                 Some(index) => reads.confirmed(read.context, index, self.storage.applied().index),
                 None => reads.fail(read.context, &Reason::LeadershipLost),
             }

@@ -295,7 +295,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.observe_time();
         let reads = &mut self.pending.reads;
-        let context = reads.begin(waiters, self.raft.commit());
+        let context = reads.begin(waiters);
         if let Err(reason) = self.raft.read_index(context) {
             reads.fail(context, &reason);
         }

@@ -54,6 +54,7 @@ pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result
             (side, dir.display().to_string(), cluster)
         }
         None => {
+            expect_one_cluster(global).await?;
             let client = client(global, process_seed())?;
             let releases = upgrade::releases(&ask_all(&client, &global.endpoints).await, global).await?;
             (Side::of_cluster(client).await?, global.endpoints.join(","), upgrade::cluster_of(&releases))
@@ -61,7 +62,14 @@ pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result
     };
     let places = [(args.dir.display().to_string(), here.cluster()), (place, cluster)];
     let (revisions, is_recovered) = ([here.revision, there.revision], here.is_recovered());
-    let (comparison, hold) = (compare([here, there], args.limit).await?, hold(&args.dir));
+    let hold = hold(&args.dir);
+    if let Some(hold) = hold.as_ref().filter(|it| !it.addresses.is_empty() && places[0].1 == places[1].1) {
+        let (place, reason) = (&places[1].0, terminal::cell(hold.reason.as_bytes()));
+        return Err(Failure::NotDone(format!(
+            "{place} is on the same side as this member; give the endpoints or a directory of the other side: {reason}"
+        )));
+    }
+    let comparison = compare([here, there], args.limit).await?;
     if global.json {
         let side = |at: usize| {
             let (Surplus { keys, revisions: span }, (place, cluster)) =
@@ -110,6 +118,17 @@ fn expect_different(dir: &Path, other: &Path) -> Result<(), Failure> {
         )));
     }
     Ok(())
+}
+
+/// A client would read from any of them.
+async fn expect_one_cluster(global: &GlobalArgs) -> Result<(), Failure> {
+    let found = upgrade::clusters(&global.endpoints, global).await?;
+    let Some([(a, _), (b, _)]) = found.array_windows().find(|[a, b]| a.1.cluster_id != b.1.cluster_id) else {
+        return Ok(());
+    };
+    Err(Failure::NotDone(format!(
+        "{a} and {b} are in different clusters; give the --endpoints of one of them at a time"
+    )))
 }
 
 fn hold(dir: &Path) -> Option<Hold> {

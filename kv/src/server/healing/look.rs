@@ -14,7 +14,7 @@ use raft::lineage;
 use raft::node::StartError;
 use raft::snapshot::restore_dir;
 
-use super::{Healing, MemberList, NAMING, PANICKED, at, lock};
+use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, at, lock};
 use crate::recovery::{self, DataDir};
 
 /// How long a member that starts waits for the others. It asks again while it runs.
@@ -48,6 +48,7 @@ impl Healing {
                 true => clock::timeout(&*self.clock, START_TIMEOUT, looking).await.ok()?.ok()?,
                 false => looking.await.ok()?,
             };
+            sight.is_recovering |= context.starts_with(BEGINS_ALONE);
             // A list without names has the addresses in their place.
             sight.has_listed_name =
                 [&(NAMING.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));

@@ -55,6 +55,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// The same for one that runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How the context of a member begins while it asks whether it may begin a cluster alone. It is no contact.
+const BEGINS_ALONE: &[u8] = b"\xffalone";
+
 const NAMING: Naming = Naming {
     read: |context| Contact::of(&Member { context: context.clone(), ..Member::default() }).name,
     write: |name| Contact { name: name.to_owned(), ..Contact::default() }.to_context(),

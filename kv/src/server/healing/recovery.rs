@@ -21,13 +21,10 @@ use raft::lifecycle::{Claim, Founding, LifeCycle, List, Objection, Own, Step, Vi
 use raft::node::Environment;
 use raft::transport::PeerOptions;
 
-use super::{PANICKED, PAUSE};
+use super::{BEGINS_ALONE, PANICKED, PAUSE};
 use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery};
 
 const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
-
-/// How the context of a member begins while it asks whether it may begin alone. It is no contact.
-const BEGINS_ALONE: &[u8] = b"\xffalone";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -12,10 +12,10 @@ use raft::clock::{self, Monotonic};
 use raft::core::{Member, NodeId, SplitMix64};
 use raft::formation::{FormationError, NO_ID, Presence, Recognition};
 use raft::identity::{Identity, IdentityError};
-use raft::lifecycle::{Own, Phase, Step, View};
+use raft::lifecycle::{Founding, Own, Phase, Step, View};
 use raft::node::StartError;
 
-use super::{Healing, MemberList, NAMING, PANICKED, PAUSE};
+use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, PAUSE, lock};
 use crate::server::node::{Node, NodeError, NodeSetup};
 use crate::wire::Contact;
 
@@ -242,7 +242,9 @@ impl Seeker<'_> {
         let Healing { inquirer, name, .. } = self.healing;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.healing.identity().await?.unwrap_or(new);
-        let begun = Presence::begin(inquirer, self.listen, identity, (NAMING.write)(name)).await;
+        let restores = lock(&self.healing.life_cycle).wishes().founding == Founding::Restore;
+        let context = if restores { BEGINS_ALONE.into() } else { (NAMING.write)(name) };
+        let begun = Presence::begin(inquirer, self.listen, identity, context).await;
         begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
     }
 

@@ -106,8 +106,8 @@ impl<R> Proposals<R> {
 /// All reads that arrive in one turn of the event loop share a context, and therefore a confirmation round.
 pub(crate) struct Reads {
     next_context: u64,
-    /// Reads that wait for their round, by context, with the commit index at its start.
-    confirming: BTreeMap<u64, (Index, Vec<ReadWaiter>)>,
+    /// Reads that wait for their round, by context.
+    confirming: BTreeMap<u64, Vec<ReadWaiter>>,
     /// Confirmed reads that wait until this index is applied.
     applying: BTreeMap<Index, Vec<ReadWaiter>>,
 }
@@ -118,16 +118,11 @@ impl Reads {
     }
 
     /// Starts a round for `waiters`. Returns the context for the core.
-    pub(crate) fn begin(&mut self, waiters: Vec<ReadWaiter>, commit: Index) -> u64 {
+    pub(crate) fn begin(&mut self, waiters: Vec<ReadWaiter>) -> u64 {
         let context = self.next_context;
         self.next_context += 1;
-        self.confirming.insert(context, (commit, waiters));
+        self.confirming.insert(context, waiters);
         context
-    }
-
-    /// Whether a leader that confirms the round with `index` lacks entries that were committed here before. Raft rules that out.
-    pub(crate) fn contradicts(&self, context: u64, index: Index) -> bool {
-        self.confirming.get(&context).is_some_and(|(commit, _)| index < *commit)
     }
 
     /// Answers reads that cannot start.
@@ -147,14 +142,14 @@ impl Reads {
 
     /// The core refused the round or gave it up.
     pub(crate) fn fail(&mut self, context: u64, reason: &Reason) {
-        for waiter in self.confirming.remove(&context).unwrap_or_default().1 {
+        for waiter in self.confirming.remove(&context).unwrap_or_default() {
             let _ = waiter.send(Err(reason.clone()));
         }
     }
 
     /// The round is confirmed. The reads are answered when `index` is applied.
     pub(crate) fn confirmed(&mut self, context: u64, index: Index, applied: Index) {
-        let Some((_, waiters)) = self.confirming.remove(&context) else { return };
+        let Some(waiters) = self.confirming.remove(&context) else { return };
         if index <= applied || crate::mutant!("read-unapplied") {
             for waiter in waiters {
                 let _ = waiter.send(Ok(index));
@@ -182,9 +177,7 @@ impl Reads {
     pub(crate) fn stop(&mut self) {
         let confirming = std::mem::take(&mut self.confirming);
         let applying = std::mem::take(&mut self.applying);
-        for waiter in
-            confirming.into_values().map(|(_, waiters)| waiters).chain(applying.into_values()).flatten()
-        {
+        for waiter in confirming.into_values().chain(applying.into_values()).flatten() {
             let _ = waiter.send(Err(Reason::Stopped));
         }
     }
@@ -251,7 +244,7 @@ mod tests {
     fn a_confirmed_read_waits_until_its_index_is_applied() {
         let mut reads = Reads::new();
         let (waiter, mut answer) = oneshot::channel();
-        let context = reads.begin(vec![waiter], Index::ZERO);
+        let context = reads.begin(vec![waiter]);
         reads.confirmed(context, Index(9), Index(8));
         assert!(answer.try_recv().is_err(), "index 9 is not applied yet");
         reads.applied(Index(8));
@@ -269,7 +262,7 @@ mod tests {
         assert_eq!(proposal.try_recv().unwrap(), Err(RequestError::Unknown(Reason::Stopped)));
         let mut reads = Reads::new();
         let (waiter, mut read) = oneshot::channel();
-        reads.begin(vec![waiter], Index::ZERO);
+        reads.begin(vec![waiter]);
         reads.stop();
         assert_eq!(read.try_recv().unwrap(), Err(Reason::Stopped));
     }

@@ -275,7 +275,7 @@ impl Operator<'_> {
         }
         self.pods.set_list(empty, short);
         self.pods.start(empty);
-        self.pass(if kind == 1 { SECOND - WATCH_NS } else { PATIENCE_NS }).await?;
+        self.pass(if kind == 1 { SECOND - WATCH_NS } else { 2 * PATIENCE_NS }).await?;
         self.pods.set_list(empty, pods::list(3));
         self.start_all();
         Ok(())
