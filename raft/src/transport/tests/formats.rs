@@ -3,17 +3,27 @@
 use crate::transport::frame::{Frame, Outgoing, Pong};
 use crate::transport::handshake::{Answer, Hello};
 use crate::transport::transfer;
-use testkit::golden_bytes::{check, check_with};
+use testkit::golden_bytes::{check, check_before};
 
 #[test]
 fn the_handshake_does_not_change() {
-    check::<Hello>("peer-1-hello");
-    check::<Answer>("peer-1-answer");
+    check_before("peer-1-hello", &["Look"], |hello: Hello| postcard::to_stdvec(&hello).unwrap());
+    check_before("peer-1-answer", &["Looked"], |answer: Answer| postcard::to_stdvec(&answer).unwrap());
+}
+
+#[test]
+fn the_hello_of_protocol_3_does_not_change() {
+    check::<Hello>("peer-3-hello");
+}
+
+#[test]
+fn the_answer_of_protocol_3_does_not_change() {
+    check::<Answer>("peer-3-answer");
 }
 
 #[test]
 fn the_messages_do_not_change() {
-    check_with("peer-1-messages", |frame| {
+    check_before("peer-1-messages", &["History"], |frame| {
         let outgoing = match &frame {
             Frame::Message(message) => Outgoing::Message(message),
             Frame::Ping => Outgoing::Ping,
