@@ -1,18 +1,14 @@
-//! Stops a node with its data in place if its cluster has lost entries that are committed here.
+//! What a node knows to notice that its cluster has lost entries which are committed here.
 
 use crate::core::{Index, LogId, MessageBody, Raft, Term};
 use crate::history::History;
-use crate::lifecycle::Hold;
-use crate::state_machine::StateMachine;
 
-use super::event_loop::EventLoop;
-
-/// What a node knows to notice that.
+/// The state behind a [hold](crate::lifecycle::Hold).
 pub(crate) struct Conflicts {
     pub(super) history: History,
-    incarnation: u64,
+    pub(super) incarnation: u64,
     /// The version of the history that was stored last, and the ticks since then.
-    stored: (u64, u32),
+    pub(super) stored: (u64, u32),
     pub(super) inherited: Inherited,
     /// Whether the node is about to stop.
     pub(super) is_held: bool,
@@ -50,36 +46,5 @@ impl Inherited {
     /// leader of its term did not know that the node has it.
     pub(crate) fn may_be_another_history(&self, at: Index, term: Term) -> bool {
         at <= self.last.index && (at > self.applied || (term == self.last.term && self.matched < Some(at)))
-    }
-}
-
-impl<S: StateMachine> EventLoop<S> {
-    /// Stores new marks, at most once per election timeout. Stops the node if strangers leave it no majority.
-    pub(super) fn tick_history(&mut self) {
-        let Conflicts { history, incarnation, stored: (version, ticks), .. } = &mut self.conflicts;
-        *ticks = ticks.saturating_add(1);
-        if *ticks >= self.options.core.election_timeout_ticks && *version != history.version() {
-            (*version, *ticks) = (history.version(), 0);
-            self.storage.store_history(history.clone(), *incarnation);
-        }
-        let (strangers, configuration) = (history.strangers(), self.raft.configuration());
-        let Some((stranger, at)) = strangers.iter().find(|(id, _)| configuration.is_voter(**id)) else {
-            return;
-        };
-        let others = configuration.members().into_iter().filter(|id| !strangers.contains_key(id)).collect();
-        if !configuration.is_quorum(&others) {
-            self.hold(&format!("member {} has committed another entry {at} than this one", stranger.0));
-        }
-    }
-
-    /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
-    pub(super) fn hold(&mut self, finding: &str) {
-        crate::sometimes!("membership/histories-conflict");
-        if std::mem::replace(&mut self.conflicts.is_held, true) {
-            return;
-        }
-        let reason =
-            format!("{finding}. That happens if the disk of another member is put back to an earlier state");
-        self.storage.hold(Hold { addresses: Vec::new(), reason });
     }
 }

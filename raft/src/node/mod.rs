@@ -25,6 +25,7 @@ mod effects;
 mod event_loop;
 mod events;
 mod handle;
+mod holds;
 mod options;
 mod peers;
 mod pending;

@@ -194,6 +194,10 @@ fn formation_config(
     }
 }
 
+fn first_leadership(raft: &Raft) -> Leadership {
+    Leadership { term: raft.hard_state().term, state_behind: raft.is_state_behind(), ..Leadership::default() }
+}
+
 /// Starts the event loop.
 fn run<S: StateMachine>(
     begun: Begun,
@@ -217,11 +221,7 @@ fn run<S: StateMachine>(
     };
     let (completed, completions) = mpsc::unbounded_channel();
     let (requests_in, requests) = mpsc::channel(options.requests_max);
-    let (leadership_in, leadership) = watch::channel(Leadership {
-        term: raft.hard_state().term,
-        state_behind: raft.is_state_behind(),
-        ..Leadership::default()
-    });
+    let (leadership_in, leadership) = watch::channel(first_leadership(&raft));
     let (stopped_in, stopped) = watch::channel(None);
     let divergence = Divergence::new(machine.state_hashes(), options.compare_ticks);
     let (membership_in, membership) = watch::channel(changes::at_boot(&raft));

@@ -156,12 +156,10 @@ pub(super) fn open_storage<S: StateMachine>(
     let history = History::load(disk.as_ref(), &options.data_dir, identity.incarnation);
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged, history };
     restart_after_state(&mut opened)?;
-    // A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
+
     let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);
-    let spare_bytes =
-        || if is_alone { u64::MAX } else { disk.free_bytes(&logs).map_or(u64::MAX, |free| free / 2) };
     if let Some(damage) = opened.recovered.damage
-        && remains.regain(&mut opened.wal, damage.last, spare_bytes())?
+        && remains.regain(&mut opened.wal, damage.last, spare_bytes(&**disk, &logs, is_alone))?
     {
         (opened.wal, opened.recovered) = open_log(stored, true)?;
         formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
@@ -170,6 +168,11 @@ pub(super) fn open_storage<S: StateMachine>(
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     opened.history.jump_to(opened.machine.applied().last);
     Ok(opened)
+}
+
+/// A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
+fn spare_bytes(disk: &dyn crate::disk::Disk, logs: &Path, is_alone: bool) -> u64 {
+    if is_alone { u64::MAX } else { disk.free_bytes(logs).map_or(u64::MAX, |free| free / 2) }
 }
 
 /// Fails if the log starts after the store ends and no snapshot fills the gap. A lone member has nobody to ask for one.
