@@ -45,6 +45,7 @@ pub(crate) mod mark;
 pub(crate) mod meta;
 mod open;
 mod operation_counts;
+mod options;
 mod overlap;
 pub(crate) mod pinned_range;
 mod range;
@@ -59,7 +60,6 @@ mod value_cleanup;
 mod view;
 
 use std::io::Read;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -72,6 +72,7 @@ use raft::state_machine::{
 use raft::transport::handshake::Protocols;
 
 pub(crate) use open::open_read_only;
+pub use options::KvOptions;
 pub(crate) use range::Page;
 pub use range::ReadError;
 pub use reader::{HistoryHash, KvReader, StoreStats};
@@ -81,12 +82,12 @@ pub use sessions::SessionLimits;
 use crate::auth::Auth;
 use crate::command::{Caller, Command, CommandBody, Operation, Refusal, Response};
 use crate::limits::TXN_RANGES_BYTES_MAX;
+use crate::store::StoreError;
 use crate::store::blocks::BlockWriter;
 use crate::store::directory::StoreDir;
 use crate::store::row::Position;
 use crate::store::values::FileList;
 use crate::store::versions::Versions;
-use crate::store::{StoreError, StoreKind};
 use crate::timeline::Mark;
 use crate::version::{ClusterVersion, decode_raise, written_later};
 use checkpoint::{Checkpoint, Stage};
@@ -120,41 +121,6 @@ const ROW_OVERHEAD_BYTES: u64 = 64;
 const EXECUTED: u64 = 0xE0;
 /// Hashed for an entry that raises the cluster version, before the version.
 const RAISED: u64 = 0xE1;
-
-/// A step of this size takes a few milliseconds.
-const STEP_BYTES: usize = 1 << 20;
-/// Creating a store takes as long as writing a few megabytes.
-const DEAD_BYTES_MIN: u64 = 16 << 20;
-
-/// Options for opening a [`KvStateMachine`].
-#[derive(Clone)]
-pub struct KvOptions {
-    /// The store directory on the [`Disk`](raft::disk::Disk). It holds the file that names the store in use.
-    pub dir: PathBuf,
-    /// The storage engine.
-    pub store: StoreKind,
-    /// The limits on sessions. They must be the same on every node of a cluster.
-    pub sessions: SessionLimits,
-    /// How much of a checkpoint, a snapshot, an installation or a cleanup is done in one step. A value file has the size
-    /// of eight steps.
-    pub step_bytes: usize,
-    /// When this much of the store can be removed, and at least half of it, the rest is copied to a new one.
-    pub dead_bytes_min: u64,
-}
-
-impl KvOptions {
-    /// The default options for a store in this directory.
-    #[must_use]
-    pub fn new(dir: impl Into<PathBuf>, store: StoreKind) -> Self {
-        Self {
-            dir: dir.into(),
-            store,
-            sessions: SessionLimits::default(),
-            step_bytes: STEP_BYTES,
-            dead_bytes_min: DEAD_BYTES_MIN,
-        }
-    }
-}
 
 /// The decoded payload of an entry.
 enum Action<'a> {

@@ -90,7 +90,8 @@ pub(crate) fn open_read_only(
     let missing = || damaged(format!("store.{} is missing or damaged", current.number));
     let engine = copy.open(current.number)?.ok_or_else(missing)?;
     let meta = read_meta(&engine, ClusterVersion::NEWEST)?;
-    Ok(load(&ValueDir::open(disk, dir, super::STEP_BYTES)?, current.durable, engine, meta, None)?.versions)
+    Ok(load(&ValueDir::open(disk, dir, super::options::STEP_BYTES)?, current.durable, engine, meta, None)?
+        .versions)
 }
 
 /// Makes an empty store the current one.
