@@ -19,7 +19,11 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
+mod comparisons;
+mod conflicts;
+mod mistakes;
 mod recovery;
+mod reports;
 
 /// Five servers that are set up like the pods of a StatefulSet. Their names are `m0` to `m4`.
 struct Pods {
@@ -276,6 +280,9 @@ fn a_new_member_refuses_clients_until_it_has_applied_its_joining() {
 
     pods.start(2, &[]);
     let address = &pods.endpoints()[2];
+    pods.wait("it runs", || {
+        http(address, "GET /metrics", "", "").body.contains("etcd_server_id").then_some(())
+    });
     pods.wait("it is alive", || (http(address, "GET /livez", "", "").status == 200).then_some(()));
     let read = || http(address, "POST /v3/kv/range", "", r#"{"key": "aw==", "serializable": true}"#);
     assert_eq!(read().status, 503);

@@ -1,4 +1,4 @@
-//! Follows the procedures for a lost majority in docs/operations.md.
+//! Follows the procedures for a lost majority in docs/disasters.md.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -120,6 +120,25 @@ fn one_survivor_becomes_a_cluster_of_three_again() {
     cluster.kill(2);
     assert_eq!(run(cluster.client(3).put("new", "1")).unwrap(), KEYS + 2 + REVISION_BUMP);
     assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 4);
+}
+
+#[test]
+fn old_members_acknowledge_nothing_once_they_are_told() {
+    let mut cluster = filled();
+    kill_all(&mut cluster);
+    plan(&cluster, &[2], &["--apply"]);
+    // Its first start would be refused beside a majority.
+    cluster.start(2);
+    expect_keys(&cluster, 2, KEYS);
+    cluster.stop(2);
+    [1, 3].into_iter().for_each(|id| cluster.start(id));
+    let old = [0, 2].map(|at| cluster.endpoints[at].clone()).join(",");
+    let put = || code(&raftkv(&["put", "late", "v", "--timeout=1", "--endpoints", &old], ""));
+    run(eventually("the old members have a leader", || std::future::ready(put() == 0)));
+    cluster.start(2);
+    let are_told = || [1, 3].iter().all(|id| cluster.log(*id).contains("says that this node was removed"));
+    run(eventually("they are told", || std::future::ready(are_told())));
+    assert_ne!(put(), 0, "{}", cluster.logs());
 }
 
 #[test]

@@ -1,15 +1,16 @@
-//! What is wrong with the members beyond their status: a state that cannot be used, damaged values, and backups that fail.
+//! What is wrong with the members beyond their status: a state that cannot be used, damaged values, and what they have noticed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd::proto::raftkvpb::condition_client::ConditionClient;
 use etcd::proto::raftkvpb::{ConditionRequest, ConditionResponse};
-use kv::server::ValueDamage;
+use kv::server::{ConcernKind, ValueDamage};
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::Answer;
 use crate::commands::login::channel;
 use crate::failure::Failure;
+use crate::output::terminal;
 
 /// The condition of each node that has answered, by its id. Releases before 0.3.0 report none.
 pub(crate) type Conditions = BTreeMap<u64, ConditionResponse>;
@@ -28,6 +29,13 @@ pub(crate) fn has_damage(conditions: &Conditions) -> bool {
     conditions.values().any(|it| it.damaged_values > 0 || it.lost_values > 0)
 }
 
+/// The members at whose addresses somebody has found an empty node or another cluster. 0 stands for a listed address.
+pub(crate) fn displaced(conditions: &Conditions) -> BTreeSet<u64> {
+    let kinds = [ConcernKind::EmptyMember, ConcernKind::SecondCluster].map(ConcernKind::name);
+    let concerns = conditions.values().flat_map(|condition| &condition.concerns);
+    concerns.filter(|concern| kinds.contains(&&*concern.kind)).map(|concern| concern.member).collect()
+}
+
 /// Whether this node has said that it serves no clients.
 pub(crate) fn is_behind(conditions: &Conditions, id: u64) -> bool {
     conditions.get(&id).is_some_and(|it| it.behind || it.blocked)
@@ -44,8 +52,8 @@ pub(crate) fn remarks(conditions: &Conditions) -> Vec<String> {
         if condition.behind && !condition.blocked {
             remarks.push(format!("node {id} serves no clients until it has rebuilt its state or caught up"));
         }
-        if condition.backups_failing {
-            remarks.push(format!("node {id} cannot save its scheduled backups; its log says why"));
+        for concern in &condition.concerns {
+            remarks.push(format!("node {id} {}", terminal::cell(concern.text.as_bytes())));
         }
     }
     if !conditions.is_empty() && conditions.keys().all(|id| is_behind(conditions, *id)) {

@@ -42,6 +42,7 @@ pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<
                 cluster_version_min: version,
                 cluster_version_max: version,
                 cluster_id: 0,
+                cluster: String::new(),
             };
             releases.insert(report.id, release);
         } else {
@@ -55,6 +56,30 @@ pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<
         }
     }
     Ok(releases)
+}
+
+/// The id of the cluster, if a member has told it.
+pub(crate) fn cluster_of(releases: &Releases) -> Option<u128> {
+    releases.values().find_map(|release| u128::from_str_radix(&release.cluster, 16).ok())
+}
+
+/// The answer at each of these endpoints that names a cluster.
+pub(crate) async fn clusters(
+    endpoints: &[String],
+    global: &GlobalArgs,
+) -> Result<Vec<(String, ReleaseResponse)>, Failure> {
+    let (mut asked, mut clusters) = (Vec::new(), Vec::new());
+    for endpoint in endpoints {
+        let mut client = UpgradeClient::new(channel(global, endpoint, global.timeout)?);
+        asked.push((endpoint, tokio::spawn(async move { client.release(ReleaseRequest {}).await })));
+    }
+    for (endpoint, answer) in asked {
+        if let Ok(Ok(release)) = answer.await {
+            clusters.push((endpoint.clone(), release.into_inner()));
+        }
+    }
+    clusters.retain(|(_, release)| release.cluster_id != 0);
+    Ok(clusters)
 }
 
 /// Says what is left to do, if an upgrade has begun.

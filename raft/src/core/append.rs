@@ -12,6 +12,24 @@ use super::message::MessageBody;
 use super::types::{Entry, Index, LogId, NodeId};
 
 impl Raft {
+    /// The first entry that a leader names and that differs from a committed one here. Raft rules that out, unless a member has lost what
+    /// it had promised, as when its disk is put back to an earlier state. Such a message must not be [handled](Self::step).
+    #[cfg(feature = "node")]
+    pub(crate) fn contradiction(&self, message: &super::Message) -> Option<LogId> {
+        let log = &self.shared.log;
+        // The terms of compacted entries are unknown, but no higher than that of the last one.
+        let differs =
+            |id: &LogId| log.term_at(id.index).map_or(id.term > log.prev().term, |term| term != id.term);
+        let (first, entries) = match &message.body {
+            _ if message.term < self.hard_state().term || message.to != self.shared.id() => return None,
+            MessageBody::AppendEntries { prev, entries, .. } => (*prev, &entries[..]),
+            MessageBody::InstallSnapshot { meta } => (meta.last, &[][..]),
+            _ => return None,
+        };
+        let named = [first].into_iter().chain(entries.iter().map(Entry::log_id));
+        named.take_while(|id| id.index <= self.shared.commit).find(differs)
+    }
+
     /// Appends the leader's entries, or answers where the logs could match (`testdata/replication/backtracking.txt`).
     pub(super) fn on_append_entries(
         &mut self,

@@ -1,9 +1,9 @@
-//! raftkv's own service beside etcd's: says whether this member has damaged values, or cannot save its backups.
+//! raftkv's own service beside etcd's: says whether this member has damaged values, or has noticed something else.
 
 use kv::server::Api;
 use tonic::{Request, Response, Status};
 
-use crate::proto::raftkvpb::{ConditionRequest, ConditionResponse, condition_server};
+use crate::proto::raftkvpb::{Concern, ConditionRequest, ConditionResponse, condition_server};
 
 pub(crate) struct Condition(pub(crate) Api);
 
@@ -11,7 +11,13 @@ pub(crate) struct Condition(pub(crate) Api);
 impl condition_server::Condition for Condition {
     async fn report(&self, _: Request<ConditionRequest>) -> Result<Response<ConditionResponse>, Status> {
         let values = self.0.value_damage();
+        let concerns = self.0.concerns().into_iter().map(|it| Concern {
+            kind: it.kind.name().to_owned(),
+            member: it.member.unwrap_or(0),
+            text: it.text,
+        });
         Ok(Response::new(ConditionResponse {
+            concerns: concerns.collect(),
             damaged_values: values.damaged,
             lost_values: values.lost,
             blocked: values.is_blocked,

@@ -32,7 +32,7 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
     let leased = TxnOperation::Put(Put { lease: Some(lease), ..Put::new(key("g"), "old") });
     let old = write(
         &client,
-        ["a", "b", "c", "d"].map(|name| put(name, "old")).into_iter().chain([leased]).collect(),
+        ["a", "b", "c", "d", "h"].map(|name| put(name, "old")).into_iter().chain([leased]).collect(),
     )
     .await?;
     errand.pause(200 * MILLISECOND).await;
@@ -46,20 +46,29 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
         put("e", "bad"),
         put("f", "bad"),
         delete("g"),
+        delete("h"),
     ];
     let mistake = write(&client, mistake).await?;
 
-    let (current, target) = (read(&client, &prefix, None).await?, read(&client, &prefix, Some(old)).await?);
+    let (current, target) =
+        (read(&client, &prefix, Some(mistake)).await?, read(&client, &prefix, Some(old)).await?);
     let mut changes = undo::plan(current, target, &client.leases().await.ok()?.into_iter().collect());
-    write(&client, ["c", "d", "e"].map(|name| put(name, "other")).into()).await?;
+    write(&client, ["c", "d", "e", "h"].map(|name| put(name, "other")).into()).await?;
+    write(&client, vec![delete("h")]).await?;
     errand.step("an undo is applied").await;
-    let is_complete = Box::pin(undo::apply(&client, &mut changes, |_| {})).await.is_ok();
+    let seen = (KeyRange::Prefix(prefix.clone().into()), mistake);
+    let mut is_complete = false;
+    // The same plan continues after a failure, and a change whose answer was lost counts as done.
+    for _ in 0..2 {
+        let applying = undo::apply_since((&client, &client), seen.clone(), &mut changes, |_| {});
+        is_complete = is_complete || Box::pin(applying).await.is_ok();
+    }
     let found = read(&client, &prefix, None).await?;
     let value = |name: &str| found.iter().find(|pair| pair.key == key(name)).map(|pair| &pair.value[..]);
     let left = found.iter().map(|pair| format!("\n  {}", show_pair(Some(pair)))).collect::<String>();
-    let is_kept = ["c", "d", "e"].iter().all(|name| value(name) == Some(b"other"));
+    let is_kept = ["c", "d", "e"].iter().all(|name| value(name) == Some(b"other")) && value("h").is_none();
     errand.require("undo keeps what others write meanwhile", is_kept, || {
-        format!("c, d and e were written meanwhile, but it leaves {left}")
+        format!("c, d and e were written meanwhile, and h came and went, but it leaves {left}")
     });
     // A lock must not come back without its lease, nor stay away while that lives.
     let is_leased = match found.iter().find(|pair| pair.key == key("g")) {

@@ -1,0 +1,51 @@
+//! The part of the life cycle that needs no self-healing: a member stops for a conflict, and never moves its files.
+
+use std::sync::Arc;
+
+use raft::lifecycle::{Phase, Step};
+use raft::node::{Environment, StartError};
+
+use super::{Healing, MemberList};
+use crate::server::node::{Node, NodeError, NodeSetup};
+
+/// Keeps a member without self-healing from taking a recovery for a removal, and a recovery from stopping a cluster that works.
+pub struct Guard(Healing);
+
+impl Guard {
+    /// `others` are the addresses for peers at which the operator expects the other members.
+    #[must_use]
+    pub fn new(others: &[String], setup: &NodeSetup, environment: Environment) -> Self {
+        let own = String::new();
+        let list: MemberList = others.iter().chain([&own]).map(|it| (it.clone(), it.clone())).collect();
+        Self(Healing::new(own, Arc::new(move || Ok(list.clone())), setup, environment))
+    }
+
+    /// Like [`Node::start`]. A member that has never run, or has stopped for a conflict, asks the others first.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. It also fails if its history conflicts with that of another cluster.
+    pub async fn start(&self, setup: &NodeSetup) -> Result<Node, NodeError> {
+        let healing = &self.0;
+        // The node reports a damaged identity, or repairs it.
+        if let Ok(Some(identity)) = healing.identity().await
+            && identity.cluster.is_some()
+            && (!identity.log_created || healing.hold().await?.is_some())
+        {
+            let list = healing.list().await.map_err(StartError::Options)?;
+            self.carry_out(&healing.decide(&healing.view(list, Phase::Starting, Vec::new()).await?)).await?;
+        }
+        Node::start(setup.clone(), healing.environment.clone()).await
+    }
+
+    /// Shuts down a node that has stopped as [removed](raft::node::StopReason::Removed).
+    ///
+    /// # Errors
+    /// A recovery has replaced its cluster, and may lack its writes.
+    pub async fn confirm_removal(&self, node: Node) -> Result<(), NodeError> {
+        Ok(self.carry_out(&self.0.leave(node).await?).await?)
+    }
+
+    async fn carry_out(&self, step: &Step) -> Result<(), StartError> {
+        if *step == Step::SetAside { Ok(()) } else { self.0.change_files(step).await }
+    }
+}

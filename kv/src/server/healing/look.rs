@@ -1,0 +1,97 @@
+//! Gathers the view on which the life cycle decides.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft::address::overlap;
+use raft::blocking::run_on;
+use raft::clock;
+use raft::core::LogId;
+use raft::identity::Identity;
+use raft::lifecycle::{Own, Phase, Sight, Standing, Step, View};
+use raft::lineage;
+use raft::node::StartError;
+use raft::snapshot::restore_dir;
+
+use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, at, lock};
+use crate::recovery::{self, DataDir};
+
+/// How long a member that starts waits for the others. It asks again while it runs.
+const START_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Healing {
+    pub(super) fn decide(&self, view: &View) -> Step {
+        lock(&self.life_cycle).step(view)
+    }
+
+    /// Reads the disk, and asks the listed addresses and those in `also`. `phase` counts if the disk is that of a member.
+    pub(super) async fn view(
+        &self,
+        list: MemberList,
+        phase: Phase,
+        also: Vec<String>,
+    ) -> Result<View, StartError> {
+        let identity = self.identity().await?;
+        let own = self.own(identity.as_ref(), phase).await?;
+        let (held, is_hurried) = match &own {
+            Own::Member(Standing { hold: Some(addresses), .. }) => (addresses.clone(), false),
+            Own::Member(standing) => (Vec::new(), standing.has_run && phase == Phase::Starting),
+            _ => (Vec::new(), false),
+        };
+        let here = list.get(&self.name).map_or("", String::as_str);
+        let unlisted = held.iter().chain(&also).filter(|it| !list.values().any(|listed| overlap(listed, it)));
+        let addresses: BTreeSet<&String> = list.values().chain(unlisted).filter(|it| *it != here).collect();
+        let look = async |address: &String| {
+            let looking = self.inquirer.look(address, identity.as_ref().map(|identity| (identity, here)));
+            let (mut sight, context) = match is_hurried {
+                true => clock::timeout(&*self.clock, START_TIMEOUT, looking).await.ok()?.ok()?,
+                false => looking.await.ok()?,
+            };
+            sight.is_recovering |= context.starts_with(BEGINS_ALONE);
+            // A list without names has the addresses in their place.
+            sight.has_listed_name =
+                [&(NAMING.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
+            Some(sight)
+        };
+        let mut sights: Vec<Sight> =
+            join_all(addresses.into_iter().map(look)).await.into_iter().flatten().collect();
+        if let Own::Member(Standing { cluster, phase: Phase::Starting | Phase::Left { .. }, .. }) = own {
+            for sight in &mut sights {
+                if let Some(parent) = sight.parent.filter(|parent| parent.cluster == cluster) {
+                    sight.contains_own = self.is_contained(parent.kept).await;
+                }
+            }
+        }
+        Ok(View::new(own, list, sights))
+    }
+
+    async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<Own, StartError> {
+        let Some((record, has_run)) = identity.and_then(|it| Some((it.cluster.as_ref()?, it.log_created)))
+        else {
+            let has_backup = self.on_disk(|disk, dir| {
+                let path = restore_dir(dir);
+                let has_files =
+                    disk.exists(&path).and_then(|exists| Ok(exists && !disk.list(&path)?.is_empty()));
+                has_files.map_err(at(&path))
+            });
+            return Ok(if has_backup.await? { Own::Backup } else { Own::Empty });
+        };
+        let mut standing = Standing::default();
+        (standing.cluster, standing.parent) = (record.cluster, lineage::parent(record));
+        standing.has_founded_alone = record.members.keys().eq(identity.map(|it| &it.member));
+        (standing.has_run, standing.phase) = (has_run, phase);
+        standing.hold = self.hold().await?.map(|hold| hold.addresses);
+        Ok(Own::Member(standing))
+    }
+
+    async fn is_contained(&self, kept: LogId) -> bool {
+        let dir = DataDir::new(self.disk.clone(), self.data_dir.clone(), self.kv.clone());
+        let checked =
+            run_on(&*self.worker, move || recovery::is_contained(&dir, kept).map_err(|it| it.to_string()));
+        checked.await.unwrap_or_else(|| Err(PANICKED.to_owned())).unwrap_or_else(|error| {
+            tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
+            false
+        })
+    }
+}
