@@ -52,9 +52,21 @@ pub(crate) fn remarks(conditions: &Conditions) -> Vec<String> {
         if condition.behind && !condition.blocked {
             remarks.push(format!("node {id} serves no clients until it has rebuilt its state or caught up"));
         }
-        for concern in &condition.concerns {
-            remarks.push(format!("node {id} {}", terminal::cell(concern.text.as_bytes())));
-        }
+    }
+    // Members with the same list say the same.
+    let mut noticed: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let concerns =
+        || conditions.iter().flat_map(|(id, it)| it.concerns.iter().map(move |concern| (id, concern)));
+    concerns().for_each(|(id, concern)| noticed.entry(&concern.text).or_default().push(id.to_string()));
+    for (text, ids) in noticed {
+        let who = if ids.len() == 1 { "node" } else { "each of the nodes" };
+        remarks.push(format!("{who} {} {}", ids.join(", "), terminal::cell(text.as_bytes())));
+    }
+    if concerns().any(|(_, concern)| concern.kind == ConcernKind::ListDiffers.name()) {
+        remarks.push(
+            "if the list keeps differing from the members, correct it or start the listed nodes; the leader's log says what it waits for"
+                .to_owned(),
+        );
     }
     if !conditions.is_empty() && conditions.keys().all(|id| is_behind(conditions, *id)) {
         remarks.push(

@@ -13,6 +13,7 @@ use etcd::proto::raftkvpb::{ConditionResponse, Peer, PeersRequest};
 use kv::client::{Client, ClientError, ClientOptions, ClientReason};
 use kv::wire::{Member, NodeReport};
 use raft::core::{Reason, majority};
+use raft::formation::NO_ID;
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
@@ -122,6 +123,11 @@ impl Facts<'_> {
         let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.commit)) else {
             return "no leader".to_owned();
         };
+        if self.reports.iter().all(|report| report.id == NO_ID.0) {
+            return "no node that answers has data, and none forms a cluster: start the members that have data, and check the list. If \
+                    all have lost it, restore a backup. The log of each node says what it waits for, and names the flags"
+                .to_owned();
+        }
         if let Some(leader) = newest.leader.filter(|id| self.is_reached(*id) && self.report(*id).is_none()) {
             let leader = self.named(leader);
             return format!(

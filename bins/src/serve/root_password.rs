@@ -14,6 +14,7 @@ use kv::server::{Api, FrontEnd, MakeFrontEnd, Node, Port};
 use raft::blocking::{Blocking, RealBlocking, run_on};
 use raft::clock::{self, BoxFuture, RealClock};
 use raft::net::{BoxStream, Remote};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::watch;
 
 use super::random;
@@ -115,7 +116,7 @@ pub(super) async fn run(root: Option<&RootPassword>, node: &Node) -> Infallible 
     std::future::pending().await
 }
 
-/// Until it is open, serves only the address for metrics and health checks.
+/// Until it is open, serves only metrics and health checks.
 struct Gate {
     inner: Arc<dyn FrontEnd>,
     is_open: watch::Receiver<bool>,
@@ -130,9 +131,26 @@ impl FrontEnd for Gate {
         draining: BoxFuture<'static, ()>,
     ) -> BoxFuture<'static, ()> {
         let (inner, mut is_open) = (Arc::clone(&self.inner), self.is_open.clone());
+        if port == Port::Pages || *is_open.borrow() {
+            return inner.serve(stream, from, port, draining);
+        }
         Box::pin(async move {
-            if port == Port::Pages || is_open.wait_for(|is_open| *is_open).await.is_ok() {
-                inner.serve(stream, from, port, draining).await;
+            // A probe begins with `GET`. Requests for keys are gRPC or `POST`.
+            let mut stream = BufReader::with_capacity(1, stream);
+            let is_probe = stream.fill_buf().await.is_ok_and(|first| first == b"G");
+            let opens = async move { is_open.wait_for(|is_open| *is_open).await.is_ok() };
+            if is_probe {
+                // The connection must not stay limited to pages.
+                let ends = async {
+                    tokio::select! {
+                        biased;
+                        () = draining => {}
+                        _ = opens => {}
+                    }
+                };
+                inner.serve(Box::new(stream), from, Port::Pages, Box::pin(ends)).await;
+            } else if opens.await {
+                inner.serve(Box::new(stream), from, port, draining).await;
             }
         })
     }

@@ -1,6 +1,7 @@
 //! Real `raftkv` processes for tests, on free ports and in temporary directories. They end with the test.
 #![allow(dead_code, reason = "each test uses its own part of it")]
 
+pub(crate) mod pods;
 pub(crate) mod single;
 pub(crate) mod values;
 

@@ -115,3 +115,34 @@ fn why_and_the_page_call_members_by_their_names() {
     pods.wait("`why` has names", || is_named(&stdout(&pods.raftkv(&["why"]))).then_some(()));
     pods.wait("the page has names", || is_named(&pods.page(0, "/ui/state").1).then_some(()));
 }
+
+#[test]
+fn members_that_wait_behind_a_root_password_answer_probes_but_no_client() {
+    let mut pods = Pods::started(&["--self-healing"]);
+    std::fs::write(pods.dir.path().join("password"), "secret").unwrap();
+    (0..3).for_each(|pod| pods.wipe(pod));
+    let pinned = format!("--cluster-id={}", ClusterId(1));
+    pods.start(0, &[&pinned, "--root-password-file=password"]);
+    pods.start(1, &[&pinned]);
+    pods.wait("both wait", || {
+        (0..2).all(|pod| pods.log(pod).contains("waiting for a cluster to join")).then_some(())
+    });
+    assert_eq!(["/livez", "/readyz"].map(|path| pods.page(0, path).0), [200, 503]);
+    assert_eq!(pods.page(0, "/ui/state").0, 404);
+    let text = pods.status_at(&[1]);
+    assert!(text.contains("no node that answers has data") && text.contains("restore a backup"), "{text}");
+}
+
+#[test]
+fn a_learner_without_self_healing_is_healthy_but_not_ready() {
+    let mut pods = Pods::started(&[]);
+    let add = format!(r#"{{"peerURLs": ["{}"], "isLearner": true}}"#, pods.peer_url(3));
+    pods.wait("it is added", || {
+        (http(&pods.endpoints()[0], "POST /v3/cluster/member/add", "", &add).status == 200).then_some(())
+    });
+    pods.list(4);
+    pods.start(3, &["--initial-cluster-state=existing"]);
+    pods.wait("it answers", || Some(pods.member(3)).filter(|member| member["answers"] == true));
+    pods.wait("it is healthy", || (pods.page(3, "/health").0 == 200).then_some(()));
+    assert_eq!(pods.page(3, "/readyz").0, 503);
+}

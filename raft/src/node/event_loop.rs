@@ -355,9 +355,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let Some(observer) = &self.options.observer {
             observer.received(&message);
         }
-        if let Some(entry) =
-            self.raft.contradiction(&message).filter(|_| !crate::mutant!("conflict-unnoticed"))
-        {
+        if let Some(entry) = self.raft.contradiction(&message) {
             return self.hold(&format!(
                 "member {} leads with another entry {} than the one that is committed here",
                 from.0, entry.index

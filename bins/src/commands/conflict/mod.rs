@@ -217,14 +217,14 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         ));
     }
     if differs {
+        let first = if is_held { format!("delete {file}, and ") } else { String::new() };
         let then = if is_recovered {
-            let first = if is_held { format!("delete {file}, and ") } else { String::new() };
             format!(
                 "Then {first}start all members. This one is recovered already. Without self-healing, add the others as new ones."
             )
         } else {
             format!(
-                "Then start all members. If this one still stops, or its side has no majority, stop them again, and first run `raftkv \
+                "Then {first}start all members. If this one still stops, or its side has no majority, stop them again, and first run `raftkv \
                  recover {dir} --apply`, with the directories of all members of this side."
             )
         };

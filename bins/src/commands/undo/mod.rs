@@ -194,7 +194,8 @@ async fn apply(client: &Client, plan: &mut Plan, planned: usize) -> Result<(), F
         None => "the command was interrupted".to_owned(),
     };
     Err(Failure::PartlyDone(format!(
-        "at least {done} of {planned} keys were put back, then: {cause}; {advice}"
+        "at least {done} of {planned} keys were put back, then: {cause}; {advice}; to reverse it, check the plan of --to {}",
+        plan.as_of
     )))
 }
 

@@ -113,7 +113,7 @@ impl Probes {
             None
         } else if self.api.member_state().leader.is_none() && !serializable {
             Some("RAFT NO LEADER".to_owned())
-        } else if let Some(why) = self.api.role_obstacle().filter(|_| !serializable) {
+        } else if let Some(why) = self.api.health_obstacle().filter(|_| !serializable) {
             Some(why.to_owned())
         } else if query.contains("exclude=NOSPACE") {
             self.reads(consistency).await.err()

@@ -27,6 +27,7 @@ mod set_aside;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -148,7 +149,9 @@ impl Healing {
             // Otherwise the node would ask for a new id, and the cluster would give up its member.
             self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
         }
-        Box::pin(seeker::start(self, setup)).await
+        let node = Box::pin(seeker::start(self, setup)).await?;
+        node.server.service.heals.store(true, Ordering::Relaxed);
+        Ok(node)
     }
 
     /// Like [`Node::stopped`]. Meanwhile the node heals its cluster whenever it leads. It also counts as removed if it must not run

@@ -77,11 +77,9 @@ impl StartRecovery {
         let cluster = member.as_ref().and_then(|identity| Some(identity.cluster.as_ref()?.cluster));
         let request = request.filter(|request| match *request {
             // A member without data only records the request. It may join that cluster, and the request is then older than its disk.
-            RecoveryRequest::Of(named) if cluster.is_some_and(|own| own != named) => {
-                tracing::info!(
-                    "--recover does nothing, because this member is not in cluster {}",
-                    ClusterId(named)
-                );
+            RecoveryRequest::Of(named) if let Some(own) = cluster.filter(|own| *own != named) => {
+                let (named, own) = (ClusterId(named), ClusterId(own));
+                tracing::warn!("--recover does nothing, because this member is in cluster {own}, not {named}; correct or remove it");
                 false
             }
             _ => true,

@@ -99,6 +99,8 @@ pub(crate) struct Service {
     pub(crate) backup_state: OnceLock<overview::ReadBackupState>,
     /// What the [`Lookout`](super::Lookout) has found last.
     pub(crate) concerns: std::sync::Mutex<Vec<Concern>>,
+    /// Whether the node runs with [`Healing`](crate::server::Healing).
+    pub(crate) heals: std::sync::atomic::AtomicBool,
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
 }
@@ -176,6 +178,7 @@ impl Service {
                 founding: tokio::sync::Mutex::new(()),
                 backup_state: OnceLock::new(),
                 concerns: std::sync::Mutex::default(),
+                heals: false.into(),
                 client: OnceLock::new(),
             }
         })

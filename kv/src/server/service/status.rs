@@ -99,6 +99,14 @@ impl Api {
         }
     }
 
+    /// The same, except for a learner without self-healing. As in etcd, whoever has added that one waits until it is healthy, and only then
+    /// promotes it.
+    #[must_use]
+    pub fn health_obstacle(&self) -> Option<&'static str> {
+        let heals = self.service.heals.load(std::sync::atomic::Ordering::Relaxed);
+        self.role_obstacle().filter(|_| heals || self.is_voter())
+    }
+
     /// The alarms raised by hand that this member knows of. It asks no other member.
     #[must_use]
     pub fn known_alarms(&self) -> BTreeSet<u64> {
