@@ -1,22 +1,17 @@
 //! Members that lose their data, and clusters that grow and shrink: by themselves with `--self-healing`, and by etcd's procedure.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::common::pods::Pods;
 use crate::common::single::http;
-use crate::common::{
-    PATIENCE, Process, RAFTKV, client, code, env, free_ports, now, patient, raftkv, run, sleep_ms, stderr,
-    stdout,
-};
+use crate::common::{client, code, env, free_ports, now, raftkv, run, sleep_ms, stderr, stdout};
 use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use etcd::proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 use kv::client::{Consistency, Writer};
 use kv::command::{KeyRange, Range};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
