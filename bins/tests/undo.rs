@@ -203,14 +203,14 @@ fn an_age_puts_back_deleted_keys_beside_one_that_alternates() {
 }
 
 #[test]
-fn a_backup_from_before_a_recovery_is_not_called_one_of_another_cluster() {
+fn the_warning_of_a_backup_from_before_a_recovery_says_when_it_is_right() {
     let mut node = Single::started(&[]);
     let (file, endpoint) = (node.path("backup"), node.client.clone());
     let on = |args: &[&str]| raftkv(&[args, &["--endpoints", &endpoint]].concat(), "");
     assert_eq!(code(&on(&["snapshot", "save", &file])), 0);
     node.start(&["--force-new-cluster"]);
     let said = stderr(&on(&["undo", "--prefix", "", "--from", &file]));
-    assert!(said.contains("before a recovery") && !said.contains("another cluster"), "{said}");
+    assert!(said.contains("another cluster") && said.contains("or recovered from that one"), "{said}");
 }
 
 /// A writer before whose first request another client writes a key and deletes it again.

@@ -139,6 +139,7 @@ impl World {
         let mut standing = Standing::default();
         (standing.cluster, standing.parent) = (cluster.id, cluster.parent.map(|(parent, _)| parent));
         (standing.has_founded_alone, standing.has_run) = (cluster.is_founded_alone, disk.has_run);
+        standing.voters = cluster.members.count_ones() as usize;
         standing.hold.clone_from(&disk.hold);
         standing.phase = match mode {
             Mode::Running => Phase::Running { has_leader: self.has_leader(disk.cluster) },

@@ -25,6 +25,11 @@ pub(crate) async fn conditions(answers: &[Answer], global: &GlobalArgs) -> Resul
     Ok(asked.join_all().await.into_iter().flatten().collect())
 }
 
+/// The id of the cluster, if a member has told it.
+pub(crate) fn cluster_of(conditions: &Conditions) -> Option<u128> {
+    conditions.values().find_map(|it| u128::from_str_radix(&it.cluster, 16).ok())
+}
+
 pub(crate) fn has_damage(conditions: &Conditions) -> bool {
     conditions.values().any(|it| it.damaged_values > 0 || it.lost_values > 0)
 }

@@ -124,7 +124,7 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
     let inquirer = Inquirer::new(Arc::new(RealClock), peers, PeerOptions::default());
     let Some(objection) = kv::server::objection(plan, &RealClock, &inquirer).await else { return Ok(()) };
     let advice = match objection {
-        Objection::Majority { .. } => {
+        Objection::Majority { .. } | Objection::Led { .. } => {
             "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
         }
         _ => "`raftkv conflict` compares this directory with that member, and says how to go on with either",

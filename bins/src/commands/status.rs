@@ -36,7 +36,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let names = Names::of_members(members, cluster);
     if global.json {
         let mut all = json(answers, &releases, &conditions, &names);
-        all["cluster"] = upgrade::cluster_of(&releases).map(|id| ClusterId(id).to_string()).into();
+        all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
         all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
         all["other_clusters"] = others.iter().map(Side::json).collect();
         print_json(&all)?;
@@ -202,7 +202,7 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
     let upgrade = upgrade::remark(releases)
         .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
     let of_cluster = leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade);
-    let id = upgrade::cluster_of(releases).map(|id| format!("cluster {}", ClusterId(id)));
+    let id = condition::cluster_of(conditions).map(|id| format!("cluster {}", ClusterId(id)));
     for line in id.into_iter().chain(condition::remarks(conditions)).chain(of_cluster) {
         text.push_str(&line);
         text.push('\n');

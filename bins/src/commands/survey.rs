@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd::proto::raftkvpb::ReleaseResponse;
 use kv::wire::Member;
+use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask, is_alias, leader};
-use crate::commands::{client, process_seed, upgrade};
+use crate::commands::{client, condition, process_seed, upgrade};
 use crate::failure::Failure;
 
 /// Stands for the nodes that name no cluster: they have none yet, run release 0.1.0, or do not answer.
@@ -43,6 +44,8 @@ struct Findings {
     answers: BTreeMap<u64, Vec<Answer>>,
     members: BTreeMap<u64, Vec<Member>>,
     releases: BTreeMap<String, ReleaseResponse>,
+    /// The whole ids. Release 0.2.0 tells none.
+    ids: BTreeMap<u64, u128>,
 }
 
 impl Findings {
@@ -69,6 +72,8 @@ impl Findings {
                 if !own.endpoints.is_empty() && !found.members.contains_key(cluster) {
                     let members = client(&own, process_seed())?.members().await.unwrap_or_default();
                     found.members.insert(*cluster, members);
+                    let conditions = condition::conditions(answers, global).await?;
+                    found.ids.extend(condition::cluster_of(&conditions).map(|id| (*cluster, id)));
                 }
             }
             next = found.members.values().flatten().map(|member| member.client.clone()).collect();
@@ -78,8 +83,8 @@ impl Findings {
     fn side(&self, cluster: u64, answers: &[Answer]) -> Side {
         let mut endpoints = answering(answers);
         endpoints.sort();
-        let mut ids = endpoints.iter().filter_map(|it| self.releases.get(it)).map(|it| &it.cluster);
-        let id = ids.find(|id| !id.is_empty()).cloned().unwrap_or_else(|| format!("{cluster:x}"));
+        let id =
+            self.ids.get(&cluster).map_or_else(|| format!("{cluster:x}"), |id| ClusterId(*id).to_string());
         let nodes: BTreeSet<u64> =
             answers.iter().filter_map(|it| Some(it.report.as_ref().ok()?.id)).collect();
         Side { id, endpoints, nodes: nodes.len(), has_leader: leader(answers).is_some() }

@@ -42,7 +42,6 @@ pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<
                 cluster_version_min: version,
                 cluster_version_max: version,
                 cluster_id: 0,
-                cluster: String::new(),
             };
             releases.insert(report.id, release);
         } else {
@@ -56,11 +55,6 @@ pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<
         }
     }
     Ok(releases)
-}
-
-/// The id of the cluster, if a member has told it.
-pub(crate) fn cluster_of(releases: &Releases) -> Option<u128> {
-    releases.values().find_map(|release| u128::from_str_radix(&release.cluster, 16).ok())
 }
 
 /// The answer at each of these endpoints that names a cluster.

@@ -29,7 +29,8 @@ impl Pods {
 
     fn lead(&self, pod: usize) {
         self.wait("it leads", || {
-            (code(&self.raftkv(&["leader", "transfer", &format!("m{pod}")])) == 0).then_some(())
+            self.raftkv(&["leader", "transfer", &format!("m{pod}")]);
+            (self.member(pod)["leader"] == true).then_some(())
         });
     }
 

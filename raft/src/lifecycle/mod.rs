@@ -136,18 +136,21 @@ impl LifeCycle {
             _ if let Some(wanted) = self.wishes.cluster => {
                 Step::Wait(Waiting::Pinned { wanted, found: view.sights.iter().find_map(|it| it.cluster) })
             }
-            (_, Founding::Never) => Step::Wait(Waiting::NeverForms),
+            (_, Founding::Never) if !mutant!("guard-forms") => Step::Wait(Waiting::NeverForms),
             _ if self.has_seen_cluster => Step::Wait(Waiting::ClusterExists),
             _ if self.quiet_rounds < self.rounds_before_forming() && !mutant!("heal-believes-list") => {
                 Step::Listen
             }
             // A silent node may have the data.
-            (_, Founding::Restore) if view.sights.iter().filter(|it| it.is_empty).count() < others => {
+            (_, Founding::Restore)
+                if view.sights.iter().filter(|it| it.is_empty).count() < others
+                    && !mutant!("restore-hasty") =>
+            {
                 Step::Listen
             }
             (_, Founding::Restore) if self.gives_way(view) => Step::Listen,
             (_, Founding::Restore) => Step::Restore,
-            (_, Founding::WithAll | Founding::Alone) => Step::Form { is_alone: false },
+            _ => Step::Form { is_alone: false },
         }
     }
 
@@ -203,10 +206,17 @@ impl LifeCycle {
         let has_majority = |voters: &BTreeSet<NodeId>| {
             voters.is_empty() || voters.intersection(&there).count() > voters.len() / 2
         };
+        // On an old volume, the configuration does not have the ids of today's voters.
+        let may_vote = self.met.difference(&own.learners).count();
+        let is_outnumbered = may_vote > own.voters.iter().map(BTreeSet::len).max().unwrap_or(0) / 2;
+        let led = others.iter().find(|it| it.has_leader);
+        let counts_ids = mutant!("recover-counts-ids");
         let own_rank = (Some(own.last), Reverse(own.survivors.first().copied()));
         let objection = if let Some(sight) = view.sights.iter().find(|it| it.replaces(own.cluster)) {
             Objection::Recovered { member: sight.id, address: sight.address.clone() }
-        } else if !self.met.is_empty() && own.voters.iter().all(has_majority) {
+        } else if !self.met.is_empty()
+            && (own.voters.iter().all(has_majority) || (is_outnumbered && !counts_ids))
+        {
             // One that still reads its files has not looked yet.
             if claims().any(|it| it.last.is_none()) {
                 self.quiet_rounds = 0;
@@ -219,6 +229,8 @@ impl LifeCycle {
             // It may have decided before this one listened. Otherwise it gives way.
             self.quiet_rounds = 0;
             return Step::Listen;
+        } else if let Some(sight) = led.filter(|_| self.is_quiet() && !counts_ids) {
+            Objection::Led { member: sight.id, address: sight.address.clone() }
         } else if self.is_quiet() || view.list.is_empty() {
             return Step::Recover;
         } else {
@@ -305,6 +317,31 @@ mod tests {
         assert_eq!(life_cycle.step(&view(vec![other])), Step::Listen);
         let step = (0..10).map(|_| life_cycle.step(&view(Vec::new()))).find(|step| *step != Step::Listen);
         assert!(matches!(step, Some(Step::Refuse { is_shared: true, .. })), "{step:?}");
+    }
+
+    #[test]
+    fn an_old_volume_is_not_recovered_beside_members_whose_ids_it_does_not_know() {
+        let voters = [(1..=3).map(NodeId).collect(), BTreeSet::new()];
+        let claim = Claim {
+            cluster: 7,
+            survivors: [NodeId(1)].into(),
+            voters,
+            learners: [NodeId(4)].into(),
+            ..Claim::default()
+        };
+        let step = |others: &[(u64, bool)]| {
+            let sight =
+                |&(id, has_leader)| Sight { has_leader, ..Sight::new(String::new(), NodeId(id), Some(7)) };
+            let view =
+                View::new(Own::Recovering(claim.clone()), List::new(), others.iter().map(sight).collect());
+            LifeCycle::new(Wishes { quiet_rounds: 0, ..Wishes::new(String::new()) }).step(&view)
+        };
+        assert!(matches!(
+            step(&[(5, false), (6, false)]),
+            Step::Refuse { objection: Objection::Majority { .. }, .. }
+        ));
+        assert!(matches!(step(&[(5, true)]), Step::Refuse { objection: Objection::Led { .. }, .. }));
+        assert_eq!(step(&[(4, false), (5, false)]), Step::Recover, "a learner does not count");
     }
 
     #[test]

@@ -103,6 +103,13 @@ pub enum Objection {
         /// The survivors, and those that answer.
         members: BTreeSet<NodeId>,
     },
+    /// The cluster has a leader, so it needs none.
+    Led {
+        /// A member that knows it.
+        member: NodeId,
+        /// Its address.
+        address: String,
+    },
     /// Another member has recovered the cluster.
     Recovered {
         /// A member of the recovered cluster.
@@ -125,6 +132,9 @@ impl fmt::Display for Objection {
             Self::Majority { members } => {
                 let ids: Vec<String> = members.iter().map(|id| id.0.to_string()).collect();
                 write!(f, "members {} are there and are a majority", ids.join(", "))
+            }
+            Self::Led { member, address } => {
+                write!(f, "member {} at {address} has a leader, so a majority is there", member.0)
             }
             Self::Recovered { member, address } => {
                 write!(f, "member {} at {address} has recovered this cluster already", member.0)

@@ -94,7 +94,7 @@ pub struct Standing {
     pub parent: Option<u128>,
     /// Whether it was the only member at first. It may still be, and then acknowledges writes as soon as it runs.
     pub has_founded_alone: bool,
-    /// How many voters its cluster has, if it runs.
+    /// How many voters its cluster has, if it runs or was the only member at first.
     pub voters: usize,
     /// Whether it has run in this cluster.
     pub has_run: bool,
@@ -135,6 +135,8 @@ pub struct Claim {
     pub last: LogId,
     /// The voters, and the outgoing ones of a joint configuration.
     pub voters: [BTreeSet<NodeId>; 2],
+    /// The members that do not vote.
+    pub learners: BTreeSet<NodeId>,
 }
 
 /// The origin of a recovered cluster.

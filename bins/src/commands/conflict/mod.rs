@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::answers::ask_all;
 use super::recover::throttled;
-use super::{client, process_seed, upgrade, yes_if};
+use super::{client, condition, process_seed, upgrade, yes_if};
 use crate::cli::{ConflictArgs, GlobalArgs};
 use crate::failure::Failure;
 use crate::output::table::aligned;
@@ -56,8 +56,9 @@ pub(crate) async fn conflict(args: &ConflictArgs, global: &GlobalArgs) -> Result
         None => {
             expect_one_cluster(global).await?;
             let client = client(global, process_seed())?;
-            let releases = upgrade::releases(&ask_all(&client, &global.endpoints).await, global).await?;
-            (Side::of_cluster(client).await?, global.endpoints.join(","), upgrade::cluster_of(&releases))
+            let conditions =
+                condition::conditions(&ask_all(&client, &global.endpoints).await, global).await?;
+            (Side::of_cluster(client).await?, global.endpoints.join(","), condition::cluster_of(&conditions))
         }
     };
     let places = [(args.dir.display().to_string(), here.cluster()), (place, cluster)];

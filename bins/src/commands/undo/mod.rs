@@ -74,9 +74,7 @@ pub(crate) async fn undo(args: UndoArgs, global: &GlobalArgs) -> Result<ExitCode
         let of = if args.from.is_some() { " of the backup" } else { "" };
         print(format!("keys to put back to revision {}{at}{of}: {planned}", plan.to).as_bytes())?;
     }
-    if let Some(Source::Ancestor(id)) = plan.source {
-        eprintln!("note: the backup is from before a recovery of this cluster, whose id was {id} then");
-    }
+
     if let Some(warning) = plan.warning() {
         if args.yes && plan.suspicion.is_some() {
             let advice = format!("nothing was changed; if you mean these changes, add: {}", plan.flags());

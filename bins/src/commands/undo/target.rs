@@ -13,7 +13,6 @@ use kv::command::{KeyRange, Refusal};
 use kv::undo;
 use raft::disk::{RealDisk, SharedDisk};
 use raft::identity::ClusterId;
-use raft::lineage::supersedes;
 use raft::snapshot::{NO_CLUSTER, open_backup};
 use tonic::Code;
 
@@ -23,7 +22,7 @@ use crate::cli::{GlobalArgs, Moment};
 use crate::commands::answers::ask_all;
 use crate::commands::login::{channel, with_token};
 use crate::commands::snapshot::check_file;
-use crate::commands::upgrade::{cluster_of, releases};
+use crate::commands::upgrade::releases;
 use crate::failure::Failure;
 use crate::output::time;
 
@@ -125,8 +124,7 @@ pub(super) fn in_backup(
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
     Own,
-    /// This cluster was recovered from it, in one step or several.
-    Ancestor(ClusterId),
+
     Other(ClusterId),
 }
 
@@ -139,8 +137,6 @@ pub(super) async fn source(file: &Path, client: &Client, global: &GlobalArgs) ->
         None
     } else if etcd::cluster_id(theirs) == ours {
         Some(Source::Own)
-    } else if cluster_of(&releases).is_some_and(|ours| supersedes(ours, theirs)) {
-        Some(Source::Ancestor(ClusterId(theirs)))
     } else {
         Some(Source::Other(ClusterId(theirs)))
     }

@@ -1,6 +1,7 @@
 //! raftkv's own service beside etcd's: says whether this member has damaged values, or has noticed something else.
 
 use kv::server::Api;
+use raft::identity::ClusterId;
 use tonic::{Request, Response, Status};
 
 use crate::proto::raftkvpb::{Concern, ConditionRequest, ConditionResponse, condition_server};
@@ -16,7 +17,9 @@ impl condition_server::Condition for Condition {
             member: it.member.unwrap_or(0),
             text: it.text,
         });
+        let cluster = Some(self.0.member_state().cluster).filter(|id| *id != 0);
         Ok(Response::new(ConditionResponse {
+            cluster: cluster.map(|id| ClusterId(id).to_string()).unwrap_or_default(),
             concerns: concerns.collect(),
             damaged_values: values.damaged,
             lost_values: values.lost,

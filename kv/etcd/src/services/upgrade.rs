@@ -27,15 +27,13 @@ pub(crate) struct Upgrade(pub(crate) Api);
 #[tonic::async_trait]
 impl upgrade_server::Upgrade for Upgrade {
     async fn release(&self, _: Request<ReleaseRequest>) -> Result<Response<ReleaseResponse>, Status> {
-        let cluster = Some(self.0.member_state().cluster).filter(|id| *id != 0);
         Ok(Response::new(ReleaseResponse {
             release: RELEASE.to_owned(),
             commit: commit().to_owned(),
             cluster_version: self.0.cluster_version().map_or(0, ClusterVersion::get),
             cluster_version_min: ClusterVersion::OLDEST.get(),
             cluster_version_max: ClusterVersion::NEWEST.get(),
-            cluster_id: cluster.map_or(0, cluster_id),
-            cluster: cluster.map(|id| raft::identity::ClusterId(id).to_string()).unwrap_or_default(),
+            cluster_id: Some(self.0.member_state().cluster).filter(|id| *id != 0).map_or(0, cluster_id),
         }))
     }
 

@@ -15,7 +15,7 @@ use raft::node::StartError;
 use raft::snapshot::restore_dir;
 
 use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, at, lock};
-use crate::recovery::{self, DataDir};
+use crate::recovery::{self, DataDir, RecoveryError};
 
 /// How long a member that starts waits for the others. It asks again while it runs.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ impl Healing {
         also: Vec<String>,
     ) -> Result<View, StartError> {
         let identity = self.identity().await?;
-        let own = self.own(identity.as_ref(), phase).await?;
+        let mut own = self.own(identity.as_ref(), phase).await?;
         let (held, is_hurried) = match &own {
             Own::Member(Standing { hold: Some(addresses), .. }) => (addresses.clone(), false),
             Own::Member(standing) => (Vec::new(), standing.has_run && phase == Phase::Starting),
@@ -63,6 +63,14 @@ impl Healing {
                 }
             }
         }
+        if let Own::Member(standing @ Standing { has_founded_alone: true, has_run: true, .. }) = &mut own
+            && !matches!(phase, Phase::Running { .. })
+            && sights.iter().any(|it| it.cluster.is_some_and(|other| other != standing.cluster))
+            && !raft::mutant!("founder-counts-alone")
+        {
+            // In doubt it starts, and decides when it knows its configuration.
+            standing.voters = self.read(recovery::stored_voters).await.unwrap_or(list.len());
+        }
         Ok(View::new(own, list, sights))
     }
 
@@ -85,11 +93,17 @@ impl Healing {
         Ok(Own::Member(standing))
     }
 
-    async fn is_contained(&self, kept: LogId) -> bool {
+    async fn read<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&DataDir) -> Result<T, RecoveryError> + Send + 'static,
+    ) -> Result<T, String> {
         let dir = DataDir::new(self.disk.clone(), self.data_dir.clone(), self.kv.clone());
-        let checked =
-            run_on(&*self.worker, move || recovery::is_contained(&dir, kept).map_err(|it| it.to_string()));
-        checked.await.unwrap_or_else(|| Err(PANICKED.to_owned())).unwrap_or_else(|error| {
+        let read = run_on(&*self.worker, move || job(&dir).map_err(|it| it.to_string()));
+        read.await.unwrap_or_else(|| Err(PANICKED.to_owned()))
+    }
+
+    async fn is_contained(&self, kept: LogId) -> bool {
+        self.read(move |dir| recovery::is_contained(dir, kept)).await.unwrap_or_else(|error| {
             tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
             false
         })

@@ -197,7 +197,7 @@ impl StartRecovery {
                 contest(plan, (&**clock, &inquirer), &self.addresses, Wishes::new(String::new())).await;
             refusal.map(|(objection, is_shared)| {
                 let advice = match objection {
-                    Objection::Majority { .. } => "remove the flag, or stop the others first".to_owned(),
+                    Objection::Majority { .. } | Objection::Led { .. } => "remove the flag, or stop the others first".to_owned(),
                     _ => format!(
                         "remove the flag. Without self-healing, move the files in {dir} elsewhere, and add this node to the recovered \
                          cluster. Keep them: they may have writes that the recovery lacks"
@@ -265,6 +265,7 @@ async fn contest(
     (claim.cluster, claim.last) = (plan.cluster, plan.last.entry);
     claim.survivors = plan.survivors.iter().map(|survivor| survivor.member).collect();
     claim.voters = [plan.configuration.voters.clone(), plan.configuration.voters_outgoing.clone()];
+    claim.learners.clone_from(&plan.configuration.learners);
     let others = plan.configuration.nodes.iter().filter(|(id, _)| !claim.survivors.contains(id));
     let addresses: BTreeSet<&String> = others.map(|(_, member)| &member.address).chain(also).collect();
     let list: List = addresses.into_iter().map(|address| (address.clone(), address.clone())).collect();

@@ -174,6 +174,10 @@ impl Seeker<'_> {
                     begun => presence = Some(begun?),
                 },
                 Step::Exit => self.log(&self.unlisted()),
+                _ if view.own == Own::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => self.log(
+                    "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
+                     To go on with the backup, stop the others and move their files elsewhere",
+                ),
                 _ => self.log(&format!(
                     "waiting for the other members before a cluster is formed{}",
                     self.silent(&view)

@@ -375,12 +375,16 @@ impl<S: StateMachine> Storage<S> {
         self.machine.close(failed);
     }
 
-    /// Writes the outline. Without space, the old one stays.
+    /// Writes the outline. Without space or a file descriptor, the old one stays.
     pub(crate) fn store_history(&self, history: crate::history::History, incarnation: u64) {
         self.space.in_data_dir(move |disk, dir| {
             let error = history.store(disk, dir, incarnation).err()?;
             let path = dir.join(crate::history::HISTORY_FILE);
-            (error.kind() != std::io::ErrorKind::StorageFull)
+            let lacks_space =
+                matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded);
+            // ENFILE and EMFILE.
+            let lacks_descriptors = matches!(error.raw_os_error(), Some(23 | 24));
+            (!lacks_space && !lacks_descriptors)
                 .then(|| Completion::Failed(format!("cannot write {}: {error}", path.display())))
         });
     }

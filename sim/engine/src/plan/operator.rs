@@ -57,6 +57,10 @@ pub enum Act {
     StrayVolume,
     /// A member starts with an old copy of its volume.
     OldVolume,
+    /// All volumes are lost, and `--restore` is given to some members and left on.
+    LoseAll,
+    /// One member of a cluster that works is recovered while no member has self-healing.
+    RecoverWithoutHealing,
 }
 
 pub(super) fn steps(seed: u64, scenario: &Scenario) -> Vec<OperatorStep> {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use raft::lifecycle::Founding;
+
 use super::ledger::{Keys, NOTHING_DISCARDED, ONE_CLUSTER};
 use super::{Operator, PATIENCE_NS, pods};
 use crate::report::Failure;
@@ -332,9 +334,110 @@ impl Operator<'_> {
         self.pods.set_list(stray, pods::list(self.size));
         self.cut_off(stray, false);
         self.pods.set_apart(false);
+        if self.random.chance(500) {
+            // After a power cut, it is the first.
+            self.stop_all();
+            for &pod in &order {
+                self.pods.start(pod);
+                self.pass(2 * SECOND).await?;
+            }
+        }
         self.pods.start(stray);
         self.pass(PATIENCE_NS).await?;
         self.expect_undisturbed(others)?;
+        self.decide().await
+    }
+
+    fn restart_with(&self, pod: usize, founding: (Founding, Option<u128>)) {
+        self.pods.stop(pod);
+        self.pods.configure(pod, |it| it.founding = founding);
+        self.pods.start(pod);
+    }
+
+    async fn back_up(&self, pod: usize) -> Option<Vec<u8>> {
+        let raft = self.pods.raft(pod)?;
+        let file = raft.snapshot().await.ok()?;
+        let (mut frames, mut bytes) = (raft.snapshot_frames(&file).ok()?, Vec::new());
+        while let Some(chunk) = frames.next_chunk().ok()? {
+            bytes.extend(chunk);
+        }
+        Some(bytes)
+    }
+
+    /// No cluster forms while the members are guarded or pinned, and none is restored while one that may have data is silent.
+    pub(super) async fn lose_all(&mut self) -> Result<(), Failure> {
+        let (order, cluster) = (self.shuffled(), self.pods.cluster(0));
+        self.pods.take_stock();
+        let saved = self.pods.keys(0);
+        let backup = self
+            .back_up(0)
+            .await
+            .ok_or_else(|| Failure::new(ADVICE_HELPS, "there is no backup".to_owned()))?;
+        self.pods.state.lock().backup = backup;
+        let mut volumes: Vec<_> = order.iter().map(|pod| self.pods.swap_volume(*pod, None)).collect();
+        let guard = *self.random.pick(&[(Founding::Never, None), (Founding::WithAll, cluster)]);
+        order.iter().for_each(|pod| self.restart_with(*pod, guard));
+        self.pass(PATIENCE_NS).await?;
+        let (silent, restoring) = (order[0], self.random.range(1..self.size + 1));
+        self.pods.swap_volume(silent, Some(volumes.swap_remove(0)));
+        self.pods.configure(silent, |it| it.founding = (Founding::Never, None));
+        for (at, &pod) in order.iter().rev().enumerate() {
+            let founding = (if at < restoring { Founding::Restore } else { Founding::Never }, None);
+            self.pods.configure(pod, |it| it.founding = founding);
+            if pod != silent {
+                self.restart_with(pod, founding);
+            }
+        }
+        self.pass(PATIENCE_NS).await?;
+        self.wipe(&[silent]);
+        self.pods.ledger(|ledger| ledger.keep_only(&saved));
+        self.pods.allow_another_cluster();
+        self.pods.start(silent);
+        self.pass_up_to(3 * SECOND).await?;
+        let crashed = *self.random.pick(&order);
+        self.pods.stop(crashed);
+        self.pods.start(crashed);
+        self.settle().await?;
+        // The option is still on.
+        self.wipe(&order[self.size - 1..]);
+        self.start_all();
+        self.settle().await?;
+        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.founding = (Founding::WithAll, None)));
+        self.stop_all();
+        self.start_all();
+        Ok(())
+    }
+
+    /// The recovered member does not start beside the others. If it starts first, they keep their later writes.
+    pub(super) async fn recover_without_healing(&mut self) -> Result<(), Failure> {
+        let (order, is_first) = (self.shuffled(), self.random.chance(500));
+        let (chosen, others) = (order[0], &order[1..]);
+        self.stop_all();
+        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = false));
+        others.iter().for_each(|pod| self.pods.start(*pod));
+        self.wait_for_leader(others).await?;
+        let before = self.pods.ledger(|ledger| ledger.owed().len());
+        self.wait("a majority takes writes", || self.pods.ledger(|ledger| ledger.owed().len()) > before + 5)
+            .await?;
+        if is_first {
+            self.stop_all();
+        }
+        self.recover(&[chosen])?;
+        self.pods.allow_exit(CONFLICT);
+        self.pods.start(chosen);
+        self.pass(3 * SECOND).await?;
+        self.start_all();
+        self.pass(PATIENCE_NS).await?;
+        self.expect_undisturbed(if is_first { &order[..1] } else { others })?;
+        if (0..self.size).all(|pod| self.pods.hold(pod).is_none()) {
+            return Err(Failure::new(
+                NOTHING_DISCARDED,
+                format!("nobody has stopped for good: {}", self.describe()),
+            ));
+        }
+        self.stop_all();
+        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = true));
+        self.start_all();
         self.decide().await
     }
 

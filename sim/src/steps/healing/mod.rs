@@ -104,6 +104,8 @@ impl Operator<'_> {
             Act::CopyName => self.copy_name().await,
             Act::StrayVolume => self.stray_volume().await,
             Act::OldVolume => self.old_volume().await,
+            Act::LoseAll => self.lose_all().await,
+            Act::RecoverWithoutHealing => self.recover_without_healing().await,
         }
     }
 

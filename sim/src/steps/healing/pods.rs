@@ -17,7 +17,7 @@ use raft::clock::timeout;
 use raft::core::NodeId;
 use raft::disk::Disk;
 use raft::identity::{self, Identity};
-use raft::lifecycle::Hold;
+use raft::lifecycle::{Founding, Hold};
 use raft::lineage;
 use raft::node::RaftHandle;
 
@@ -86,7 +86,7 @@ impl Volume {
         }
     }
 
-    fn identity(&self) -> Option<Identity> {
+    pub(super) fn identity(&self) -> Option<Identity> {
         identity::load(&self.disk.process_crash_image(), DATA_DIR.as_ref()).ok().flatten()
     }
 }
@@ -100,6 +100,10 @@ pub(super) struct Pod {
     /// The pod whose name it has.
     pub(super) name: usize,
     pub(super) is_forced: bool,
+    /// Which cluster it may form, and to which one it is pinned.
+    pub(super) founding: (Founding, Option<u128>),
+    /// Without self-healing, it must be a member.
+    pub(super) heals: bool,
     pub(super) api: Option<Api>,
     pub(super) is_ready: bool,
     process: Option<NodeHandle>,
@@ -115,6 +119,8 @@ pub(super) struct State {
     pub(super) pods: Vec<Pod>,
     random: Random,
     ledger: Ledger,
+    /// The file that `--restore` names.
+    pub(super) backup: Vec<u8>,
     /// The clusters that have been formed, and how many may be.
     formed: (Vec<u128>, usize),
     /// The volume with which each id of a cluster has run.
@@ -188,6 +194,8 @@ impl Pods {
             list: list(3),
             name,
             is_forced: false,
+            founding: (Founding::WithAll, None),
+            heals: true,
             api: None,
             is_ready: false,
             process: None,
@@ -200,6 +208,7 @@ impl Pods {
             pods: (0..PODS).map(pod).collect(),
             random,
             ledger: Ledger::default(),
+            backup: Vec::new(),
             formed: (Vec::new(), 1),
             volumes: BTreeMap::new(),
             allowed_exit: None,
@@ -250,6 +259,10 @@ impl Pods {
         let mut state = self.state.lock();
         state.is_apart = is_apart;
         state.formed.1 += usize::from(is_apart);
+    }
+
+    pub(super) fn allow_another_cluster(&self) {
+        self.state.lock().formed.1 += 1;
     }
 
     /// Lets processes exit with a message that has this text.

@@ -2,19 +2,26 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kv::backup::{self, REVISION_BUMP};
 use kv::command::{Operation, Put};
 use kv::recovery::DataDir;
-use kv::server::{FrontEnd, Healing, Node, NodeSetup, Port, RecoveryRequest, ServerOptions, StartRecovery};
+use kv::server::{
+    FrontEnd, Guard, Healing, Node, NodeSetup, Port, RecoveryRequest, RestoreBackup, ServerOptions,
+    StartRecovery,
+};
 use kv::state_machine::KvOptions;
 use kv::store::StoreKind;
 use kv::wire::Contact;
 use raft::clock::timeout;
 use raft::core::{Config, Member, NodeId};
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{OpenMode, SharedDisk};
 use raft::net::{BoxStream, Remote};
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
 use raft::wal::WalOptions;
@@ -40,14 +47,14 @@ impl Pods {
     /// Returns when the process ends by itself, with its message if it fails.
     pub(super) async fn serve(&self, pod: usize, seed: u64, disk: &SimDisk) -> Result<(), String> {
         let (environment, setup) = (self.environment(pod, seed, disk), self.setup(pod, seed));
-        let (own, list, is_forced) = {
+        let (own, list, is_forced, heals, (founding, cluster)) = {
             let pod = &self.state.lock().pods[pod];
-            (name(pod.name), pod.list.clone(), pod.is_forced)
+            (name(pod.name), pod.list.clone(), pod.is_forced, pod.heals, pod.founding)
         };
         let recovery = StartRecovery {
             dir: DataDir::new(environment.disk.clone(), DATA_DIR.into(), setup.kv),
             listen: setup.raft.listen,
-            addresses: list.into_values().collect(),
+            addresses: list.values().cloned().collect(),
             peer: setup.raft.peer,
             environment: environment.clone(),
             seed,
@@ -56,6 +63,12 @@ impl Pods {
             .run(is_forced.then_some(RecoveryRequest::Forced), |_| self.note(&format!("p{pod} recovers")))
             .await?;
         self.renew_store(pod);
+        if !heals {
+            let others: Vec<String> =
+                list.into_iter().filter(|(name, _)| *name != own).map(|(_, at)| at).collect();
+            return Box::pin(self.serve_guarded(pod, seed, &others, environment)).await;
+        }
+        let restore = self.restorer(pod, environment.disk.clone());
         let pods = self.clone();
         // Each round begins here, also the one after the files were set aside.
         let list = Arc::new(move || {
@@ -64,15 +77,11 @@ impl Pods {
                 Ok(it.list.clone())
             })
         });
-        let healing = Healing::new(own, list, &self.setup(pod, seed), environment);
+        let healing = Healing::new(own, list, &self.setup(pod, seed), environment)
+            .founding(founding, cluster)
+            .restoring(restore);
         loop {
-            let (mut setup, state) = (self.setup(pod, seed), Arc::clone(&self.state));
-            setup.server.front_end = Some(Arc::new(move |api| {
-                let former = state.lock().pods[pod].api.replace(api);
-                drop(former);
-                Arc::new(NoFrontEnd)
-            }));
-            let node = healing.start(&setup).await.map_err(|error| error.to_string())?;
+            let node = healing.start(&self.served(pod, seed)).await.map_err(|error| error.to_string())?;
             self.started(pod, &node);
             let reason = tokio::select! {
                 biased;
@@ -87,6 +96,62 @@ impl Pods {
                 return Ok(());
             }
         }
+    }
+
+    /// A member without self-healing.
+    async fn serve_guarded(
+        &self,
+        pod: usize,
+        seed: u64,
+        others: &[String],
+        environment: Environment,
+    ) -> Result<(), String> {
+        let identity = self.configure(pod, |it| it.volume.identity()).expect("it is a member");
+        let (mut setup, id) = (self.served(pod, seed), identity.member);
+        setup.raft.members = setup.raft.members.into_values().map(|own| (id, own)).collect();
+        setup.raft.join = identity.cluster.is_some_and(|record| !record.members.contains_key(&id));
+        setup.server.clients = setup.server.clients.into_values().map(|own| (id, own)).collect();
+        (setup.raft.core.id, setup.server.id, setup.raft.overrides) = (id, id, false);
+        let guard = Guard::new(others, &setup, environment);
+        let node = guard.start(&setup).await.map_err(|error| error.to_string())?;
+        self.started(pod, &node);
+        let reason = tokio::select! {
+            biased;
+            reason = node.stopped() => reason,
+            never = self.write(pod, &node) => match never {},
+        };
+        self.ended(pod, false);
+        if *reason != StopReason::Removed {
+            return Err(reason.to_string());
+        }
+        guard.confirm_removal(node).await.map_err(|error| error.to_string())
+    }
+
+    /// The setup of a node that clients use.
+    fn served(&self, pod: usize, seed: u64) -> NodeSetup {
+        let (mut setup, state) = (self.setup(pod, seed), Arc::clone(&self.state));
+        setup.server.front_end = Some(Arc::new(move |api| {
+            let former = state.lock().pods[pod].api.replace(api);
+            drop(former);
+            Arc::new(NoFrontEnd)
+        }));
+        setup
+    }
+
+    fn restorer(&self, pod: usize, disk: SharedDisk) -> RestoreBackup {
+        let pods = self.clone();
+        Arc::new(move || {
+            pods.note(&format!("p{pod} restores the backup"));
+            let (file, path) = (pods.state.lock().backup.clone(), Path::new("/backup"));
+            let copy = || {
+                remove::file(&*disk, path, Replacement::NoData)?;
+                disk.open(path, OpenMode::CreateNew)?.write_at(&file, 0)
+            };
+            copy().map_err(|error| error.to_string())?;
+            backup::restore(&disk, path, DATA_DIR.as_ref(), REVISION_BUMP)
+                .map(drop)
+                .map_err(|error| error.to_string())
+        })
     }
 
     async fn write(&self, pod: usize, node: &Node) -> Infallible {
