@@ -27,6 +27,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to report its connections. Before the cluster has formed, it tries them first.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 
+const NOBODY_HAS_DATA: &str = "no node that answers has data, and none forms a cluster: start the members that have data, and check \
+    the list. If all have lost it, restore a backup. The log of each node says what it waits for, and names the flags";
+
 /// What each node says about its connections to the others, by its id.
 type Connections = BTreeMap<u64, Vec<Peer>>;
 
@@ -124,9 +127,7 @@ impl Facts<'_> {
             return "no leader".to_owned();
         };
         if self.reports.iter().all(|report| report.id == NO_ID.0) {
-            return "no node that answers has data, and none forms a cluster: start the members that have data, and check the list. If \
-                    all have lost it, restore a backup. The log of each node says what it waits for, and names the flags"
-                .to_owned();
+            return NOBODY_HAS_DATA.to_owned();
         }
         if let Some(leader) = newest.leader.filter(|id| self.is_reached(*id) && self.report(*id).is_none()) {
             let leader = self.named(leader);

@@ -228,7 +228,8 @@ impl SpaceWatch {
         job: impl FnOnce(&dyn Disk, &Path) -> Option<Completion> + Send + 'static,
     ) {
         let (disk, dir, completions) = (Arc::clone(&self.disk), self.dir.clone(), self.completions.clone());
-        self.worker.submit(Box::new(move || _ = job(disk.as_ref(), &dir).map(|it| completions.send(it))));
+        self.worker
+            .submit(Box::new(move || _ = job(disk.as_ref(), &dir).map(|it| completions.send(it).is_ok())));
     }
 
     /// A measurement has ended. Returns its meaning, unless it failed.

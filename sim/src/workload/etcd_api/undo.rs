@@ -89,7 +89,11 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
         let outcomes: Vec<_> = changes.iter().map(|change| change.outcome).collect();
 format!("a and b should be old, f gone, and g have lease {lease} while that lives. After {outcomes:?} there are{left}")
     });
+    ask_for_time(errand, between_ms, mistake).await
+}
 
+/// The revision `mistake` was requested after `between_ms`.
+async fn ask_for_time(mut errand: Errand, between_ms: u64, mistake: Revision) -> Option<()> {
     errand.pause(300 * MILLISECOND).await;
     let mut history = HistoryClient::new(errand.channel());
     let asked = history.revision_at(RevisionAtRequest { unix_ms: between_ms });
