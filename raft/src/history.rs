@@ -61,6 +61,30 @@ impl Mark {
     }
 }
 
+/// The marks of one member at one time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outline(Vec<Mark>);
+
+impl Outline {
+    /// That of a stopped member with this incarnation, whose entries up to `committed` are committed.
+    #[must_use]
+    pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64, committed: LogId) -> Self {
+        let history = History::load(disk, dir, incarnation);
+        history.jump_to(committed);
+        history.outline()
+    }
+
+    pub(crate) const fn empty() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Whether the two members have committed different entries.
+    #[must_use]
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.0.iter().any(|ours| other.0.iter().any(|its| ours.contradicts(its)))
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
     /// In the order of the log.
@@ -179,6 +203,10 @@ impl History {
     /// A state ends with this entry.
     pub(crate) fn jump_to(&self, last: LogId) {
         self.lock().advance(last);
+    }
+
+    pub(crate) fn outline(&self) -> Outline {
+        Outline(self.lock().outline())
     }
 
     /// Changes when there is a new mark.

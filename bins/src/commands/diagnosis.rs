@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to report its connections. Before the cluster has formed, it tries them first.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-const NOBODY_HAS_DATA: &str = "no node that answers has data, and none forms a cluster: start the members that have data, and check \
+const NOBODY_HAS_DATA: &str = "no node that answers is in a cluster, and not all of them may form one: start the members that have data, and check \
     the list. If all have lost it, restore a backup. The log of each node says what it waits for, and names the flags";
 
 /// What each node says about its connections to the others, by its id.
@@ -126,7 +126,7 @@ impl Facts<'_> {
         let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.commit)) else {
             return "no leader".to_owned();
         };
-        if self.reports.iter().all(|report| report.id == NO_ID.0) {
+        if newest.term == 0 && self.reports.iter().any(|report| report.id == NO_ID.0) {
             return NOBODY_HAS_DATA.to_owned();
         }
         if let Some(leader) = newest.leader.filter(|id| self.is_reached(*id) && self.report(*id).is_none()) {

@@ -55,9 +55,9 @@ pub(super) fn founding(args: &ServeArgs, config: &NodeConfig) -> Result<Founding
             None => return Ok(Founding::WithAll),
             Some(_) if is_member => {}
             Some(backup) if args.etcd.listed()?.len() == 1 => {
-                return Err(Failure::NotDone(explain_guard(name, &backup)));
+                return Err(Failure::NotDone(explain_guard(name, &backup, start.abandoned())));
             }
-            Some(backup) => tracing::warn!("{}", explain_guard(name, &backup)),
+            Some(backup) => tracing::warn!("{}", explain_guard(name, &backup, start.abandoned())),
         },
     }
     Ok(Founding::Never)
@@ -68,7 +68,7 @@ pub(super) fn restorer(args: &ServeArgs, config: &NodeConfig) -> Option<RestoreB
     let (file, config, abandoned) =
         (args.start.restore()?.value.clone(), config.clone(), args.start.abandoned().to_vec());
     let restore = move || {
-        expect_no_later_cluster(&file, newest(&config, &abandoned)?)?;
+        expect_no_later_cluster(&file, newest(&config, &abandoned)?, &abandoned)?;
         tracing::warn!(file = %file.display(), "all members are empty, so this one restores the backup");
         let backup = restore_whole(&file, &config.data_dir)?;
         tracing::warn!(revision = backup.revision, keys = backup.keys, "restored the backup");
@@ -81,19 +81,24 @@ fn newest(config: &NodeConfig, abandoned: &[u128]) -> Result<Option<Named>, Fail
     config.backups.as_ref().map_or(Ok(None), |schedule| newest_of_any_cluster(&schedule.dir, abandoned))
 }
 
-fn explain_guard(name: &str, Named { path, cluster, .. }: &Named) -> String {
+/// The value of `--abandon` with one more cluster.
+fn and(abandoned: &[u128], cluster: u128) -> String {
+    abandoned.iter().chain([&cluster]).map(|id| ClusterId(*id).to_string()).collect::<Vec<_>>().join(",")
+}
+
+fn explain_guard(name: &str, Named { path, cluster, .. }: &Named, abandoned: &[u128]) -> String {
     format!(
         "{name} has no data, but there are backups, so it forms no empty cluster. If a cluster answers, it joins. If all members \
          have lost their data, set --restore {name}:{} (in the Helm chart: restore). If another member \
          proposes a newer file, take its value instead, and give all members the same one. To begin without data, set --abandon {} \
          (backups.abandon)",
         path.display(),
-        ClusterId(*cluster)
+        and(abandoned, *cluster)
     )
 }
 
 /// An option that was left on must not bring back the same file after the next disaster.
-fn expect_no_later_cluster(file: &Path, newest: Option<Named>) -> Result<(), Failure> {
+fn expect_no_later_cluster(file: &Path, newest: Option<Named>, abandoned: &[u128]) -> Result<(), Failure> {
     crate::commands::snapshot::check_file(file)?;
     let cluster = open_backup(&(Arc::new(RealDisk) as SharedDisk), file).ok().map(|(label, _)| label.cluster);
     match newest.filter(|it| Some(it.cluster) != cluster && Some(it.saved_at) >= saved_at(file)) {
@@ -103,7 +108,7 @@ fn expect_no_later_cluster(file: &Path, newest: Option<Named>) -> Result<(), Fai
              chart: restore). To go on without it, set --abandon {} (backups.abandon)",
             file.display(),
             path.display(),
-            ClusterId(cluster)
+            and(abandoned, cluster)
         ))),
     }
 }

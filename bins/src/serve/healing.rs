@@ -67,7 +67,7 @@ impl Starter {
         let stopped = async {
             match &self.life {
                 Life::Healing(healing) => healing.run(node).await,
-                Life::Guarded(_) => node.stopped().await,
+                Life::Guarded(guard) => guard.run(node).await,
             }
         };
         tokio::select! {

@@ -223,3 +223,31 @@ fn conflict_refuses_endpoints_of_two_clusters() {
     let refused = raftkv(&["conflict", pods.volume(2).to_str().unwrap(), &endpoints], "");
     assert!(code(&refused) == 2 && stderr(&refused).contains("in different clusters"), "{refused:?}");
 }
+
+#[test]
+fn backups_that_differ_only_in_a_value_form_no_cluster() {
+    let mut pods = Pods::started(&[]);
+    let backup = pods.dir.path().join("backup");
+    assert_eq!(
+        [
+            code(&pods.raftkv(&["put", "k", "AAAA"])),
+            code(&pods.raftkv(&["snapshot", "save", backup.to_str().unwrap()]))
+        ],
+        [0, 0]
+    );
+    let disk: raft::disk::SharedDisk = std::sync::Arc::new(raft::disk::RealDisk);
+    for (pod, value) in ["AAAA", "BBBB", "BBBB"].into_iter().enumerate() {
+        pods.wipe(pod);
+        let (state, versions) =
+            kv::backup::read(raft::snapshot::open_backup(&disk, &backup).unwrap().1).unwrap();
+        let changed = versions.map(|version| {
+            let mut version = version.unwrap();
+            version.kv.value = value.into();
+            Ok(version)
+        });
+        kv::backup::restore_state(&disk, &backup, state, changed, &pods.volume(pod), 0).unwrap();
+    }
+    (0..3).for_each(|pod| pods.start(pod, &[]));
+    pods.wait("the backups differ", || pods.log(0).contains("checksum").then_some(()));
+    assert!(!pods.volume(0).join("logs").exists());
+}

@@ -1,8 +1,9 @@
-//! What the life cycle asks of a stopped member: whether a recovered cluster has its writes, and how large its own cluster is.
+//! What the life cycle asks of a stopped member: whether another cluster has its writes, and how large its own cluster is.
 //!
 //! A member forgets at a restart how much of its log is committed. So each write in its log counts as acknowledged.
 
 use raft::core::{Entry, Index, LogId, Payload};
+use raft::lifecycle::Outline;
 use raft::snapshot::open_backup;
 
 use super::survivor::{Source, Survivor};
@@ -38,6 +39,13 @@ pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryE
         }
     }
     Ok(true)
+}
+
+/// The outline of the entries that the member knows to be committed. Blocks.
+pub(crate) fn outline(dir: &DataDir) -> Result<Outline, RecoveryError> {
+    let member = Survivor::read(dir)?;
+    let committed = member.committed().max().unwrap_or_default();
+    Ok(Outline::load(&*dir.disk, &dir.path, member.identity.incarnation, committed))
 }
 
 /// The number of voters in the newest configuration of the member's log or snapshot. Blocks.

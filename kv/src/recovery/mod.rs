@@ -49,7 +49,7 @@ use crate::command::Revision;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 pub use check::{Finding, check};
-pub(crate) use containment::{is_contained, stored_voters};
+pub(crate) use containment::{is_contained, outline, stored_voters};
 use rebuild::Rebuilt;
 use survivor::Survivor;
 pub use switch::finish;

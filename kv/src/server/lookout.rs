@@ -12,12 +12,12 @@ use futures_util::future::join_all;
 use raft::address::overlap;
 use raft::blocking::{Worker, run_on};
 use raft::clock::{self, SharedClock};
-use raft::core::Configuration;
+use raft::core::{Configuration, NodeId};
 use raft::disk::SharedDisk;
 use raft::formation::Inquirer;
 use raft::identity::ClusterId;
 use raft::node::Environment;
-use raft::transport::{Probe, Reach};
+use raft::transport::{PeerState, Probe, Reach};
 
 use super::healing::is_set_aside;
 use super::service::without_repeats;
@@ -68,6 +68,9 @@ impl Lookout {
         let read =
             run_on(&*self.worker, move || (list.map(|read| read()), disk.list(&dir).unwrap_or_default()));
         let (list, files) = read.await.unwrap_or_default();
+        let is_reached = |peer: &PeerState| (peer.reach == Reach::Reached).then_some(peer.id);
+        let running: Vec<NodeId> =
+            node.raft().peer_states().iter().filter_map(is_reached).chain([node.raft().id()]).collect();
         let configuration = Arc::clone(&node.raft().membership().borrow().configuration);
         let peers = node.raft().peer_states().into_iter();
         let unreached = peers.filter(|peer| matches!(peer.reach, Reach::Absent(_) | Reach::Refused(_)));
@@ -82,7 +85,11 @@ impl Lookout {
         let addresses: Vec<String> = unreached.map(|peer| peer.address).chain(listed.cloned()).collect();
         let answers = join_all(addresses.iter().map(|address| self.inquirer.identify(address))).await;
         let found = addresses.iter().zip(answers).filter_map(|(address, found)| {
-            of_address((node.raft().cluster()?, &configuration), &without_repeats(address), &found.ok()?)
+            of_address(
+                (node.raft().cluster()?, &configuration, &running),
+                &without_repeats(address),
+                &found.ok()?,
+            )
         });
         // A member and its successor have the same address.
         let mut seen = BTreeSet::new();
@@ -97,9 +104,9 @@ impl Lookout {
     }
 }
 
-/// Judges the node that has answered at an address.
+/// Judges the node that has answered at an address. The members in `running` answer at their own ones.
 fn of_address(
-    (cluster, configuration): (u128, &Configuration),
+    (cluster, configuration, running): (u128, &Configuration, &[NodeId]),
     address: &str,
     found: &Probe,
 ) -> Option<Concern> {
@@ -113,6 +120,21 @@ fn of_address(
                 ClusterId(other)
             ),
         ),
+        (Some(_), Some((id, _)))
+            if running.contains(&found.member)
+                && configuration
+                    .nodes
+                    .get(&found.member)
+                    .is_some_and(|it| !overlap(&it.address, address)) =>
+        {
+            let (id, copied) = (id.0, found.member.0);
+            (
+                ConcernKind::EmptyMember,
+                format!(
+                    "finds a copy of the volume of member {copied} at {address}, in place of member {id}; stop that node, and start it with its own volume or an empty one"
+                ),
+            )
+        }
         (None, Some((id, member)))
             if found.empty && ![0, found.incarnation].contains(&member.incarnation) =>
         {
@@ -152,7 +174,7 @@ fn of_list(configuration: &Configuration, list: &Result<MemberList, String>) -> 
 
 #[cfg(test)]
 mod tests {
-    use raft::core::{Member, NodeId};
+    use raft::core::Member;
 
     use super::*;
 
@@ -174,7 +196,8 @@ mod tests {
         let judge = |address, cluster: Option<u128>, incarnation| {
             let (empty, context) = (cluster.is_none(), bytes::Bytes::new());
             let found = Probe { member: NodeId(0), incarnation, cluster, empty, joining: true, context };
-            of_address((7, &configuration()), address, &found).map(|concern| (concern.kind, concern.member))
+            of_address((7, &configuration(), &[]), address, &found)
+                .map(|concern| (concern.kind, concern.member))
         };
         assert_eq!(judge("http://b:1", Some(8), 2), Some((ConcernKind::SecondCluster, Some(2))));
         assert_eq!(judge("d:1", Some(8), 9), Some((ConcernKind::SecondCluster, None)));
@@ -184,6 +207,22 @@ mod tests {
         {
             assert_eq!(judge(address, cluster, incarnation), None, "{address}");
         }
+    }
+
+    #[test]
+    fn a_member_that_answers_twice_is_a_copy() {
+        let found = Probe {
+            member: NodeId(1),
+            incarnation: 1,
+            cluster: Some(7),
+            empty: false,
+            joining: false,
+            context: bytes::Bytes::new(),
+        };
+        let judge = |running: &[NodeId]| {
+            of_address((7, &configuration(), running), "b:1", &found).map(|it| it.member)
+        };
+        assert_eq!((judge(&[NodeId(1)]), judge(&[])), (Some(Some(2)), None));
     }
 
     #[test]

@@ -114,15 +114,17 @@ impl Inquirer {
                 // A cluster that has just been recovered there would say the same.
                 sight.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed)
                     && self.identify(address).await?.cluster == ours;
-                return Ok((sight, context));
+                if !sight.says_removed {
+                    return Ok((sight, context));
+                }
             }
             match self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await {
-                Ok(Answer::Looked { record: Some(record), has_leader, last })
+                Ok(Answer::Looked { record: Some(record), has_leader, last, outline })
                     if Some(record.cluster) == cluster =>
                 {
                     let origin = lineage::parent(&record).zip(record.origin);
                     let parent = origin.map(|(cluster, origin)| Parent { cluster, kept: origin.last });
-                    return Ok((Sight { has_leader, parent, last, ..sight }, context));
+                    return Ok((Sight { has_leader, parent, last, outline, ..sight }, context));
                 }
                 _ if is_last => return Ok((Sight { is_old: true, ..sight }, context)),
                 _ => is_last = true,

@@ -7,7 +7,7 @@
 //! # Rules
 //!
 //! 1. **Forming needs a stable list and silence.** An empty member that has seen a cluster, or was called by one, forms no other.
-//! 2. **Data is set aside only if it is contained**: the member was removed from its own cluster, or a recovery has all of its writes.
+//! 2. **Data is set aside only if it is contained**: the member was removed from its own history, or a recovery has all of its writes.
 //! 3. **A recovery asks first**, and answers while it asks. It is refused if a majority is there. Of several, the most up-to-date goes on.
 //! 4. **Of two clusters at the listed addresses, the smaller one stops.** A recovery does not start beside the cluster that it replaces
 //!    if that has a leader.
@@ -26,7 +26,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::NodeId;
-pub use crate::history::HISTORY_FILE;
+pub use crate::history::{HISTORY_FILE, Outline};
 use crate::lineage::{fences, supersedes};
 use crate::mutant;
 pub use hold::{HOLD_FILE, Hold};
@@ -172,6 +172,9 @@ impl LifeCycle {
             Phase::Left { .. } if !is_listed => return Step::Exit,
             Phase::Starting | Phase::Left { .. } => {}
         }
+        if view.sights.iter().any(|it| it.has_other_history) {
+            return Step::Stop(Conflict::of(Cause::OtherHistory, own.cluster, &[]));
+        }
         let is_contained = successors.iter().any(|it| it.contains_own || mutant!("heal-discards-writes"));
         if (is_removed && is_listed) || is_contained {
             return Step::SetAside;
@@ -265,20 +268,27 @@ fn working<'a>(own: &Standing, view: &'a View) -> impl Iterator<Item = (u128, Ve
         .filter(move |(_, nodes)| nodes.iter().any(|it| it.has_leader) || may_have_leader(nodes))
 }
 
-/// A cluster that works, has as many listed nodes as the member's own, and is not stopped by it.
-fn rival(own: &Standing, view: &View) -> Option<Conflict> {
+/// How many listed nodes count for the member's own cluster.
+fn size(own: &Standing, view: &View) -> usize {
     let answering = 1 + view.sights.iter().filter(|it| it.cluster == Some(own.cluster)).count();
     // A member still knows its leader for a moment after the majority has fallen silent.
-    let size = answering.max(own.voters / 2 + 1);
+    answering.max(own.voters / 2 + 1)
+}
+
+/// A cluster that works, has as many listed nodes as the member's own, and is not stopped by it.
+fn rival(own: &Standing, view: &View) -> Option<Conflict> {
+    let size = size(own, view);
     let (cluster, nodes) = working(own, view)
         .find(|(cluster, nodes)| nodes.len() >= size && !fences(own.cluster, own.parent, *cluster))?;
     (!mutant!("two-clusters-serve")).then(|| Conflict::of(Cause::SecondCluster, cluster, &nodes))
 }
 
-/// The cluster that a recovery replaces, if that works and the recovered one has never run.
+/// The cluster that a recovery replaces, if that works, and the recovered one has never run or is no larger.
 fn working_ancestor(own: &Standing, view: &View) -> Option<Conflict> {
     let (cluster, nodes) = working(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
-    (!own.has_run).then(|| Conflict::of(Cause::NotLost, cluster, &nodes))
+    let is_outnumbered =
+        own.has_founded_alone && nodes.len() >= size(own, view) && !mutant!("recovery-returns");
+    (!own.has_run || is_outnumbered).then(|| Conflict::of(Cause::NotLost, cluster, &nodes))
 }
 
 #[cfg(test)]

@@ -177,6 +177,8 @@ pub enum Cause {
     NotLost,
     /// Neither cluster has replaced the other.
     SecondCluster,
+    /// Those who have removed the member have committed other entries than it has.
+    OtherHistory,
     /// The operator has named another cluster than the member's, which is [`Conflict::cluster`]. That needs no hold.
     NotWanted,
 }
@@ -206,6 +208,10 @@ impl fmt::Display for Conflict {
                 write!(f, "this member was recovered, but cluster {cluster} at {at} has a majority and works")
             }
             Cause::SecondCluster => write!(f, "another cluster, {cluster}, works at {at}"),
+            Cause::OtherHistory => f.write_str(
+                "the members that have removed this one have committed other entries. That happens if the disk of another member is put \
+                 back to an earlier state",
+            ),
             Cause::NotWanted => {
                 write!(f, "its data belongs to cluster {cluster}, and not to the one that it is set to")
             }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::{LogId, NodeId};
+use crate::history::Outline;
 use crate::lineage::{fences, supersedes};
 
 /// The address for peers of each name.
@@ -170,6 +171,10 @@ pub struct Sight {
     pub parent: Option<Parent>,
     /// Whether a committed configuration of its cluster has removed the member that looks.
     pub says_removed: bool,
+    /// What it has committed, if it says that.
+    pub outline: Outline,
+    /// Whether that contradicts what the member that looks has committed.
+    pub has_other_history: bool,
     /// Whether its cluster was recovered from that of the member that looks, and has all of its writes.
     pub contains_own: bool,
     /// Whether it is about to recover its cluster.
@@ -192,6 +197,8 @@ impl Sight {
             is_old: false,
             parent: None,
             says_removed: false,
+            outline: Outline::empty(),
+            has_other_history: false,
             contains_own: false,
             is_recovering: false,
             last: None,

@@ -45,8 +45,16 @@ pub(super) async fn run(
 
 /// Completes the handshake, and serves the stream until it ends.
 async fn serve(shared: Arc<Shared>, connection: NewConnection) {
-    let completed =
-        shared.handshakes.complete(connection, |peer| shared.directory.accepted_nodes(peer)).await;
+    let completed = shared
+        .handshakes
+        .complete(connection, |peer| {
+            let mut accepted = shared.directory.accepted_nodes(peer);
+            if let super::handshake::AcceptedNodes::Formed(members) = &mut accepted {
+                members.outline = shared.history.outline();
+            }
+            accepted
+        })
+        .await;
     let Some((hello, mut accepted)) = completed else { return };
     accepted.reader.set_frame_bytes_max(shared.options.frame_bytes_max);
     match hello.purpose {

@@ -92,6 +92,7 @@ impl Directory {
             addresses: entries.addresses.clone(),
             removed: entries.removed.clone(),
             has_leader: entries.has_leader,
+            outline: crate::history::Outline::empty(),
             accepts_unknown: entries.unknown.len() < UNKNOWN_PEERS_MAX || entries.unknown.contains_key(&peer),
         })
     }

@@ -14,6 +14,9 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if and .Values.backups.enabled (not (regexMatch "^[0-9.]" .Values.backups.interval)) }}
+{{- fail "backups.interval must be a duration, such as 1h" }}
+{{- end }}
 {{- if and .Values.restore .Values.recover }}
 {{- fail "set only one of restore and recover" }}
 {{- end }}

@@ -11,7 +11,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
   annotations:
-    {{- merge (deepCopy .Values.podAnnotations) (dict "prometheus.io/scrape" "true" "prometheus.io/port" "2381") | toYaml | nindent 4 }}
+    {{- merge (deepCopy (.Values.podAnnotations | default dict)) (dict "prometheus.io/scrape" "true" "prometheus.io/port" "2381") | toYaml | nindent 4 }}
 spec:
   {{- include "raftkv.podSettings" . | nindent 2 }}
   {{- with .Values.topologySpreadConstraints }}

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use raft::identity::Identity;
 use raft::lifecycle::{Phase, Step};
-use raft::node::{Environment, StartError};
+use raft::lineage::{self, supersedes};
+use raft::node::{Environment, StartError, StopReason};
 
 use super::{Healing, MemberList};
 use crate::server::node::{Node, NodeError, NodeSetup};
@@ -20,7 +22,7 @@ impl Guard {
         Self(Healing::new(own, Arc::new(move || Ok(list.clone())), setup, environment))
     }
 
-    /// Like [`Node::start`]. A member that has never run, or has stopped for a conflict, asks the others first.
+    /// Like [`Node::start`]. A member that has never run, was recovered, or has stopped for a conflict, asks the others first.
     ///
     /// # Errors
     /// See [`NodeError`]. It also fails if its history conflicts with that of another cluster.
@@ -29,12 +31,32 @@ impl Guard {
         // The node reports a damaged identity, or repairs it.
         if let Ok(Some(identity)) = healing.identity().await
             && identity.cluster.is_some()
-            && (!identity.log_created || healing.hold().await?.is_some())
+            && (!identity.log_created || is_recovered(&identity) || healing.hold().await?.is_some())
         {
             let list = healing.list().await.map_err(StartError::Options)?;
             self.carry_out(&healing.decide(&healing.view(list, Phase::Starting, Vec::new()).await?)).await?;
         }
         Node::start(setup.clone(), healing.environment.clone()).await
+    }
+
+    /// Like [`Node::stopped`]. A member of a recovered cluster also counts as removed if it must not run beside another recovery.
+    pub async fn run(&self, node: &Node) -> Arc<StopReason> {
+        let meets_another = async {
+            let identity = self.0.identity().await.ok().flatten();
+            let Some(parent) = identity
+                .and_then(|it| lineage::parent(&it.cluster?))
+                .filter(|_| !raft::mutant!("guard-blind"))
+            else {
+                return std::future::pending().await;
+            };
+            // The addresses in the flags may be old, and belong to an unrelated cluster by now.
+            self.0.must_leave(node, |sight, _| sight.cluster.is_some_and(|it| supersedes(it, parent))).await;
+        };
+        tokio::select! {
+            biased;
+            reason = node.stopped() => reason,
+            () = Box::pin(meets_another) => Arc::new(StopReason::Removed),
+        }
     }
 
     /// Shuts down a node that has stopped as [removed](raft::node::StopReason::Removed).
@@ -48,4 +70,11 @@ impl Guard {
     async fn carry_out(&self, step: &Step) -> Result<(), StartError> {
         if *step == Step::SetAside { Ok(()) } else { self.0.change_files(step).await }
     }
+}
+
+fn is_recovered(identity: &Identity) -> bool {
+    identity
+        .cluster
+        .as_ref()
+        .is_some_and(|it| it.origin.is_some() && it.members.keys().eq([&identity.member]))
 }

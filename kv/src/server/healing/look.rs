@@ -12,9 +12,9 @@ use raft::identity::Identity;
 use raft::lifecycle::{Own, Phase, Sight, Standing, Step, View};
 use raft::lineage;
 use raft::node::StartError;
-use raft::snapshot::restore_dir;
+use raft::snapshot::{self, restore_dir};
 
-use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, at, lock};
+use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, lock};
 use crate::recovery::{self, DataDir, RecoveryError};
 
 /// How long a member that starts waits for the others. It asks again while it runs.
@@ -61,6 +61,10 @@ impl Healing {
                 if let Some(parent) = sight.parent.filter(|parent| parent.cluster == cluster) {
                     sight.contains_own = self.is_contained(parent.kept).await;
                 }
+                if sight.says_removed && !raft::mutant!("removal-uncompared") {
+                    let own = self.read(recovery::outline).await.unwrap_or_default();
+                    sight.has_other_history = own.contradicts(&sight.outline);
+                }
             }
         }
         if let Own::Member(standing @ Standing { has_founded_alone: true, has_run: true, .. }) = &mut own
@@ -77,11 +81,12 @@ impl Healing {
     async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<Own, StartError> {
         let Some((record, has_run)) = identity.and_then(|it| Some((it.cluster.as_ref()?, it.log_created)))
         else {
-            let has_backup = self.on_disk(|disk, dir| {
+            let disk = self.disk.clone();
+            let has_backup = self.on_disk(move |_, dir| {
                 let path = restore_dir(dir);
-                let has_files =
-                    disk.exists(&path).and_then(|exists| Ok(exists && !disk.list(&path)?.is_empty()));
-                has_files.map_err(at(&path))
+                let is_begun =
+                    raft::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
+                Ok(is_begun || !snapshot::files(&disk, &path)?.is_empty())
             });
             return Ok(if has_backup.await? { Own::Backup } else { Own::Empty });
         };

@@ -38,7 +38,7 @@ use raft::core::Member;
 use raft::disk::{Disk, SharedDisk};
 use raft::formation::Inquirer;
 use raft::identity::{self, Identity};
-use raft::lifecycle::{Cause, Conflict, Founding, Hold, LifeCycle, Naming, Own, Phase, Step, Wishes};
+use raft::lifecycle::{Cause, Conflict, Founding, Hold, LifeCycle, Naming, Own, Phase, Sight, Step, Wishes};
 use raft::node::{Environment, StartError, StopReason};
 use raft::transport::Reach;
 
@@ -164,7 +164,7 @@ impl Healing {
         tokio::select! {
             biased;
             reason = node.stopped() => reason,
-            () = Box::pin(self.must_leave(node)) => Arc::new(StopReason::Removed),
+            () = Box::pin(self.must_leave(node, |_, is_own_list| is_own_list || raft::mutant!("foreign-list-believed"))) => Arc::new(StopReason::Removed),
             never = Box::pin(reconcile::run(self, service)) => match never {},
         }
     }
@@ -207,9 +207,15 @@ impl Healing {
 
     /// Returns when a listed address says that this member must not go on. The transport hears that only from members that this one
     /// knows, and all of those may have been replaced while it was away.
-    async fn must_leave(&self, node: &Node) {
+    ///
+    /// `is_rival` says whether a node may stop this one, given whether the list names any member.
+    async fn must_leave(&self, node: &Node, is_rival: impl Fn(&Sight, bool) -> bool) {
+        // A single voter serves at once. Of two that start together, the later one finds the other now.
+        let mut is_due = node.raft().membership().borrow().configuration.voters.len() == 1;
         loop {
-            clock::sleep(&*self.clock, CHECK_INTERVAL).await;
+            if !std::mem::take(&mut is_due) {
+                clock::sleep(&*self.clock, CHECK_INTERVAL).await;
+            }
             let Ok(list) = self.list().await else { continue };
             let has_leader = node.raft().leadership().borrow().leader.is_some();
             let peers = node.raft().peer_states();
@@ -233,9 +239,7 @@ impl Healing {
                 standing.voters = configuration.voters.len();
             }
             // The list of another cluster may have the same names.
-            view.sights
-                .iter_mut()
-                .for_each(|it| it.has_listed_name &= is_own_list || raft::mutant!("foreign-list-believed"));
+            view.sights.iter_mut().for_each(|it| it.has_listed_name &= is_rival(it, is_own_list));
             match self.decide(&view) {
                 Step::Leave => {
                     raft::sometimes!("healing/removal-learned-from-list");

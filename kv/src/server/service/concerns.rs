@@ -12,7 +12,7 @@ use super::{Api, Service};
 pub enum ConcernKind {
     /// Another cluster answers at the address of a member, or at a listed one.
     SecondCluster,
-    /// A node without data answers at the address of a member.
+    /// A node without the data of a member answers at its address.
     EmptyMember,
     /// The operator's list and the members differ, or the list cannot be read.
     ListDiffers,

@@ -82,7 +82,7 @@ pub(super) fn open_identity(
         origin::clear(disk.as_ref(), dir)?;
         return Ok(Claimed { lock, identity, is_new, origin: None });
     }
-    let origin = if identity.cluster.is_none() { origin::find(disk, dir)? } else { None };
+    let origin = if identity.cluster.is_none() { origin::find(disk, dir, options.join)? } else { None };
     Ok(Claimed { lock, identity, is_new, origin })
 }
 

@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use super::{Protocols, Refusal};
 use crate::codec::{FrameError, FrameReader, decode_body, encode_frame};
 use crate::core::{LogId, NodeId};
+use crate::history::Outline;
 use crate::identity::ClusterRecord;
 use crate::snapshot::Origin;
 
@@ -119,8 +120,8 @@ pub(crate) enum Answer {
     Probed(Probe),
     /// This node, and the member with the sender's address.
     Found { by: NodeId, member: Option<NodeId> },
-    /// This node's record, whether it knows a leader, and the last entry that it would keep if it is about to recover.
-    Looked { record: Option<ClusterRecord>, has_leader: bool, last: Option<LogId> },
+    /// This node's record, whether it knows a leader, the last entry that it would keep if it is about to recover, and what it has committed.
+    Looked { record: Option<ClusterRecord>, has_leader: bool, last: Option<LogId>, outline: Outline },
 }
 
 /// The identity of the node at some address.

@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::core::{LogId, NodeId};
+use crate::history::Outline;
 use crate::identity::{ClusterId, ClusterRecord, Identity};
 use crate::lineage::{fences, parent};
 use crate::mutant;
@@ -71,6 +72,7 @@ pub(crate) struct Members {
     /// Whether one more unknown node may be accepted.
     pub(crate) accepts_unknown: bool,
     pub(crate) has_leader: bool,
+    pub(crate) outline: Outline,
 }
 
 impl Members {
@@ -168,7 +170,12 @@ fn answer_anyone(
 ) -> Option<Answer> {
     let Identity { member, incarnation, .. } = *local;
     let cluster = local.cluster.as_ref().map(|record| record.cluster);
-    let looked = |has_leader, last| Answer::Looked { record: local.cluster.clone(), has_leader, last };
+    let looked = |has_leader, last, outline| Answer::Looked {
+        record: local.cluster.clone(),
+        has_leader,
+        last,
+        outline,
+    };
     Some(match (&hello.purpose, accepted_nodes) {
         (Purpose::Probe, _) => {
             let empty = cluster.is_none() && !local.log_created;
@@ -182,9 +189,11 @@ fn answer_anyone(
             Answer::Found { by: member, member: members.addresses.get(&hello.address).copied() }
         }
         (Purpose::Find, _) => Answer::Refuse(Refusal::NotFormed),
-        (Purpose::Look, AcceptedNodes::Formed(members)) => looked(members.has_leader, None),
-        (Purpose::Look, AcceptedNodes::Listening { last }) => looked(false, *last),
-        (Purpose::Look, _) => looked(false, None),
+        (Purpose::Look, AcceptedNodes::Formed(members)) => {
+            looked(members.has_leader, None, members.outline.clone())
+        }
+        (Purpose::Look, AcceptedNodes::Listening { last }) => looked(false, *last, Outline::empty()),
+        (Purpose::Look, _) => looked(false, None, Outline::empty()),
         _ => return None,
     })
 }

@@ -158,10 +158,15 @@ impl Operator<'_> {
         let (order, count) = (self.shuffled(), self.random.range(2..self.size + 1));
         order[..count].iter().try_for_each(|pod| self.recover(&[*pod]))?;
         self.pods.allow_exit(CONFLICT);
-        let pause_ns = *self.random.pick(&[1, SECOND]);
+        let (pause_ns, heals) = (*self.random.pick(&[1, SECOND]), self.random.chance(600));
         for pod in self.shuffled() {
+            self.pods.configure(pod, |it| it.heals = heals);
             self.pods.start(pod);
             self.pass_up_to(pause_ns).await?;
+        }
+        if !heals {
+            self.pass(PATIENCE_NS).await?;
+            self.turn_healing_on();
         }
         self.decide().await
     }
@@ -251,13 +256,17 @@ impl Operator<'_> {
     pub(super) async fn force_one(&mut self) -> Result<(), Failure> {
         let (pod, before) = (self.random.range(0..self.size), self.voters());
         self.pods.stop(pod);
-        self.pods.allow_exit("are a majority");
+        self.pods.allow_exit("majority");
         self.pods.configure(pod, |it| it.is_forced = true);
         self.pods.start(pod);
         self.pass(PATIENCE_NS).await?;
+        // After a power cut, it starts long before the others.
+        self.stop_all();
+        self.pods.start(pod);
+        self.pass(3 * SECOND).await?;
         self.pods.stop(pod);
         self.pods.configure(pod, |it| it.is_forced = false);
-        self.pods.start(pod);
+        self.start_all();
         self.settle().await?;
         self.expect_voters(before, UNDISTURBED)
     }
@@ -426,19 +435,29 @@ impl Operator<'_> {
         self.pods.allow_exit(CONFLICT);
         self.pods.start(chosen);
         self.pass(3 * SECOND).await?;
+        let is_given_up = is_first && self.random.chance(500);
+        if is_given_up {
+            self.pods.stop(chosen);
+            others.iter().for_each(|pod| self.pods.start(*pod));
+            self.wait_for_leader(others).await?;
+        }
         self.start_all();
         self.pass(PATIENCE_NS).await?;
-        self.expect_undisturbed(if is_first { &order[..1] } else { others })?;
+        self.expect_undisturbed(if is_first && !is_given_up { &order[..1] } else { others })?;
         if (0..self.size).all(|pod| self.pods.hold(pod).is_none()) {
             return Err(Failure::new(
                 NOTHING_DISCARDED,
                 format!("nobody has stopped for good: {}", self.describe()),
             ));
         }
-        self.stop_all();
-        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = true));
-        self.start_all();
+        self.turn_healing_on();
         self.decide().await
+    }
+
+    fn turn_healing_on(&self) {
+        self.stop_all();
+        (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.heals = true));
+        self.start_all();
     }
 
     /// The old copy elects a member that lags. The third one must keep the writes that only it has.
@@ -464,6 +483,13 @@ impl Operator<'_> {
         let apart_ns = *self.random.pick(&[SECOND, 10 * PATIENCE_NS]);
         self.pass_up_to(apart_ns).await?;
         self.cut_off(intact, false);
+        if self.random.chance(300) {
+            // It is replaced meanwhile.
+            let volume = self.pods.swap_volume(intact, None);
+            self.pods.start(intact);
+            self.wait("an empty member joins", || self.pods.configure(intact, |it| it.is_ready)).await?;
+            self.pods.swap_volume(intact, Some(volume));
+        }
         self.pods.start(intact);
         self.pass(PATIENCE_NS).await?;
         if self.pods.hold(intact).is_none() {

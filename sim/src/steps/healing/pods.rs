@@ -471,14 +471,22 @@ impl Pods {
         state.take_stock(pod);
     }
 
-    /// The power may fail while a removed member moves its files.
-    pub(super) fn ended(&self, pod: usize, is_removed: bool) {
+    /// Within its next few disk calls.
+    pub(super) fn may_lose_power(&self, pod: usize) {
         let mut state = self.state.lock();
-        state.take_stock(pod);
         let calls = state.random.below(25);
-        if is_removed && state.random.chance(500) {
+        if state.random.chance(500) {
             state.pods[pod].volume.disk.set_crash_after(calls);
         }
+    }
+
+    /// The power may fail while a removed member moves its files.
+    pub(super) fn ended(&self, pod: usize, is_removed: bool) {
+        if is_removed {
+            self.may_lose_power(pod);
+        }
+        let mut state = self.state.lock();
+        state.take_stock(pod);
         state.pods[pod].is_ready = false;
         let member = state.pods[pod].member.take();
         drop((state, member));

@@ -117,7 +117,7 @@ impl Pods {
         self.started(pod, &node);
         let reason = tokio::select! {
             biased;
-            reason = node.stopped() => reason,
+            reason = guard.run(&node) => reason,
             never = self.write(pod, &node) => match never {},
         };
         self.ended(pod, false);
@@ -148,6 +148,7 @@ impl Pods {
                 disk.open(path, OpenMode::CreateNew)?.write_at(&file, 0)
             };
             copy().map_err(|error| error.to_string())?;
+            pods.may_lose_power(pod);
             backup::restore(&disk, path, DATA_DIR.as_ref(), REVISION_BUMP)
                 .map(drop)
                 .map_err(|error| error.to_string())
