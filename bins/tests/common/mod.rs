@@ -176,6 +176,11 @@ impl Cluster {
         Some(status.code().unwrap_or(-1))
     }
 
+    pub(crate) fn signal(&self, id: usize, signal: rustix::process::Signal) {
+        let pid = rustix::process::Pid::from_child(&self.nodes[id - 1].as_ref().unwrap().child);
+        rustix::process::kill_process(pid, signal).unwrap();
+    }
+
     /// Stops a node with SIGTERM and waits for its exit.
     pub(crate) fn stop(&mut self, id: usize) {
         if let Some(process) = &mut self.nodes[id - 1] {

@@ -251,3 +251,23 @@ fn backups_that_differ_only_in_a_value_form_no_cluster() {
     pods.wait("the backups differ", || pods.log(0).contains("checksum").then_some(()));
     assert!(!pods.volume(0).join("logs").exists());
 }
+
+#[test]
+fn a_recovered_member_restarts_although_another_cluster_has_its_old_addresses() {
+    let mut pods = Pods::started(&[]);
+    pods.put("before");
+    (1..3).for_each(|pod| pods.wipe(pod));
+    pods.processes[0] = None;
+    pods.start(0, &["--force-new-cluster"]);
+    let is_ready = |pods: &Pods, pod: usize| {
+        (code(&raftkv(&["put", "k", "v", "--endpoints", &pods.endpoints()[pod]], "")) == 0).then_some(())
+    };
+    pods.wait("it is recovered", || is_ready(&pods, 0));
+    let others = format!("m1={}\nm2={}\n", pods.peer_url(1), pods.peer_url(2));
+    std::fs::write(pods.dir.path().join("others"), others).unwrap();
+    (1..3).for_each(|pod| pods.start(pod, &["--initial-cluster-file=others"]));
+    pods.wait("the others work", || is_ready(&pods, 1));
+    pods.processes[0] = None;
+    pods.start(0, &[]);
+    pods.wait("it serves again", || is_ready(&pods, 0));
+}

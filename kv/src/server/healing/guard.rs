@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raft::identity::Identity;
-use raft::lifecycle::{Phase, Step};
+use raft::lifecycle::{Phase, Sight, Step};
 use raft::lineage::{self, supersedes};
 use raft::node::{Environment, StartError, StopReason};
 
@@ -34,7 +34,13 @@ impl Guard {
             && (!identity.log_created || is_recovered(&identity) || healing.hold().await?.is_some())
         {
             let list = healing.list().await.map_err(StartError::Options)?;
-            self.carry_out(&healing.decide(&healing.view(list, Phase::Starting, Vec::new()).await?)).await?;
+            let mut view = healing.view(list, Phase::Starting, Vec::new()).await?;
+            if identity.log_created {
+                view.sights
+                    .iter_mut()
+                    .for_each(|sight| sight.has_listed_name &= is_related(&identity, sight));
+            }
+            self.carry_out(&healing.decide(&view)).await?;
         }
         Node::start(setup.clone(), healing.environment.clone()).await
     }
@@ -43,14 +49,11 @@ impl Guard {
     pub async fn run(&self, node: &Node) -> Arc<StopReason> {
         let meets_another = async {
             let identity = self.0.identity().await.ok().flatten();
-            let Some(parent) = identity
-                .and_then(|it| lineage::parent(&it.cluster?))
-                .filter(|_| !raft::mutant!("guard-blind"))
-            else {
+            let has_parent = |it: &Identity| it.cluster.as_ref().and_then(lineage::parent).is_some();
+            let Some(identity) = identity.filter(|it| has_parent(it) && !raft::mutant!("guard-blind")) else {
                 return std::future::pending().await;
             };
-            // The addresses in the flags may be old, and belong to an unrelated cluster by now.
-            self.0.must_leave(node, |sight, _| sight.cluster.is_some_and(|it| supersedes(it, parent))).await;
+            self.0.must_leave(node, |sight, _| is_related(&identity, sight)).await;
         };
         tokio::select! {
             biased;
@@ -77,4 +80,10 @@ fn is_recovered(identity: &Identity) -> bool {
         .cluster
         .as_ref()
         .is_some_and(|it| it.origin.is_some() && it.members.keys().eq([&identity.member]))
+}
+
+/// The addresses in the flags may be old, and belong to an unrelated cluster by now.
+fn is_related(identity: &Identity, sight: &Sight) -> bool {
+    let clusters = identity.cluster.as_ref().zip(sight.cluster);
+    clusters.is_some_and(|(own, its)| supersedes(own.cluster, its) || supersedes(its, own.cluster))
 }

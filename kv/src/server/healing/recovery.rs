@@ -91,7 +91,6 @@ impl StartRecovery {
         });
         let was_requested = marked.is_some() && (marked == mark || request == Some(RecoveryRequest::Forced));
         let flag = if request == Some(RecoveryRequest::Forced) { "--force-new-cluster" } else { "--recover" };
-        let mut refusal = None;
         match member.filter(|_| request.is_some()) {
             None => {}
             Some(_) if was_requested && !raft::mutant!("force-repeats") => tracing::warn!(
@@ -101,20 +100,19 @@ impl StartRecovery {
             Some(identity) => match Box::pin(self.recover(&*worker, identity, show)).await? {
                 Ok(()) => is_recovered = true,
                 Err((why, false)) if request == Some(RecoveryRequest::Forced) => {
-                    refusal = Some(format!("{flag} is refused: {why}"));
+                    return Err(format!("{flag} is refused: {why}"));
                 }
                 Err((why, _)) => tracing::warn!("{flag} is refused, and this member starts as usual: {why}"),
             },
         }
-        // Also after a refusal: the next start may be after a power cut, when the others are only late.
-        if marked != mark && !was_requested && !(refusal.is_some() && raft::mutant!("refusal-stays-armed")) {
+        if marked != mark && !was_requested {
             let set = move |dir: &DataDir| {
                 let (disk, path) = dir.place();
                 set_marker(disk, path, mark.as_deref()).map_err(|error| at(path, &error))
             };
             self.on_disk(&*worker, set).await?;
         }
-        refusal.map_or(Ok(is_recovered), Err)
+        Ok(is_recovered)
     }
 
     /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no
@@ -202,7 +200,7 @@ impl StartRecovery {
                 contest(plan, (&**clock, &inquirer), &self.addresses, Wishes::new(String::new())).await;
             refusal.map(|(objection, is_shared)| {
                 let advice = match objection {
-                    Objection::Majority { .. } | Objection::Led { .. } => format!("remove the flag; the next start ignores it. To give up the others, stop them, and run `raftkv recover {dir}`"),
+                    Objection::Majority { .. } | Objection::Led { .. } => "remove the flag, or stop the others first. If it stays, it acts whenever this member starts before them".to_owned(),
                     _ => format!(
                         "remove the flag. Without self-healing, move the files in {dir} elsewhere, and add this node to the recovered \
                          cluster. Keep them: they may have writes that the recovery lacks"

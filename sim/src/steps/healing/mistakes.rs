@@ -260,13 +260,9 @@ impl Operator<'_> {
         self.pods.configure(pod, |it| it.is_forced = true);
         self.pods.start(pod);
         self.pass(PATIENCE_NS).await?;
-        // After a power cut, it starts long before the others.
-        self.stop_all();
-        self.pods.start(pod);
-        self.pass(3 * SECOND).await?;
         self.pods.stop(pod);
         self.pods.configure(pod, |it| it.is_forced = false);
-        self.start_all();
+        self.pods.start(pod);
         self.settle().await?;
         self.expect_voters(before, UNDISTURBED)
     }
