@@ -86,6 +86,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Manual(args) => manual::manual(&args),
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,
+        Command::Conflict(args) => commands::conflict::conflict(&args, global).await,
         Command::Recover(args) => commands::recover::recover(&args, global.json).await,
         Command::Check(args) => commands::check::check(&args, global.json),
         Command::Bench(args) => bench::bench(args, global).await,

@@ -106,7 +106,8 @@ fn the_commands_answer_as_documented() {
     expect(&["get", "piped"], 1, "");
 
     let status = raftkv(&["status"]);
-    assert_eq!((code(&status), stdout(&status).lines().count()), (0, 5), "{}", stdout(&status));
+    assert_eq!((code(&status), stdout(&status).lines().count()), (0, 6), "{}", stdout(&status));
+    assert!(stdout(&status).lines().nth(4).unwrap().starts_with("cluster "), "{}", stdout(&status));
     // One endpoint is enough to find the others.
     let status =
         json_of(&crate::common::raftkv(&["status", "--json", "--endpoints", &cluster.endpoints[1]], ""));

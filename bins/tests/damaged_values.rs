@@ -182,6 +182,31 @@ fn a_lost_value_has_a_name_and_a_backup_needs_the_operator_to_accept_that() {
     assert_eq!(run(read(&client(&[other.client.clone()], 1), "k")), [puts[0].clone(), puts[2].clone()]);
 }
 
+#[test]
+fn undo_replaces_a_lost_value_from_a_backup_and_names_one_that_it_cannot_put_back() {
+    let (mut node, puts) = (Single::new(), puts(5));
+    restore(Path::new(&node.path("data")), &puts);
+    node.start(&[]);
+    let command = |args: &[&str]| raftkv(&[args, &["--endpoints", &node.client]].concat(), "");
+    let (whole, lacking) = (node.path("whole"), node.path("lacking"));
+    assert_eq!(code(&command(&["snapshot", "save", &whole])), 0);
+    flip_values(Path::new(&node.path("data")), [&puts[1].1]);
+    assert!(stderr(&command(&["get", "k001"])).contains("is damaged"));
+    assert_eq!(code(&command(&["snapshot", "save", &lacking, "--accept-loss"])), 0);
+    let undo = |more: &[&str]| command(&[&["undo", "--prefix", "k", "--yes"], more].concat());
+    let undone = undo(&["--from", &whole]);
+    assert!(code(&undone) == 0 && stdout(&undone).contains("update\tk001\ta damaged value"), "{undone:?}");
+    for source in [["--to", "6"], ["--from", &lacking]] {
+        assert_eq!(code(&command(&["del", "k003"])), 0);
+        let undone = undo(&source);
+        assert!(
+            code(&undone) == 1 && stdout(&undone).contains("skip\tk001\tits earlier value is damaged"),
+            "{undone:?}"
+        );
+        assert_eq!(run(read(&client(&[node.client.clone()], 1), "k")), puts);
+    }
+}
+
 /// Commits an entry that needs the value of `k001`, and is too large to carry a copy. Member 3 is down, and does not get it.
 fn keep_value_without_member_3(cluster: &mut Cluster) -> u64 {
     cluster.stop(3);

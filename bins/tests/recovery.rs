@@ -1,4 +1,4 @@
-//! Follows the procedures for a lost majority in docs/operations.md.
+//! Follows the procedures for a lost majority in docs/disasters.md.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,6 +8,7 @@ use crate::common::single::{Single, http};
 use crate::common::{Cluster, RAFTKV, client, code, eventually, raftkv, run, stderr, stdout};
 use kv::backup::REVISION_BUMP;
 use kv::client::Writer;
+use rustix::process::Signal;
 use serde_json::Value;
 
 const KEYS: u64 = 20;
@@ -120,6 +121,25 @@ fn one_survivor_becomes_a_cluster_of_three_again() {
     cluster.kill(2);
     assert_eq!(run(cluster.client(3).put("new", "1")).unwrap(), KEYS + 2 + REVISION_BUMP);
     assert_eq!(cluster.node_status(1).unwrap()["cluster_version"], 4);
+}
+
+#[test]
+fn old_members_acknowledge_nothing_once_they_are_told() {
+    let mut cluster = filled();
+    kill_all(&mut cluster);
+    plan(&cluster, &[2], &["--apply"]);
+    // It would not start beside a majority.
+    cluster.start(2);
+    expect_keys(&cluster, 2, KEYS);
+    cluster.signal(2, Signal::STOP);
+    [1, 3].into_iter().for_each(|id| cluster.start(id));
+    let old = [0, 2].map(|at| cluster.endpoints[at].clone()).join(",");
+    let put = || code(&raftkv(&["put", "late", "v", "--timeout=1", "--endpoints", &old], ""));
+    run(eventually("the old members have a leader", || std::future::ready(put() == 0)));
+    cluster.signal(2, Signal::CONT);
+    let are_told = || [1, 3].iter().all(|id| cluster.log(*id).contains("says that this node was removed"));
+    run(eventually("they are told", || std::future::ready(are_told())));
+    assert_ne!(put(), 0, "{}", cluster.logs());
 }
 
 #[test]

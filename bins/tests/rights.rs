@@ -35,7 +35,9 @@ fn restart_alone(cluster: &mut Cluster) {
     (1..=3).for_each(|id| cluster.kill(id));
     cluster.start(1);
     run(eventually("the liveness probe passes", || async {
-        http(&cluster.endpoints[0], "GET /livez", "", "").status == 200
+        let get = |path: &str| http(&cluster.endpoints[0], &format!("GET {path}"), "", "");
+        // It has an id once it has opened its data.
+        get("/metrics").body.contains("etcd_server_id") && get("/livez").status == 200
     }));
 }
 

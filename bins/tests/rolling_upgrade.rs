@@ -3,6 +3,8 @@
 //! `RAFTKV_RELEASES` is the directory with their programs. `cargo xtask upgrade` builds them and runs this test; `cargo test` does not.
 
 mod common;
+#[path = "rolling_upgrade/disasters.rs"]
+mod disasters;
 
 use std::collections::BTreeMap;
 use std::future::ready;

@@ -34,6 +34,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod inquiry;
+mod presence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -59,6 +60,7 @@ use crate::transport::incoming_handshakes::IncomingHandshakes;
 use crate::transport::support::{Backoff, Tasks, run_on};
 
 pub use inquiry::{Inquirer, NO_ID, Recognition};
+pub use presence::Presence;
 
 /// The longest wait between two rounds of questions. A cluster forms within two such waits after its last member has
 /// started.
@@ -400,9 +402,13 @@ impl Asking<'_> {
                 });
                 Ok(Meaning::Nothing(reason))
             }
-            Ok(Answer::Accept { .. } | Answer::Refuse(_) | Answer::Probed(_) | Answer::Found { .. }) => {
-                Ok(Meaning::Nothing("its answer is invalid".to_owned()))
-            }
+            Ok(
+                Answer::Accept { .. }
+                | Answer::Refuse(_)
+                | Answer::Probed(_)
+                | Answer::Found { .. }
+                | Answer::Looked { .. },
+            ) => Ok(Meaning::Nothing("its answer is invalid".to_owned())),
             Err(DialError::Refused(Refusal::WrongIncarnation { expected })) => Err(self.wiped(by, expected)),
             Err(DialError::Refused(Refusal::Removed)) => {
                 let member = self.identity.member;
@@ -412,7 +418,9 @@ impl Asking<'_> {
             Err(DialError::Refused(Refusal::UnknownMember)) => Err(self.formed_without(by)),
             Err(error) => {
                 let reason = error.explain(self.identity.member, by);
-                if let DialError::Refused(refusal) = &error {
+                if let DialError::Refused(refusal) = &error
+                    && *refusal != Refusal::NotFormed
+                {
                     self.handshakes.warn((by.0, "forming", refusal.name()), || {
                         format!("{by} refused this node: {reason}")
                     });
@@ -429,8 +437,9 @@ impl Asking<'_> {
             return None;
         }
         let (its, ours) = (origin_text(origin), origin_text(ours));
-        let reason =
-            format!("it starts with {its}, but this node starts with {ours}: restore all from the same file");
+        let reason = format!(
+            "it starts with {its}, but this node starts with {ours}: restore all from the same file, and start them with the same release"
+        );
         self.handshakes.warn((by.0, "forming", "origins"), || {
             format!("{by} cannot form a cluster with this node: {reason}")
         });
@@ -488,7 +497,7 @@ impl Asking<'_> {
         match self.accepted_nodes {
             AcceptedNodes::Joining if not_added => tracing::info!(
                 "waiting until the cluster has added {member}: add it with the id {} and the address {} (`raftkv \
-                 member add`)",
+                 member add`), unless self-healing does that",
                 member.0,
                 self.address(member)
             ),

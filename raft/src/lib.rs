@@ -44,6 +44,7 @@
 //! | [`lineage`] | tells from its id which cluster a recovered one has replaced |
 //! | [`transport`] | sends messages and snapshots to peers |
 //! | [`formation`] | forms a new cluster, or joins an existing one |
+//! | [`lifecycle`] | decides whether a member forms, joins, serves, recovers or stops |
 //! | [`state_machine`] | the trait for state machines with large states |
 //! | [`why`] | records what a member sees, and explains elections and stalls |
 //! | [`node`] | the event loop that feeds the core and carries out its effects |
@@ -78,7 +79,11 @@ pub mod driver;
 #[cfg(feature = "node")]
 pub mod formation;
 #[cfg(feature = "node")]
+mod history;
+#[cfg(feature = "node")]
 pub mod identity;
+#[cfg(feature = "node")]
+pub mod lifecycle;
 #[cfg(feature = "node")]
 pub mod lineage;
 #[cfg(feature = "node")]

@@ -7,9 +7,9 @@
 //!
 //! Two random ids are mistaken for related ones with a probability of 2^-80.
 //!
-//! That order is enough to stop a member, but not to discard its data: it also ranks two recoveries of one cluster, by chance.
-//! So the random multiple follows from the incarnation that the recovery draws for its member. The record of a cluster then
-//! names its [`parent`], and its origin is the last entry that it took over.
+//! That order also ranks two recoveries of one cluster, by chance. So the random multiple follows from the [`incarnation`] that the
+//! recovery draws for its member. The record of a cluster then names its [`parent`], and its origin is the last entry that it took over.
+//! A cluster [`fences`] its parent and what came before it, and no other recovery of its parent.
 
 use crate::core::SplitMix64;
 use crate::identity::ClusterRecord;
@@ -24,19 +24,34 @@ pub const fn successor(cluster: u128, random: u32) -> u128 {
     cluster.wrapping_add((random as u128 + 1) * STEP)
 }
 
-/// The id of a cluster that is recovered from `parent`. Its only member must have this new, random incarnation.
+/// The low half of the incarnation of a recovered member. Release 0.2.0 draws all bits, and its ids name no parent.
+const MARK: u32 = u32::from_be_bytes(*b"kin1");
+
+/// The incarnation of the only member of a recovered cluster. `seed` must be random.
+#[must_use]
+pub fn incarnation(seed: u64) -> u64 {
+    (SplitMix64::new(seed).next_u64() << 32) | u64::from(MARK)
+}
+
+/// The id of a cluster that is recovered from `parent`. Its only member must have this new [`incarnation`].
 #[must_use]
 pub fn child(parent: u128, incarnation: u64) -> u128 {
     successor(parent, SplitMix64::new(incarnation).next_u64() as u32)
 }
 
-/// The cluster of which this one is the [`child`]. It means something only if it equals a known id: for a cluster that was
-/// restored, or recovered by 0.2.0, it is arbitrary, and equals a related id with a probability of 2^-32.
+/// The cluster of which this one is the [`child`], unless it was formed, restored, or recovered by 0.2.0.
 #[must_use]
 pub fn parent(record: &ClusterRecord) -> Option<u128> {
     let founder =
         record.members.values().next().filter(|_| record.origin.is_some() && record.members.len() == 1)?;
-    Some(record.cluster.wrapping_sub(child(0, founder.incarnation)))
+    (founder.incarnation as u32 == MARK).then(|| record.cluster.wrapping_sub(child(0, founder.incarnation)))
+}
+
+/// Whether `cluster`, which has this [`parent`], stops the members of `other`. Only chance ranks it above another descendant of its parent.
+#[must_use]
+pub fn fences(cluster: u128, parent: Option<u128>, other: u128) -> bool {
+    let is_sibling = parent.is_some_and(|parent| supersedes(other, parent));
+    supersedes(cluster, other) && (!is_sibling || crate::mutant!("sibling-fenced"))
 }
 
 /// Whether `cluster` has replaced `other`, directly or through further recoveries.
@@ -60,12 +75,15 @@ mod tests {
             origin: Some(Origin { last: LogId::new(1, 9), bytes: 1, checksum: 1 }),
         };
         for first in [7, u128::MAX - 1] {
-            let second = child(first, 11);
+            let [a, b] = [11, 12].map(incarnation);
+            let (second, sibling) = (child(first, a), child(first, b));
             assert!(supersedes(second, first), "members of 0.2.0 are fenced too");
-            assert_eq!(parent(&record(second, 11)), Some(first));
-            assert_eq!(parent(&record(child(second, 12), 12)), Some(second));
-            assert_ne!(parent(&record(successor(first, 5), 11)), Some(first), "recovered by 0.2.0");
-            assert_eq!(parent(&ClusterRecord { origin: None, ..record(second, 11) }), None);
+            assert_eq!(parent(&record(second, a)), Some(first));
+            assert_eq!(parent(&record(child(second, b), b)), Some(second));
+            assert_eq!(parent(&record(successor(first, 5), 11)), None, "recovered by 0.2.0");
+            assert_eq!(parent(&ClusterRecord { origin: None, ..record(second, a) }), None);
+            assert!(fences(second, Some(first), first) && fences(child(second, b), Some(second), first));
+            assert!(!fences(second, Some(first), sibling) && !fences(sibling, Some(first), second));
         }
         assert_eq!(child(0, 0), 0x7b1d_cdb0 << 32, "stored ids depend on this");
     }

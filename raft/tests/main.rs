@@ -10,6 +10,8 @@ mod damage;
 mod exhaustive;
 mod golden;
 #[cfg(feature = "node")]
+mod lifecycle;
+#[cfg(feature = "node")]
 mod machine;
 mod slow;
 mod soup;

@@ -131,6 +131,9 @@ mod imp {
             part("harsh_seeds_on_sled", move || {
                 run(&["--seeds", &format!("{seeds}..{}", seeds + seeds / 4), "--harsh"])
             }),
+            part("seeds_with_an_operator", move || {
+                run(&["--seeds", &format!("0..{seeds}"), "--operator", "--store", "memory"])
+            }),
             part("tools_explanations_name_the_true_cause", move || explanations_name_the_true_cause(seeds)),
             part("a_seed_always_gives_the_same_run", a_seed_always_gives_the_same_run),
             part("tools_finds_stale_reads_if_clocks_drift_too_much", || {

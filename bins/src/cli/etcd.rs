@@ -148,15 +148,18 @@ fn threshold_ms(text: &str) -> Result<u64, String> {
 
 /// Options that etcd's server does not have. So variables such as `ETCD_ENDPOINTS` and `ETCD_ID` are meant for other
 /// programs.
-const OTHER_FLAGS: [&str; 19] = [
+const OTHER_FLAGS: [&str; 25] = [
+    "abandon",
     "backup-dir",
     "backup-interval",
     "backup-keep",
     "cacert",
     "cert",
     "client-listen",
+    "cluster-id",
     "config",
     "endpoints",
+    "guard-backups",
     "help",
     "id",
     "join",
@@ -164,6 +167,9 @@ const OTHER_FLAGS: [&str; 19] = [
     "key",
     "member",
     "peer-listen",
+    "recover",
+    "restore",
+    "root-password-file",
     "stop-with-stdin",
     "timeout",
     "user",

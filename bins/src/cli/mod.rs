@@ -4,6 +4,7 @@ mod etcd;
 mod lease;
 mod member;
 mod snapshot;
+mod start;
 #[cfg(test)]
 mod tests;
 mod top;
@@ -37,8 +38,10 @@ pub(crate) use member::{
 };
 
 pub(crate) use snapshot::{
-    CheckArgs, RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
+    CheckArgs, ConflictArgs, RecoverArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand,
+    SnapshotStatusArgs,
 };
+use start::StartArgs;
 pub(crate) use top::{Sort, TopArgs};
 pub(crate) use undo::{Moment, UndoArgs};
 pub(crate) use watch::WatchArgs;
@@ -277,6 +280,8 @@ pub(crate) enum Command {
     Snapshot(SnapshotArgs),
     /// Make a new cluster from the data directories that are left after a majority was lost
     Recover(RecoverArgs),
+    /// Show how the keys of a stopped member differ from another cluster's, and how to go on with either; changes nothing
+    Conflict(ConflictArgs),
     /// Measure throughput and latency
     Bench(BenchArgs),
     /// Write man pages and shell completions
@@ -294,6 +299,7 @@ impl Command {
         match self {
             Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
             Self::Recover(_) | Self::Check(_) => false,
+            Self::Conflict(args) => args.other.is_none(),
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
             Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
             _ => true,
@@ -356,13 +362,15 @@ pub(crate) struct ServeArgs {
     #[command(flatten)]
     pub(crate) backups: BackupArgs,
     #[command(flatten)]
+    pub(crate) start: StartArgs,
+    #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
 }
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads` and `--stop-with-stdin`, which etcd does not have, remain. Also returns the
-    /// format of the log.
+    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin` and [`StartArgs`], which etcd does not
+    /// have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
         log_format: Option<LogFormat>,
@@ -386,6 +394,7 @@ impl ServeArgs {
             config: self.config,
             stop_with_stdin: self.stop_with_stdin,
             backups: self.backups,
+            start: self.start,
             client_threads: self.client_threads.or(args.client_threads),
             ..*args
         };

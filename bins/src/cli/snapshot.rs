@@ -120,6 +120,21 @@ pub(crate) struct RecoverArgs {
     pub(crate) temp_dir: Option<PathBuf>,
 }
 
+/// Stop the member first. The other side is the cluster at --endpoints, or a second directory. Exit code: 0 equal, 1 different, 2 not compared.
+#[derive(Debug, Args)]
+pub(crate) struct ConflictArgs {
+    /// The data directory of the member that has stopped
+    pub(crate) dir: PathBuf,
+    /// The data directory of a stopped member of the other side
+    pub(crate) other: Option<PathBuf>,
+    /// Show at most this many keys; 0 shows all
+    #[arg(long, default_value_t = 50, value_name = "KEYS")]
+    pub(crate) limit: usize,
+    /// Where to put the temporary copy of a store, without its large values [default: beside the store]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) temp_dir: Option<PathBuf>,
+}
+
 /// Stop the member first. Exit code: 0 intact, 1 damaged, 2 not checked.
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {

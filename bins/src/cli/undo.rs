@@ -8,6 +8,7 @@ use jiff::{Timestamp, ZonedDateTime, civil};
 use crate::config::units;
 
 #[derive(Debug, Args)]
+#[command(args_override_self = true)]
 pub(crate) struct UndoArgs {
     /// Put back all keys that begin with this; '' means all keys
     #[arg(long)]
@@ -34,6 +35,10 @@ pub(crate) struct UndoArgs {
 pub(crate) enum Moment {
     Revision(u64),
     UnixMs(u64),
+    /// A time that was given by its age. The same words mean a later time at each call.
+    Ago {
+        unix_ms: u64,
+    },
 }
 
 fn moment(text: &str) -> Result<Moment, String> {
@@ -58,7 +63,8 @@ fn moment_before(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {
     if time > now.timestamp() {
         return Err(format!("{time} is in the future; it is {:.0} now", now.timestamp()));
     }
-    Ok(Moment::UnixMs(u64::try_from(time.as_millisecond()).unwrap_or(0)))
+    let unix_ms = u64::try_from(time.as_millisecond()).unwrap_or(0);
+    Ok(if text.to_lowercase().ends_with("ago") { Moment::Ago { unix_ms } } else { Moment::UnixMs(unix_ms) })
 }
 
 #[cfg(test)]
@@ -68,9 +74,12 @@ mod tests {
     #[test]
     fn revisions_and_times_are_read_as_people_write_them() {
         let now: ZonedDateTime = "1970-01-01T13:00+02:00[+02:00]".parse().unwrap();
-        let ten_o_clock = Ok(Moment::UnixMs(10 * 3_600_000));
-        for text in ["1h ago", "60 min AGO", "12:00", "1970-01-01 12:00", "1970-01-01T10:00:00Z"] {
-            assert_eq!(moment_before(text, &now), ten_o_clock, "{text}");
+        let unix_ms = 10 * 3_600_000;
+        for text in ["12:00", "1970-01-01 12:00", "1970-01-01T10:00:00Z"] {
+            assert_eq!(moment_before(text, &now), Ok(Moment::UnixMs(unix_ms)), "{text}");
+        }
+        for text in ["1h ago", "60 min AGO"] {
+            assert_eq!(moment_before(text, &now), Ok(Moment::Ago { unix_ms }), "{text}");
         }
         assert_eq!(moment_before("1200", &now), Ok(Moment::Revision(1200)));
         for (text, cause) in

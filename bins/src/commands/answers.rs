@@ -1,7 +1,5 @@
 //! Asks several nodes for their state at the same time.
 
-use std::collections::BTreeSet;
-
 use kv::client::{Client, ClientError};
 use kv::wire::NodeReport;
 use raft::core::RoleName;
@@ -23,14 +21,17 @@ pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Answer
     for answer in &mut answers {
         answer.id = members.iter().find(|member| member.client == answer.endpoint).map(|member| member.id.0);
     }
-    // An endpoint may be another name for a member that has answered.
-    let known: BTreeSet<u64> = answers.iter().filter_map(|a| a.report.as_ref().ok()).map(|r| r.id).collect();
     let others: Vec<_> = endpoints.iter().filter(|e| !asked.contains(e)).cloned().collect();
-    answers.extend(ask(client, &others).await.into_iter().filter(|a| match &a.report {
-        Ok(report) => !known.contains(&report.id),
-        Err(_) => true,
-    }));
+    let mut others = ask(client, &others).await;
+    others.retain(|other| !is_alias(other, &answers));
+    answers.extend(others);
     answers
+}
+
+/// Whether an endpoint is another name for a node that has answered. All nodes that wait for an id report 0.
+pub(crate) fn is_alias(answer: &Answer, known: &[Answer]) -> bool {
+    let id = |answer: &Answer| answer.report.as_ref().ok().map(|report| report.id).filter(|id| *id != 0);
+    id(answer).is_some() && known.iter().any(|other| id(other) == id(answer))
 }
 
 /// Asks these endpoints concurrently.

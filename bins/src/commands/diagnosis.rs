@@ -4,7 +4,7 @@
 //! voters up, the reason is that two are needed. With all up, it may be that they do not reach each other. So each node is also
 //! asked about its connections, and a message says "try again" only if none of them has failed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use etcd::proto::raftkvpb::peer::Reach;
@@ -13,6 +13,7 @@ use etcd::proto::raftkvpb::{ConditionResponse, Peer, PeersRequest};
 use kv::client::{Client, ClientError, ClientOptions, ClientReason};
 use kv::wire::{Member, NodeReport};
 use raft::core::{Reason, majority};
+use raft::formation::NO_ID;
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
@@ -25,6 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long it may take to report its connections. Before the cluster has formed, it tries them first.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+const NOBODY_HAS_DATA: &str = "no node that answers is in a cluster, and not all of them may form one: start the members that have data, and check \
+    the list. If all have lost it, restore a backup. The log of each node says what it waits for, and names the flags";
 
 /// What each node says about its connections to the others, by its id.
 type Connections = BTreeMap<u64, Vec<Peer>>;
@@ -71,7 +75,7 @@ async fn diagnose(error: &ClientError, client: &Client, global: &GlobalArgs) -> 
         let mut conditions = condition::conditions(&answers, global).await.ok()?;
         let is_serving = |it: &ConditionResponse| !it.behind && it.damaged_values == 0;
         conditions.values().any(|it| !is_serving(it)).then_some(())?;
-        conditions.values_mut().for_each(|it| it.backups_failing = false);
+        conditions.values_mut().for_each(|it| it.concerns.clear());
         // An unknown outcome is shown anyway.
         let first = matches!(error, ClientError::NotDone(_)).then(|| error.to_string());
         return Some(first.into_iter().chain(condition::remarks(&conditions)).collect::<Vec<_>>().join("; "));
@@ -104,7 +108,8 @@ pub(crate) async fn no_leader(answers: &[Answer], members: &[Member], global: &G
         }
     }
     let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok()).collect();
-    Facts { reports, members, connections }.explain()
+    let displaced = condition::displaced(&condition::conditions(answers, global).await.unwrap_or_default());
+    Facts { reports, members, connections, displaced }.explain()
 }
 
 /// What the nodes have said.
@@ -112,6 +117,8 @@ struct Facts<'a> {
     reports: Vec<&'a NodeReport>,
     members: &'a [Member],
     connections: Connections,
+    /// The members at whose addresses a node without their data runs.
+    displaced: BTreeSet<u64>,
 }
 
 impl Facts<'_> {
@@ -119,6 +126,9 @@ impl Facts<'_> {
         let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.commit)) else {
             return "no leader".to_owned();
         };
+        if newest.term == 0 && self.reports.iter().any(|report| report.id == NO_ID.0) {
+            return NOBODY_HAS_DATA.to_owned();
+        }
         if let Some(leader) = newest.leader.filter(|id| self.is_reached(*id) && self.report(*id).is_none()) {
             let leader = self.named(leader);
             return format!(
@@ -135,7 +145,19 @@ impl Facts<'_> {
             newest.voters.sort_unstable();
             newest.voters.dedup();
         }
-        let is_up = |id: &u64| self.report(*id).is_some() || self.is_reached(*id);
+        let (voters, needed) = limiting_voters(&newest, true, |id| !self.displaced.contains(id));
+        let (lost, left): (Vec<u64>, Vec<u64>) = voters.iter().partition(|id| self.displaced.contains(id));
+        if !lost.is_empty() && left.len() < needed {
+            let lost: Vec<_> = lost.iter().map(|id| self.named(*id)).collect();
+            return format!(
+                "no leader, and none can be elected: {} must run with the data of this cluster, but another node runs there. Start \
+                 them with their old volumes; if those are lost, stop all members, and run `raftkv recover` with the data directories \
+                 that are left",
+                lost.join(" or ")
+            );
+        }
+        let is_up =
+            |id: &u64| !self.displaced.contains(id) && (self.report(*id).is_some() || self.is_reached(*id));
         let (voters, needed) = limiting_voters(&newest, has_formed, is_up);
         let (up, down): (Vec<u64>, Vec<u64>) = voters.iter().partition(|id| is_up(id));
         let state = if has_formed { "no leader" } else { "the cluster has not formed yet" };
@@ -271,7 +293,13 @@ mod tests {
         };
         let members: Vec<_> = reports[0].voters.iter().map(member).collect();
         let connections = [(1, peers.iter().map(peer).collect())].into();
-        Facts { reports: reports.iter().collect(), members: &members, connections }.explain()
+        Facts {
+            reports: reports.iter().collect(),
+            members: &members,
+            connections,
+            displaced: BTreeSet::new(),
+        }
+        .explain()
     }
 
     #[test]

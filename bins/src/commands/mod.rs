@@ -3,6 +3,7 @@
 pub(crate) mod answers;
 pub(crate) mod check;
 pub(crate) mod condition;
+pub(crate) mod conflict;
 pub(crate) mod diagnosis;
 pub(crate) mod keys;
 pub(crate) mod lease;
@@ -13,6 +14,7 @@ pub(crate) mod member;
 pub(crate) mod recover;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod survey;
 pub(crate) mod top;
 pub(crate) mod undo;
 pub(crate) mod upgrade;

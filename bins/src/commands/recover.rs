@@ -1,6 +1,5 @@
 //! `raftkv recover`: makes a new cluster from the data directories that are left after a majority was lost.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -17,8 +16,8 @@ use raft::core::NodeId;
 use raft::disk::RealDisk;
 use raft::formation::Inquirer;
 use raft::identity::ClusterId;
-use raft::net::SharedNet;
-use raft::transport::{PeerOptions, Probe};
+use raft::lifecycle::Objection;
+use raft::transport::PeerOptions;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -119,46 +118,18 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks the addresses of the members that are not among the survivors which node runs there. `listed` overrides an address.
-pub(crate) async fn ask_members(
-    plan: &Plan,
-    peers: &SharedNet,
-    listed: impl Fn(NodeId) -> Option<String>,
-) -> Vec<(String, Probe)> {
-    let inquirer = Inquirer::new(Arc::new(RealClock), Arc::clone(peers), PeerOptions::default());
-    let others =
-        plan.configuration.nodes.iter().filter(|(id, _)| plan.survivors.iter().all(|it| it.member != **id));
-    let mut asked = tokio::task::JoinSet::new();
-    for (id, member) in others {
-        let (inquirer, address) = (inquirer.clone(), listed(*id).unwrap_or_else(|| member.address.clone()));
-        asked.spawn(async move { inquirer.identify(&address).await.ok().map(|found| (address, found)) });
-    }
-    asked.join_all().await.into_iter().flatten().collect()
-}
-
-/// The ids of the survivors and of the members that have answered, if any has, and if together they are a majority.
-pub(crate) fn majority(plan: &Plan, answers: &[(String, Probe)]) -> Option<String> {
-    let running = answers.iter().filter(|(_, found)| found.cluster == Some(plan.cluster));
-    let survivors = plan.survivors.iter().map(|survivor| survivor.member);
-    let there: BTreeSet<NodeId> = running.map(|(_, found)| found.member).chain(survivors).collect();
-    let has_majority = |voters: &BTreeSet<NodeId>| {
-        voters.is_empty() || voters.intersection(&there).count() > voters.len() / 2
-    };
-    let is_majority =
-        has_majority(&plan.configuration.voters) && has_majority(&plan.configuration.voters_outgoing);
-    (there.len() > plan.survivors.len() && is_majority).then(|| list(there))
-}
-
 /// The recovered member would stop a cluster that works. This command has no certificate, so members with TLS do not answer it.
 async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
-    let peers: SharedNet = Arc::new(PeerNet { net: NodeNet::default(), uses_tls: false });
-    match majority(plan, &ask_members(plan, &peers, |_| None).await) {
-        Some(ids) => Err(Failure::NotDone(format!(
-            "members {ids} are there and are a majority, so nothing was changed; start the stopped ones as usual. If they cannot \
-             run, stop all members, and give all of their directories"
-        ))),
-        None => Ok(()),
-    }
+    let peers = Arc::new(PeerNet { net: NodeNet::default(), uses_tls: false });
+    let inquirer = Inquirer::new(Arc::new(RealClock), peers, PeerOptions::default());
+    let Some(objection) = kv::server::objection(plan, &RealClock, &inquirer).await else { return Ok(()) };
+    let advice = match objection {
+        Objection::Majority { .. } | Objection::Led { .. } => {
+            "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
+        }
+        _ => "`raftkv conflict` compares this directory with that member, and says how to go on with either",
+    };
+    Err(Failure::NotDone(format!("{objection}, so nothing was changed; {advice}")))
 }
 
 fn chosen_dir(plan: &Plan) -> &Path {

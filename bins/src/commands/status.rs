@@ -2,46 +2,55 @@
 
 use std::process::ExitCode;
 
+use etcd::proto::raftkvpb::Concern;
 use kv::client::{ClientError, ClientReason};
 use kv::dry_run::QuorumState;
 use kv::wire::{NodeReport, PeerReport};
 use raft::core::{Configuration, NodeId, RoleName, Space};
+use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::commands::answers::{Answer, ask_all, leader};
+use crate::commands::answers::{Answer, leader};
 use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers};
 use crate::commands::member::{Names, lease_json, lease_text};
+use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
-use crate::commands::{client, process_seed, yes_if};
+use crate::commands::yes_if;
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
 use crate::output::{print, print_json};
 
 pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let client = client(global, process_seed())?;
-    let mut answers = ask_all(&client, &global.endpoints).await;
+    let mut survey = Survey::take(global).await?;
+    survey.answers.sort_by_key(|answer| (id(answer).0 == 0, id(answer)));
+    let Survey { answers, members, others, .. } = &survey;
     if answers.iter().all(|answer| answer.report.is_err()) {
         return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
     }
-    answers.sort_by_key(|a| a.report.as_ref().map_or(a.id.unwrap_or(u64::MAX), |r| r.id));
-    let releases = upgrade::releases(&answers, global).await?;
-    let conditions = condition::conditions(&answers, global).await?;
+    let releases = upgrade::releases(answers, global).await?;
+    let conditions = condition::conditions(answers, global).await?;
     let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
-    let names = Names::of_members(&client.members().await.unwrap_or_default(), cluster);
+    let names = Names::of_members(members, cluster);
     if global.json {
-        print_json(&json(&answers, &releases, &conditions, &names))?;
+        let mut all = json(answers, &releases, &conditions, &names);
+        all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
+        all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
+        all["other_clusters"] = others.iter().map(Side::json).collect();
+        print_json(&all)?;
     } else {
-        print(table(&answers, &releases, &conditions, &names).trim_end().as_bytes())?;
-        if leader(&answers).is_none() {
-            print(no_leader(&answers, &client.members().await?, global).await.as_bytes())?;
+        print(table(answers, &releases, &conditions, &names).trim_end().as_bytes())?;
+        survey.remarks().try_for_each(|line| print(line.as_bytes()))?;
+        if leader(answers).is_none() {
+            print(no_leader(answers, members, global).await.as_bytes())?;
         }
     }
     let all_answer = answers.iter().all(|answer| answer.report.is_ok());
-    let has_leader = leader(&answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
-    Ok(yes_if(has_leader && all_answer && !condition::has_damage(&conditions)))
+    let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
+    let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
+    Ok(yes_if(has_leader && all_answer && is_one_cluster && !condition::has_damage(&conditions)))
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.
@@ -63,6 +72,7 @@ fn role(report: &NodeReport) -> &'static str {
 fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names: &Names) -> Value {
     let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
     let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
+    let concern = |it: &Concern| json!({ "kind": it.kind, "text": it.text });
     let node = |answer: &Answer| match &answer.report {
         Err(error) => {
             json!({ "id": answer.id.map(json_id), "endpoint": answer.endpoint, "error": error.to_string() })
@@ -86,6 +96,7 @@ fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names:
             "blocked": conditions.get(&r.id).map(|it| it.blocked),
             "behind": conditions.get(&r.id).map(|it| it.behind),
             "backups_failing": conditions.get(&r.id).map(|it| it.backups_failing),
+            "concerns": conditions.get(&r.id).map(|it| it.concerns.iter().map(concern).collect::<Value>()),
             "log_bytes": r.log_bytes,
             "log_segments": r.log_segments,
             "snapshot": r.snapshot,
@@ -136,7 +147,7 @@ fn table(answers: &[Answer], releases: &Releases, conditions: &Conditions, names
     for answer in answers {
         let mut row = match &answer.report {
             Ok(r) => vec![
-                r.id.to_string(),
+                if r.id == 0 { "-".to_owned() } else { r.id.to_string() },
                 answer.endpoint.clone(),
                 role(r).to_owned(),
                 r.term.to_string(),
@@ -191,7 +202,8 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
     let upgrade = upgrade::remark(releases)
         .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
     let of_cluster = leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade);
-    for line in condition::remarks(conditions).into_iter().chain(of_cluster) {
+    let id = condition::cluster_of(conditions).map(|id| format!("cluster {}", ClusterId(id)));
+    for line in id.into_iter().chain(condition::remarks(conditions)).chain(of_cluster) {
         text.push_str(&line);
         text.push('\n');
     }

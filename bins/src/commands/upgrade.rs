@@ -57,6 +57,25 @@ pub(crate) async fn releases(answers: &[Answer], global: &GlobalArgs) -> Result<
     Ok(releases)
 }
 
+/// The answer at each of these endpoints that names a cluster.
+pub(crate) async fn clusters(
+    endpoints: &[String],
+    global: &GlobalArgs,
+) -> Result<Vec<(String, ReleaseResponse)>, Failure> {
+    let (mut asked, mut clusters) = (Vec::new(), Vec::new());
+    for endpoint in endpoints {
+        let mut client = UpgradeClient::new(channel(global, endpoint, global.timeout)?);
+        asked.push((endpoint, tokio::spawn(async move { client.release(ReleaseRequest {}).await })));
+    }
+    for (endpoint, answer) in asked {
+        if let Ok(Ok(release)) = answer.await {
+            clusters.push((endpoint.clone(), release.into_inner()));
+        }
+    }
+    clusters.retain(|(_, release)| release.cluster_id != 0);
+    Ok(clusters)
+}
+
 /// Says what is left to do, if an upgrade has begun.
 pub(crate) fn remark(releases: &Releases) -> Option<String> {
     let now = releases.values().map(|release| release.cluster_version).max().filter(|now| *now > 0)?;

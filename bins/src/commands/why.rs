@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use etcd::proto::raftkvpb::RecordsRequest;
 use etcd::proto::raftkvpb::journal_client::JournalClient;
+use kv::server::with_member_names;
 use kv::wire::Member;
 use raft::clock::{RealClock, timeout};
 use raft::core::NodeId;
@@ -115,26 +116,29 @@ fn quote_large_ids(value: &mut Value) {
 
 fn text(report: &Report, earlier: usize, members: &[Member]) -> String {
     let mut text = String::new();
+    let with_names = |sentence: &str| terminal::cell(with_member_names(sentence, members).as_bytes());
     if earlier > 0 {
         let _ = writeln!(text, "({earlier} earlier: use --last)");
     }
     for explanation in &report.explanations {
-        let (time, summary) = (time(explanation.unix_ms), terminal::message(&explanation.summary));
+        let (time, summary) = (time(explanation.unix_ms), with_names(&explanation.summary));
         let _ = writeln!(text, "{time}  term {}  {summary}", explanation.term);
         for evidence in &explanation.evidence {
-            let _ = writeln!(text, "    {evidence}");
+            let _ = writeln!(text, "    {}", with_names(evidence));
         }
     }
     if report.explanations.is_empty() {
         text.push_str("the members remember no election and no stall\n");
     }
+    // The logs and --json have the ids.
     let named = members.iter().filter(|member| !member.name.is_empty());
     let names: Vec<String> = named.map(|member| format!("{} is {}", member.id, member.name)).collect();
     if !names.is_empty() {
-        let _ = writeln!(text, "{}", names.join(", "));
+        let _ = writeln!(text, "{}", terminal::cell(names.join(", ").as_bytes()));
     }
     for id in &report.silent {
-        let _ = writeln!(text, "no record from {id}: ask again when it answers, because it may know more");
+        let name = with_names(&id.to_string());
+        let _ = writeln!(text, "no record from {name}: ask again when it answers, because it may know more");
     }
     text
 }

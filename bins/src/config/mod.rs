@@ -325,6 +325,19 @@ impl NodeConfig {
             .collect()
     }
 
+    /// Where the flags expect the other members.
+    pub(crate) fn other_addresses(&self) -> Vec<String> {
+        let own = self.members.get(&self.id).map_or("", |own| &own.peer);
+        let mut others: Vec<String> = Vec::new();
+        let members = self.members.values().map(|member| member.peer.as_str());
+        for address in members.chain(raft::address::split(&self.seeds)).filter(|it| !it.is_empty()) {
+            if others.iter().map(String::as_str).chain([own]).all(|it| !raft::address::overlap(it, address)) {
+                others.push(address.to_owned());
+            }
+        }
+        others
+    }
+
     /// The election timeout, in ticks.
     pub(crate) fn election_ticks(&self) -> u32 {
         u32::try_from(self.timeouts.election_ms.div_ceil(TICK_MS)).unwrap_or(u32::MAX)

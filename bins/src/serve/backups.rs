@@ -206,6 +206,29 @@ impl Backups {
     }
 }
 
+/// The time in the name of a backup.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+
+/// What the name of a scheduled backup says.
+pub(super) struct Named {
+    pub(super) path: PathBuf,
+    pub(super) cluster: u128,
+    pub(super) saved_at: Timestamp,
+}
+
+/// The newest scheduled backup in `dir` that is not from one of the `ignored` clusters. A damaged one counts too.
+pub(super) fn newest_of_any_cluster(dir: &Path, ignored: &[u128]) -> Result<Option<Named>, Failure> {
+    let parse = |name: &String| {
+        let (time, cluster) = name.strip_prefix("raftkv-")?.strip_suffix(".snap")?.split_once('-')?;
+        let time = jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok()?;
+        let saved_at = jiff::tz::Offset::UTC.to_timestamp(time).ok()?;
+        Some(Named { path: dir.join(name), cluster: u128::from_str_radix(cluster, 16).ok()?, saved_at })
+    };
+    let names = RealDisk.list(dir).map_err(at(dir))?;
+    let backups = names.iter().filter_map(parse).filter(|backup| !ignored.contains(&backup.cluster));
+    Ok(backups.max_by_key(|backup| backup.saved_at))
+}
+
 /// The backups of one cluster in a directory. All methods block.
 #[derive(Clone)]
 struct Folder {
@@ -219,7 +242,7 @@ impl Folder {
     }
 
     fn path(&self, saved_at: Timestamp) -> PathBuf {
-        self.dir.join(format!("raftkv-{}{}", saved_at.strftime("%Y%m%dT%H%M%SZ"), self.name_end()))
+        self.dir.join(format!("raftkv-{}{}", saved_at.strftime(TIME_FORMAT), self.name_end()))
     }
 
     /// Creates the directory again if somebody has removed it.

@@ -2,10 +2,12 @@
 
 pub(crate) mod allocator;
 mod backups;
+mod first_start;
 mod healing;
 pub(crate) mod member_id;
 mod observer;
 mod recovery;
+mod root_password;
 mod systemd;
 
 use std::collections::BTreeSet;
@@ -21,6 +23,7 @@ use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
 use raft::address;
 use raft::core::{self, NodeId};
+use raft::identity::ClusterId;
 use raft::net::SharedNet;
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
 use raft::wal::WalOptions;
@@ -35,16 +38,21 @@ use crate::failure::Failure;
 use crate::net::{NodeNet, PeerNet, on_threads};
 use crate::serve::healing::Starter;
 use crate::serve::observer::Measurements;
+use crate::serve::root_password::RootPassword;
 use crate::tls::TlsFiles;
 
 const MIB: u64 = 1 << 20;
 
 /// Seeds the node's incarnation and jitter, which must differ between nodes and between starts.
 fn seed() -> Result<u64, Failure> {
-    let mut bytes = [0; 8];
+    random().map(u64::from_le_bytes)
+}
+
+fn random<const N: usize>() -> Result<[u8; N], Failure> {
+    let mut bytes = [0; N];
     let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
     drawn.map_err(|e| Failure::NotDone(format!("cannot draw a random number: {e}")))?;
-    Ok(u64::from_le_bytes(bytes))
+    Ok(bytes)
 }
 
 fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) -> NodeSetup {
@@ -281,16 +289,24 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let nets = Nets::new(&config)?;
     let metrics = etcd::Metrics::default();
     let backups = backups::Backups::new(&config, &metrics)?;
-    let is_forced = args.etcd.force_new_cluster == Some(true);
-    let prepared = Box::pin(recovery::prepare(config, is_forced, &nets.peers, seed()?));
-    let config = tokio::select! {
+
+    let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
+    let prepared = Box::pin(async {
+        let mut founding = first_start::founding(&args, &config)?;
+        let config = recovery::prepare(&args, config, &mut founding, &nets.peers, seed()?).await?;
+        Ok::<_, Failure>((member_id::settle(config, &args, &nets.peers).await?, founding))
+    });
+    let (config, founding) = tokio::select! {
         biased;
         () = stop.wait() => return Ok(ExitCode::SUCCESS),
-        config = async { member_id::settle(prepared.await?, &args, &nets.peers).await } => config?,
+        prepared = prepared => prepared?,
     };
-    let setup = setup(&config, seed()?, &nets, metrics);
+    let mut setup = setup(&config, seed()?, &nets, metrics);
+    if let Some(root) = &root {
+        setup.server.front_end = setup.server.front_end.map(|make| Arc::clone(root).guard(make));
+    }
     let environment = Environment { net: nets.peers, ..Environment::real() };
-    let starter = Starter::new((&args, &config), setup, environment)?;
+    let starter = Starter::new((&args, &config), founding, setup, environment)?;
     tracing::info!(
         id = config.id.0,
         clients = %config.client_listen,
@@ -301,7 +317,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         "starting"
     );
     loop {
-        if let Some(code) = Box::pin(run(&starter, &config, backups.as_ref(), &mut stop)).await? {
+        if let Some(code) =
+            Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await?
+        {
             return Ok(code);
         }
     }
@@ -312,6 +330,7 @@ async fn run(
     starter: &Starter,
     config: &NodeConfig,
     backups: Option<&backups::Backups>,
+    root: Option<&RootPassword>,
     stop: &mut StopRequest,
 ) -> Result<Option<ExitCode>, Failure> {
     let node = tokio::select! {
@@ -323,7 +342,8 @@ async fn run(
         node = starter.start() => node.map_err(|error| member_id::explain(&error, config))?,
     };
     tokio::spawn(node.raft().search_for_members(config.seeds.clone()));
-    tracing::info!(id = node.raft().id().0, "running");
+    let cluster = ClusterId(node.raft().cluster().unwrap_or_default());
+    tracing::info!(id = node.raft().id().0, %cluster, "running");
     node.set_wall_clock(|| jiff::Timestamp::now().as_millisecond().max(0).cast_unsigned());
     let journal = observer::keep_journal(&node, config.data_dir.clone());
     let reason = tokio::select! {
@@ -335,6 +355,7 @@ async fn run(
             reason
         }
         never = backups::run(backups, &node) => match never {},
+        never = root_password::run(root, &node) => match never {},
         never = systemd::notify_when_ready(&node) => match never {},
         () = stop.wait() => {
             tracing::info!("shutting down");

@@ -1,144 +1,84 @@
-//! What a start does about a restore or a recovery, and `--force-new-cluster`.
-//!
-//! In etcd, every start with that flag throws out all other members, so a flag that is left on breaks the cluster up again at
-//! the next restart. Here it acts once: a marker file says that the last start had the flag, and a start without it removes
-//! the marker.
+//! Reads what the flags and a restore say about a recovery at the start.
 
-use std::path::Path;
-
-use kv::recovery::{self, Plan, Recovery};
-use raft::blocking::{Blocking, RealBlocking, run_on};
-use raft::disk::remove::{self, Replacement};
-use raft::disk::{Disk, RealDisk};
-use raft::identity::{self, ClusterId};
-use raft::lineage::supersedes;
+use kv::server::{RecoveryRequest, StartRecovery};
+use raft::disk::RealDisk;
+use raft::identity;
+use raft::lifecycle::Founding;
 use raft::net::SharedNet;
+use raft::node::Environment;
+use raft::transport::PeerOptions;
 
-use crate::cli::{RestoredMembers, is_restored};
-use crate::commands::recover::{ask_members, data_dir, describe, majority, throttled};
-use crate::commands::snapshot::part::at;
+use crate::cli::{RestoredMembers, ServeArgs, is_restored};
+use crate::commands::recover::{data_dir, describe};
 use crate::config::NodeConfig;
 use crate::failure::Failure;
 
-const MARKER: &str = "FORCED";
-
-fn failed(error: impl ToString) -> Failure {
-    Failure::NotDone(error.to_string())
-}
-
-fn refused(why: &str) -> Failure {
-    Failure::NotDone(format!("--force-new-cluster is refused: {why}"))
-}
-
 /// Prepares the data directory, and returns the configuration for this start. `seed` must be random.
 pub(super) async fn prepare(
+    args: &ServeArgs,
     mut config: NodeConfig,
-    is_forced: bool,
+    founding: &mut Founding,
     peers: &SharedNet,
     seed: u64,
 ) -> Result<NodeConfig, Failure> {
-    let dir = config.data_dir.clone();
-    let is_recovered = recovery::finish(&data_dir(&dir)).map_err(failed)?;
-    config.join &= !is_recovered;
-    let has_run =
-        identity::load(&RealDisk, &dir).map_err(failed)?.is_some_and(|identity| identity.log_created);
-    let was_forced = dir.join(MARKER).exists();
-    if !is_forced {
-        if !has_run {
-            expect_restored_members(&config)?;
+    let (dir, is_forced) = (config.data_dir.clone(), args.etcd.force_new_cluster == Some(true));
+    let identity = identity::load(&RealDisk, &dir).map_err(|error| Failure::NotDone(error.to_string()))?;
+    let recovery = StartRecovery {
+        dir: data_dir(&dir),
+        listen: config.peer_listen.clone(),
+        addresses: config.other_addresses(),
+        peer: PeerOptions::default(),
+        environment: Environment { net: SharedNet::clone(peers), ..Environment::real() },
+        seed,
+    };
+    let founders = identity.as_ref().and_then(|it| Some(it.cluster.as_ref()?.members.len()));
+    match identity.filter(|identity| identity.log_created) {
+        Some(_) => {}
+        None if !is_forced => expect_restored_members(&config)?,
+        None if is_restored(&dir) => {
+            let is_alone = match founders {
+                Some(founders) => founders == 1,
+                None => recovery.may_begin_alone().await.map_err(Failure::NotDone)?,
+            };
+            if is_alone {
+                config.join = false;
+                config.members.retain(|id, _| *id == config.id);
+            } else {
+                tracing::warn!(
+                    "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+                );
+                *founding = Founding::WithAll;
+            }
         }
-    } else if has_run && was_forced {
-        tracing::warn!(
-            "--force-new-cluster is ignored, because the last start had it too; remove it. To recover again, run `raftkv \
-             recover`"
-        );
-    } else if has_run {
-        force(&config, peers, seed).await?;
-        config.join = false;
-    } else if is_restored(&dir) {
-        config.join = false;
-        config.members.retain(|id, _| *id == config.id);
-    } else if config.join || config.members.len() > 1 {
-        let dir = dir.display();
-        return Err(refused(&format!(
-            "{dir} holds no data; correct --data-dir, or remove the flag from a new member"
-        )));
+        None if config.join || config.members.len() > 1 => {
+            return Err(Failure::NotDone(format!(
+                "--force-new-cluster is refused: {} holds no data; correct --data-dir, or remove the flag from a new member",
+                dir.display()
+            )));
+        }
+        None => {}
     }
-    if is_forced != was_forced {
-        set_marker(&dir, is_forced).map_err(at(&dir.join(MARKER)))?;
-    }
+    let named = args.start.recover().filter(|request| Some(&request.name) == config.name.as_ref());
+    let request =
+        is_forced.then_some(RecoveryRequest::Forced).or(named.map(|it| RecoveryRequest::Of(it.value)));
+    let show = |plan: &_| {
+        describe(plan).iter().for_each(|(topic, text)| tracing::warn!("recovering: {topic}: {text}"))
+    };
+    config.join &= !recovery.run(request, show).await.map_err(Failure::NotDone)?;
     Ok(config)
 }
 
 /// A configuration file names its members by their ids, so those that a restore has named cannot replace them.
 fn expect_restored_members(config: &NodeConfig) -> Result<(), Failure> {
     match RestoredMembers::load(&config.data_dir)?.map(|members| members.count()) {
-        Some(named) if config.name.is_none() && named != config.members.len() => Err(failed(format!(
-            "{} was restored with an --initial-cluster of {named}, but the configuration lists {} members; list the same \
+        Some(named) if config.name.is_none() && named != config.members.len() => {
+            Err(Failure::NotDone(format!(
+                "{} was restored with an --initial-cluster of {named}, but the configuration lists {} members; list the same \
              ones, or restore without that flag",
-            config.data_dir.display(),
-            config.members.len()
-        ))),
+                config.data_dir.display(),
+                config.members.len()
+            )))
+        }
         _ => Ok(()),
-    }
-}
-
-fn set_marker(dir: &Path, is_set: bool) -> std::io::Result<()> {
-    if is_set {
-        std::fs::create_dir_all(dir)?;
-        std::fs::write(
-            dir.join(MARKER),
-            "The last start had --force-new-cluster, so the next one ignores it.\n",
-        )?;
-    } else {
-        remove::file(&RealDisk, &dir.join(MARKER), Replacement::NoData)?;
-    }
-    RealDisk.sync_dir(dir)
-}
-
-/// Recovers from this directory alone, unless that needs a decision of the operator.
-async fn force(config: &NodeConfig, peers: &SharedNet, seed: u64) -> Result<(), Failure> {
-    let (worker, dir) = (RealBlocking.worker("recovery"), data_dir(&config.data_dir));
-    let progress = || throttled(|step| tracing::info!("recovering: {step}"));
-    let gone = || failed("the thread of the recovery has ended");
-    let prepared = run_on(&*worker, move || Recovery::prepare(&[dir], &mut progress())).await;
-    let recovery = prepared.ok_or_else(gone)?.map_err(failed)?;
-    let plan = recovery.plan().clone();
-    if plan.destroyed.is_some()
-        || plan.has_loss()
-        || plan.survivors.iter().any(|survivor| survivor.last.is_none())
-    {
-        let dir = config.data_dir.display();
-        return Err(refused(&format!(
-            "values or entries are lost to damage; `raftkv recover {dir}` shows what can be kept"
-        )));
-    }
-    expect_majority_lost(config, &plan, peers).await?;
-    describe(&plan).iter().for_each(|(topic, text)| tracing::warn!("recovering: {topic}: {text}"));
-    let applied = run_on(&*worker, move || recovery.apply(seed, &mut progress())).await;
-    let cluster = ClusterId(applied.ok_or_else(gone)?.map_err(failed)?);
-    tracing::warn!(%cluster, "this member is now the only one of a new cluster; remove --force-new-cluster");
-    Ok(())
-}
-
-/// Asks the other members. The flag would stop a cluster that works, or make a second one if several members have it.
-async fn expect_majority_lost(config: &NodeConfig, plan: &Plan, peers: &SharedNet) -> Result<(), Failure> {
-    let listed = |id| config.members.get(&id).map(|listed| listed.peer.clone());
-    let answers = ask_members(plan, peers, listed).await;
-    if let Some((address, found)) =
-        answers.iter().find(|(_, found)| found.cluster.is_some_and(|it| supersedes(it, plan.cluster)))
-    {
-        return Err(refused(&format!(
-            "member {} at {address} has recovered this cluster already; remove the flag, move the files in {} elsewhere, and add \
-             this node to it. Keep them: they may have writes that the recovery lacks",
-            found.member.0,
-            config.data_dir.display()
-        )));
-    }
-    match majority(plan, &answers) {
-        Some(ids) => Err(refused(&format!(
-            "members {ids} are there and are a majority; remove the flag, or stop the others first"
-        ))),
-        None => Ok(()),
     }
 }

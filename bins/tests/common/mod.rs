@@ -1,6 +1,7 @@
 //! Real `raftkv` processes for tests, on free ports and in temporary directories. They end with the test.
 #![allow(dead_code, reason = "each test uses its own part of it")]
 
+pub(crate) mod pods;
 pub(crate) mod single;
 pub(crate) mod values;
 
@@ -173,6 +174,11 @@ impl Cluster {
         let process = self.nodes[id - 1].as_mut()?;
         let status = process.child.try_wait().unwrap()?;
         Some(status.code().unwrap_or(-1))
+    }
+
+    pub(crate) fn signal(&self, id: usize, signal: rustix::process::Signal) {
+        let pid = rustix::process::Pid::from_child(&self.nodes[id - 1].as_ref().unwrap().child);
+        rustix::process::kill_process(pid, signal).unwrap();
     }
 
     /// Stops a node with SIGTERM and waits for its exit.

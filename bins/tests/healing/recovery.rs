@@ -6,17 +6,17 @@ use raft::identity;
 use super::*;
 
 impl Pods {
-    fn put(&self, key: &str) {
+    pub(super) fn put(&self, key: &str) {
         let put = self.raftkv(&["put", key, "v"]);
         assert_eq!(code(&put), 0, "{}", stderr(&put));
     }
 
-    fn expect_key(&self, key: &str) {
+    pub(super) fn expect_key(&self, key: &str) {
         assert_eq!(stdout(&self.raftkv(&["get", key])), "v\n");
     }
 
     /// Waits until each of the three has applied all writes, and kills them.
-    fn kill_when_equal(&mut self, key: &str) {
+    pub(super) fn kill_when_equal(&mut self, key: &str) {
         for endpoint in &self.endpoints()[..3] {
             let get = || raftkv(&["get", key, "--serializable", "--endpoints", endpoint], "");
             self.wait("the member has the key", || (stdout(&get()) == "v\n").then_some(()));
@@ -25,20 +25,22 @@ impl Pods {
     }
 
     /// Returns the id of the new cluster.
-    fn recover(&self, pod: usize) -> u128 {
+    pub(super) fn recover(&self, pod: usize) -> u128 {
         let output = raftkv(&["recover", "--apply", self.volume(pod).to_str().unwrap()], "");
         assert_eq!(code(&output), 0, "{}", stderr(&output));
         self.cluster(pod)
     }
 
-    fn cluster(&self, pod: usize) -> u128 {
+    pub(super) fn cluster(&self, pod: usize) -> u128 {
         identity::load(&RealDisk, &self.volume(pod)).unwrap().unwrap().cluster.unwrap().cluster
     }
 
     /// Starts a recovered pod and the old ones, and expects that those stop for this reason with their data.
     fn expect_conflict(&mut self, recovered: usize, old: [usize; 2], reason: &str) {
         let cluster = self.cluster(old[0]);
-        [recovered].into_iter().chain(old).for_each(|pod| self.start(pod, &[]));
+        self.start(recovered, &[]);
+        self.wait("it serves", || (self.members().len() == 1).then_some(()));
+        old.into_iter().for_each(|pod| self.start(pod, &[]));
         for pod in old {
             let message = self.refusal(pod);
             assert!(
@@ -73,10 +75,9 @@ fn old_members_join_a_recovered_cluster_that_has_their_writes() {
     pods.put("k");
     pods.kill_when_equal("k");
     let cluster = pods.recover(2);
-    // They elect a leader, so their logs grow.
-    (0..2).for_each(|pod| pods.start(pod, &[]));
-    pods.expect_key("k");
     pods.start(2, &[]);
+    pods.expect_key("k");
+    (0..2).for_each(|pod| pods.start(pod, &[]));
     pods.wait("they move their files", || {
         (0..2).all(|pod| pods.volume(pod).join(format!("removed-{}/logs", pod + 1)).exists()).then_some(())
     });
@@ -93,7 +94,10 @@ fn old_members_keep_their_data_if_the_point_of_the_recovery_is_unknown() {
     pods.recover(2);
     // As 0.2.0 draws it.
     let mut recovered = identity::load(&RealDisk, &pods.volume(2)).unwrap().unwrap();
-    recovered.cluster.as_mut().unwrap().cluster = raft::lineage::successor(pods.cluster(0), 7);
+    let record = recovered.cluster.as_mut().unwrap();
+    record.cluster = raft::lineage::successor(pods.cluster(0), 7);
+    recovered.incarnation += 1;
+    record.members.values_mut().for_each(|founder| founder.incarnation += 1);
     identity::store(&RealDisk, &pods.volume(2), &recovered).unwrap();
     pods.expect_conflict(2, [0, 1], "it is unknown which writes it lacks");
 }

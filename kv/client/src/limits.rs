@@ -121,7 +121,7 @@ impl Limits {
         if let Operation::Txn(txn) = operation {
             check_operations(txn, self.txn_operations_max)?;
         }
-        let (bytes, max) = (operation_bytes(operation), self.request_bytes_max);
+        let (bytes, max) = (operation_bytes(operation) - guard_bytes(operation), self.request_bytes_max);
         if bytes > max {
             return Err(LimitError::RequestTooLarge { bytes, max });
         }
@@ -138,6 +138,18 @@ impl Limits {
             return Err(LimitError::RequestTooLarge { bytes, max });
         }
         check_range(range)
+    }
+}
+
+/// The length of the key, if the operation is one put with one compare of the same key. It counts once, so that any value that a put
+/// can write can also be written under a guard.
+fn guard_bytes(operation: &Operation) -> usize {
+    let Operation::Txn(Txn { compares, success, failure }) = operation else { return 0 };
+    match (&compares[..], &success[..], &failure[..]) {
+        ([Compare { range: KeyRange::Key(key), .. }], [TxnOperation::Put(put)], []) if *key == put.key => {
+            key.len().min(KEY_BYTES_MAX)
+        }
+        _ => 0,
     }
 }
 

@@ -40,7 +40,7 @@ use bytes::Bytes;
 
 #[cfg(not(madsim))]
 pub use self::http::{HttpOptions, front_end, restricted_front_end};
-pub use messages::header::member_id_in;
+pub use messages::header::{cluster_id, member_id_in};
 #[cfg(not(madsim))]
 pub use monitoring::metrics::Metrics;
 pub use services::upgrade::set_commit;

@@ -38,7 +38,7 @@ pub use losses::DamagedVersion;
 pub use new_member::{check_data_dir, restore, restore_despite_loss, restore_state};
 pub use space::check_space;
 pub use state::{State, Version, Versions, read};
-pub use summary::{Backup, Contents, inspect, inspect_despite_loss, visit};
+pub use summary::{Backup, Contents, inspect, inspect_despite_loss, visit, visit_despite_loss};
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;

@@ -191,6 +191,23 @@ pub fn visit<T>(
     Ok(visitor(Contents { timeline: head.meta.timeline.clone(), state: head.into(), versions }))
 }
 
+/// Like [`visit`], for a backup that may lack values. They count as deletions, and are listed.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn visit_despite_loss<T>(
+    disk: &SharedDisk,
+    path: &Path,
+    visitor: impl FnOnce(Contents<'_>) -> T,
+) -> Result<(T, Vec<DamagedVersion>), BackupError> {
+    let at = in_state(path);
+    let (head, all) = Versions::open(open_backup(disk, path)?.1).map_err(&at)?;
+    let mut all = all.despite_loss();
+    let versions = &mut all.by_ref().map(|version| version.map_err(&at));
+    let visited = visitor(Contents { timeline: head.meta.timeline.clone(), state: head.into(), versions });
+    Ok((visited, all.lost().to_vec()))
+}
+
 /// Reads and verifies a whole backup, and summarises its content.
 ///
 /// # Errors

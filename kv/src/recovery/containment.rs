@@ -1,10 +1,12 @@
-//! Whether a recovered cluster has every write that an old member has.
+//! What the life cycle asks of a stopped member: whether another cluster has its writes, and how large its own cluster is.
 //!
 //! A member forgets at a restart how much of its log is committed. So each write in its log counts as acknowledged.
 
 use raft::core::{Entry, Index, LogId, Payload};
+use raft::lifecycle::Outline;
+use raft::snapshot::open_backup;
 
-use super::survivor::Survivor;
+use super::survivor::{Source, Survivor};
 use super::{DataDir, RecoveryError};
 use crate::command::{Caller, Command, CommandBody, Operation};
 
@@ -37,6 +39,36 @@ pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryE
         }
     }
     Ok(true)
+}
+
+/// The outline of the entries that the member knows to be committed. Blocks.
+pub(crate) fn outline(dir: &DataDir) -> Result<Outline, RecoveryError> {
+    let member = Survivor::read(dir)?;
+    let committed = member.committed().max().unwrap_or_default();
+    Ok(Outline::load(&*dir.disk, &dir.path, member.identity.incarnation, committed))
+}
+
+/// The number of voters in the newest configuration of the member's log or snapshot. Blocks.
+pub(crate) fn stored_voters(dir: &DataDir) -> Result<usize, RecoveryError> {
+    let member = Survivor::read(dir)?;
+    let (mut newest, mut voters) = (Index::ZERO, member.record.members.len());
+    for base in &member.bases {
+        if let Source::Snapshot(path) = &base.source
+            && base.last.index > newest
+        {
+            (newest, voters) =
+                (base.last.index, open_backup(&dir.disk, path)?.0.meta.configuration.voters.len());
+        }
+    }
+    let Some(log) = &member.log else { return Ok(voters) };
+    for entries in log.batches(log.start().index, log.last().index, raft::drawn!(BATCH_BYTES)) {
+        for entry in entries?.into_iter().filter(|entry| entry.index > newest) {
+            if let Payload::Configuration(configuration) = entry.payload {
+                voters = configuration.voters.len();
+            }
+        }
+    }
+    Ok(voters)
 }
 
 /// Whether a client has asked for a change. The new cluster ends leases and compacts by itself.

@@ -49,10 +49,13 @@ use crate::command::Revision;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 pub use check::{Finding, check};
-pub(crate) use containment::is_contained;
+pub(crate) use containment::{is_contained, outline, stored_voters};
 use rebuild::Rebuilt;
 use survivor::Survivor;
 pub use switch::finish;
+
+/// Records in a data directory that the last start was asked to recover.
+pub(crate) const REQUEST_FILE: &str = "FORCED";
 
 /// Is told what a long step is doing, about once per MiB.
 pub type Progress<'a> = &'a mut dyn FnMut(fmt::Arguments<'_>);
@@ -78,6 +81,10 @@ impl DataDir {
     #[must_use]
     pub fn with_temporary_dir(self, path: PathBuf) -> Self {
         Self { temporary: Some(path), ..self }
+    }
+
+    pub(crate) fn place(&self) -> (&dyn raft::disk::Disk, &std::path::Path) {
+        (&*self.disk, &self.path)
     }
 
     fn failed(&self) -> impl Fn(io::Error) -> RecoveryError {
@@ -316,6 +323,12 @@ impl Recovery {
     #[must_use]
     pub const fn plan(&self) -> &Plan {
         &self.plan
+    }
+
+    /// Reads the state that [`apply`](Self::apply) would keep, with its old revisions.
+    #[must_use]
+    pub const fn reader(&self) -> &crate::state_machine::KvReader {
+        &self.rebuilt.reader
     }
 
     /// Makes the chosen survivor the only member of a new cluster, and returns that cluster's id. The other directories stay

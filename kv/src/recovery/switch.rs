@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use raft::core::{Member, SplitMix64};
+use raft::core::Member;
 use raft::disk::Disk;
 use raft::disk::remove::{self, Replacement};
 use raft::identity::{self, ClusterRecord, Identity};
@@ -33,8 +33,8 @@ pub(super) fn to_new_cluster(
     let known = rebuilt.configurations.iter().rev().find_map(|it| it.nodes.get(member));
     let known = known.or(survivor.record.members.get(member)).cloned().unwrap_or_default();
     drop(rebuilt);
-    // Its votes and its log are gone, as on a new disk. 0 would stand for an unknown one.
-    let incarnation = SplitMix64::new(seed).next_u64().max(1);
+    // Its votes and its log are gone, as on a new disk.
+    let incarnation = lineage::incarnation(seed);
     let successor = lineage::child(survivor.record.cluster, incarnation);
     let cluster = if raft::mutant!("recover-unfenced") { survivor.record.cluster } else { successor };
     let members = [(*member, Member { incarnation, ..known })].into();

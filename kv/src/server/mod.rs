@@ -20,6 +20,7 @@ mod forward;
 mod front_end;
 mod healing;
 mod local;
+mod lookout;
 mod native;
 mod node;
 mod options;
@@ -55,14 +56,18 @@ use tasks::{announce, cluster_time, compaction, lease_expiry, new_members, right
 
 pub use crate::state_machine::pinned_range::EncodedBytes;
 pub use front_end::{FrontEnd, MakeFrontEnd, Port};
-pub use healing::{Healing, MemberList, ReadMemberList};
+pub use healing::{
+    Guard, Healing, MemberList, ReadMemberList, RecoveryRequest, RestoreBackup, StartRecovery, objection,
+};
+pub use lookout::Lookout;
 pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
-    Api, BackupState, ConnectionQuota, Counts, MemberChangeError, MemberHealth, MemberState, RangePages,
-    RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError, ValueDamage, WatchPermit,
+    Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
+    MemberState, RangePages, RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError,
+    ValueDamage, WatchPermit, with_member_names,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

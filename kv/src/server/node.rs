@@ -180,10 +180,12 @@ impl Node {
         }
     }
 
-    /// Completes when this member votes, and has applied all that its cluster had committed a moment ago.
+    /// Completes when this member votes, no change of the voters is under way, and it has applied all that its cluster had committed a moment ago.
     pub async fn ready(&self) {
         let (service, api) = (&self.server.service, Api::new(&self.server.service));
-        while !api.is_voter() || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err() {
+        while api.role_obstacle().is_some()
+            || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err()
+        {
             api.sleep(READY_PAUSE).await;
         }
     }

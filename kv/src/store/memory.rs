@@ -95,6 +95,11 @@ impl MemoryDisk {
         self.lock().opening += 1;
     }
 
+    /// Removes all stores, as when their directory is moved away.
+    pub fn clear(&self) {
+        self.lock().stores.clear();
+    }
+
     /// Returns another disk with the flushed rows of this one.
     #[must_use]
     pub fn durable_copy(&self) -> Self {

@@ -80,6 +80,8 @@ async fn upgrade_cluster(dir: &Path, first: &[u64], late: &[u64]) {
             .map(|it| it.unwrap().file_name())
             .collect();
         names.sort();
+        // It is written within an election timeout.
+        names.retain(|name| name != "history");
         assert_eq!(names, ["LOCK", "identity", "identity.copy", "logs", "snapshots", "store"]);
     }
 }

@@ -12,6 +12,27 @@ use super::message::MessageBody;
 use super::types::{Entry, Index, LogId, NodeId};
 
 impl Raft {
+    /// The first entry that a leader names and that differs from a committed one here. Raft rules that out, unless a member has lost what
+    /// it had promised, as when its disk is put back to an earlier state. Such a message must not be [handled](Self::step).
+    #[cfg(feature = "node")]
+    pub(crate) fn contradiction(&self, message: &super::Message) -> Option<LogId> {
+        let log = &self.shared.log;
+        // The terms of compacted entries are unknown, but no higher than that of the last one.
+        let differs =
+            |id: &LogId| log.term_at(id.index).map_or(id.term > log.prev().term, |term| term != id.term);
+        let (first, entries) = match &message.body {
+            _ if message.term < self.hard_state().term || message.to != self.shared.id() => return None,
+            MessageBody::AppendEntries { prev, entries, .. } => (*prev, &entries[..]),
+            MessageBody::InstallSnapshot { meta } => (meta.last, &[][..]),
+            _ => return None,
+        };
+        let named = [first].into_iter().chain(entries.iter().map(Entry::log_id));
+        named
+            .take_while(|id| id.index <= self.shared.commit)
+            .find(differs)
+            .filter(|_| !crate::mutant!("conflict-unnoticed"))
+    }
+
     /// Appends the leader's entries, or answers where the logs could match (`testdata/replication/backtracking.txt`).
     pub(super) fn on_append_entries(
         &mut self,
@@ -86,5 +107,34 @@ impl Raft {
         let state_behind = self.shared.is_state_behind();
         let answer = MessageBody::HeartbeatResponse { round, leased, space, damaged, state_behind };
         self.shared.respond(from, answer);
+    }
+}
+
+#[cfg(all(test, feature = "node"))]
+mod tests {
+    use super::*;
+    use crate::core::{Boot, Config, Configuration, HardState, Message, Payload, SnapshotMeta, Term};
+
+    #[test]
+    fn a_leader_that_names_another_committed_entry_is_a_contradiction() {
+        let configuration = Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]);
+        let entry = |index| Entry { term: Term(2), index: Index(index), payload: Payload::Noop };
+        let boot = Boot {
+            hard_state: HardState { term: Term(2), voted_for: None },
+            entries: (1..=5).map(entry).collect(),
+            applied: LogId::new(2, 3),
+            ..Boot::new(configuration.clone())
+        };
+        let raft = Raft::new(Config::new(NodeId(1)), boot).unwrap();
+        let contradiction = |term, last| {
+            let body = MessageBody::InstallSnapshot {
+                meta: SnapshotMeta { last, configuration: configuration.clone() },
+            };
+            raft.contradiction(&Message { from: NodeId(2), to: NodeId(1), term: Term(term), body })
+        };
+        assert_eq!(contradiction(3, LogId::new(3, 3)), Some(LogId::new(3, 3)));
+        assert_eq!(contradiction(3, LogId::new(2, 3)), None, "the same entry");
+        assert_eq!(contradiction(3, LogId::new(3, 4)), None, "it is not committed here");
+        assert_eq!(contradiction(1, LogId::new(1, 3)), None, "a deposed leader");
     }
 }

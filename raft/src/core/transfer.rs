@@ -58,6 +58,7 @@ impl Raft {
     }
 
     /// Whether this node leads, and has asked nobody to take over in its term.
+    #[cfg(feature = "node")]
     pub(crate) fn keeps_leadership(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if !leader.lease.is_over)
     }

@@ -1,8 +1,12 @@
 //! Questions to a node whose id is not known, by its address. None of them changes anything.
 
+use bytes::Bytes;
+
 use crate::clock::SharedClock;
 use crate::core::NodeId;
-use crate::identity::{ClusterRecord, Identity};
+use crate::identity::Identity;
+use crate::lifecycle::{Parent, Sight};
+use crate::lineage;
 use crate::net::SharedNet;
 use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
@@ -28,9 +32,9 @@ pub enum Recognition {
 /// Asks nodes at their addresses for peers.
 #[derive(Clone)]
 pub struct Inquirer {
-    clock: SharedClock,
-    net: SharedNet,
-    options: PeerOptions,
+    pub(super) clock: SharedClock,
+    pub(super) net: SharedNet,
+    pub(super) options: PeerOptions,
 }
 
 impl Inquirer {
@@ -85,15 +89,46 @@ impl Inquirer {
         }
     }
 
-    /// Asks the node at `address` for the record of its cluster, which [supersedes](crate::lineage::supersedes) `replaced`.
+    /// Asks the node at `address` all that a [life cycle](crate::lifecycle) needs, and returns its context too. `own` is the identity
+    /// of the member that looks, if it has one, with its address. The caller compares names and writes.
     ///
     /// # Errors
-    /// No member of such a cluster answers there, or it runs 0.2.0.
-    pub async fn successor(&self, address: &str, replaced: u128) -> Result<ClusterRecord, String> {
-        let hello = Hello { cluster: Some(replaced), ..Hello::anonymous(NO_ID, NO_ID, Purpose::Join) };
-        match self.ask(address, &hello).await.map_err(|error| error.to_string())? {
-            Answer::Formed(record) => Ok(record),
-            _ => Err(INVALID.to_owned()),
+    /// No node answers there.
+    pub async fn look(
+        &self,
+        address: &str,
+        own: Option<(&Identity, &str)>,
+    ) -> Result<(Sight, Bytes), String> {
+        let ours = own.and_then(|(identity, _)| Some(identity.cluster.as_ref()?.cluster));
+        // Release 0.2.0 cannot tell more than a probe. Only a second failure shows that the node has not just restarted.
+        let mut is_last = false;
+        loop {
+            let Probe { member: id, cluster, empty, joining, context, .. } = self.identify(address).await?;
+            let is_recovering = joining && cluster.is_some();
+            let mut sight =
+                Sight { is_empty: empty, is_recovering, ..Sight::new(address.to_owned(), id, cluster) };
+            if cluster.is_none() {
+                return Ok((sight, context));
+            }
+            if let Some(own) = own.filter(|_| cluster == ours) {
+                // A cluster that has just been recovered there would say the same.
+                sight.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed)
+                    && self.identify(address).await?.cluster == ours;
+                if !sight.says_removed {
+                    return Ok((sight, context));
+                }
+            }
+            match self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await {
+                Ok(Answer::Looked { record: Some(record), has_leader, last, outline })
+                    if Some(record.cluster) == cluster =>
+                {
+                    let origin = lineage::parent(&record).zip(record.origin);
+                    let parent = origin.map(|(cluster, origin)| Parent { cluster, kept: origin.last });
+                    return Ok((Sight { has_leader, parent, last, outline, ..sight }, context));
+                }
+                _ if is_last => return Ok((Sight { is_old: true, ..sight }, context)),
+                _ => is_last = true,
+            }
         }
     }
 

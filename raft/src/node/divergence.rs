@@ -14,6 +14,7 @@
 //! - If a quorum of voters has the same hash at that entry, their state is right, and any other is wrong, even the
 //!   leader's. A node with a wrong state *condemns* it: it durably disables its store and all snapshots that contain
 //!   the wrong state, and stops. At its next start it rebuilds the state from an older snapshot or from another member.
+//! - If the node's log may be of another history ([`Inherited`](super::conflicts::Inherited)), it condemns nothing, and stops with its data in place.
 //! - Without such a quorum (a cluster of two, or too few answers), nobody can tell which state is wrong. Then the
 //!   leader reports the difference in its log and status, and the nodes keep running.
 //! - Only applied entries are compared, and those are committed. So an answer is valid in any term and under any

@@ -27,6 +27,7 @@ impl<S: StateMachine> EventLoop<S> {
                 panic!("the core accepted snapshot {}, but its file is missing", load.meta.last)
             };
             self.pending.jump_to(load.meta.last);
+            self.conflicts.history.jump_to(load.meta.last);
             self.storage.load(file, number);
             restart = load.restarts_log.then_some(load.meta);
         }
@@ -40,6 +41,7 @@ impl<S: StateMachine> EventLoop<S> {
             self.finish_readies(None);
         }
         if !ready.committed.is_empty() {
+            self.conflicts.history.extend(&ready.committed);
             let waiters = self.pending.committed(&ready.committed);
             self.storage.apply(ready.committed, waiters);
         }

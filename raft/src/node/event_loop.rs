@@ -23,6 +23,7 @@ use crate::transport::{Incoming, IncomingReceiver};
 use crate::wal::WalStats;
 use crate::why::Journal;
 
+use super::conflicts::Conflicts;
 use super::divergence::Divergence;
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::options::NodeOptions;
@@ -59,6 +60,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) peers: Peers,
     pub(super) divergence: Divergence,
     pub(super) removal: Removal,
+    pub(super) conflicts: Conflicts,
     pub(super) recorder: Recorder,
     /// Readies that are not finished yet, oldest first.
     pub(super) unfinished: VecDeque<UnfinishedReady>,
@@ -84,17 +86,19 @@ impl<S: StateMachine> EventLoop<S> {
         raft: Raft,
         storage: Storage<S>,
         peers: Peers,
-        divergence: Divergence,
+        (divergence, conflicts): (Divergence, Conflicts),
         watched: Watched,
     ) -> Self {
         let timeout_ticks = options.core.election_timeout_ticks;
         Self {
+            conflicts,
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
             peers,
             divergence,
             removal: Removal::new(timeout_ticks),
+
             recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),
             received: Vec::new(),
@@ -219,6 +223,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.tick_membership();
         self.compare_states();
+        self.tick_history();
         if self.raft.role() == RoleName::Leader
             && let Some(after) = self.storage.tick_log_needed(|| self.raft.status())
         {
@@ -234,7 +239,11 @@ impl<S: StateMachine> EventLoop<S> {
         reads: &mut Vec<ReadWaiter>,
     ) -> Option<StopReason> {
         // Sending an answer fails only if the client has gone away.
+        let no_leader = Reason::NotLeader { leader: None };
         match request {
+            Request::Propose { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
+            Request::Read { waiter } if self.is_fenced() => Reads::refuse(vec![waiter], &no_leader),
+            Request::Change { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
             Request::Propose { command, growth, waiter } => match self.raft.propose_as(command, growth) {
                 Ok(id) => self.pending.proposals.insert(id, waiter),
                 Err(reason) => _ = waiter.send(Err(reason.into())),
@@ -304,6 +313,8 @@ impl<S: StateMachine> EventLoop<S> {
                 }
             }
             Incoming::Message(message) => self.step(message),
+            // It may have been under way when the outlines were compared.
+            Incoming::Snapshot { from, .. } if self.conflicts.history.strangers().contains_key(&from) => {}
             Incoming::Snapshot { from, term, file } => {
                 let body = MessageBody::InstallSnapshot { meta: file.meta.clone() };
                 self.received.push(file);
@@ -337,12 +348,22 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn step(&mut self, message: Message) {
+        if self.is_fenced() {
+            return;
+        }
         let (from, kind) = (message.from, message.body.name());
         if let Some(observer) = &self.options.observer {
             observer.received(&message);
         }
+        if let Some(entry) = self.raft.contradiction(&message) {
+            return self.hold(&format!(
+                "member {} leads with another entry {} than the one that is committed here",
+                from.0, entry.index
+            ));
+        }
         self.observe_time();
         self.recorder.received(&message);
+        self.conflicts.inherited.received(&message.body);
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%from, kind, %error, "rejected a message");
         }

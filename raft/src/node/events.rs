@@ -35,6 +35,7 @@ impl<S: StateMachine> EventLoop<S> {
                     None => tracing::info!(%id, %term, reason, "there is no leader"),
                 }
                 self.pending.transfers.leader_changed(*leader);
+                self.peers.set_has_leader(leader.is_some());
                 self.peers.follow(&self.raft, false);
                 self.leadership.send_modify(|now| {
                     now.leader = *leader;
@@ -94,6 +95,11 @@ impl<S: StateMachine> EventLoop<S> {
             crate::sometimes!("membership/learns-of-its-removal");
             tracing::warn!(id = %self.options.core.id, %by, "another member says that this node was removed");
         }
+    }
+
+    /// Whether this node takes no more requests and messages. Its cluster may have been replaced, and would lose what it acknowledges.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.conflicts.is_held || (self.removal.was_told() && !crate::mutant!("fenced-acknowledges"))
     }
 
     /// The index of the configuration that removed this node, if this node has applied it.

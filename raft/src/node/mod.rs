@@ -19,11 +19,13 @@
 //! Only the event loop calls the core. The other parts return what the event loop should tell it.
 
 mod cluster_time;
+mod conflicts;
 mod divergence;
 mod effects;
 mod event_loop;
 mod events;
 mod handle;
+mod holds;
 mod options;
 mod peers;
 mod pending;

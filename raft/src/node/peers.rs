@@ -74,6 +74,10 @@ impl Peers {
         }
     }
 
+    pub(crate) fn set_has_leader(&self, has_leader: bool) {
+        self.transport.set_has_leader(has_leader);
+    }
+
     /// Whether some nodes are reached that may soon not be needed.
     pub(crate) fn retains_any(&self) -> bool {
         !self.reached.retained.is_empty()

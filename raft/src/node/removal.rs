@@ -2,7 +2,8 @@
 //!
 //! The node continues for one election timeout after it has applied its removal or was told of it, and does not lead
 //! any more (§4.2.2), so that the client that requested the change gets its answer. Meanwhile it saves what it has
-//! applied, so that it still knows of its removal at the next start. If it was only told, it will be told again.
+//! applied, so that it still knows of its removal at the next start. If it was only told, it will be told again, and
+//! acknowledges nothing more.
 
 /// The progress of this node's removal.
 pub(super) struct Removal {

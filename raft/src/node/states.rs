@@ -60,7 +60,13 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn condemn(&mut self, at: Index) {
-        if let Some(reason) = self.divergence.condemn(at) {
+        if self.conflicts.inherited.may_be_another_history(at, self.raft.hard_state().term)
+            && !crate::mutant!("conflict-condemned")
+        {
+            self.hold(&format!(
+                "its state differs from that of a quorum at entry {at}, which it had before it started"
+            ));
+        } else if let Some(reason) = self.divergence.condemn(at) {
             tracing::error!(first = %at, "{reason}");
             self.storage.condemn(at, reason);
         }

@@ -142,7 +142,7 @@ pub struct Origin {
     pub last: LogId,
     /// The length of the file.
     pub bytes: u64,
-    /// The checksum of the state.
+    /// A checksum of the state. Only members of one release compute the same.
     pub checksum: u32,
 }
 
@@ -170,5 +170,19 @@ impl SnapshotReader {
         let mut chunks = self.into_chunks();
         while chunks.next_frame()?.is_some() {}
         Ok(())
+    }
+
+    /// Does the same, and returns a hash of the file. A CRC cannot tell two states apart whose records end with their own CRCs.
+    pub(crate) fn digest(self) -> Result<u32, SnapshotError> {
+        let (mut chunks, mut hash) = (self.into_chunks(), 0);
+        while let Some((_, frame)) = chunks.next_frame()? {
+            let (words, rest) = frame.as_chunks();
+            let words = words
+                .iter()
+                .map(|word| u64::from_le_bytes(*word))
+                .chain(rest.iter().map(|byte| u64::from(*byte)));
+            hash = words.fold(hash, |hash, word| crate::core::SplitMix64::new(hash ^ word).next_u64());
+        }
+        Ok(hash as u32)
     }
 }

@@ -45,8 +45,16 @@ pub(super) async fn run(
 
 /// Completes the handshake, and serves the stream until it ends.
 async fn serve(shared: Arc<Shared>, connection: NewConnection) {
-    let completed =
-        shared.handshakes.complete(connection, |peer| shared.directory.accepted_nodes(peer)).await;
+    let completed = shared
+        .handshakes
+        .complete(connection, |peer| {
+            let mut accepted = shared.directory.accepted_nodes(peer);
+            if let super::handshake::AcceptedNodes::Formed(members) = &mut accepted {
+                members.outline = shared.history.outline();
+            }
+            accepted
+        })
+        .await;
     let Some((hello, mut accepted)) = completed else { return };
     accepted.reader.set_frame_bytes_max(shared.options.frame_bytes_max);
     match hello.purpose {
@@ -59,7 +67,7 @@ async fn serve(shared: Arc<Shared>, connection: NewConnection) {
             serve_program(&shared, &shared.opened_streams, &hello, streams::serve(&shared, accepted)).await;
         }
         // The answer to the hello was all that these needed.
-        Purpose::Formation { .. } | Purpose::Join | Purpose::Probe | Purpose::Find => {}
+        Purpose::Formation { .. } | Purpose::Join | Purpose::Probe | Purpose::Find | Purpose::Look => {}
     }
 }
 
@@ -167,6 +175,11 @@ enum Fault {
     Misdirected { from: NodeId, to: NodeId },
     #[error("it was silent for too long")]
     Idle,
+    #[error(
+        "it has committed another entry {at} than this member. That happens if the disk of a member is put back to an earlier \
+         state. Start all members: the side without a majority then stops with its data in place"
+    )]
+    Stranger { at: crate::core::Index },
 }
 
 impl Fault {
@@ -176,6 +189,7 @@ impl Fault {
             Self::Frame(_) => "broken",
             Self::Misdirected { .. } => "misdirected",
             Self::Idle => "idle",
+            Self::Stranger { .. } => "stranger",
         }
     }
 }
@@ -210,6 +224,11 @@ async fn pump(shared: &Shared, accepted: &mut Accepted) -> Result<(), Fault> {
                 }
             }
             Some((Frame::Ping, _)) => pong(shared, &mut accepted.writer, &mut out).await?,
+            Some((Frame::History(marks), _)) => {
+                if let Some(at) = shared.history.compare(accepted.from, &marks) {
+                    return Err(Fault::Stranger { at });
+                }
+            }
             None => return Ok(()),
         }
     }

@@ -28,6 +28,7 @@ struct Entries {
     unknown: BTreeMap<NodeId, UnknownPeer>,
     /// How many streams unknown peers have opened so far.
     streams_opened: u64,
+    has_leader: bool,
 }
 
 /// A node that this node's configuration does not contain.
@@ -90,8 +91,14 @@ impl Directory {
             incarnations: entries.incarnations.clone(),
             addresses: entries.addresses.clone(),
             removed: entries.removed.clone(),
+            has_leader: entries.has_leader,
+            outline: crate::history::Outline::empty(),
             accepts_unknown: entries.unknown.len() < UNKNOWN_PEERS_MAX || entries.unknown.contains_key(&peer),
         })
+    }
+
+    pub(super) fn set_has_leader(&self, has_leader: bool) {
+        self.lock().has_leader = has_leader;
     }
 
     /// The known incarnation of `peer`; 0 if it is unknown.

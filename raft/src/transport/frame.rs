@@ -3,12 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use crate::core::Message;
+use crate::history::Mark;
 
 /// A frame on a stream of messages, for sending.
 #[derive(Debug, Serialize)]
 pub(super) enum Outgoing<'a> {
     Message(&'a Message),
     Ping,
+    History(&'a [Mark]),
 }
 
 /// The same, for receiving.
@@ -21,6 +23,8 @@ pub(super) enum Frame {
     Message(Message),
     /// The receiver answers with a [`Pong`].
     Ping,
+    /// From protocol 3 on: the sender's [outline](crate::history). It comes first, and again when it has changed.
+    History(Vec<Mark>),
 }
 
 /// The answer to a ping, and after the handshake the only frame against the direction of the stream. Also sent without

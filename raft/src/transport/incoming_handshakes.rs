@@ -4,6 +4,7 @@
 //! is limited.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +35,7 @@ pub(crate) struct IncomingHandshakes {
     handshake_timeout: Duration,
     pending: Arc<Semaphore>,
     log: LogLimiter,
+    is_called: AtomicBool,
 }
 
 /// A connection before its handshake.
@@ -63,6 +65,7 @@ impl IncomingHandshakes {
             handshake_timeout: options.handshake_timeout,
             pending: Arc::new(Semaphore::new(options.handshakes_max.max(1))),
             log: LogLimiter::default(),
+            is_called: AtomicBool::new(false),
         }
     }
 
@@ -78,6 +81,11 @@ impl IncomingHandshakes {
     /// This node's identity.
     pub(crate) fn local(&self) -> &Identity {
         &self.local
+    }
+
+    /// Whether a member of any cluster has tried to reach a member here.
+    pub(crate) fn is_called(&self) -> bool {
+        self.is_called.load(Ordering::Relaxed)
     }
 
     /// Whether to log about `topic` now. False if that happened recently.
@@ -170,6 +178,7 @@ impl IncomingHandshakes {
                 return None;
             }
         };
+        self.is_called.fetch_or(hello.purpose == Purpose::Messages, Ordering::Relaxed);
         let answer = judge(&self.local, &self.context, &accepted_nodes(hello.member), &hello, protocol);
         let written = write_answer(&mut writer, &answer).await;
         if let Answer::Refuse(refusal) = &answer {

@@ -9,15 +9,18 @@ use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::oneshot;
 
 use super::dial::{DialError, Dialled};
-use super::frame::Pong;
+use super::frame::{Outgoing, Pong};
 use super::handshake::{Answer, Purpose, Refusal, check_accept};
 use super::outbox::{LinkState, Outbox};
 use super::support::{Backoff, TICKS, Ticker, write_some};
 use super::{Incoming, PeerEvent, Shared};
 use crate::clock::{Monotonic, sleep};
-use crate::codec::{FrameError, FrameReader};
+use crate::codec::{FrameError, FrameReader, encode_frame};
 use crate::core::NodeId;
 use crate::net::BoxStream;
+
+/// The first protocol in which a stream carries the outline of the [history](crate::history).
+const HISTORY_PROTOCOL: u16 = 3;
 
 /// Why a stream to a peer ended.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +142,9 @@ impl Link {
     /// Sends on a new stream until it ends. Reports both to the event loop.
     async fn serve(&mut self, stream: Dialled) -> Ended {
         tracing::debug!(peer = %self.to, address = stream.address, "connected");
+        let mut takes_history = false;
         if let Answer::Accept { protocol, .. } = stream.answer {
+            takes_history = protocol >= HISTORY_PROTOCOL;
             self.outbox.set_link_state(LinkState::Connected { address: stream.address, protocol });
         }
         self.outbox.open();
@@ -151,7 +156,7 @@ impl Link {
         let outbox = Arc::clone(&self.outbox);
         let ended = tokio::select! {
             biased;
-            Err(ended) = self.pump(stream.reader, stream.writer) => ended,
+            Err(ended) = self.pump(stream.reader, stream.writer, takes_history) => ended,
             () = outbox.redirected() => Ended::Moved,
         };
         self.outbox.close();
@@ -190,7 +195,9 @@ impl Link {
         &mut self,
         mut reader: FrameReader<ReadHalf<BoxStream>>,
         mut writer: WriteHalf<BoxStream>,
+        takes_history: bool,
     ) -> Result<std::convert::Infallible, Ended> {
+        let (mut history, mut history_sent) = (BytesMut::new(), None);
         let (mut control, mut appends) = (BytesMut::new(), BytesMut::new());
         let mut timeout = PeerTimeout::new(&self.shared);
         let outbox = Arc::clone(&self.outbox);
@@ -210,7 +217,10 @@ impl Link {
                 }
                 continue;
             }
-            let mut out = Buf::chain(control.as_ref(), appends.as_ref());
+            if takes_history && let Some(marks) = self.shared.history.news(&mut history_sent) {
+                encode_frame(&Outgoing::History(&marks), self.shared.options.frame_bytes_max, &mut history)?;
+            }
+            let mut out = Buf::chain(history.as_ref(), control.as_ref()).chain(appends.as_ref());
             let mut unflushed = true;
             while unflushed {
                 tokio::select! {
@@ -225,6 +235,7 @@ impl Link {
                 }
             }
             self.shared.observe(self.to, PeerEvent::Sent(control.len() + appends.len()));
+            history.clear();
             control.clear();
             appends.clear();
         }

@@ -55,6 +55,7 @@ use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{Elapsed, SharedClock, timeout};
 use crate::codec::FrameError;
 use crate::core::{Configuration, LogId, Message, NodeId, SnapshotOutcome, SplitMix64, Term};
+use crate::history::History;
 use crate::identity::{ClusterRecord, Identity};
 use crate::net::{BoxStream, Listener, SharedNet};
 use crate::snapshot::{SnapshotDir, SnapshotFile};
@@ -248,6 +249,7 @@ pub(crate) struct Shared {
     options: PeerOptions,
     snapshots: Arc<SnapshotDir>,
     inbox: InboxSender,
+    history: History,
     directory: Directory,
     routes: Routes,
     streams: accept::Streams,
@@ -337,12 +339,13 @@ impl Transport {
     /// If the cluster is not formed yet: see [`formation::form`](crate::formation::form).
     #[must_use]
     pub fn start(config: TransportConfig, listener: Box<dyn Listener>) -> (Self, IncomingReceiver) {
-        Self::start_speaking(Protocols::default(), config, listener)
+        Self::start_speaking(Protocols::default(), History::default(), config, listener)
     }
 
-    /// Like [`start`](Self::start), with only these protocol versions.
+    /// Like [`start`](Self::start), with only these protocol versions, and comparing `history` with that of each peer.
     pub(crate) fn start_speaking(
         protocols: Protocols,
+        history: History,
         config: TransportConfig,
         listener: Box<dyn Listener>,
     ) -> (Self, IncomingReceiver) {
@@ -369,6 +372,7 @@ impl Transport {
             worker: blocking.worker("transfers"),
             handshakes: IncomingHandshakes::new(Arc::clone(&clock), identity, context, &options)
                 .accepting(protocols),
+            history,
             directory: Directory::default(),
             routes: Routes::default(),
             streams: accept::Streams::default(),
@@ -409,6 +413,11 @@ impl Transport {
     /// Sends requests to the programs of other members.
     pub(crate) fn caller(&self) -> Caller {
         Caller::new(Arc::clone(&self.shared))
+    }
+
+    /// Sets what this node tells those who [look](crate::formation::Inquirer::look).
+    pub(crate) fn set_has_leader(&self, has_leader: bool) {
+        self.shared.directory.set_has_leader(has_leader);
     }
 
     /// Queues a message for `message.to`. Never waits: a message that does not fit is dropped.

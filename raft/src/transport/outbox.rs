@@ -330,6 +330,7 @@ mod tests {
         while let Some(body) = first_frame(buffer, u32::MAX).unwrap() {
             let name = match decode_body(body).unwrap() {
                 Frame::Ping => "ping".to_owned(),
+                Frame::History(_) => "history".to_owned(),
                 Frame::Message(m) => match m.body {
                     MessageBody::AppendEntries { commit, .. } => format!("append {commit}"),
                     MessageBody::Heartbeat { round, .. } => format!("heartbeat {round}"),

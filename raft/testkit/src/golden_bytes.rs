@@ -25,7 +25,16 @@ pub fn check<T: Deserialize<'static> + Serialize>(name: &str) {
 
 /// Does the same for another encoding.
 pub fn check_with<T: Deserialize<'static>>(name: &str, encode: impl Fn(T) -> Vec<u8>) {
-    let (mut sampler, mut lines) = (Sampler::default(), String::new());
+    check_before(name, &[], encode);
+}
+
+/// Does the same for an earlier format, which lacks the variants named in `later`. Those must be the last ones of their enums.
+pub fn check_before<T: Deserialize<'static>>(
+    name: &str,
+    later: &'static [&'static str],
+    encode: impl Fn(T) -> Vec<u8>,
+) {
+    let (mut sampler, mut lines) = (Sampler { later, ..Sampler::default() }, String::new());
     for _ in 0..SAMPLES {
         (sampler.text, sampler.number) = (String::new(), 0);
         let seen = sampler.seen.len();
@@ -68,6 +77,8 @@ pub fn check_text(name: &str, text: &str) {
 /// Makes up values. Numbers count up, options and collections have one element, and the variants of an enum take turns.
 #[derive(Default)]
 struct Sampler {
+    /// The variants that are left out.
+    later: &'static [&'static str],
     /// How often each enum has occurred, and the number of its variants.
     turns: BTreeMap<&'static str, (usize, usize)>,
     seen: BTreeSet<(&'static str, usize)>,
@@ -200,6 +211,8 @@ impl de::Deserializer<'static> for &mut Sampler {
         names: &[&str],
         visitor: V,
     ) -> Result<V::Value, Error> {
+        let names =
+            &names[..names.iter().rposition(|name| !self.later.contains(name)).map_or(0, |last| last + 1)];
         let (turn, _) = self.turns.entry(type_name::<V>()).or_insert((0, names.len()));
         let variant = *turn % names.len();
         *turn += 1;

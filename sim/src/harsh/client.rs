@@ -59,7 +59,7 @@ impl HarshClient {
         }
     }
 
-    pub(super) async fn run(mut self, operations: Vec<Operation>) {
+    pub(super) async fn run(mut self, operations: Vec<Operation>, busy: std::sync::Weak<()>) {
         let (context, source) = (self.setup.context.clone(), Source::Client(self.number));
         let (begun_ns, workload) = (context.time.now_ns(), &context.scenario.workload);
         for Operation { number, pause_ns, at_ns, kind, .. } in operations {
@@ -73,6 +73,7 @@ impl HarshClient {
             if self.setup.over.load(Ordering::Relaxed) {
                 return;
             }
+            let _busy = busy.upgrade();
             context.record(source, &Event::Invoke { number, operation: &kind.to_string() });
             let (count, outcome, detail) = match self.perform(number, &kind).await {
                 Ok(judged) => {

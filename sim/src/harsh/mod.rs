@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
+use std::sync::Arc;
 
 use kv::client::{Client, Writer};
 use kv::command::{KeyRange, KeyValue};
@@ -45,6 +46,8 @@ pub(crate) struct HarshWorkload {
     setup: WorkloadSetup,
     model: Model,
     counts: client::Counts,
+    /// Each client holds a clone during an operation.
+    busy: Arc<()>,
     last_id: Mutex<u32>,
     /// The versions that a node has called lost, by key and revision, with that node.
     named: Mutex<BTreeSet<(String, u64, u8)>>,
@@ -53,7 +56,7 @@ pub(crate) struct HarshWorkload {
 impl HarshWorkload {
     pub(crate) fn new(setup: WorkloadSetup) -> Self {
         let (model, (counts, named)) = (Model::new(&setup), Default::default());
-        Self { setup, model, counts, last_id: Mutex::new(FIRST_OWN_ID), named }
+        Self { setup, model, counts, busy: Arc::default(), last_id: Mutex::new(FIRST_OWN_ID), named }
     }
 
     /// A client that knows all members, and begins at this one.
@@ -87,7 +90,7 @@ impl Workload for HarshWorkload {
     fn begin(&self, operations: BTreeMap<u16, Vec<Operation>>) -> Vec<JoinHandle<()>> {
         let start = |(number, operations)| {
             let client = HarshClient::new(&self.setup, number, &self.model, &self.counts);
-            self.setup.clients.spawn(client.run(operations))
+            self.setup.clients.spawn(client.run(operations, Arc::downgrade(&self.busy)))
         };
         operations.into_iter().map(start).collect()
     }

@@ -32,6 +32,9 @@ const FIRST_OWN_KEY: u16 = 1_000;
 
 impl HarshSteps<'_> {
     pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        // A late write would leave a key.
+        let are_idle = || std::sync::Arc::strong_count(&self.workload.busy) == 1;
+        self.wait("the clients finish their last operations", HEAL_NS_MAX, are_idle).await?;
         let mut random = Random::stream(self.context.seed, "space");
         let (mut is_squeezed, mut starts) = (false, BTreeMap::new());
         let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
@@ -174,10 +177,9 @@ impl HarshSteps<'_> {
             ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
-        Some(format!(
-            "n{node} has at most {bound} bytes in {folder} without any key; it has {}",
-            bytes(folder)
-        ))
+        let left: Vec<_> =
+            files.iter().filter(|(path, _)| path.parent() == Some(&dir.join(folder))).collect();
+        Some(format!("n{node} has at most {bound} bytes in {folder} without any key; it has {left:?}"))
     }
 
     /// A member loses its store and its snapshot on a disk that is 60 % full.

@@ -61,6 +61,7 @@ impl StoreSteps<'_> {
                 }
                 Box::pin(self.healing()).await?;
             }
+            Stage::Operator => Box::pin(self.healing()).await?,
             _ => {}
         }
         Ok(())

@@ -108,7 +108,7 @@ impl StoreSteps<'_> {
         ));
         let history = history(&plan, survivors, &committed)?;
         check_losses(&plan, survivors, &committed, &history)?;
-        let expected = self.replay(&plan, &history)?;
+        let expected = self.replay(&plan, &history, &committed)?;
         self.apply(&plan, survivors, &mut random)?;
 
         let hosts = self.cluster.machines().map(|node| format!("n{node}")).collect();
@@ -147,8 +147,11 @@ impl StoreSteps<'_> {
     }
 
     /// The model after `history`, which must have the revisions that the plan says.
-    fn replay(&self, plan: &Plan, history: &[Entry]) -> Result<Replay, Failure> {
+    fn replay(&self, plan: &Plan, history: &[Entry], committed: &[Entry]) -> Result<Replay, Failure> {
         let mut model = Replay::new(&self.context.scenario.workload);
+        let is_changed =
+            |index: &&Index| committed.get(index.0 as usize - 1) != history.get(index.0 as usize - 1);
+        plan.skipped.iter().filter(is_changed).for_each(|index| model.leave_out(index.0));
         let (safe, rest) = history.split_at(plan.safe.entry.index.0 as usize);
         for (entries, point) in [(safe, plan.safe), (rest, plan.last)] {
             entries.iter().for_each(|entry| model.apply(entry));

@@ -41,6 +41,7 @@ fn plan() -> Plan {
     scenario.clocks = (0..7).map(|at| ClockScenario { offset_ns: at, drift_ppm: 0 }).collect();
     let fault = |number, at_ns, fault| ScheduledFault { number, at_ns, fault };
     Plan {
+        operator: Vec::new(),
         format: FORMAT,
         seed: 4,
         violates: None,

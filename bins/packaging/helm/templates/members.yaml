@@ -12,3 +12,16 @@ metadata:
   labels: {{- include "raftkv.labels" . | nindent 4 }}
 data:
   initial-cluster: {{ join "," $members | quote }}
+  {{- with .Values.restore }}
+  restore: {{ . | quote }}
+  {{- end }}
+  {{- with .Values.recover }}
+  recover: {{ . | quote }}
+  {{- end }}
+  {{- with .Values.backups.abandon }}
+  abandon: {{ join "," . | quote }}
+  {{- end }}
+  # For the check before a rollback.
+  peer-tls-step: {{ include "raftkv.peerTlsStep" . | quote }}
+  recovery: {{ include "raftkv.recovery" . | quote }}
+  pod-hash: {{ include "raftkv.pod" . | sha256sum | quote }}

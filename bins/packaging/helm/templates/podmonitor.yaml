@@ -3,7 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ include "raftkv.name" . }}
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  labels: {{- include "raftkv.metricsLabels" . | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "raftkv.selector" . | nindent 6 }}

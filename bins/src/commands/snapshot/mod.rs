@@ -134,7 +134,7 @@ fn is_copy(file: &Path, found: &Backup) -> bool {
 }
 
 /// When a backup was saved, to the second. Those of etcd and of raftkv 0.1.0 do not say.
-fn saved_at(file: &Path) -> Option<Timestamp> {
+pub(crate) fn saved_at(file: &Path) -> Option<Timestamp> {
     let disk = disk();
     let saved_at_ms = match etcd::database::is_database(&disk, file) {
         true => etcd::database::saved_at_ms(&disk, file)?,
@@ -247,6 +247,16 @@ fn restore_into(dir: &Path, args: &RestoreArgs) -> Result<Backup, Failure> {
         }),
     };
     accepted?;
+    restored.map(|(backup, _)| backup).map_err(|error| Failure::NotDone(error.to_string()))
+}
+
+/// Restores a backup of raftkv or etcd as the command does without options.
+pub(crate) fn restore_whole(file: &Path, dir: &Path) -> Result<Backup, Failure> {
+    let disk = disk();
+    let restored = match etcd::database::is_database(&disk, file) {
+        true => etcd::database::restore(&disk, file, dir, backup::REVISION_BUMP),
+        false => backup::restore(&disk, file, dir, backup::REVISION_BUMP),
+    };
     restored.map(|(backup, _)| backup).map_err(|error| Failure::NotDone(error.to_string()))
 }
 

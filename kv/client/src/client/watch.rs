@@ -1,5 +1,7 @@
 //! Watches that continue on another member when one fails.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::command::{KeyRange, Range, Revision};
@@ -9,6 +11,9 @@ use crate::wire::{Reply, RequestBody};
 use super::call::Kind;
 use super::outcome::wrong_answer;
 use super::{Client, ClientError, ClientReason, Consistency};
+
+/// How long a member first gets to find that there are no more events up to a revision.
+const FIRST_WAIT: Duration = Duration::from_millis(1);
 
 /// A watch. It reports every event once, in order, whatever happens to the members.
 pub struct Watch {
@@ -48,22 +53,39 @@ impl Watch {
     /// The revision has been compacted ([`ClientReason::Refused`]), or no member has answered in time. The next call
     /// tries again.
     pub async fn next(&mut self) -> Result<Vec<WatchEvent>, ClientError> {
-        let inner = &self.client.inner;
-        let wait = inner.options.watch_wait;
         loop {
-            let request = WatchRequest { from: Some(self.next), ..self.request.clone() };
-            let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-            let called = inner.call(RequestBody::Watch { request, wait_ms }, Kind::Watch).await?;
-            match called.reply {
-                Reply::Events { events, through } => {
-                    self.next = self.next.max(through.saturating_add(1));
-                    if !events.is_empty() {
-                        return Ok(events);
-                    }
-                }
-                Reply::RangeRefused(refusal) => return Err(ClientReason::Refused(refusal).into()),
-                _ => return Err(wrong_answer(&called.endpoint)),
+            let events = self.poll(self.client.inner.options.watch_wait).await?;
+            if !events.is_empty() {
+                return Ok(events);
             }
+        }
+    }
+
+    /// All events up to a committed revision that have not been returned, and perhaps later ones.
+    pub(crate) async fn through(&mut self, revision: Revision) -> Result<Vec<WatchEvent>, ClientError> {
+        let (mut events, mut wait) = (Vec::new(), FIRST_WAIT);
+        while self.next <= revision {
+            let before = self.next;
+            events.extend(self.poll(wait).await?);
+            if self.next == before {
+                // The member is slow or behind. One that is cut off refuses the next request.
+                wait = (2 * wait).min(self.client.inner.options.watch_wait);
+            }
+        }
+        Ok(events)
+    }
+
+    async fn poll(&mut self, wait: Duration) -> Result<Vec<WatchEvent>, ClientError> {
+        let request = WatchRequest { from: Some(self.next), ..self.request.clone() };
+        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
+        let called = self.client.inner.call(RequestBody::Watch { request, wait_ms }, Kind::Watch).await?;
+        match called.reply {
+            Reply::Events { events, through } => {
+                self.next = self.next.max(through.saturating_add(1));
+                Ok(events)
+            }
+            Reply::RangeRefused(refusal) => Err(ClientReason::Refused(refusal).into()),
+            _ => Err(wrong_answer(&called.endpoint)),
         }
     }
 

@@ -32,7 +32,8 @@ fn large(number: u64) -> u64 {
 }
 
 /// The cluster's id in etcd's API.
-pub(crate) fn cluster_id(cluster: u128) -> u64 {
+#[must_use]
+pub fn cluster_id(cluster: u128) -> u64 {
     large((cluster >> 64) as u64 ^ cluster as u64)
 }
 

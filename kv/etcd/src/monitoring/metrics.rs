@@ -14,7 +14,7 @@ use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
 use kv::server::usage::Totals;
-use kv::server::{Api, Counts, ValueDamage};
+use kv::server::{Api, Concern, ConcernKind, Counts, ValueDamage};
 use kv::version::ClusterVersion;
 use kv::wire::NodeReport;
 use prometheus::process_collector::ProcessCollector;
@@ -156,6 +156,21 @@ fn of_damage(damage: ValueDamage) -> [MetricFamily; 3] {
         ("raftkv_apply_blocked", "Whether an entry waits for a damaged value.", damage.is_blocked.into()),
     ]
     .map(|(name, help, value)| family(name, help, MetricType::GAUGE, value as f64))
+}
+
+fn of_concerns(concerns: &[Concern]) -> MetricFamily {
+    let help =
+        "What needs a person: second_cluster, empty_member, list_differs, data_set_aside, backups_failing.";
+    let of_kind = |kind: &ConcernKind| {
+        let mut metrics = label("raftkv_concerns", help, "kind", kind.name()).take_metric();
+        let mut gauge = Gauge::default();
+        gauge.set_value(concerns.iter().filter(|concern| concern.kind == *kind).count() as f64);
+        metrics.iter_mut().for_each(|metric| metric.set_gauge(gauge.clone()));
+        metrics
+    };
+    let mut all = family("raftkv_concerns", help, MetricType::GAUGE, 0.0);
+    all.set_metric(ConcernKind::ALL.iter().flat_map(of_kind).collect());
+    all
 }
 
 /// The metrics about keys, watches and slow requests.
@@ -306,6 +321,7 @@ impl Metrics {
             families.push(family(name, help, MetricType::COUNTER, cpu_us as f64 / 1e6));
         }
         families.extend(of_totals(&api.totals().await).chain(of_damage(api.value_damage())));
+        families.push(of_concerns(&api.concerns()));
         // The id depends on the cluster.
         if cluster != 0 {
             let id = format!("{:x}", member_id(cluster, report.id));

@@ -71,8 +71,17 @@ impl Probes {
         response
     }
 
+    /// Whether this member still opens its data or waits for a cluster. That can take any time, and a restart would not help.
+    fn is_starting(&self) -> bool {
+        self.api.member_state().cluster == 0
+    }
+
     /// Whether this member can answer a read.
     async fn reads(&self, consistency: Consistency) -> Result<(), String> {
+        // The read would wait for the start, and then report only a timeout.
+        if self.is_starting() {
+            return Err("this member opens its data, or waits for a cluster".to_owned());
+        }
         let range = Range { count_only: true, ..Range::of(KeyRange::Key("health".into())) };
         self.api.range(range, consistency).await.map(|_| ()).map_err(|error| error.to_string())
     }
@@ -100,8 +109,12 @@ impl Probes {
         let reason = if damage.is_blocked {
             // The serializable check is a liveness probe, and a restart would not help.
             self.damage().filter(|_| !serializable)
+        } else if serializable && self.is_starting() {
+            None
         } else if self.api.member_state().leader.is_none() && !serializable {
             Some("RAFT NO LEADER".to_owned())
+        } else if let Some(why) = self.api.health_obstacle().filter(|_| !serializable) {
+            Some(why.to_owned())
         } else if query.contains("exclude=NOSPACE") {
             self.reads(consistency).await.err()
         } else {
@@ -123,7 +136,11 @@ impl Probes {
         {
             let checked = match *check {
                 // A restart would only begin the repair or the catching up again.
-                "serializable_read" if path.starts_with("/livez") && self.api.is_behind() => Ok(()),
+                "serializable_read"
+                    if path.starts_with("/livez") && (self.is_starting() || self.api.is_behind()) =>
+                {
+                    Ok(())
+                }
                 "linearizable_read" | "serializable_read" | "data_corruption"
                     if self.api.value_damage().is_blocked =>
                 {
@@ -131,7 +148,7 @@ impl Probes {
                 }
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
-                "non_learner" if !self.api.is_voter() => Err("this member does not vote".to_owned()),
+                "non_learner" => self.api.role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),
                 _ => Ok(()),
             };
             match checked {

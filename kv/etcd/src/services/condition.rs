@@ -1,9 +1,10 @@
-//! raftkv's own service beside etcd's: says whether this member has damaged values, or cannot save its backups.
+//! raftkv's own service beside etcd's: says whether this member has damaged values, or has noticed something else.
 
 use kv::server::Api;
+use raft::identity::ClusterId;
 use tonic::{Request, Response, Status};
 
-use crate::proto::raftkvpb::{ConditionRequest, ConditionResponse, condition_server};
+use crate::proto::raftkvpb::{Concern, ConditionRequest, ConditionResponse, condition_server};
 
 pub(crate) struct Condition(pub(crate) Api);
 
@@ -11,7 +12,15 @@ pub(crate) struct Condition(pub(crate) Api);
 impl condition_server::Condition for Condition {
     async fn report(&self, _: Request<ConditionRequest>) -> Result<Response<ConditionResponse>, Status> {
         let values = self.0.value_damage();
+        let concerns = self.0.concerns().into_iter().map(|it| Concern {
+            kind: it.kind.name().to_owned(),
+            member: it.member.unwrap_or(0),
+            text: it.text,
+        });
+        let cluster = Some(self.0.member_state().cluster).filter(|id| *id != 0);
         Ok(Response::new(ConditionResponse {
+            cluster: cluster.map(|id| ClusterId(id).to_string()).unwrap_or_default(),
+            concerns: concerns.collect(),
             damaged_values: values.damaged,
             lost_values: values.lost,
             blocked: values.is_blocked,

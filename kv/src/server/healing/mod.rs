@@ -5,49 +5,73 @@
 //!
 //! 1. The empty node asks the listed addresses. If a cluster answers, it waits without an id (`seeker`).
 //! 2. The leader contacts each listed name that has no answering member. It adds the waiting node as a learner with a new id
-//!    (`reconcile`, by the rules in `plan`).
+//!    (`reconcile`).
 //! 3. The node asks which id its address has, and joins, as after `etcdctl member add`.
 //! 4. When it has caught up, one joint change makes it a voter and removes its former self.
 //!
 //! The leader also removes silent members that the list does not name. A removed member that is listed moves its files away
-//! (`set_aside`), and begins at step 1. It does so only if a cluster has all of its data (`standing`).
+//! (`set_aside`), and begins at step 1.
+//!
+//! [`raft::lifecycle`] makes all decisions. These files ask what it needs to know (`look`), and carry them out.
 //!
 //! No node can ask to be added: the leader dials only addresses from its own list. And safety does not depend on the list,
 //! because every step is an ordinary membership change, and a cluster [forms](raft::formation) only of all listed nodes.
 
-mod plan;
+mod guard;
+mod look;
 mod reconcile;
+mod recovery;
 mod seeker;
 mod set_aside;
-mod standing;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use raft::address::overlap;
 use raft::blocking::{Worker, run_on};
 use raft::clock::{self, SharedClock};
-use raft::core::NodeId;
+use raft::core::Member;
 use raft::disk::{Disk, SharedDisk};
-use raft::formation::{Inquirer, Recognition};
+use raft::formation::Inquirer;
 use raft::identity::{self, Identity};
+use raft::lifecycle::{Cause, Conflict, Founding, Hold, LifeCycle, Naming, Own, Phase, Sight, Step, Wishes};
 use raft::node::{Environment, StartError, StopReason};
+use raft::transport::Reach;
 
 use super::node::{Node, NodeError, NodeSetup};
 use super::tasks::new_members;
 use crate::state_machine::KvOptions;
-use standing::{Relation, Standing};
+use crate::wire::Contact;
+pub use guard::Guard;
+pub use recovery::{RecoveryRequest, StartRecovery, objection};
+pub(super) use set_aside::is_set_aside;
 
-/// How often a member checks that it still has a leader, and how long it waits for the proof.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two rounds of a member that does not run yet.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// The same for one that runs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How the context of a member begins while it asks whether it may begin a cluster alone. It is no contact.
+const BEGINS_ALONE: &[u8] = b"\xffalone";
+
+const NAMING: Naming = Naming {
+    read: |context| Contact::of(&Member { context: context.clone(), ..Member::default() }).name,
+    write: |name| Contact { name: name.to_owned(), ..Contact::default() }.to_context(),
+};
 
 /// The address for peers of each name.
 pub type MemberList = BTreeMap<String, String>;
 
 /// Reads the operator's list. It is called often, on a worker, so it may block.
 pub type ReadMemberList = Arc<dyn Fn() -> Result<MemberList, String> + Send + Sync>;
+
+/// Restores a backup into the data directory. It is called on a worker.
+pub type RestoreBackup = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Runs a [`Node`] that is known by its name, and whose cluster heals itself.
 pub struct Healing {
@@ -60,27 +84,23 @@ pub struct Healing {
     worker: Arc<dyn Worker>,
     inquirer: Inquirer,
     environment: Environment,
+    life_cycle: Mutex<LifeCycle>,
+    restore: Option<RestoreBackup>,
+    /// Why [`run`](Self::run) has returned, if the node is not removed.
+    conflict: Mutex<Option<Conflict>>,
 }
 
-/// The members that answered an inquiry, with their addresses.
-type Answering = BTreeMap<NodeId, String>;
-
-/// What the other listed addresses say.
-#[derive(Default)]
-struct Survey {
-    answering: Answering,
-    /// The newest id that any of them has at this node's address.
-    id: Option<NodeId>,
-    /// Why each of the other names is not among them.
-    missing: BTreeMap<String, String>,
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Healing {
-    /// `name` is the one in the node's own [`Contact`](crate::wire::Contact). `setup` gives the data directory and timeouts.
+    /// `name` is the one in the node's own [`Contact`]. `setup` gives the data directory and timeouts.
     #[must_use]
     pub fn new(name: String, list: ReadMemberList, setup: &NodeSetup, environment: Environment) -> Self {
         let Environment { clock, net, disk, blocking } = environment.clone();
         Self {
+            life_cycle: Mutex::new(LifeCycle::new(Wishes::new(name.clone()))),
             name,
             list,
             inquirer: Inquirer::new(Arc::clone(&clock), net, setup.raft.peer.clone()),
@@ -90,24 +110,52 @@ impl Healing {
             kv: setup.kv.clone(),
             worker: blocking.worker("healing"),
             environment,
+            restore: None,
+            conflict: Mutex::new(None),
         }
     }
 
+    /// Says which cluster the node may form, and to which one it must belong.
+    #[must_use]
+    pub fn founding(self, founding: Founding, cluster: Option<u128>) -> Self {
+        {
+            let mut life_cycle = lock(&self.life_cycle);
+            (life_cycle.wishes().founding, life_cycle.wishes().cluster) = (founding, cluster);
+        }
+        self
+    }
+
+    /// Says how the node restores its backup, with [`Founding::Restore`].
+    #[must_use]
+    pub fn restoring(self, restore: RestoreBackup) -> Self {
+        Self { restore: Some(restore), ..self }
+    }
+
     /// Like [`Node::start`], but the id and the other members follow from the data directory, the list and the cluster. Of the
-    /// members in `setup`, only the node's own entry counts. With `join`, the node never forms a cluster.
+    /// members in `setup`, only the node's own entry counts. With `join`, the node forms no empty cluster.
     ///
     /// # Errors
-    /// See [`NodeError`]. A node that is not a member also fails if the list cannot be read, or does not name it.
+    /// See [`NodeError`]. A node that is not a member also fails if the list cannot be read, or does not name it. A member fails if
+    /// its history conflicts with that of another cluster. Its files then stay in place.
     pub async fn start(&self, setup: &NodeSetup) -> Result<Node, NodeError> {
+        if let founding @ (Founding::WithAll | Founding::Alone) =
+            &mut lock(&self.life_cycle).wishes().founding
+            && setup.raft.join
+        {
+            *founding = Founding::Never;
+        }
         self.on_disk(set_aside::finish).await?;
         if self.identity().await?.is_none() {
             // Otherwise the node would ask for a new id, and the cluster would give up its member.
             self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
         }
-        Box::pin(seeker::start(self, setup)).await
+        let node = Box::pin(seeker::start(self, setup)).await?;
+        node.server.service.heals.store(true, Ordering::Relaxed);
+        Ok(node)
     }
 
-    /// Like [`Node::stopped`]. Meanwhile the node heals its cluster whenever it leads.
+    /// Like [`Node::stopped`]. Meanwhile the node heals its cluster whenever it leads. It also counts as removed if it must not run
+    /// beside another cluster.
     pub async fn run(&self, node: &Node) -> Arc<StopReason> {
         let service = &node.server.service;
         if !node.server.has_front_end() {
@@ -116,7 +164,7 @@ impl Healing {
         tokio::select! {
             biased;
             reason = node.stopped() => reason,
-            () = self.learn_of_removal(node) => Arc::new(StopReason::Removed),
+            () = Box::pin(self.must_leave(node, |_, is_own_list| is_own_list || raft::mutant!("foreign-list-believed"))) => Arc::new(StopReason::Removed),
             never = Box::pin(reconcile::run(self, service)) => match never {},
         }
     }
@@ -126,84 +174,128 @@ impl Healing {
     /// data directory, and it joins as a new member. If nobody confirms the removal, it starts as it was.
     ///
     /// # Errors
-    /// The list cannot be read, or the disk failed. Or a recovered cluster has replaced the node's own, and may lack writes that
-    /// it has. Its files then stay in place.
+    /// The list cannot be read, or the disk failed. Or the node's history conflicts with that of another cluster. Its files then stay
+    /// in place.
     pub async fn set_aside(&self, node: Node) -> Result<bool, NodeError> {
-        let (id, membership) = (node.raft().id(), node.raft().membership().borrow().clone());
-        node.shutdown().await;
-        let list = self.list().await.map_err(StartError::Options)?;
-        let (Some(own), Some(identity)) = (list.get(&self.name), self.identity().await?) else {
-            return Ok(false);
-        };
-        let known = membership.configuration.nodes.values().map(|member| &member.address);
-        let addresses = list.values().chain(known).cloned().collect();
-        let is_removed = membership.committed && membership.configuration.removed.contains(&id);
-        if !is_removed && !self.may_set_aside(self.standings(&identity, own, addresses).await).await? {
+        let step = self.leave(node).await?;
+        if step == Step::Serve {
             tracing::warn!(
                 "nobody confirms that {} was removed, so it starts again with its data",
                 self.name
             );
-            return Ok(true);
         }
-        raft::sometimes!("healing/set-aside");
-        let folder = self.on_disk(set_aside::begin).await?;
-        tracing::warn!(
-            "{} was removed from the cluster, but is listed, so it joins as a new member; the cluster has all of its writes, and \
-             its old files are in {}: keep them until it votes again",
-            self.name,
-            folder.display()
-        );
-        Ok(true)
+        self.change_files(&step).await?;
+        Ok(step != Step::Exit)
     }
 
-    /// Returns when a listed member says that this one was removed. The transport hears that only from members that this one
+    /// Shuts down a node that was told of its removal, and decides what that means.
+    async fn leave(&self, node: Node) -> Result<Step, StartError> {
+        let (id, membership) = (node.raft().id(), node.raft().membership().borrow().clone());
+        node.shutdown().await;
+        let conflict = lock(&self.conflict).take();
+        Ok(match conflict {
+            Some(conflict) => Step::Stop(conflict),
+            None => {
+                let is_removed = membership.committed && membership.configuration.removed.contains(&id);
+                let known = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
+                let known = known.map(|(_, member)| member.address.clone()).collect();
+                let list = self.list().await.map_err(StartError::Options)?;
+                self.decide(&self.view(list, Phase::Left { is_removed }, known).await?)
+            }
+        })
+    }
+
+    /// Returns when a listed address says that this member must not go on. The transport hears that only from members that this one
     /// knows, and all of those may have been replaced while it was away.
-    async fn learn_of_removal(&self, node: &Node) {
+    ///
+    /// `is_rival` says whether a node may stop this one, given whether the list names any member.
+    async fn must_leave(&self, node: &Node, is_rival: impl Fn(&Sight, bool) -> bool) {
+        // A single voter serves at once. Of two that start together, the later one finds the other now.
+        let mut is_due = node.raft().membership().borrow().configuration.voters.len() == 1;
         loop {
-            clock::sleep(&*self.clock, CHECK_INTERVAL).await;
-            let read = clock::timeout(&*self.clock, CHECK_INTERVAL, node.raft().read_index()).await;
-            if matches!(read, Ok(Ok(_))) {
+            if !std::mem::take(&mut is_due) {
+                clock::sleep(&*self.clock, CHECK_INTERVAL).await;
+            }
+            let Ok(list) = self.list().await else { continue };
+            let has_leader = node.raft().leadership().borrow().leader.is_some();
+            let peers = node.raft().peer_states();
+            let is_connected = |(name, address): (&String, &String)| {
+                *name == self.name
+                    || peers
+                        .iter()
+                        .any(|peer| peer.reach == Reach::Reached && overlap(&peer.address, address))
+            };
+            if has_leader && list.iter().all(is_connected) {
                 continue;
             }
-            let (Ok(list), Ok(Some(identity))) = (self.list().await, self.identity().await) else { continue };
-            let own = list.get(&self.name).map_or("", String::as_str);
-            let answers = self.standings(&identity, own, list.values().cloned().collect()).await;
-            let is_removal = |answer: &Standing| match answer {
-                Standing::Member => false,
-                Standing::Removed => true,
-                // Only chance has made it the higher one.
-                Standing::Superseded(rival) => rival.relation != Relation::Sibling,
+            let configuration = Arc::clone(&node.raft().membership().borrow().configuration);
+            let members = || configuration.nodes.values().map(|member| &member.address);
+            let is_own_list = members().any(|address| list.values().any(|listed| overlap(listed, address)));
+            let others = peers.iter().map(|peer| peer.address.clone()).collect();
+            let Ok(mut view) = self.view(list, Phase::Running { has_leader }, others).await else {
+                continue;
             };
-            // Silence proves nothing: this member may have the only copy of acknowledged writes.
-            if answers.iter().any(is_removal) || (answers.is_empty() && raft::mutant!("heal-alone")) {
-                raft::sometimes!("healing/removal-learned-from-list");
-                return;
+            if let Own::Member(standing) = &mut view.own {
+                standing.voters = configuration.voters.len();
             }
-        }
-    }
-
-    /// Asks all other listed addresses at once.
-    async fn survey(&self, list: &MemberList) -> Survey {
-        let own = list.get(&self.name).map_or("", String::as_str);
-        let others = || list.iter().filter(|(name, _)| **name != self.name);
-        let answers = join_all(others().map(|(_, address)| self.inquirer.find(address, own))).await;
-        let mut survey = Survey::default();
-        for ((name, address), answer) in others().zip(answers) {
-            match answer {
-                Ok(found) => {
-                    survey.answering.insert(found.by, address.clone());
-                    survey.id = survey.id.max(found.member);
+            // The list of another cluster may have the same names.
+            view.sights.iter_mut().for_each(|it| it.has_listed_name &= is_rival(it, is_own_list));
+            match self.decide(&view) {
+                Step::Leave => {
+                    raft::sometimes!("healing/removal-learned-from-list");
+                    return;
                 }
-                Err(reason) => drop(survey.missing.insert(name.clone(), reason)),
+                Step::Stop(conflict) => {
+                    *lock(&self.conflict) = Some(conflict);
+                    return;
+                }
+                _ => {}
             }
         }
-        survey
     }
 
-    /// What these members say about a node at the address `own`.
-    async fn recognitions(&self, members: &Answering, identity: &Identity, own: &str) -> Vec<Recognition> {
-        let asked = members.iter().map(|(by, at)| self.inquirer.recognition((*by, at), (identity, own)));
-        join_all(asked).await.into_iter().flatten().collect()
+    /// Carries out a step of a member that does not run.
+    ///
+    /// # Errors
+    /// It must not start.
+    async fn change_files(&self, step: &Step) -> Result<(), StartError> {
+        let dir = &self.data_dir;
+        let failure =
+            |text: String| StartError::DataDir { path: dir.clone(), source: io::Error::other(text) };
+        match step {
+            Step::SetAside => {
+                raft::sometimes!("healing/set-aside");
+                let folder = self.on_disk(set_aside::begin).await?;
+                tracing::warn!(
+                    "{} was removed from the cluster, so it joins as a new member; the cluster has all of its writes, and its old \
+                     files are in {}: keep them until it votes again",
+                    self.name,
+                    folder.display()
+                );
+            }
+            Step::Stop(conflict) if conflict.cause == Cause::NotWanted => {
+                return Err(failure(format!("{conflict}; correct that setting or the data directory")));
+            }
+            Step::Stop(conflict) => {
+                raft::sometimes!("healing/conflict");
+                let hold = Hold { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
+                let (text, incarnation) =
+                    (hold.explain(dir), self.identity().await?.map_or(0, |it| it.incarnation));
+                self.on_disk(move |disk, dir| hold.store(disk, dir, incarnation).map_err(at(dir))).await?;
+                return Err(failure(text));
+            }
+            Step::Stay | Step::Serve => match self.hold().await? {
+                Some(hold) if *step == Step::Stay => return Err(failure(hold.explain(dir))),
+                Some(_) => {
+                    raft::sometimes!("healing/conflict-ended");
+                    tracing::warn!("the conflict has ended, because the other side has given up its data");
+                    self.on_disk(|disk, dir| Hold::end(disk, dir).map_err(at(dir))).await?;
+                }
+                None => {}
+            },
+            _ => {}
+        }
+        Ok(())
     }
 
     async fn list(&self) -> Result<MemberList, String> {
@@ -215,14 +307,23 @@ impl Healing {
         self.on_disk(|disk, dir| Ok(identity::load(disk, dir)?)).await
     }
 
+    async fn hold(&self) -> Result<Option<Hold>, StartError> {
+        let Some(Identity { incarnation, .. }) = self.identity().await? else { return Ok(None) };
+        self.on_disk(move |disk, dir| Hold::load(disk, dir, incarnation).map_err(at(dir))).await
+    }
+
     async fn on_disk<T: Send + 'static>(
         &self,
-        job: fn(&dyn Disk, &Path) -> Result<T, StartError>,
+        job: impl FnOnce(&dyn Disk, &Path) -> Result<T, StartError> + Send + 'static,
     ) -> Result<T, StartError> {
         let (disk, dir) = (Arc::clone(&self.disk), self.data_dir.clone());
         let done = run_on(&*self.worker, move || job(&*disk, &dir)).await;
         done.unwrap_or_else(|| Err(StartError::Panicked(PANICKED.to_owned())))
     }
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> StartError {
+    |source| StartError::DataDir { path: path.to_owned(), source }
 }
 
 const PANICKED: &str = "the thread `healing` has panicked";

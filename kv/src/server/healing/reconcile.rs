@@ -3,16 +3,16 @@
 //! Everything follows from the configuration and the list, so the next leader continues where this one stops. While all listed
 //! members answer, the loop sends nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft::clock;
+use raft::clock::{self, Monotonic};
 use raft::core::{Change, Configuration, Index, Member, NodeId, Status};
+use raft::lifecycle::Situation;
 
-use super::plan::Situation;
-use super::{Healing, MemberList};
+use super::{Healing, MemberList, NAMING};
 use crate::server::local::Attached;
 use crate::server::service::{Service, next_id};
 use crate::version::ClusterVersion;
@@ -25,7 +25,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const SILENT_TIMEOUTS: u32 = 2;
 
 pub(super) async fn run(healing: &Healing, service: &Service) -> Infallible {
-    let mut rounds = Rounds { healing, service, last: None, warnings: BTreeSet::new() };
+    let mut rounds =
+        Rounds { healing, service, last: None, disks: BTreeMap::new(), warnings: BTreeSet::new() };
     let mut warned = BTreeSet::new();
     loop {
         clock::sleep(&*healing.clock, PAUSE).await;
@@ -45,6 +46,8 @@ struct Rounds<'a> {
     service: &'a Service,
     /// The list and the commit index in the last round.
     last: Option<(MemberList, Index)>,
+    /// The incarnation of each member, and until when it may be starting. Its silence before it had one says nothing.
+    disks: BTreeMap<NodeId, (u64, Monotonic)>,
     /// The problems in this round.
     warnings: BTreeSet<String>,
 }
@@ -67,7 +70,9 @@ impl Rounds<'_> {
         if !membership.committed || configuration.is_joint() {
             return;
         }
-        let situation = self.situation(configuration, &list, &status, committed);
+        let mut situation = self.situation(configuration, &list, &status, committed);
+        let starting = self.starting(configuration, node.election_timeout * SILENT_TIMEOUTS);
+        situation.silent.retain(|id| !starting.contains(id) || raft::mutant!("heal-removes-newcomer"));
         let mut changes = situation.removals();
         if changes.is_empty() {
             changes = self.admissions(node, &situation).await;
@@ -81,6 +86,18 @@ impl Rounds<'_> {
             Ok(_) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),
         }
+    }
+
+    /// The members that have got their disks within `patience`, as far as this node has seen it.
+    fn starting(&mut self, configuration: &Configuration, patience: Duration) -> BTreeSet<NodeId> {
+        let now = self.healing.clock.now();
+        let disk = |(id, member): (&NodeId, &Member)| match self.disks.get(id) {
+            Some((known, until)) if *known == member.incarnation => (*id, (*known, *until)),
+            Some(_) => (*id, (member.incarnation, now + patience)),
+            None => (*id, (member.incarnation, now)),
+        };
+        self.disks = configuration.nodes.iter().map(disk).collect();
+        self.disks.iter().filter(|(_, (_, until))| now < *until).map(|(id, _)| *id).collect()
     }
 
     /// A member has caught up if it has the entries up to `committed`.
@@ -100,6 +117,7 @@ impl Rounds<'_> {
         Situation {
             configuration,
             list,
+            naming: NAMING,
             silent: silent.map(|peer| peer.id).collect(),
             caught_up: caught_up.map(|peer| peer.id).chain([status.id]).collect(),
         }
@@ -109,6 +127,8 @@ impl Rounds<'_> {
     async fn admissions(&mut self, own: &Attached, situation: &Situation<'_>) -> Vec<Change> {
         let asked = situation.vacancies().map(|(_, address)| self.healing.inquirer.identify(address));
         let answers = join_all(asked).await;
+        let found: Vec<_> = answers.iter().flatten().collect();
+        let is_outnumbered = own.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));
         let (mut changes, mut id) = (Vec::new(), next_id(situation.configuration));
         for ((name, address), node) in situation.vacancies().zip(answers) {
             let node = match node {
@@ -126,6 +146,10 @@ impl Rounds<'_> {
             } else if node.cluster.is_some() && node.cluster != own.raft.cluster() {
                 self.warnings.insert(format!(
                     "{name} at {address} has the data of another cluster; it joins if its data directory is empty"
+                ));
+            } else if is_outnumbered {
+                self.warnings.insert(format!(
+                    "{name} is not added, because as many listed nodes are in other clusters as in this one; stop those with the wrong data"
                 ));
             } else {
                 // The previous release must be able to come back, and knows no URLs.

@@ -4,30 +4,29 @@
 //! any moment: without the cluster's record a node neither votes nor acknowledges entries, and with it, its role is fixed.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
-use std::path::Path;
 use std::time::Duration;
 
-use raft::clock;
+use futures_util::future::join_all;
+use raft::blocking::run_on;
+use raft::clock::{self, Monotonic};
 use raft::core::{Member, NodeId, SplitMix64};
-use raft::disk::Disk;
-use raft::formation::{FormationError, NO_ID, Recognition};
+use raft::formation::{FormationError, NO_ID, Presence, Recognition};
 use raft::identity::{Identity, IdentityError};
+use raft::lifecycle::{Founding, Own, Phase, Step, View};
 use raft::node::StartError;
-use raft::snapshot::restore_dir;
 
-use super::{Healing, MemberList, Survey};
+use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, PAUSE, lock};
 use crate::server::node::{Node, NodeError, NodeSetup};
 use crate::wire::Contact;
-
-/// The time between two surveys, and between two starts.
-const PAUSE: Duration = Duration::from_millis(250);
 
 /// The time between two log lines while the node waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How many starts in a row may find a port in use. The start before may not have closed it yet.
 const LISTEN_FAILURES_MAX: u32 = 4;
+
+/// How often a member with a hold looks again before it ends. The other side may have been emptied, and started at the same time.
+const HELD_ROUNDS_MAX: u32 = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -39,6 +38,8 @@ enum Kind {
     Restored,
     /// It waits for the record, or with [`NO_ID`] for an id. `is_added`: the cluster knows its disk.
     Joiner { is_added: bool },
+    /// The same, but no member of the cluster has answered yet. They may be opening their files, with this node as a founder.
+    Early,
 }
 
 /// How to start the node.
@@ -60,23 +61,26 @@ impl Role {
 
     /// Whether a start in this role reaches what `next` would.
     fn covers(&self, next: &Self) -> bool {
-        self.id == next.id
-            && match (self.kind, next.kind) {
-                (_, Kind::Member { .. }) | (Kind::Founder, Kind::Joiner { is_added: true }) => true,
-                (Kind::Joiner { .. }, Kind::Joiner { .. }) => {
-                    next.addresses.iter().all(|(id, address)| self.addresses.get(id) == Some(address))
+        (next.kind == Kind::Early && matches!(self.kind, Kind::Founder | Kind::Early | Kind::Joiner { .. }))
+            || self.id == next.id
+                && match (self.kind, next.kind) {
+                    (_, Kind::Member { .. }) | (Kind::Founder, Kind::Joiner { is_added: true }) => true,
+                    (Kind::Joiner { .. }, Kind::Joiner { .. }) => {
+                        next.addresses.iter().all(|(id, address)| self.addresses.get(id) == Some(address))
+                    }
+                    (now, then) => now == then && self.addresses == next.addresses,
                 }
-                (now, then) => now == then && self.addresses == next.addresses,
-            }
     }
 
     fn setup(&self, mut setup: NodeSetup) -> NodeSetup {
         let mut own = setup.raft.members.remove(&setup.raft.core.id).unwrap_or_default();
         own.address = self.addresses.get(&self.id).cloned().unwrap_or(own.address);
-        setup.server.clients = [(self.id, Contact::of(&own).client)].into();
+        let urls = setup.server.clients.remove(&setup.server.id);
+        setup.server.clients = [(self.id, urls.unwrap_or_else(|| Contact::of(&own).client))].into();
         let listed = self.addresses.iter().map(|(id, address)| (*id, Member::at(address)));
         setup.raft.members = listed.chain([(self.id, own)]).collect();
-        setup.raft.join = matches!(self.kind, Kind::Joiner { .. } | Kind::Member { is_founder: false });
+        setup.raft.join =
+            matches!(self.kind, Kind::Joiner { .. } | Kind::Early | Kind::Member { is_founder: false });
         setup.raft.overrides = false;
         (setup.raft.core.id, setup.server.id) = (self.id, self.id);
         setup
@@ -84,8 +88,8 @@ impl Role {
 }
 
 pub(super) async fn start(healing: &Healing, setup: &NodeSetup) -> Result<Node, NodeError> {
-    let seeker = Seeker { healing, may_form: !setup.raft.join };
-    let (mut role, mut listen_failures) = (seeker.role().await?, 0);
+    let mut seeker = Seeker { healing, listen: &setup.raft.listen, logged: None, has_list: false };
+    let (mut role, mut listen_failures) = (seeker.first_role().await?, 0);
     loop {
         let mut setup = role.setup(setup.clone());
         // The seed must differ between starts.
@@ -96,27 +100,28 @@ pub(super) async fn start(healing: &Healing, setup: &NodeSetup) -> Result<Node, 
                 Ok(node) => return Ok(node),
                 Err(error) => Err(error),
             },
-            next = seeker.next_role(&role) => Ok(next),
+            () = Box::pin(seeker.outgrows(&role)) => Ok(()),
         };
-        match ended {
-            Ok(next) => {
-                (role, listen_failures) = (next, 0);
+        let pause = match ended {
+            Ok(()) => {
+                listen_failures = 0;
                 // The server closes its ports meanwhile.
-                clock::sleep(&*healing.clock, PAUSE / 10).await;
-                continue;
+                PAUSE / 10
             }
             Err(NodeError::Listen { .. } | NodeError::Start(StartError::Listen { .. }))
                 if listen_failures < LISTEN_FAILURES_MAX =>
             {
                 listen_failures += 1;
+                PAUSE
             }
             Err(error) if role.kind != Kind::Restored && is_wrong_role(&error) => {
                 tracing::debug!(%error, "this node looks for its cluster again");
+                PAUSE
             }
             Err(error) => return Err(error),
-        }
-        clock::sleep(&*healing.clock, PAUSE).await;
-        role = seeker.role().await?;
+        };
+        clock::sleep(&*healing.clock, pause).await;
+        role = seeker.first_role().await?;
     }
 }
 
@@ -134,114 +139,214 @@ const fn is_wrong_role(error: &NodeError) -> bool {
 
 struct Seeker<'a> {
     healing: &'a Healing,
-    may_form: bool,
+    listen: &'a str,
+    logged: Option<(String, Monotonic)>,
+    /// Whether the list has named this node. After that, a list that does not may be half-written.
+    has_list: bool,
 }
 
 impl Seeker<'_> {
-    /// Returns when the node needs another role than `role`.
-    async fn next_role(&self, role: &Role) -> Role {
-        let clock = &*self.healing.clock;
-        let mut log_at = clock.now();
+    /// Carries out the steps that need no node, until one does.
+    async fn first_role(&mut self) -> Result<Role, StartError> {
+        let (healing, mut presence, mut listen_failures) = (self.healing, None::<Presence>, 0);
+        let mut held_rounds = 0;
         loop {
-            clock::sleep(clock, PAUSE).await;
-            let waits_for = match self.role().await {
-                Ok(next) if !role.covers(&next) => return next,
-                Ok(Role { kind: Kind::Member { .. }, .. }) => return std::future::pending().await,
-                Ok(next) => next.waits_for,
-                Err(error) => error.to_string(),
+            let (step, view) = self.round(presence.as_ref().is_some_and(Presence::is_called)).await?;
+            if step == Step::Stay && held_rounds < HELD_ROUNDS_MAX {
+                held_rounds += 1;
+                clock::sleep(&*healing.clock, PAUSE).await;
+                continue;
+            }
+            healing.change_files(&step).await?;
+            if let Some(role) = self.role(&step, &view).await? {
+                if presence.take().is_some() {
+                    clock::sleep(&*healing.clock, PAUSE / 10).await;
+                }
+                return Ok(role);
+            }
+            match step {
+                Step::SetAside => continue,
+                Step::Restore => self.restore().await?,
+                _ if presence.is_none() => match self.presence().await {
+                    Err(StartError::Listen { .. }) if listen_failures < LISTEN_FAILURES_MAX => {
+                        listen_failures += 1
+                    }
+                    begun => presence = Some(begun?),
+                },
+                Step::Exit => self.log(&self.unlisted()),
+                _ if view.own == Own::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => self.log(
+                    "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
+                     To go on with the backup, stop the others and move their files elsewhere",
+                ),
+                _ => self.log(&format!(
+                    "waiting for the other members before a cluster is formed{}",
+                    self.silent(&view)
+                )),
+            }
+            clock::sleep(&*healing.clock, PAUSE).await;
+        }
+    }
+
+    /// Returns when a node that starts needs another role than `role`.
+    async fn outgrows(&mut self, role: &Role) {
+        loop {
+            clock::sleep(&*self.healing.clock, PAUSE).await;
+            let next = async {
+                if let Some(member) = self.member_role().await? {
+                    return Ok(Some(member));
+                }
+                let (step, view) = self.round(false).await?;
+                let next = match step {
+                    Step::Exit => return Err(StartError::Options(self.unlisted())),
+                    _ => self.role(&step, &view).await?,
+                };
+                // The running start may have got the record meanwhile.
+                Ok(self.member_role().await?.or(next))
             };
-            if clock.now() >= log_at {
-                log_at = clock.now() + LOG_INTERVAL;
-                tracing::info!("{waits_for}");
+            match next.await {
+                Ok(Some(next)) if role.covers(&next) && matches!(next.kind, Kind::Member { .. }) => {
+                    return std::future::pending().await;
+                }
+                Ok(Some(next)) if role.covers(&next) => self.log(&next.waits_for),
+                Ok(_) => return,
+                Err(error) => self.log(&error.to_string()),
             }
         }
     }
 
-    async fn role(&self) -> Result<Role, StartError> {
-        let Healing { name, .. } = self.healing;
-        let identity = self.healing.identity().await?;
-        if let Some(member) = identity.as_ref().and_then(Role::of_member) {
-            return Ok(member);
+    async fn round(&mut self, is_called: bool) -> Result<(Step, View), StartError> {
+        let list = self.healing.list().await;
+        let mut view =
+            self.healing.view(list.clone().unwrap_or_default(), Phase::Starting, Vec::new()).await?;
+        view.is_called = is_called;
+        let step = self.healing.decide(&view);
+        if step == Step::Exit && !self.has_list {
+            return Err(StartError::Options(list.err().unwrap_or_else(|| self.unlisted())));
         }
-        let list = self.healing.list().await.map_err(StartError::Options)?;
-        let Some(own) = list.get(name) else {
-            return Err(StartError::Options(format!("the list of members does not name {name}")));
-        };
-        let survey = self.healing.survey(&list).await;
-        let role = if self.has_backup().await? {
-            self.founder(Kind::Restored, &list, &survey)
-        } else if !survey.answering.is_empty() {
-            self.joiner(own, survey, identity.map_or(0, |identity| identity.incarnation)).await
-        } else if self.may_form {
-            self.founder(Kind::Founder, &list, &survey)
-        } else {
-            let id = |(listed, id): (&String, u64)| if listed == name { NO_ID } else { NodeId(id) };
-            Role {
-                kind: Kind::Joiner { is_added: false },
-                id: NO_ID,
-                addresses: list.keys().zip(1..).map(id).zip(list.values().cloned()).collect(),
-                waits_for: format!("waiting for a cluster to join{}", reasons(&survey)),
-            }
-        };
-        // The running start may have got the record meanwhile.
-        Ok(self.healing.identity().await?.as_ref().and_then(Role::of_member).unwrap_or(role))
+        self.has_list = true;
+        Ok((step, view))
     }
 
-    async fn has_backup(&self) -> Result<bool, StartError> {
-        let look = |disk: &dyn Disk, dir: &Path| {
-            let path = restore_dir(dir);
-            let has_files = disk.exists(&path).and_then(|exists| Ok(exists && !disk.list(&path)?.is_empty()));
-            has_files.map_err(|source| StartError::DataDir { path, source })
-        };
-        self.healing.on_disk(look).await
+    /// How to start the node for a step, if that needs one.
+    async fn role(&self, step: &Step, view: &View) -> Result<Option<Role>, StartError> {
+        Ok(match step {
+            Step::Serve => self.member_role().await?,
+            Step::Form { is_alone } => Some(self.founder(view, *is_alone)),
+            Step::Join { cluster } => Some(self.joiner(view, *cluster).await?),
+            Step::Wait(why) => Some(self.without_id(&view.list, format!("{why}{}", self.silent(view)))),
+            _ => None,
+        })
+    }
+
+    async fn member_role(&self) -> Result<Option<Role>, StartError> {
+        Ok(self.healing.identity().await?.as_ref().and_then(Role::of_member))
+    }
+
+    async fn presence(&self) -> Result<Presence, StartError> {
+        let Healing { inquirer, name, .. } = self.healing;
+        let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
+        let identity = self.healing.identity().await?.unwrap_or(new);
+        let restores = lock(&self.healing.life_cycle).wishes().founding == Founding::Restore;
+        let context = if restores { BEGINS_ALONE.into() } else { (NAMING.write)(name) };
+        let begun = Presence::begin(inquirer, self.listen, identity, context).await;
+        begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
+    }
+
+    async fn restore(&self) -> Result<(), StartError> {
+        let restore = self.healing.restore.clone().ok_or("there is no backup to restore".to_owned());
+        let restored = run_on(&*self.healing.worker, move || restore?()).await;
+        restored.unwrap_or_else(|| Err(PANICKED.to_owned())).map_err(StartError::Options)
     }
 
     /// The founders have the ids 1, 2, 3 and so on, in the order of their names.
-    fn founder(&self, kind: Kind, list: &MemberList, survey: &Survey) -> Role {
-        let mut founders = list.clone();
+    fn founder(&self, view: &View, is_alone: bool) -> Role {
+        let mut founders = view.list.clone();
+        founders.retain(|name, _| *name == self.healing.name || !is_alone);
         // A silent node may have the old cluster, so a majority of empty ones is not enough.
-        if raft::mutant!("heal-forms-by-majority") {
-            founders.retain(|name, _| survey.missing.get(name).is_none_or(|why| why.contains("no cluster")));
-            founders = if 2 * founders.len() > list.len() { founders } else { list.clone() };
+        if 2 * (view.sights.len() + 1) > founders.len() && raft::mutant!("heal-forms-by-majority") {
+            founders.retain(|name, at| {
+                *name == self.healing.name || view.sights.iter().any(|it| it.address == *at)
+            });
         }
         let before = founders.keys().take_while(|name| **name != self.healing.name).count();
         Role {
-            kind,
+            kind: if view.own == Own::Backup { Kind::Restored } else { Kind::Founder },
             id: NodeId(before as u64 + 1),
             addresses: (1..).map(NodeId).zip(founders.into_values()).collect(),
             waits_for: format!(
                 "waiting until a cluster answers, or all listed members run and form a new one{}",
-                reasons(survey)
+                self.silent(view)
             ),
         }
     }
 
-    /// Takes the id that the cluster has at the address `own`, unless that is the id of its former self.
-    async fn joiner(&self, own: &str, survey: Survey, incarnation: u64) -> Role {
+    fn without_id(&self, list: &MemberList, waits_for: String) -> Role {
+        let id = |(name, id): (&String, u64)| if *name == self.healing.name { NO_ID } else { NodeId(id) };
+        let mut addresses: BTreeMap<NodeId, String> =
+            list.keys().zip(1..).map(id).zip(list.values().cloned()).collect();
+        // A node that joins needs somebody to ask. Its own answer says nothing.
+        let own = list.get(&self.healing.name).cloned().unwrap_or_default();
+        addresses.extend((list.len() == 1).then_some((NodeId(1), own)));
+        Role { kind: Kind::Joiner { is_added: false }, id: NO_ID, addresses, waits_for }
+    }
+
+    /// Takes the id that the cluster has at this node's address, unless that is the id of its former self.
+    async fn joiner(&self, view: &View, cluster: u128) -> Result<Role, StartError> {
+        let Healing { inquirer, name, .. } = self.healing;
+        let own = view.list.get(name).map_or("", String::as_str);
+        let waits_for = format!(
+            "the cluster exists: waiting until its leader has added {name} at {own}; the leader must have self-healing on and \
+             list that name and address. If a majority of the members has lost its data, there is no leader, and the \
+             cluster must be recovered{}",
+            self.silent(view)
+        );
+        let members = || view.sights.iter().filter(|sight| sight.cluster == Some(cluster));
+        let found = join_all(members().map(|sight| inquirer.find(&sight.address, own))).await;
+        let found: Vec<_> =
+            members().zip(found).filter_map(|(sight, found)| Some((found.ok()?, sight))).collect();
+        if found.is_empty() {
+            return Ok(Role { kind: Kind::Early, ..self.without_id(&view.list, waits_for) });
+        }
+        let mut addresses: BTreeMap<NodeId, String> =
+            found.iter().map(|(it, sight)| (it.by, sight.address.clone())).collect();
         let (mut id, mut is_added) = (NO_ID, false);
-        if let Some(member) = survey.id.filter(|id| !survey.answering.contains_key(id)) {
+        // A member that is behind may still have the id of a former self.
+        if let Some(member) =
+            found.iter().filter_map(|(it, _)| it.member).max().filter(|id| !addresses.contains_key(id))
+        {
+            let incarnation = self.healing.identity().await?.map_or(0, |identity| identity.incarnation);
             let identity = Identity { member, incarnation, cluster: None, log_created: false };
-            let answers = self.healing.recognitions(&survey.answering, &identity, own).await;
+            let asked = addresses.iter().map(|(by, at)| inquirer.recognition((*by, at), (&identity, own)));
+            let answers: Vec<Recognition> = join_all(asked).await.into_iter().flatten().collect();
             let is_free = |answer: &Recognition| matches!(answer, Recognition::Member | Recognition::Unknown);
             if !answers.is_empty() && answers.iter().all(is_free) {
                 (id, is_added) = (member, answers.contains(&Recognition::Member));
             }
         }
-        let waits_for = format!(
-            "the cluster exists: waiting until its leader has added {} at {own}; the leader must have self-healing on and \
-             list that name and address. If a majority of the members has lost its data, there is no leader, and the \
-             cluster must be recovered{}",
-            self.healing.name,
-            reasons(&survey)
-        );
-        let addresses = survey.answering.into_iter().chain([(id, own.to_owned())]).collect();
-        Role { kind: Kind::Joiner { is_added }, id, addresses, waits_for }
+        addresses.insert(id, own.to_owned());
+        Ok(Role { kind: Kind::Joiner { is_added }, id, addresses, waits_for })
     }
-}
 
-fn reasons(survey: &Survey) -> String {
-    survey.missing.iter().fold(String::new(), |mut text, (name, reason)| {
-        let _ = write!(text, "; {name}: {reason}");
-        text
-    })
+    /// Names the listed nodes that do not answer.
+    fn silent(&self, view: &View) -> String {
+        let is_silent = |(name, address): &(&String, &String)| {
+            **name != self.healing.name && view.sights.iter().all(|sight| sight.address != **address)
+        };
+        let lines =
+            view.list.iter().filter(is_silent).map(|(name, at)| format!("; {name} does not answer at {at}"));
+        lines.collect()
+    }
+
+    fn unlisted(&self) -> String {
+        format!("the list of members does not name {}", self.healing.name)
+    }
+
+    /// A line is repeated only now and then.
+    fn log(&mut self, line: &str) {
+        let now = self.healing.clock.now();
+        if self.logged.as_ref().is_none_or(|(last, at)| last != line || now >= *at + LOG_INTERVAL) {
+            self.logged = Some((line.to_owned(), now));
+            tracing::info!("{line}");
+        }
+    }
 }

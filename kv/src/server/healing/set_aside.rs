@@ -10,6 +10,7 @@ use raft::core::NodeId;
 use raft::disk::Disk;
 use raft::disk::remove::{self, Replacement};
 use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
+use raft::lifecycle::{HISTORY_FILE, HOLD_FILE};
 use raft::node::StartError;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
@@ -19,7 +20,9 @@ const PREFIX: &str = "removed-";
 const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
-const FILES: [&str; 5] = ["logs", "snapshots", "store", COPY_FILE, IDENTITY_FILE];
+/// A power cut can bring back the backup in `restore`, with which a new member would try to form a cluster.
+const FILES: [&str; 8] =
+    ["logs", "snapshots", "store", "restore", HISTORY_FILE, HOLD_FILE, COPY_FILE, IDENTITY_FILE];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -41,12 +44,13 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
     let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
     for name in FILES.into_iter().filter(|_| !is_new || raft::mutant!("new-member-set-aside")) {
-        let (from, to) = (dir.join(name), begun.join(name));
-        if disk.exists(&to)? {
-            // A crash between the two syncs below can keep both names.
-            remove::tree(disk, &from, Replacement::OtherName)?;
-        } else if disk.exists(&from)? {
-            disk.rename(&from, &to)?;
+        if name == "restore" && raft::mutant!("backup-left-behind") {
+            continue;
+        }
+        let from = dir.join(name);
+        if disk.exists(&from)? {
+            // A crash between the two syncs below can keep both names. Removing one of them would empty the folder behind both.
+            disk.rename(&from, &unused(disk, &begun, name)?)?;
         }
     }
     disk.sync_dir(&begun)?;
@@ -56,13 +60,24 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         remove_earlier(disk, dir, cluster)?;
     }
     let name = format!("{PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
-    let (mut folder, mut number) = (dir.join(&name), 1);
-    while disk.exists(&folder)? {
-        number += 1;
-        folder = dir.join(format!("{name}.{number}"));
-    }
+    let folder = unused(disk, dir, &name)?;
     disk.rename(&begun, &folder)?;
     disk.sync_dir(dir).map(|()| folder)
+}
+
+/// A path in `dir` that does not exist: this name, or it with a number.
+fn unused(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<PathBuf> {
+    let (mut path, mut number) = (dir.join(name), 1);
+    while disk.exists(&path)? {
+        number += 1;
+        path = dir.join(format!("{name}.{number}"));
+    }
+    Ok(path)
+}
+
+/// Whether a name in a data directory is that of such a folder.
+pub(in crate::server) fn is_set_aside(name: &str) -> bool {
+    name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
 }
 
 /// The cluster and the member whose files are in a folder.
@@ -74,12 +89,9 @@ fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
 /// Removes the folders of earlier members of this cluster. That of another cluster may be the only copy of its writes: 0.2.0 set
 /// files aside without comparing them.
 fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
-    let is_number = |part: &str| part.parse::<u64>().is_ok();
     for name in disk.list(dir)? {
         let folder = dir.join(&name);
-        if name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(is_number))
-            && owner(disk, &folder).is_some_and(|(its, _)| its == cluster)
-        {
+        if is_set_aside(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
             // The identity goes last, so that this continues after a crash.
             for name in FILES {
                 remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
@@ -126,9 +138,13 @@ mod tests {
                 let cluster = Some(ClusterRecord { cluster, members: [].into(), origin: None });
                 identity::store(&RealDisk, &dir.join(folder), &Identity { cluster, ..empty }).unwrap();
             }
-            for folder in [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a"] {
+            for folder in
+                [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a", "restore/a"]
+            {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
+            fs::write(dir.join(HOLD_FILE), "").unwrap();
+            fs::write(dir.join(HISTORY_FILE), "").unwrap();
             for name in &FILES[..moved] {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
@@ -136,7 +152,7 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["identity", "identity.copy", "logs", "snapshots", "store"]
+                ["CONFLICT", "history", "identity", "identity.copy", "logs", "restore", "snapshots", "store"]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

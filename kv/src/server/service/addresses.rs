@@ -92,7 +92,9 @@ impl Api {
     pub async fn peer_states(&self) -> Vec<PeerState> {
         let local = &self.service.local;
         if let Some(node) = local.node() {
-            return node.raft.peer_states();
+            let mut states = node.raft.peer_states();
+            states.iter_mut().for_each(|state| state.address = without_repeats(&state.address));
+            return states;
         }
         let Some(listed) = local.listed.get() else { return Vec::new() };
         // Everyone may ask, so only one at a time opens connections.
@@ -101,4 +103,10 @@ impl Api {
         let options = PeerOptions { connect_timeout, handshake_timeout, ..PeerOptions::default() };
         founder_states(&local.clock, &local.net, &options, local.options.id, listed).await
     }
+}
+
+/// A list of addresses for messages: each host and port once, whatever schemes are tried there.
+pub(crate) fn without_repeats(list: &str) -> String {
+    let mut seen = std::collections::BTreeSet::new();
+    raft::address::join(raft::address::split(list).filter(|it| seen.insert(raft::address::host_port(it))))
 }

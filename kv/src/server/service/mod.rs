@@ -9,6 +9,7 @@
 
 mod addresses;
 mod backup;
+mod concerns;
 mod damage;
 mod lease;
 mod limits;
@@ -54,7 +55,9 @@ use read::Reads;
 use tokens::Tokens;
 use write::Writes;
 
+pub(crate) use addresses::without_repeats;
 pub use backup::SavedState;
+pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
 pub(crate) use limits::{Limiter, Permit, Reservation};
 pub use limits::{Unread, UnreadAnswer};
@@ -68,6 +71,7 @@ pub use range_parts::RangeParts;
 pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
 pub use upgrade::UpgradeError;
+pub use why::with_member_names;
 
 /// No further large ranges are read while the answers that clients have not read yet take this much memory.
 const UNREAD_BYTES_MAX: u64 = 256 << 20;
@@ -93,6 +97,10 @@ pub(crate) struct Service {
     pub(super) founding: tokio::sync::Mutex<()>,
     /// See [`Node::set_backup_state`](super::Node::set_backup_state).
     pub(crate) backup_state: OnceLock<overview::ReadBackupState>,
+    /// What the [`Lookout`](super::Lookout) has found last.
+    pub(crate) concerns: std::sync::Mutex<Vec<Concern>>,
+    /// Whether the node runs with [`Healing`](crate::server::Healing).
+    pub(crate) heals: std::sync::atomic::AtomicBool,
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
 }
@@ -169,6 +177,8 @@ impl Service {
                 changing: tokio::sync::Mutex::new(()),
                 founding: tokio::sync::Mutex::new(()),
                 backup_state: OnceLock::new(),
+                concerns: std::sync::Mutex::default(),
+                heals: false.into(),
                 client: OnceLock::new(),
             }
         })

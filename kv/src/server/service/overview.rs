@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::clock;
 use serde::{Deserialize, Serialize};
 
-use super::{Api, Service, ValueDamage};
+use super::{Api, Concern, Service, ValueDamage};
 use crate::version::ClusterVersion;
 use crate::wire::{Member, NodeReport};
 
@@ -51,12 +51,17 @@ pub struct MemberHealth {
     /// The damage in its values.
     #[serde(skip)]
     pub values: ValueDamage,
+    /// What it has noticed.
+    #[serde(skip)]
+    pub concerns: Vec<Concern>,
 }
 
 impl MemberHealth {
     fn decode(answer: &[u8]) -> Option<Self> {
         let (health, rest) = postcard::take_from_bytes::<Self>(answer).ok()?;
-        Some(Self { values: postcard::from_bytes(rest).unwrap_or_default(), ..health })
+        // Release 0.2.0 sends neither.
+        let (values, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        Some(Self { values, concerns: postcard::from_bytes(rest).unwrap_or_default(), ..health })
     }
 }
 
@@ -93,7 +98,12 @@ impl Api {
                 if let Ok(Ok(report)) = status.await
                     && report.id == member.id.0
                 {
-                    health = Ok(MemberHealth { report, backups: None, values: ValueDamage::default() });
+                    health = Ok(MemberHealth {
+                        report,
+                        backups: None,
+                        values: ValueDamage::default(),
+                        concerns: Vec::new(),
+                    });
                 }
             }
             overview.push((member, health));
@@ -105,7 +115,8 @@ impl Api {
 impl Service {
     pub(super) async fn encoded_health(&self) -> Bytes {
         let backups = self.backup_state.get().map(|read| read());
-        let health = MemberHealth { report: self.report().await, backups, values: self.value_damage() };
-        postcard::to_stdvec(&(&health, health.values)).unwrap_or_default().into()
+        let (report, values, concerns) = (self.report().await, self.value_damage(), self.concerns());
+        let health = MemberHealth { report, backups, values, concerns };
+        postcard::to_stdvec(&(&health, health.values, &health.concerns)).unwrap_or_default().into()
     }
 }

@@ -86,6 +86,27 @@ impl Api {
             .is_some_and(|node| node.membership.borrow().configuration.voters.contains(&local.options.id))
     }
 
+    /// Why another member must not be stopped yet, as far as this member's role says.
+    #[must_use]
+    pub fn role_obstacle(&self) -> Option<&'static str> {
+        let is_joint =
+            self.service.local.node().is_some_and(|node| node.membership.borrow().configuration.is_joint());
+        if !self.is_voter() {
+            Some("this member does not vote")
+        } else {
+            // Its former self still counts.
+            (is_joint && !raft::mutant!("ready-while-joint")).then_some("the voters are being changed")
+        }
+    }
+
+    /// The same, except for a learner without self-healing. As in etcd, whoever has added that one waits until it is healthy, and only then
+    /// promotes it.
+    #[must_use]
+    pub fn health_obstacle(&self) -> Option<&'static str> {
+        let heals = self.service.heals.load(std::sync::atomic::Ordering::Relaxed);
+        self.role_obstacle().filter(|_| heals || self.is_voter())
+    }
+
     /// The alarms raised by hand that this member knows of. It asks no other member.
     #[must_use]
     pub fn known_alarms(&self) -> BTreeSet<u64> {

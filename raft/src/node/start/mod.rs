@@ -35,6 +35,7 @@ use crate::state_machine::{StateMachine, StateMachineError};
 use crate::transport::{IncomingReceiver, PeerObserver, PeerOptions, Transport, TransportConfig};
 use crate::wal::WalStats;
 
+use super::conflicts::{Conflicts, Inherited};
 use super::divergence::Divergence;
 use super::event_loop::{EventLoop, Inputs, Watched};
 use super::handle::{HandleContext, Leadership, RaftHandle, StopReason};
@@ -111,6 +112,7 @@ where
     let begun = Begun { options, environment, lock, identity, formed, wal_worker };
     let wire = Transport::start_speaking(
         opened.machine.peer_protocols(),
+        opened.history.clone(),
         transport_config(&begun, &opened),
         listener,
     );
@@ -192,6 +194,10 @@ fn formation_config(
     }
 }
 
+fn first_leadership(raft: &Raft) -> Leadership {
+    Leadership { term: raft.hard_state().term, state_behind: raft.is_state_behind(), ..Leadership::default() }
+}
+
 /// Starts the event loop.
 fn run<S: StateMachine>(
     begun: Begun,
@@ -200,7 +206,7 @@ fn run<S: StateMachine>(
     raft: Raft,
 ) -> RaftHandle<S::Response> {
     let Begun { options, environment, mut lock, identity, wal_worker, formed } = begun;
-    let Opened { machine, wal, recovered, snapshots } = opened;
+    let Opened { machine, wal, recovered, snapshots, logged, history } = opened;
     let journal = options.journal(&identity, &environment.clock);
     let context = HandleContext {
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
@@ -215,11 +221,7 @@ fn run<S: StateMachine>(
     };
     let (completed, completions) = mpsc::unbounded_channel();
     let (requests_in, requests) = mpsc::channel(options.requests_max);
-    let (leadership_in, leadership) = watch::channel(Leadership {
-        term: raft.hard_state().term,
-        state_behind: raft.is_state_behind(),
-        ..Leadership::default()
-    });
+    let (leadership_in, leadership) = watch::channel(first_leadership(&raft));
     let (stopped_in, stopped) = watch::channel(None);
     let divergence = Divergence::new(machine.state_hashes(), options.compare_ticks);
     let (membership_in, membership) = watch::channel(changes::at_boot(&raft));
@@ -253,7 +255,10 @@ fn run<S: StateMachine>(
         context: Arc::new(context),
     };
     let clock = Arc::clone(&environment.clock);
-    let event_loop = EventLoop::new(options, environment.clock, raft, storage, reached, divergence, watched);
+    let conflicts =
+        Conflicts::new(history, identity.incarnation, Inherited::new(&raft, logged, extent.0.index));
+    let event_loop =
+        EventLoop::new(options, environment.clock, raft, storage, reached, (divergence, conflicts), watched);
     tokio::spawn(async move {
         let (close_failed, mut close_error) = mpsc::unbounded_channel();
         let running = Box::pin(event_loop.run(Inputs { completions, peers, requests }, close_failed));

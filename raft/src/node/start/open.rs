@@ -13,7 +13,9 @@ use crate::core::{
 };
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
+use crate::history::History;
 use crate::identity::{self, Identity};
+use crate::lifecycle::Hold;
 use crate::node::options::NodeOptions;
 use crate::node::storage::space;
 use crate::snapshot::{Origin, SnapshotDir, SnapshotFile, verify_backup};
@@ -26,6 +28,9 @@ pub(crate) struct Opened<S> {
     pub(crate) wal: Wal,
     pub(crate) recovered: Recovered,
     pub(crate) snapshots: Arc<SnapshotDir>,
+    /// The last entry that the log had. The state may be ahead of it.
+    pub(super) logged: Index,
+    pub(super) history: History,
 }
 
 /// A locked data directory.
@@ -70,11 +75,14 @@ pub(super) fn open_identity(
         options.core.id,
         SplitMix64::derived(options.core.seed, now.0).next_u64(),
     )?;
+    if let Some(hold) = Hold::load(disk.as_ref(), dir, identity.incarnation).map_err(at)? {
+        return Err(at(std::io::Error::other(hold.explain(dir))));
+    }
     if identity.log_created {
         origin::clear(disk.as_ref(), dir)?;
         return Ok(Claimed { lock, identity, is_new, origin: None });
     }
-    let origin = if identity.cluster.is_none() { origin::find(disk, dir)? } else { None };
+    let origin = if identity.cluster.is_none() { origin::find(disk, dir, options.join)? } else { None };
     Ok(Claimed { lock, identity, is_new, origin })
 }
 
@@ -144,21 +152,27 @@ pub(super) fn open_storage<S: StateMachine>(
     if !newest(recovered.newest_configuration()).members().iter().any(is_other) {
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
-    let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir) };
+    let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
+    let history = History::load(disk.as_ref(), &options.data_dir, identity.incarnation);
+    let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged, history };
     restart_after_state(&mut opened)?;
-    // A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
+
     let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);
-    let spare_bytes =
-        || if is_alone { u64::MAX } else { disk.free_bytes(&logs).map_or(u64::MAX, |free| free / 2) };
     if let Some(damage) = opened.recovered.damage
-        && remains.regain(&mut opened.wal, damage.last, spare_bytes())?
+        && remains.regain(&mut opened.wal, damage.last, spare_bytes(&**disk, &logs, is_alone))?
     {
         (opened.wal, opened.recovered) = open_log(stored, true)?;
         formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
     }
     log_loss(&opened.recovered);
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
+    opened.history.jump_to(opened.machine.applied().last);
     Ok(opened)
+}
+
+/// A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
+fn spare_bytes(disk: &dyn crate::disk::Disk, logs: &Path, is_alone: bool) -> u64 {
+    if is_alone { u64::MAX } else { disk.free_bytes(logs).map_or(u64::MAX, |free| free / 2) }
 }
 
 /// Fails if the log starts after the store ends and no snapshot fills the gap. A lone member has nobody to ask for one.

@@ -20,23 +20,27 @@ use crate::core::{HardState, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, SharedDisk};
 use crate::identity::{ClusterRecord, Identity};
-use crate::snapshot::{NO_CLUSTER, Origin, SnapshotDir, restore_dir};
+use crate::snapshot::{self, NO_CLUSTER, Origin, SnapshotDir, restore_dir};
 use crate::wal::{Wal, WalError, WalIdentity};
 
 use super::error::StartError;
 use crate::node::options::NodeOptions;
 
-/// The backup to restore in the data directory, if any. Its file is verified.
-pub(crate) fn find(disk: &SharedDisk, data_dir: &Path) -> Result<Option<Origin>, StartError> {
+/// The backup to restore in the data directory, if any. Its file is verified. A node that `joins` ignores an unfinished one.
+pub(crate) fn find(disk: &SharedDisk, data_dir: &Path, joins: bool) -> Result<Option<Origin>, StartError> {
     let dir = restore_dir(data_dir);
     let at = |source| StartError::DataDir { path: dir.clone(), source };
     if !disk.exists(&dir).map_err(at)? || disk.list(&dir).map_err(at)?.is_empty() {
         return Ok(None);
     }
+    if snapshot::files(disk, &dir)?.is_empty() && !crate::mutant!("half-restored-forms") {
+        let advice =
+            "a restore was interrupted here; run it again, or delete this folder to begin without data";
+        return if joins { Ok(None) } else { Err(at(std::io::Error::other(advice))) };
+    }
     let staged = SnapshotDir::open(disk.clone(), &dir, NO_CLUSTER)?;
     let Some(file) = staged.newest() else { return Ok(None) };
-    staged.reader(&file)?.verify()?;
-    Ok(Some(file.origin()))
+    Ok(Some(Origin { checksum: staged.reader(&file)?.digest()?, ..file.origin() }))
 }
 
 /// The backup that this node's cluster was restored from, if the node is one of those that formed it.
@@ -58,7 +62,10 @@ pub(crate) fn adopt(
     let dir = restore_dir(data_dir);
     let missing = || StartError::OriginMissing { dir: dir.clone(), origin };
     let staged = SnapshotDir::open(disk.clone(), &dir, NO_CLUSTER)?;
-    let file = staged.newest().filter(|file| file.origin() == origin).ok_or_else(missing)?;
+    let file = staged
+        .newest()
+        .filter(|file| (file.meta.last, file.bytes) == (origin.last, origin.bytes))
+        .ok_or_else(missing)?;
     let meta = SnapshotMeta { last: origin.last, configuration: record.configuration() };
     let mut writer = snapshots.create(&meta)?;
     let copied = writer.append_state_of(file.path());

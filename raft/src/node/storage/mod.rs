@@ -375,6 +375,34 @@ impl<S: StateMachine> Storage<S> {
         self.machine.close(failed);
     }
 
+    /// Writes the outline. Without space or a file descriptor, the old one stays.
+    pub(crate) fn store_history(&self, history: crate::history::History, incarnation: u64) {
+        self.space.in_data_dir(move |disk, dir| {
+            let error = history.store(disk, dir, incarnation).err()?;
+            let path = dir.join(crate::history::HISTORY_FILE);
+            let lacks_space =
+                matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded);
+            // ENFILE and EMFILE.
+            let lacks_descriptors = matches!(error.raw_os_error(), Some(23 | 24));
+            (!lacks_space && !lacks_descriptors)
+                .then(|| Completion::Failed(format!("cannot write {}: {error}", path.display())))
+        });
+    }
+
+    /// Records a hold, and stops the node.
+    pub(crate) fn hold(&self, hold: crate::lifecycle::Hold) {
+        self.space.in_data_dir(move |disk, dir| {
+            let store = || {
+                let identity = crate::identity::load(disk, dir).map_err(std::io::Error::other)?;
+                hold.store(disk, dir, identity.map_or(0, |identity| identity.incarnation))
+            };
+            let failure = store()
+                .err()
+                .map(|error| format!("; do not start it again, because it cannot record that: {error}"));
+            Some(Completion::Failed(hold.explain(dir) + &failure.unwrap_or_default()))
+        });
+    }
+
     /// The state is wrong from the entry at `from` on. Condemns it, and stops the node.
     pub(crate) fn condemn(&self, from: Index, why: String) {
         self.machine.condemn(from, why);

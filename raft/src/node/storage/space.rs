@@ -222,6 +222,16 @@ impl SpaceWatch {
         }));
     }
 
+    /// Runs a small job on the data directory, beside the measurements.
+    pub(crate) fn in_data_dir(
+        &self,
+        job: impl FnOnce(&dyn Disk, &Path) -> Option<Completion> + Send + 'static,
+    ) {
+        let (disk, dir, completions) = (Arc::clone(&self.disk), self.dir.clone(), self.completions.clone());
+        self.worker
+            .submit(Box::new(move || _ = job(disk.as_ref(), &dir).map(|it| completions.send(it).is_ok())));
+    }
+
     /// A measurement has ended. Returns its meaning, unless it failed.
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
         self.measuring = false;

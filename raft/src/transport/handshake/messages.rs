@@ -9,7 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::{Protocols, Refusal};
 use crate::codec::{FrameError, FrameReader, decode_body, encode_frame};
-use crate::core::NodeId;
+use crate::core::{LogId, NodeId};
+use crate::history::Outline;
 use crate::identity::ClusterRecord;
 use crate::snapshot::Origin;
 
@@ -78,6 +79,8 @@ pub(crate) enum Purpose {
     /// Asks which member has the sender's address, because the sender does not know its own id. The stream ends with
     /// the answer.
     Find,
+    /// Asks what a probe does not tell. The stream ends with the answer. Release 0.2.0 closes it without one.
+    Look,
 }
 
 impl Purpose {
@@ -91,6 +94,7 @@ impl Purpose {
             Self::Requests => "requests",
             Self::Stream => "a stream",
             Self::Find => "a question about its id",
+            Self::Look => "a question about its cluster",
         }
     }
 
@@ -116,6 +120,8 @@ pub(crate) enum Answer {
     Probed(Probe),
     /// This node, and the member with the sender's address.
     Found { by: NodeId, member: Option<NodeId> },
+    /// This node's record, whether it knows a leader, the last entry that it would keep if it is about to recover, and what it has committed.
+    Looked { record: Option<ClusterRecord>, has_leader: bool, last: Option<LogId>, outline: Outline },
 }
 
 /// The identity of the node at some address.
@@ -129,7 +135,7 @@ pub struct Probe {
     pub cluster: Option<u128>,
     /// Whether it has never acknowledged anything: it is in no cluster and never had a log.
     pub empty: bool,
-    /// Whether it waits to be added to a cluster.
+    /// Whether it waits to be added to a cluster. If it is in one: whether it is about to recover that.
     pub joining: bool,
     /// What it says about itself to the users of the library, such as its address for clients.
     pub context: Bytes,

@@ -28,9 +28,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::core::NodeId;
+use crate::core::{LogId, NodeId};
+use crate::history::Outline;
 use crate::identity::{ClusterId, ClusterRecord, Identity};
-use crate::lineage::supersedes;
+use crate::lineage::{fences, parent};
 use crate::mutant;
 use crate::snapshot::Origin;
 pub use messages::Probe;
@@ -53,6 +54,8 @@ pub(crate) enum AcceptedNodes {
     Joining,
     /// While opening the files of a cluster that this node has just formed. Only the other founders get an answer: the record.
     Founding,
+    /// Before a node starts. If it is in a cluster, it is about to recover that, up to this entry.
+    Listening { last: Option<LogId> },
     /// As a member of a cluster.
     Formed(Members),
 }
@@ -68,6 +71,8 @@ pub(crate) struct Members {
     pub(crate) removed: BTreeSet<NodeId>,
     /// Whether one more unknown node may be accepted.
     pub(crate) accepts_unknown: bool,
+    pub(crate) has_leader: bool,
+    pub(crate) outline: Outline,
 }
 
 impl Members {
@@ -104,25 +109,16 @@ pub(crate) fn judge(
     protocol: u16,
 ) -> Answer {
     let Identity { member, incarnation, .. } = *local;
-    if matches!(hello.purpose, Purpose::Probe) {
-        let cluster = local.cluster.as_ref().map(|record| record.cluster);
-        let empty = cluster.is_none() && !local.log_created;
-        let joining = matches!(accepted_nodes, AcceptedNodes::Joining);
-        let context = context.clone();
-        return Answer::Probed(Probe { member, incarnation, cluster, empty, joining, context });
-    }
-    if matches!(hello.purpose, Purpose::Find) {
-        let AcceptedNodes::Formed(members) = accepted_nodes else {
-            return Answer::Refuse(Refusal::NotFormed);
-        };
-        return Answer::Found { by: member, member: members.addresses.get(&hello.address).copied() };
+    if let Some(answer) = answer_anyone(local, context, accepted_nodes, hello) {
+        return answer;
     }
     if let Some((ours, its)) = local.cluster.as_ref().zip(hello.cluster)
-        && supersedes(ours.cluster, its)
+        && fences(ours.cluster, parent(ours), its)
     {
-        // A caller that claims to be no member asks what has replaced its cluster.
-        let is_inquiry = hello.purpose == Purpose::Join && hello.member == NodeId(0);
-        return if is_inquiry { Answer::Formed(ours.clone()) } else { Answer::Refuse(Refusal::Removed) };
+        return Answer::Refuse(Refusal::Removed);
+    }
+    if matches!(accepted_nodes, AcceptedNodes::Listening { .. }) {
+        return Answer::Refuse(Refusal::NotFormed);
     }
     if hello.to != member && !mutant!("cluster-mix") {
         return Answer::Refuse(Refusal::WrongMember { member });
@@ -136,10 +132,8 @@ pub(crate) fn judge(
             return Answer::Refuse(Refusal::Joining);
         }
         (AcceptedNodes::Founding, Purpose::Formation { .. }) => return answer_founder(local, hello),
-        (AcceptedNodes::Forming { .. } | AcceptedNodes::Joining | AcceptedNodes::Founding, _) => {
-            return Answer::Refuse(Refusal::NotFormed);
-        }
         (AcceptedNodes::Formed(members), _) => members,
+        _ => return Answer::Refuse(Refusal::NotFormed),
     };
     let Some(record) = &local.cluster else { return Answer::Refuse(Refusal::NotFormed) };
     let asks = hello.purpose.asks();
@@ -165,6 +159,43 @@ pub(crate) fn judge(
         Err(refusal) if asks || refusal != Refusal::UnknownMember => Answer::Refuse(refusal),
         _ => Answer::Accept { protocol, cluster: record.cluster, member, incarnation },
     }
+}
+
+/// Answers the questions that need no id.
+fn answer_anyone(
+    local: &Identity,
+    context: &Bytes,
+    accepted_nodes: &AcceptedNodes,
+    hello: &Hello,
+) -> Option<Answer> {
+    let Identity { member, incarnation, .. } = *local;
+    let cluster = local.cluster.as_ref().map(|record| record.cluster);
+    let looked = |has_leader, last, outline| Answer::Looked {
+        record: local.cluster.clone(),
+        has_leader,
+        last,
+        outline,
+    };
+    Some(match (&hello.purpose, accepted_nodes) {
+        (Purpose::Probe, _) => {
+            let empty = cluster.is_none() && !local.log_created;
+            let joining = match accepted_nodes {
+                AcceptedNodes::Listening { .. } => cluster.is_some(),
+                other => *other == AcceptedNodes::Joining,
+            };
+            Answer::Probed(Probe { member, incarnation, cluster, empty, joining, context: context.clone() })
+        }
+        (Purpose::Find, AcceptedNodes::Formed(members)) => {
+            Answer::Found { by: member, member: members.addresses.get(&hello.address).copied() }
+        }
+        (Purpose::Find, _) => Answer::Refuse(Refusal::NotFormed),
+        (Purpose::Look, AcceptedNodes::Formed(members)) => {
+            looked(members.has_leader, None, members.outline.clone())
+        }
+        (Purpose::Look, AcceptedNodes::Listening { last }) => looked(false, *last, Outline::empty()),
+        (Purpose::Look, _) => looked(false, None, Outline::empty()),
+        _ => return None,
+    })
 }
 
 /// Gives the record only to a disk that it lists. The running node judges all others, by its newest configuration.
@@ -199,7 +230,9 @@ pub(crate) fn check_accept(
         return Err(format!("it is in cluster {}: correct the address of {to}", ClusterId(*its_cluster)));
     }
     if *member != to {
-        return Err(format!("{member} is at that address: correct the address of {to}"));
+        return Err(format!(
+            "{member} is at that address: correct the address of {to}, unless {member} is replacing it"
+        ));
     }
     if incarnation != 0 && *its_incarnation != incarnation && !mutant!("wiped-id") {
         return Err(format!("it is {to} with another disk (wrong incarnation)"));

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | the same as in 1. A hello can have several URLs, and a member says where it reaches the others |
-//! | 3 | 0.3.0 | the same as in 2 |
+//! | 3 | 0.3.0 | the same as in 2. A stream of messages begins with an outline of the committed entries |
 //!
 //! The protocols tell the releases apart. A cluster that writes entries which a release cannot decode requires a later protocol:
 //! 0.1.0 would skip them, and 0.2.0 would acknowledge them and then stop.

@@ -80,7 +80,7 @@ impl Refusal {
             }
             Self::WrongMember { member } => format!(
                 "{from} tried to reach {to}, but {member} is at that address: correct the address of {to} in the \
-                 configuration of {from}"
+                 configuration of {from}, unless {member} is replacing it"
             ),
             Self::UnknownMember => format!(
                 "{from} is not a member of the cluster of {to}: add it as a new member, or correct its id or its peers"

@@ -19,6 +19,8 @@ fn listed() -> BTreeSet<NodeId> {
 /// n1, n3 and n4 are members, n4 with an unknown disk. n8 was removed.
 fn members() -> Members {
     Members {
+        has_leader: false,
+        outline: Outline::empty(),
         incarnations: [(NodeId(1), 11), (NodeId(3), 33), (NodeId(4), 0)].into(),
         addresses: [("n3".to_owned(), NodeId(3)), ("n4".to_owned(), NodeId(4))].into(),
         removed: [NodeId(8)].into(),

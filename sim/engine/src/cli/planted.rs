@@ -45,7 +45,16 @@ impl Planted {
 
     /// Whether harsh runs look for it. Its row is then under their heading.
     pub fn is_harsh(&self) -> bool {
-        let section = ROWS.split("\n## ").find(|section| section.starts_with("Harsh runs"));
+        self.is_under("Harsh runs")
+    }
+
+    /// The same for runs of an operator.
+    pub fn needs_operator(&self) -> bool {
+        self.is_under("The operator")
+    }
+
+    fn is_under(&self, heading: &str) -> bool {
+        let section = ROWS.split("\n## ").find(|section| section.starts_with(heading));
         section.is_some_and(|section| section.contains(&format!("| `{}`: ", self.id)))
     }
 

@@ -66,6 +66,8 @@ struct Queue {
 
 /// How many jobs a worker may be behind those that have run already.
 const DELAYS_BEHIND_MAX: usize = 256;
+/// For how long it may wait for those in a row.
+const BEHIND_NS_MAX: u64 = 3_000_000_000;
 
 /// Called after each job, with the name of its worker.
 pub type AfterJob = Arc<dyn Fn(&'static str) + Send + Sync>;
@@ -166,10 +168,12 @@ impl Blocking for SimBlocking {
         let own = OwnQueue(Arc::clone(&queue));
         // The task runs on the node's simulated machine, so that it dies and pauses with it.
         tokio::spawn(async move {
+            let mut behind_ns = 0;
             while let Some(number) = numbers.recv().await {
                 let delay_ns = delay.draw(&mut random);
-                // The delays of jobs that have run in the middle of others must not add up to a stall of minutes.
-                if numbers.len() > DELAYS_BEHIND_MAX && own.has_run(number) {
+                // The delays of jobs that have run in the middle of others must not add up to a stall that no fault explains.
+                behind_ns = if own.has_run(number) { behind_ns + delay_ns } else { 0 };
+                if (numbers.len() > DELAYS_BEHIND_MAX && own.has_run(number)) || behind_ns > BEHIND_NS_MAX {
                     continue;
                 }
                 if let Some(faults) = workers.faults.as_ref().filter(|_| name == "wal" && delay_ns >= LATE_NS)

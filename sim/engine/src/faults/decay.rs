@@ -45,6 +45,16 @@ impl Nemesis {
         }
     }
 
+    /// Ordinary damage to a node that is down. In a harsh run it may hit the last copy of a value.
+    pub(super) fn damage(&self, node: u8, file: crate::plan::DamagedFile) {
+        let all = self.cluster.machines().collect();
+        let before = self.cluster.context().scenario.harsh.then(|| self.census(&all));
+        self.cluster.damage(node, file);
+        if let Some(before) = before {
+            self.conservation.lock().damaged(&before, &self.census(&all));
+        }
+    }
+
     /// Finds the intact copies of all values on the disks of these nodes.
     pub(crate) fn census(&self, nodes: &BTreeSet<u8>) -> Census {
         let mut census = Census::default();

@@ -231,7 +231,7 @@ impl Nemesis {
             }
             Fault::Damage { file, down_ns, .. } => {
                 cluster.crash(node, true, Unsynced::Lost);
-                cluster.damage(node, file);
+                self.damage(node, file);
                 Undo::after(down_ns, move |cluster| cluster.start(node))
             }
             Fault::CrashAtJob { worker, jobs, down_ns, .. } => {

@@ -6,8 +6,13 @@ use crate::scenario::{Fixed, Scenario};
 impl Plan {
     pub fn draw(seed: u64, fixed: Fixed) -> Self {
         let scenario = Scenario::draw(seed, fixed);
-        let faults = crate::faults::draw::faults(seed, &scenario);
-        let operations = super::operations::operations(seed, &scenario);
-        Self { format: FORMAT, seed, violates: None, mutant: None, scenario, faults, operations }
+        let (faults, operations) = match scenario.operator {
+            true => Default::default(),
+            false => {
+                (crate::faults::draw::faults(seed, &scenario), super::operations::operations(seed, &scenario))
+            }
+        };
+        let operator = super::operator::steps(seed, &scenario);
+        Self { format: FORMAT, seed, violates: None, mutant: None, scenario, faults, operations, operator }
     }
 }

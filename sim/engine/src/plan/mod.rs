@@ -8,6 +8,7 @@
 mod draw;
 mod fault;
 pub mod operations;
+mod operator;
 mod text;
 
 use std::collections::BTreeSet;
@@ -19,6 +20,8 @@ pub use fault::{
     Blow, Cut, DamagedFile, Fault, Harm, JobWorker, LeaderTrigger, Lost, Part, Step, Target, TriggerEvent,
     Voter,
 };
+
+pub use operator::{Act, OperatorStep};
 
 use crate::scenario::Scenario;
 
@@ -55,6 +58,9 @@ pub struct Plan {
     pub faults: Vec<ScheduledFault>,
     /// The clients' operations. Each client runs its own operations one after the other.
     pub operations: Vec<Operation>,
+    /// What an operator does to a self-healing cluster, one step after the other, at the end of the run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub operator: Vec<OperatorStep>,
 }
 
 /// A fault and its time.

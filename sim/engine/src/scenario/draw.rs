@@ -47,6 +47,7 @@ impl Scenario {
             spares,
             store: fixed.store,
             harsh: false,
+            operator: fixed.operator,
             chaos_from_birth: random.chance(200),
             chaos_ns: random.between(4, 12) * SECOND,
             faults,

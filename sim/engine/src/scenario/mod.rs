@@ -29,6 +29,9 @@ pub struct Scenario {
     /// Whether the faults go beyond what a cluster can survive, so that the run has other clients and rules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub harsh: bool,
+    /// Whether the run consists only of the operator's steps.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub operator: bool,
     /// Whether faults and clients start together with the nodes, and not only when the cluster has formed.
     pub chaos_from_birth: bool,
     /// How long the chaos phase lasts.
@@ -257,6 +260,9 @@ pub struct Fixed {
     /// Damage any file of any node at any time, and check that only what has no copy left is lost.
     #[arg(long)]
     pub harsh: bool,
+    /// Run only a self-healing cluster whose operator errs.
+    #[arg(long, conflicts_with_all = ["harsh", "nodes"])]
+    pub operator: bool,
 }
 
 /// The choice of leases on the command line.

@@ -74,6 +74,8 @@ const READ_NS: u64 = 100 * MILLISECOND;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
+    /// The run consists only of the steps of its operator. No node has started.
+    Operator,
     /// The cluster of a harsh run has formed, and has had no fault yet.
     Formed,
     /// The faults are about to end, and nothing is healed yet. In a harsh run they have just ended.
@@ -124,8 +126,8 @@ fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scrat
     // sled starts its own threads. Only synchronous calls wait for them.
     runtime.set_allow_system_thread(plan.scenario.store == StoreKind::Sled);
     runtime.block_on(async move {
-        let is_supported = !plan.scenario.harsh || app.has_harsh_runs();
-        assert!(is_supported, "only the key-value store has harsh runs");
+        let is_supported = !(plan.scenario.harsh || plan.scenario.operator) || app.has_harsh_runs();
+        assert!(is_supported, "only the key-value store has harsh runs and an operator");
         let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
         let failure =
             simulation.run(plan, steps).await.err().map(|failure| simulation.with_differences(failure));
@@ -179,6 +181,7 @@ impl Simulation {
                     Fault::ClockStep { .. } | Fault::ClockDrift { .. } | Fault::ClockFreeze { .. }
                 )
             }),
+            operator: plan.operator.clone().into(),
             seed: plan.seed,
             scratch,
         };
@@ -237,6 +240,9 @@ impl Simulation {
     }
 
     async fn run(&self, plan: Plan, steps: Steps) -> Result<(), Failure> {
+        if plan.scenario.operator {
+            return steps(Stage::Operator, self, &BTreeSet::new()).await;
+        }
         self.phase("form");
         self.cluster.nodes().into_iter().for_each(|node| self.cluster.start(node));
         if !plan.scenario.chaos_from_birth {

@@ -1,40 +1,32 @@
-//! Checks self-healing (docs/adr/0022): an operator deletes volumes, brings old ones back and changes the list of members, and
-//! never changes the membership.
+//! Checks the life cycle of self-healing members (docs/adr/0022). An operator carries out the [steps](Act) of the plan: those of the
+//! manual are here, and the others in `mistakes`. Nobody changes the membership by hand.
 //!
-//! Here a machine changes its id, which the run's cluster cannot do. So some runs end with a cluster of its own (`pods`), while a
-//! client writes to it. The rules:
+//! Here a machine changes its id, which the run's cluster cannot do. So the operator has a cluster of its own (`pods`), on each member of
+//! which a client writes. The rules:
 //!
 //! - No cluster forms beside another, and no id runs with two disks.
-//! - After each step, the listed pods are the voters again, and every acknowledged write is there.
-//! - Only a removed member gives up its data.
+//! - Members that reach each other do not acknowledge writes for two clusters, and automation discards no acknowledged write (`ledger`).
+//! - After each step, the listed pods are the voters again, with every write that the operator has not given up. If a member asks for a
+//!   decision, following its advice is enough for that.
 //! - A member is not removed while it answers, or while it is listed and has no successor.
-//! - Automation discards no acknowledged write, also if the operator recovers a cluster that works (`mistake`).
 
-mod mistake;
+mod ledger;
+mod mistakes;
 mod pods;
+mod process;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use kv::client::{Client, ClientOptions, Consistency, Writer};
-use kv::command::{KeyRange, Range};
-use parking_lot::Mutex;
 use raft::core::{NodeId, RoleName};
 
 use super::StoreSteps;
 use crate::context::RunContext;
-use crate::env::clock::SimClock;
+use crate::plan::{Act, OperatorStep};
 use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND, WATCH_NS};
 use pods::{PODS, Pods};
-
-/// How many of 1,000 runs check this.
-const CHECKED_PER_MILLE: u32 = 80;
-
-/// The number of steps in a run.
-const STEPS: usize = 4;
 
 /// Longer than a leader waits before it removes a silent member, and a member before it asks whether it was removed.
 const PATIENCE_NS: u64 = 6 * SECOND;
@@ -42,53 +34,27 @@ const PATIENCE_NS: u64 = 6 * SECOND;
 impl StoreSteps<'_> {
     /// Must come last in a run, because it pauses the run's nodes.
     pub(super) async fn healing(&self) -> Result<(), Failure> {
-        let mut random = Random::stream(self.context.seed, "healing");
-        if !self.context.has_etcd_api || !random.chance(CHECKED_PER_MILLE) {
+        if self.context.operator.is_empty() {
             return Ok(());
         }
         self.note("a self-healing cluster starts, of the pods p0 to p2");
         self.cluster.machines().for_each(|node| _ = self.cluster.machine(node).pause());
-        let pods = Pods::new(&self.context);
-        let client = connect(&self.context, &pods);
-        let acknowledged = Arc::default();
-        let writer = tokio::spawn(write(self.context.clone(), client.clone(), Arc::clone(&acknowledged)));
-        let mut operator = Operator { context: &self.context, pods, client, acknowledged, random, size: 3 };
-        let mut result = operator.run().await;
-        writer.abort();
-        if result.is_ok() {
-            result = Box::pin(operator.recover_by_mistake()).await;
-        }
+        let mut operator = Operator {
+            context: &self.context,
+            pods: Pods::new(&self.context),
+            random: Random::new(0),
+            size: 3,
+        };
+        let result = Box::pin(operator.run()).await;
         (0..PODS).for_each(|pod| operator.pods.stop(pod));
         result
-    }
-}
-
-fn connect(context: &RunContext, pods: &Pods) -> Client {
-    let options = ClientOptions {
-        request_timeout: Duration::from_secs(2),
-        attempt_timeout: Duration::from_millis(700),
-        connect_timeout: Duration::from_millis(300),
-        ..ClientOptions::default()
-    };
-    let (clock, net) = (SimClock::new(context.time.clone(), 0, 0), pods.network.of_host(PODS));
-    let endpoints = (0..PODS).map(|pod| format!("p{pod}:client"));
-    Client::new(Arc::new(clock), Arc::new(net), endpoints, options).unwrap_or_else(|error| panic!("{error}"))
-}
-
-async fn write(context: RunContext, client: Client, acknowledged: Arc<Mutex<Vec<String>>>) {
-    for key in (0..u64::MAX).map(|number| format!("k{number}")) {
-        if client.put(key.clone(), key.clone()).await.is_ok() {
-            acknowledged.lock().push(key);
-        }
-        context.time.sleep(60 * MILLISECOND).await;
     }
 }
 
 struct Operator<'a> {
     context: &'a RunContext,
     pods: Pods,
-    client: Client,
-    acknowledged: Arc<Mutex<Vec<String>>>,
+    /// That of the current step.
     random: Random,
     /// How many pods are listed.
     size: usize,
@@ -96,20 +62,59 @@ struct Operator<'a> {
 
 impl Operator<'_> {
     async fn run(&mut self) -> Result<(), Failure> {
-        (0..self.size).for_each(|pod| self.pods.start(pod));
+        self.start_all();
         self.settle().await?;
-        for _ in 0..STEPS {
-            match self.random.below(10) {
-                0..3 => self.lose_volume().await?,
-                3..5 => self.lose_two_volumes().await?,
-                5 => self.return_to_strangers().await?,
-                6 => self.outage().await?,
-                _ if self.size == 3 => self.grow().await?,
-                _ => self.shrink().await?,
+        // A founder without any entry has nothing to recover from.
+        self.pass(SECOND).await?;
+        for &OperatorStep { act, seed } in self.context.operator.iter() {
+            self.random = Random::new(seed);
+            if self.size > 3 && matches!(act, Act::AbandonRecovery | Act::ShortList | Act::OldVolume) {
+                self.shrink().await?;
+                self.settle().await?;
             }
+            self.pods.note(&format!("the operator's step: {act:?}"));
+            let cluster = self.pods.cluster(0);
+            Box::pin(self.act(act)).await?;
             self.settle().await?;
+            self.pods.expect_no_exit();
+            if self.pods.cluster(0) != cluster {
+                (self.size..PODS).for_each(|pod| drop(self.pods.swap_volume(pod, None)));
+            }
         }
         Ok(())
+    }
+
+    async fn act(&mut self, act: Act) -> Result<(), Failure> {
+        match act {
+            Act::LoseVolume => self.lose_volume().await,
+            Act::LoseTwoVolumes => self.lose_two_volumes().await,
+            Act::ReturnToStrangers => self.return_to_strangers().await,
+            Act::Outage => self.outage().await,
+            Act::Resize if self.size == 3 => self.grow().await,
+            Act::Resize => self.shrink().await,
+            Act::Hurry => self.hurry().await,
+            Act::RecoverOne => self.recover_one().await,
+            Act::RecoverSeveral => self.recover_several().await,
+            Act::AbandonRecovery => self.abandon_recovery().await,
+            Act::InterruptRecovery => self.interrupt_recovery().await,
+            Act::ForceSeveral => self.force_several().await,
+            Act::ForceOne => self.force_one().await,
+            Act::ShortList => self.short_list().await,
+            Act::MisspellList => self.misspell_list().await,
+            Act::CopyName => self.copy_name().await,
+            Act::StrayVolume => self.stray_volume().await,
+            Act::OldVolume => self.old_volume().await,
+            Act::LoseAll => self.lose_all().await,
+            Act::RecoverWithoutHealing => self.recover_without_healing().await,
+        }
+    }
+
+    fn start_all(&self) {
+        (0..self.size).for_each(|pod| self.pods.start(pod));
+    }
+
+    fn stop_all(&self) {
+        (0..self.size).for_each(|pod| self.pods.stop(pod));
     }
 
     /// Deletes a volume, and disturbs the healing at any point.
@@ -172,7 +177,7 @@ impl Operator<'_> {
     /// The new pods have the volumes with which they were removed, if they ran before.
     async fn grow(&mut self) -> Result<(), Failure> {
         for pod in 3..PODS {
-            self.pods.set_list(pod, PODS);
+            self.pods.set_list(pod, pods::list(PODS));
             self.pods.start(pod);
         }
         self.spread_list(PODS).await?;
@@ -199,7 +204,7 @@ impl Operator<'_> {
         let mut pods: Vec<usize> = (0..PODS).collect();
         self.random.shuffle(&mut pods);
         for pod in pods {
-            self.pods.set_list(pod, size);
+            self.pods.set_list(pod, pods::list(size));
             self.pass_up_to(400 * MILLISECOND).await?;
         }
         Ok(())
@@ -223,6 +228,7 @@ impl Operator<'_> {
 
     fn cut_off(&self, pod: usize, is_cut: bool) {
         self.pods.note(&format!("p{pod} is {}", if is_cut { "cut off" } else { "connected again" }));
+        self.pods.disturb();
         let network = &self.pods.network;
         for (from, to) in
             (0..PODS).filter(|other| *other != pod).flat_map(|other| [(pod, other), (other, pod)])
@@ -242,6 +248,7 @@ impl Operator<'_> {
                 && !configuration.is_joint()
                 && configuration.voters == ids
                 && configuration.members() == ids
+                && raft.cluster() == members[0].cluster()
         };
         members.iter().all(agrees).then(|| ids.clone())
     }
@@ -254,37 +261,42 @@ impl Operator<'_> {
         Err(Failure::new(rule, format!("the voters were {before:?}; now {}", self.describe())))
     }
 
-    /// Waits until the cluster matches the list, and checks that it has all acknowledged writes.
+    /// Waits until the cluster matches the list, and checks that it has all writes that nobody has given up.
     async fn settle(&self) -> Result<(), Failure> {
-        let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        if !self.settles_within(HEAL_NS_MAX).await? {
+            return Err(Failure::new("the listed pods become the voters", self.describe()));
+        }
+        Ok(())
+    }
+
+    async fn settles_within(&self, duration_ns: u64) -> Result<bool, Failure> {
+        let end_ns = self.context.time.now_ns() + duration_ns;
         while self.context.time.now_ns() < end_ns {
             self.pass(5 * WATCH_NS).await?;
-            if self.voters().is_none() {
-                continue;
-            }
-            let expected = self.acknowledged.lock().clone();
-            let all = Range::of(KeyRange::Prefix("k".into()));
-            let Ok(found) = self.client.range(all, Consistency::Linearizable).await else { continue };
-            let found: BTreeSet<&[u8]> =
-                found.kvs.iter().filter(|pair| pair.value == pair.key).map(|pair| &pair.key[..]).collect();
-            if let Some(lost) = expected.iter().find(|key| !found.contains(key.as_bytes())) {
+            let expected = self.pods.ledger(|ledger| ledger.owed());
+            let Some(voters) = self.voters() else { continue };
+            self.pods.take_stock();
+            let Some(found) = self.pods.confirmed_keys(0).await else { continue };
+            if let Some(lost) = expected.difference(&found).next() {
                 return Err(Failure::new(
                     "healing loses no acknowledged write",
-                    format!("{lost} is missing, or has another value"),
+                    format!("k{lost} is missing"),
                 ));
             }
-            if let Some(voters) = self.voters() {
-                self.pods
-                    .note(&format!("the voters are {voters:?}, with {} acknowledged writes", expected.len()));
-                return Ok(());
-            }
+            self.pods.ledger(|ledger| ledger.check_set_aside())?;
+            self.pods
+                .note(&format!("the voters are {voters:?}, with {} acknowledged writes", expected.len()));
+            return Ok(true);
         }
-        Err(Failure::new("the listed pods become the voters", self.describe()))
+        Ok(false)
     }
 
     fn describe(&self) -> String {
         let describe = |pod| match self.pods.raft(pod) {
-            None => format!("p{pod} runs no member"),
+            None => format!(
+                "p{pod} runs no member{}",
+                self.pods.last_exit(pod).map(|why| format!(" ({why})")).unwrap_or_default()
+            ),
             Some(raft) => {
                 let configuration = Arc::clone(&raft.membership().borrow().configuration);
                 let (voters, learners) = (&configuration.voters, &configuration.learners);

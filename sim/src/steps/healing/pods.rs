@@ -1,36 +1,43 @@
-//! Machines that run self-healing nodes, as the pods of a StatefulSet: each has a name and a volume, and no id.
+//! Machines that run self-healing nodes, as the pods of a StatefulSet: each has a name and a volume, and no id. A process that exits is
+//! started again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use kv::command::{KeyRange, Range};
 use kv::recovery::{DataDir, Recovery, RecoveryError};
-use kv::server::{Healing, MemberList, NodeSetup, ServerOptions};
-use kv::state_machine::KvOptions;
-use kv::store::{MemoryDisk, StoreKind};
-use kv::wire::Contact;
+use kv::server::{Api, MemberList, Node};
+use kv::state_machine::KvReader;
+use kv::store::MemoryDisk;
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
-use raft::core::{Config, Member, NodeId};
-use raft::node::{Environment, NodeOptions, RaftHandle, SpaceOptions, StopReason};
-use raft::wal::WalOptions;
+use raft::clock::timeout;
+use raft::core::NodeId;
+use raft::disk::Disk;
+use raft::identity::{self, Identity};
+use raft::lifecycle::{Founding, Hold};
+use raft::lineage;
+use raft::node::RaftHandle;
 
-use crate::constants::draw;
+use super::ledger::{Keys, Ledger};
 use crate::context::RunContext;
-use crate::env::blocking::SimBlocking;
 use crate::env::clock::SimClock;
 use crate::env::disk::SimDisk;
 use crate::env::network::Network;
 use crate::explain::trace::{Print, Trace};
-use crate::random::{Random, derive};
+use crate::random::Random;
 use crate::report::Failure;
 use crate::scenario::NetworkScenario;
+use crate::simulation::SECOND;
 
-/// The number of pods. The client's host comes after theirs.
 pub(super) const PODS: usize = 5;
 
-const DATA_DIR: &str = "/data";
+pub(super) const DATA_DIR: &str = "/data";
+
+/// The time until a process that has exited is started again.
+const RESTART_NS: u64 = 2 * SECOND;
 
 pub(super) fn name(pod: usize) -> String {
     format!("p{pod}")
@@ -43,56 +50,136 @@ pub(super) fn list(count: usize) -> MemberList {
 
 /// A disk, and the store that belongs to it.
 pub(super) struct Volume {
-    /// Tells it from all others.
+    /// Tells it from all others but its copies.
     number: u64,
-    disk: SimDisk,
-    store: MemoryDisk,
+    pub(super) disk: SimDisk,
+    pub(super) store: MemoryDisk,
+    /// The member that has run on it last.
+    member: Option<Identity>,
+    /// The keys that this member has applied.
+    keys: Keys,
+}
+
+impl Volume {
+    fn empty(random: &mut Random) -> Self {
+        let number = random.next_u64();
+        Self {
+            number,
+            disk: SimDisk::new(number),
+            store: MemoryDisk::default(),
+            member: None,
+            keys: Keys::new(),
+        }
+    }
+
+    fn lose_power(&mut self, seed: u64) {
+        let image = self.disk.power_loss_image(seed);
+        self.disk.power_off();
+        self.store.cut_power();
+        self.disk = image;
+    }
+
+    /// Empties the store if the member's files are gone.
+    pub(super) fn follow_files(&self) {
+        if !self.disk.is_off() && matches!(self.disk.exists(&Path::new(DATA_DIR).join("store")), Ok(false)) {
+            self.store.clear();
+        }
+    }
+
+    pub(super) fn identity(&self) -> Option<Identity> {
+        identity::load(&self.disk.process_crash_image(), DATA_DIR.as_ref()).ok().flatten()
+    }
 }
 
 pub(super) type Raft = RaftHandle<kv::command::Response>;
 
-struct Pod {
-    volume: Volume,
+pub(super) struct Pod {
+    pub(super) volume: Volume,
     /// Its copy of the operator's list, which can be out of date.
-    list: MemberList,
+    pub(super) list: MemberList,
+    /// The pod whose name it has.
+    pub(super) name: usize,
+    pub(super) is_forced: bool,
+    /// Which cluster it may form, and to which one it is pinned.
+    pub(super) founding: (Founding, Option<u128>),
+    /// Without self-healing, it must be a member.
+    pub(super) heals: bool,
+    pub(super) api: Option<Api>,
+    pub(super) is_ready: bool,
     process: Option<NodeHandle>,
     /// Set while the process runs a member.
-    raft: Option<Raft>,
+    member: Option<(Raft, KvReader)>,
+    /// The leader that the timeline has named last.
+    leader: Option<NodeId>,
+    restart_ns: Option<u64>,
+    last_exit: Option<String>,
 }
 
-struct State {
-    pods: Vec<Pod>,
+pub(super) struct State {
+    pub(super) pods: Vec<Pod>,
     random: Random,
-    cluster: Option<u128>,
-    /// The cluster that the operator has recovered from it.
-    recovered: Option<u128>,
+    ledger: Ledger,
+    /// The file that `--restore` names.
+    pub(super) backup: Vec<u8>,
+    /// The clusters that have been formed, and how many may be.
+    formed: (Vec<u128>, usize),
     /// The volume with which each id of a cluster has run.
     volumes: BTreeMap<(Option<u128>, NodeId), u64>,
-    /// The ids that any configuration has removed.
-    removed: BTreeSet<NodeId>,
+    /// A part of the message with which a process may exit.
+    allowed_exit: Option<&'static str>,
+    has_clients: bool,
+    is_apart: bool,
 }
 
 impl State {
-    fn note_removals(&mut self) {
-        for raft in self.pods.iter().filter_map(|pod| pod.raft.as_ref()) {
-            self.removed.extend(&raft.membership().borrow().configuration.removed);
+    /// Records what the member on a pod knows, or that it has given up its files.
+    fn take_stock(&mut self, pod: usize) {
+        let Pod { volume, member, .. } = &mut self.pods[pod];
+        let now = volume.identity();
+        let cluster = |identity: &Identity| identity.cluster.as_ref().map(|record| record.cluster);
+        let is_gone =
+            |former: &mut Identity| now.as_ref().is_none_or(|now| now.incarnation != former.incarnation);
+        if let Some(former) = volume.member.take_if(is_gone) {
+            let is_recovered = now.iter().flat_map(|it| &it.cluster).any(|record| {
+                record
+                    .members
+                    .values()
+                    .all(|founder| Some(founder.incarnation) == now.as_ref().map(|it| it.incarnation))
+            });
+            if !is_recovered {
+                self.ledger.set_aside(
+                    cluster(&former).unwrap_or_default(),
+                    former.member,
+                    std::mem::take(&mut volume.keys),
+                );
+            }
+        }
+        if let Some((raft, reader)) = member {
+            let cluster = raft.cluster().unwrap_or_default();
+            volume.member = now;
+            volume.keys.extend(keys(reader));
+            self.ledger.applied(cluster, &volume.keys);
+            self.ledger.removed(cluster, &raft.membership().borrow().configuration.removed);
         }
     }
 }
 
-fn empty_volume(random: &mut Random) -> Volume {
-    let number = random.next_u64();
-    Volume { number, disk: SimDisk::new(number), store: MemoryDisk::default() }
+fn keys(reader: &KvReader) -> Keys {
+    let all = reader.range(&Range { keys_only: true, ..Range::of(KeyRange::Prefix("k".into())) });
+    all.iter()
+        .flat_map(|all| &all.kvs)
+        .filter_map(|pair| str::from_utf8(&pair.key[1..]).ok()?.parse().ok())
+        .collect()
 }
 
 /// All pods, on a network of their own. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Pods {
-    context: RunContext,
+    pub(super) context: RunContext,
     /// Takes the events of the network and the workers. The run's trace has only notes, because its node numbers are taken.
-    trace: Trace,
+    pub(super) trace: Trace,
     pub(super) network: Network,
-    state: Arc<Mutex<State>>,
+    pub(super) state: Arc<Mutex<State>>,
 }
 
 impl Pods {
@@ -100,17 +187,33 @@ impl Pods {
         let (trace, mut random) = (Trace::new(Print::Nothing), Random::stream(context.seed, "pods"));
         // The rules need to know who is silent, so only faults may silence a member.
         let links = NetworkScenario { loss_per_mille: 0, bandwidth: 0, ..context.scenario.network.clone() };
-        let hosts = (0..=PODS).map(name).collect();
+        let hosts = (0..PODS).map(name).collect();
         let network = Network::new(context.time.clone(), trace.clone(), random.next_u64(), links, hosts);
-        let pod = |_| Pod { volume: empty_volume(&mut random), list: list(3), process: None, raft: None };
-        let pods = (0..PODS).map(pod).collect();
+        let pod = |name| Pod {
+            volume: Volume::empty(&mut random),
+            list: list(3),
+            name,
+            is_forced: false,
+            founding: (Founding::WithAll, None),
+            heals: true,
+            api: None,
+            is_ready: false,
+            process: None,
+            member: None,
+            leader: None,
+            restart_ns: None,
+            last_exit: None,
+        };
         let state = State {
-            pods,
+            pods: (0..PODS).map(pod).collect(),
             random,
-            cluster: None,
-            recovered: None,
+            ledger: Ledger::default(),
+            backup: Vec::new(),
+            formed: (Vec::new(), 1),
             volumes: BTreeMap::new(),
-            removed: BTreeSet::new(),
+            allowed_exit: None,
+            has_clients: true,
+            is_apart: false,
         };
         Self { context: context.clone(), trace, network, state: Arc::new(Mutex::new(state)) }
     }
@@ -123,31 +226,124 @@ impl Pods {
         self.context.invariants.fail(Failure::new(rule, text));
     }
 
+    pub(super) fn clock(&self) -> SimClock {
+        SimClock::new(self.context.time.clone(), 0, 0)
+    }
+
+    pub(super) fn ledger<T>(&self, with: impl FnOnce(&mut Ledger) -> T) -> T {
+        with(&mut self.state.lock().ledger)
+    }
+
+    /// The operator has changed something, so members need time to notice each other.
+    pub(super) fn disturb(&self) {
+        self.ledger(|ledger| ledger.disturb(self.context.time.now_ns()));
+    }
+
+    pub(super) fn acknowledge(&self, cluster: u128, key: u32, sent_ns: u64) {
+        let state = &mut *self.state.lock();
+        if let Err(failure) = state.ledger.acknowledge(cluster, key, sent_ns, !state.is_apart) {
+            self.context.invariants.fail(failure);
+        }
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        self.state.lock().has_clients
+    }
+
+    pub(super) fn set_clients(&self, has_clients: bool) {
+        self.state.lock().has_clients = has_clients;
+    }
+
+    /// While the operator keeps a pod apart, it may form a cluster and take writes.
+    pub(super) fn set_apart(&self, is_apart: bool) {
+        let mut state = self.state.lock();
+        state.is_apart = is_apart;
+        state.formed.1 += usize::from(is_apart);
+    }
+
+    pub(super) fn allow_another_cluster(&self) {
+        self.state.lock().formed.1 += 1;
+    }
+
+    /// Lets processes exit with a message that has this text.
+    pub(super) fn allow_exit(&self, text: &'static str) {
+        self.state.lock().allowed_exit = Some(text);
+    }
+
+    pub(super) fn expect_no_exit(&self) {
+        self.state.lock().allowed_exit = None;
+    }
+
+    pub(super) fn last_exit(&self, pod: usize) -> Option<String> {
+        self.state.lock().pods[pod].last_exit.clone()
+    }
+
     /// The member that runs on a pod.
     pub(super) fn raft(&self, pod: usize) -> Option<Raft> {
-        self.state.lock().pods[pod].raft.clone()
+        self.state.lock().pods[pod].member.as_ref().map(|(raft, _)| raft.clone())
     }
 
-    /// Whether the volume of a pod has the files of a member of the first cluster in place.
-    pub(super) fn has_first_cluster(&self, pod: usize) -> bool {
-        let state = self.state.lock();
-        let identity = raft::identity::load(&state.pods[pod].volume.disk, DATA_DIR.as_ref());
-        identity.ok().flatten().and_then(|identity| Some(identity.cluster?.cluster)) == state.cluster
+    /// Changes the flags or the list of a pod.
+    pub(super) fn configure<T>(&self, pod: usize, change: impl FnOnce(&mut Pod) -> T) -> T {
+        change(&mut self.state.lock().pods[pod])
     }
 
-    /// What `raftkv recover --apply` does on a stopped pod that reaches nobody.
-    pub(super) fn recover(&self, pod: usize, seed: u64) -> Result<(), RecoveryError> {
-        self.note(&format!("p{pod} is recovered"));
-        let (kv, disk) = (self.setup(pod, seed).kv, self.state.lock().pods[pod].volume.disk.clone());
-        let recovery = Recovery::prepare(&[DataDir::new(Arc::new(disk), DATA_DIR.into(), kv)], &mut |_| {})?;
-        let cluster = recovery.apply(seed, &mut |_| {})?;
-        let mut state = self.state.lock();
-        (state.recovered, state.pods[pod].volume.store) = (Some(cluster), MemoryDisk::default());
-        Ok(())
+    pub(super) fn set_list(&self, pod: usize, list: MemberList) {
+        self.disturb();
+        self.configure(pod, |pod| pod.list = list);
     }
 
-    pub(super) fn set_list(&self, pod: usize, count: usize) {
-        self.state.lock().pods[pod].list = list(count);
+    /// The cluster whose files are in place on a pod.
+    pub(super) fn cluster(&self, pod: usize) -> Option<u128> {
+        Some(self.state.lock().pods[pod].volume.identity()?.cluster?.cluster)
+    }
+
+    pub(super) fn hold(&self, pod: usize) -> Option<Hold> {
+        let volume = &self.state.lock().pods[pod].volume;
+        Hold::load(&volume.disk.process_crash_image(), DATA_DIR.as_ref(), volume.identity()?.incarnation)
+            .ok()?
+    }
+
+    /// The keys that the member on a pod had applied at the last [stock](Self::take_stock).
+    pub(super) fn keys(&self, pod: usize) -> Keys {
+        self.state.lock().pods[pod].volume.keys.clone()
+    }
+
+    /// The keys of a linearizable read.
+    pub(super) async fn confirmed_keys(&self, pod: usize) -> Option<Keys> {
+        let (raft, reader) = self.state.lock().pods[pod].member.clone()?;
+        let index = timeout(&self.clock(), Duration::from_secs(2), raft.read_index()).await.ok()?.ok()?;
+        (reader.applied().index >= index).then(|| keys(&reader))
+    }
+
+    pub(super) fn take_stock(&self) {
+        (0..PODS).for_each(|pod| self.state.lock().take_stock(pod));
+    }
+
+    /// What `raftkv recover --apply` does for the volumes of stopped pods, if it reaches nobody. The power may fail after some disk calls.
+    pub(super) fn recover(&self, pods: &[usize], seed: u64, calls: Option<u64>) -> Result<(), RecoveryError> {
+        self.note(&format!(
+            "the operator recovers from {:?}",
+            pods.iter().map(|pod| name(*pod)).collect::<Vec<_>>()
+        ));
+        let disk = |pod: usize| self.state.lock().pods[pod].volume.disk.clone();
+        let dir =
+            |pod: &usize| DataDir::new(Arc::new(disk(*pod)), DATA_DIR.into(), self.setup(*pod, seed).kv);
+        let recovery = Recovery::prepare(&pods.iter().map(dir).collect::<Vec<_>>(), &mut |_| {})?;
+        calls.into_iter().for_each(|calls| disk(pods[0]).set_crash_after(calls));
+        let applied = recovery.apply(seed, &mut |_| {});
+        if calls.is_some() {
+            self.state.lock().pods[pods[0]].volume.lose_power(seed);
+        }
+        applied.map(drop)
+    }
+
+    /// The store is not on the simulated disk, so it does not go with the files of a member.
+    pub(super) fn renew_store(&self, pod: usize) {
+        let volume = &mut self.state.lock().pods[pod].volume;
+        if volume.identity().is_none_or(|identity| !identity.log_created) {
+            volume.store = MemoryDisk::default();
+        }
     }
 
     /// Stops a pod and gives it another volume, by default an empty one. Returns the one that it had.
@@ -158,170 +354,141 @@ impl Pods {
             if volume.is_some() { "an earlier" } else { "an empty" }
         ));
         let state = &mut *self.state.lock();
-        let volume = volume.unwrap_or_else(|| empty_volume(&mut state.random));
+        let volume = volume.unwrap_or_else(|| Volume::empty(&mut state.random));
         std::mem::replace(&mut state.pods[pod].volume, volume)
+    }
+
+    /// Stops a pod and copies its disk. The member must rebuild the store of the copy.
+    pub(super) fn copy_volume(&self, pod: usize) -> Volume {
+        self.stop(pod);
+        let Volume { number, disk, member, keys, .. } = &self.state.lock().pods[pod].volume;
+        let (member, keys) = (member.clone(), keys.clone());
+        Volume { number: *number, disk: disk.durable_image(), store: MemoryDisk::default(), member, keys }
     }
 
     /// Cuts the power of a pod, if it runs.
     pub(super) fn stop(&self, pod: usize) {
+        self.disturb();
+        self.halt(pod, true);
+    }
+
+    fn halt(&self, pod: usize, loses_power: bool) {
         let mut state = self.state.lock();
-        state.note_removals();
+        (0..PODS).for_each(|pod| state.take_stock(pod));
         let (seed, is_silent) = (state.random.next_u64(), state.random.chance(300));
-        let Pod { volume, process, raft, .. } = &mut state.pods[pod];
+        let Pod { volume, process, member, api, is_ready, restart_ns, .. } = &mut state.pods[pod];
+        (*is_ready, *restart_ns) = (false, None);
         let Some(process) = process.take() else { return };
-        let (image, raft) = (volume.disk.power_loss_image(seed), raft.take());
-        volume.disk.power_off();
-        volume.store.cut_power();
-        volume.disk = image;
-        drop((state, raft));
-        self.note(&format!("p{pod} loses power"));
+        let handles = (member.take(), api.take());
+        volume.lose_power(seed);
+        drop((state, handles));
+        if loses_power {
+            self.note(&format!("p{pod} loses power"));
+        }
         Handle::current().kill(process.id());
-        self.network.crash(pod, is_silent);
+        self.network.crash(pod, is_silent && loses_power);
     }
 
     pub(super) fn start(&self, pod: usize) {
+        self.disturb();
+        self.boot(pod);
+    }
+
+    fn boot(&self, pod: usize) {
         let mut state = self.state.lock();
         if state.pods[pod].process.is_some() {
             return;
         }
-        self.note(&format!("p{pod} starts"));
+        self.note(&format!(
+            "p{pod} starts{}",
+            if state.pods[pod].is_forced { " with --force-new-cluster" } else { "" }
+        ));
         self.network.boot(pod);
         let process = Handle::current().create_node().name(name(pod)).build();
         let (pods, seed, disk) = (self.clone(), state.random.next_u64(), state.pods[pod].volume.disk.clone());
         process.spawn(async move {
-            if let Err(error) = pods.serve(pod, seed, &disk).await
-                && !disk.is_off()
-            {
-                pods.fail("no node stops unexpectedly", format!("p{pod}: {error}"));
+            let exit = Box::pin(pods.serve(pod, seed, &disk)).await.err();
+            if !disk.is_off() {
+                pods.exited(pod, exit);
             }
         });
-        state.pods[pod].process = Some(process);
+        (state.pods[pod].process, state.pods[pod].restart_ns) = (Some(process), None);
     }
 
-    /// Restarts the pods whose disks have lost power between two calls.
+    fn exited(&self, pod: usize, error: Option<String>) {
+        let state = &mut *self.state.lock();
+        let text = error.unwrap_or_else(|| "it is not listed".to_owned());
+        self.note(&format!("p{pod} exits: {text}"));
+        if !state.allowed_exit.is_some_and(|allowed| text.contains(allowed)) && text != "it is not listed" {
+            let files: Vec<_> =
+                state.pods[pod].volume.disk.files().into_iter().map(|(path, _)| path).collect();
+            self.fail("no node stops unexpectedly", format!("p{pod}: {text}; its files are {files:?}"));
+        }
+        state.pods[pod].last_exit = Some(text);
+        state.pods[pod].restart_ns = Some(self.context.time.now_ns() + RESTART_NS);
+    }
+
+    /// Restarts the pods that have exited, or whose disks have lost power between two calls. Notes new leaders.
     pub(super) fn watch(&self) {
-        self.state.lock().note_removals();
         for pod in 0..PODS {
-            if self.state.lock().pods[pod].volume.disk.is_off() {
-                self.stop(pod);
-                self.start(pod);
+            let (is_off, restart_ns, runs) =
+                self.configure(pod, |it| (it.volume.disk.is_off(), it.restart_ns, it.process.is_some()));
+            if is_off || (restart_ns.is_some() && runs) {
+                self.halt(pod, is_off);
+                self.configure(pod, |it| it.restart_ns = restart_ns);
+            }
+            if is_off || restart_ns.is_some_and(|at_ns| at_ns <= self.context.time.now_ns()) {
+                self.boot(pod);
+            }
+            let Some(raft) = self.raft(pod) else { continue };
+            let (leadership, membership) = (*raft.leadership().borrow(), raft.membership().borrow().clone());
+            self.ledger(|it| {
+                it.removed(raft.cluster().unwrap_or_default(), &membership.configuration.removed)
+            });
+            let former = self.configure(pod, |it| std::mem::replace(&mut it.leader, leadership.leader));
+            if former != leadership.leader && leadership.leader == Some(raft.id()) {
+                self.note(&format!("p{pod} leads in term {}", leadership.term));
             }
         }
     }
 
-    /// What `raftkv serve --self-healing` does.
-    async fn serve(&self, pod: usize, seed: u64, disk: &SimDisk) -> Result<(), String> {
-        let state = Arc::clone(&self.state);
-        let list = Arc::new(move || Ok(state.lock().pods[pod].list.clone()));
-        let healing =
-            Healing::new(name(pod), list, &self.setup(pod, seed), self.environment(pod, seed, disk));
-        loop {
-            let node = healing.start(&self.setup(pod, seed)).await.map_err(|error| error.to_string())?;
-            self.started(pod, node.raft());
-            let reason = healing.run(&node).await;
-            if *reason != StopReason::Removed {
-                return Err(reason.to_string());
-            }
-            if self.state.lock().recovered.is_some() {
-                self.state.lock().pods[pod].raft = None;
-                if let Err(conflict) = healing.set_aside(node).await {
-                    self.note(&format!("p{pod} exits: {conflict}"));
-                    return Ok(());
-                }
-                if !self.has_first_cluster(pod) {
-                    self.state.lock().pods[pod].volume.store = MemoryDisk::default();
-                }
-                continue;
-            }
-            self.was_removed(pod, node.raft().id());
-            if !healing.set_aside(node).await.map_err(|error| error.to_string())? {
-                return Ok(());
-            }
+    pub(super) fn started(&self, pod: usize, node: &Node) {
+        let (state, raft) = (&mut *self.state.lock(), node.raft());
+        let (id, cluster) = (raft.id(), raft.cluster().unwrap_or_default());
+        self.note(&format!("p{pod} runs as member {} of cluster {}", id.0, identity::ClusterId(cluster)));
+        let (formed, allowed) = &mut state.formed;
+        if !formed.iter().any(|first| *first == cluster || lineage::supersedes(cluster, *first)) {
+            formed.push(cluster);
         }
-    }
-
-    fn started(&self, pod: usize, raft: &Raft) {
-        let (state, id) = (&mut *self.state.lock(), raft.id());
-        self.note(&format!("p{pod} runs as member {}", id.0));
-        state.cluster = state.cluster.or(raft.cluster());
         let volume = state.pods[pod].volume.number;
-        if ![state.cluster, state.recovered].contains(&raft.cluster()) {
+        if formed.len() > *allowed {
             self.fail("no cluster forms beside another", format!("p{pod} is in a second cluster"));
         } else if *state.volumes.entry((raft.cluster(), id)).or_insert(volume) != volume {
             self.fail("an empty disk is a new identity", format!("p{pod} runs as {id} with another disk"));
         }
-        state.pods[pod].raft = Some(raft.clone());
+        state.pods[pod].member = Some((raft.clone(), node.reader().clone()));
+        state.pods[pod].last_exit = None;
+        state.take_stock(pod);
     }
 
-    fn was_removed(&self, pod: usize, id: NodeId) {
-        let state = &mut *self.state.lock();
-        self.note(&format!("p{pod} believes that member {} was removed", id.0));
-        state.note_removals();
-        if !state.removed.contains(&id) {
-            self.fail("only a removed member gives up its data", format!("p{pod} is still member {id}"));
-        }
-        let Pod { volume, raft, .. } = &mut state.pods[pod];
-        // The store is not on the simulated disk, so it does not move with the files.
-        (*raft, volume.store) = (None, MemoryDisk::default());
+    /// Within its next few disk calls.
+    pub(super) fn may_lose_power(&self, pod: usize) {
+        let mut state = self.state.lock();
+        let calls = state.random.below(25);
         if state.random.chance(500) {
-            volume.disk.set_crash_after(state.random.below(25));
+            state.pods[pod].volume.disk.set_crash_after(calls);
         }
     }
 
-    fn environment(&self, pod: usize, seed: u64, disk: &SimDisk) -> Environment {
-        let RunContext { time, scenario, .. } = &self.context;
-        let (delays, slowness) = (scenario.job_delays.clone(), Arc::new(AtomicU32::new(1)));
-        let blocking =
-            SimBlocking::new(time.clone(), self.trace.clone(), 0, seed, delays, slowness, Arc::new(|_| {}));
-        Environment {
-            clock: Arc::new(SimClock::new(time.clone(), 0, 0)),
-            net: Arc::new(self.network.of_host(pod)),
-            disk: Arc::new(disk.clone()),
-            blocking: Arc::new(blocking),
+    /// The power may fail while a removed member moves its files.
+    pub(super) fn ended(&self, pod: usize, is_removed: bool) {
+        if is_removed {
+            self.may_lose_power(pod);
         }
-    }
-
-    fn setup(&self, pod: usize, seed: u64) -> NodeSetup {
-        let (id, peer, client) = (NodeId(1), format!("p{pod}:peer"), format!("p{pod}:client"));
-        let context = Contact { client: client.clone(), name: name(pod) }.to_context();
-        let members = [(id, Member { context, ..Member::at(&peer) })].into();
-        let mut raft =
-            NodeOptions::new(core_config(id, derive(seed, "node")), DATA_DIR.into(), peer, members);
-        raft.tick = Duration::from_millis(40);
-        raft.wal = WalOptions { segment_bytes: 4 << 10, recycled_max: 1 };
-        raft.space =
-            SpaceOptions { low_bytes: 64 << 10, critical_bytes: 32 << 10, ballast_bytes: 0, check_ticks: 50 };
-        (raft.peer.connect_timeout, raft.peer.backoff_max) = (Duration::from_millis(500), raft.tick * 5);
-        raft.peer.read_idle_max = Duration::from_secs(3);
-        // New members soon need a snapshot.
-        (raft.checkpoint_bytes, raft.snapshot_entries, raft.snapshot_log_bytes) = (
-            draw("the pods' checkpoint_bytes", 2 << 10, &[512]),
-            draw("the pods' snapshot_entries", 50, &[5, 500]),
-            0,
-        );
-        (raft.retain_log_bytes, raft.keep_log_bytes, raft.keep_log_ticks) = (1 << 10, 0, 0);
-        let state = self.state.lock();
-        let Volume { disk, store, .. } = &state.pods[pod].volume;
-        let disk = disk.clone();
-        store.powered_like(move || disk.is_off());
-        let kv = KvOptions::new(raft.data_dir.join("store"), StoreKind::Memory(store.clone()));
-        NodeSetup { raft, kv, server: ServerOptions::new(id, client, BTreeMap::new()) }
-    }
-}
-
-fn core_config(id: NodeId, seed: u64) -> Config {
-    Config {
-        id,
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 2,
-        append_bytes_max: draw("the pods' append_bytes_max", 8 << 10, &[256]),
-        inflight_messages_max: draw("the pods' inflight_messages_max", 8, &[1]),
-        inflight_bytes_max: 64 << 10,
-        log_bytes_max: 1 << 20,
-        uncommitted_bytes_max: u64::MAX,
-        unapplied_bytes_max: u64::MAX,
-        failover_ticks: draw("the pods' failover_ticks", 2, &[0, 5]),
-        reads_pending_max: 64,
-        seed,
+        let mut state = self.state.lock();
+        state.take_stock(pod);
+        state.pods[pod].is_ready = false;
+        let member = state.pods[pod].member.take();
+        drop((state, member));
     }
 }

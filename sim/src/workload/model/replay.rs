@@ -19,6 +19,9 @@ use crate::scenario::WorkloadScenario;
 /// it first sees it. Clients choose smaller ones.
 pub(super) const CHOSEN_LEASE_MIN: i64 = 1 << 32;
 
+/// A chosen id has the index of the entry before the grant, in 36 bits above these.
+const LEASE_HASH_BITS: u32 = 26;
+
 /// The first bytes of the entries that are no commands.
 const RAISE: u8 = 2;
 const LEASE_CHECKPOINTS: u8 = 3;
@@ -49,6 +52,8 @@ pub struct Replay {
     pub(super) indexes: Vec<usize>,
     sessions: Sessions,
     seen_leases: BTreeSet<i64>,
+    /// The first entry that is not the one which the clients' cluster had.
+    changed_from: Option<u64>,
 }
 
 impl Replay {
@@ -64,7 +69,14 @@ impl Replay {
             indexes: vec![0; 2],
             sessions,
             seen_leases: BTreeSet::new(),
+            changed_from: None,
         }
+    }
+
+    /// Says that a recovery has left out this entry. The id that the store chooses for a lease depends on all earlier entries, so the
+    /// ids that clients got for later leases name none.
+    pub fn leave_out(&mut self, index: u64) {
+        self.changed_from.get_or_insert(index);
     }
 
     /// The index of the last entry.
@@ -121,7 +133,12 @@ impl Replay {
             Request::Txn(txn) => leases_of(txn),
             _ => Vec::new(),
         };
-        for lease in named.into_iter().filter(|id| *id >= CHOSEN_LEASE_MIN && self.seen_leases.insert(*id)) {
+        let is_granted =
+            |id: i64| self.changed_from.is_none_or(|from| (id as u64 >> LEASE_HASH_BITS) % (1 << 36) < from);
+        for lease in named
+            .into_iter()
+            .filter(|id| *id >= CHOSEN_LEASE_MIN && is_granted(*id) && self.seen_leases.insert(*id))
+        {
             Arc::make_mut(&mut state.leases).insert(lease, 0);
             *unnamed_leases = unnamed_leases.saturating_sub(1);
         }

@@ -2,7 +2,7 @@
 
 use kv::dry_run::QuorumState;
 use kv::server::usage::{Load, Top, TopOptions};
-use kv::server::{Api, MemberHealth};
+use kv::server::{Api, MemberHealth, with_member_names};
 use kv::version::ClusterVersion;
 use kv::wire::{Member, MemberRole, NodeReport};
 use raft::core::{NodeId, RoleName, Space};
@@ -33,8 +33,11 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         json["origins"] = origins(&api.client_urls(member.id), scheme).into();
         json
     });
+    let named: Vec<Member> = overview.iter().map(|(member, _)| member.clone()).collect();
+    let events = why.explanations.iter().rev().take(EVENTS_MAX).map(|event| describe_event(event, &named));
     json!({
         "cluster": cluster(api),
+        "cluster_id": raft::identity::ClusterId(api.member_state().cluster).to_string(),
         "cluster_version": api.cluster_version().map(ClusterVersion::get),
         "member": api.member_state().member.to_string(),
         "now_ms": api.unix_ms(),
@@ -43,7 +46,7 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         "has_alarm": !api.known_alarms().is_empty(),
         "quorum": quorum(&overview, leader),
         "members": members.collect::<Value>(),
-        "events": why.explanations.iter().rev().take(EVENTS_MAX).map(describe_event).collect::<Value>(),
+        "events": events.collect::<Value>(),
         "usage": usage(&top),
     })
 }
@@ -123,6 +126,11 @@ fn describe_member(
         "is_short_of_space": report.is_some_and(|report| report.space != Space::Ample),
         "is_damaged": report.is_some_and(|report| report.damaged.is_some()),
         "value_damage": health.as_ref().ok().and_then(|health| health.values.describe()),
+        "concerns": health.iter().flat_map(|health| &health.concerns).map(|concern| json!({
+            "kind": concern.kind.name(),
+            "member": concern.member.map(|id| id.to_string()),
+            "text": printable(&concern.text),
+        })).collect::<Value>(),
         "diverged": report.and_then(|report| report.diverged),
         "backups": backups.map(|backups| json!({
             "interval_s": backups.interval.as_secs_f64(),
@@ -131,7 +139,8 @@ fn describe_member(
     })
 }
 
-fn describe_event(event: &Explanation) -> Value {
+fn describe_event(event: &Explanation, members: &[Member]) -> Value {
+    let text = |sentence: &String| printable(with_member_names(sentence, members));
     json!({
         "kind": event.kind,
         "end_ms": event.unix_ms,
@@ -140,8 +149,8 @@ fn describe_event(event: &Explanation) -> Value {
         "leader": event.leader.map(|id| id.0.to_string()),
         "previous": event.previous.map(|id| id.0.to_string()),
         "cause": event.cause.name(),
-        "summary": printable(&event.summary),
-        "evidence": event.evidence.iter().map(printable).collect::<Value>(),
+        "summary": text(&event.summary),
+        "evidence": event.evidence.iter().map(text).collect::<Value>(),
     })
 }
 

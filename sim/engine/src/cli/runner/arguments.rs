@@ -42,7 +42,8 @@ impl Run {
 
     /// The same run, as arguments for another process.
     pub fn to_command_line(&self) -> Vec<String> {
-        let RunOptions { fixed: Fixed { nodes, store, leases, harsh }, ignore_mutant } = &self.options;
+        let RunOptions { fixed: Fixed { nodes, store, leases, harsh, operator }, ignore_mutant } =
+            &self.options;
         let mut line = vec![self.source.to_string()];
         let values = [
             ("--store", (*store != StoreKind::default()).then(|| name_of(store))),
@@ -53,6 +54,7 @@ impl Run {
             line.extend(value.into_iter().flat_map(|value| [name.to_owned(), value]));
         }
         line.extend(harsh.then(|| "--harsh".to_owned()));
+        line.extend(operator.then(|| "--operator".to_owned()));
         line.extend(ignore_mutant.then(|| "--ignore-mutant".to_owned()));
         line
     }

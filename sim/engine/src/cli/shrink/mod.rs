@@ -28,6 +28,7 @@ use crate::plan::{Operation, Plan};
 /// The size of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size {
+    /// With the steps of the operator.
     pub faults: usize,
     pub operations: usize,
     /// Machines, including spares.
@@ -41,7 +42,7 @@ pub struct Size {
 impl Size {
     pub fn of(plan: &Plan) -> Self {
         Self {
-            faults: plan.faults.len(),
+            faults: plan.faults.len() + plan.operator.len(),
             operations: plan.operations.len(),
             machines: plan.scenario.machines(),
             clients: plan.operations.iter().map(|operation| operation.client).collect::<BTreeSet<_>>().len(),
@@ -72,6 +73,8 @@ pub enum Part {
     /// The clients, each with all its operations.
     Clients,
     Operations,
+    /// The steps of the operator.
+    Operator,
 }
 
 impl Part {
@@ -81,6 +84,7 @@ impl Part {
             Self::Faults => "fewer faults",
             Self::Clients => "fewer clients",
             Self::Operations => "fewer operations",
+            Self::Operator => "fewer steps of the operator",
         }
     }
 
@@ -89,6 +93,7 @@ impl Part {
             Self::Faults => plan.faults.len(),
             Self::Clients => clients(plan).len(),
             Self::Operations => plan.operations.len(),
+            Self::Operator => plan.operator.len(),
         }
     }
 
@@ -97,6 +102,7 @@ impl Part {
         let mut smaller = plan.clone();
         match self {
             Self::Faults => drop(smaller.faults.drain(gone)),
+            Self::Operator => drop(smaller.operator.drain(gone)),
             Self::Clients => {
                 let gone: BTreeSet<u16> =
                     clients(plan).into_iter().skip(gone.start).take(gone.len()).collect();

@@ -45,7 +45,7 @@ impl Shrinking<'_> {
         self.remove_unstarted();
         self.pin();
         self.cut_the_end();
-        for part in [Part::Clients, Part::Faults, Part::Operations] {
+        for part in [Part::Operator, Part::Clients, Part::Faults, Part::Operations] {
             self.reduce(part);
         }
         self.fewer_machines();

@@ -3,6 +3,7 @@
 /**
  * @typedef {object} State
  * @property {string | null} cluster
+ * @property {string} [cluster_id] The id as all commands show it. `cluster` is the one in etcd's API.
  * @property {number | null} cluster_version
  * @property {string} member The id of the member that collected this.
  * @property {number | null} now_ms Its wall clock.
@@ -31,6 +32,7 @@
  * @property {boolean} is_short_of_space
  * @property {boolean} is_damaged
  * @property {string | null} value_damage What is wrong with its values, to follow its name.
+ * @property {{kind: string, member: string | null, text: string}[]} [concerns] Each text follows its name. Release 0.2.0 sends none.
  * @property {number | null} diverged
  * @property {{interval_s: number, age_s: number | null} | null} backups
  */

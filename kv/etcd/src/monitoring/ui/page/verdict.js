@@ -31,6 +31,7 @@ function problemsOf(state, member) {
   if (member.is_short_of_space) problems.push(`${name} is short of disk space: ${size(member.free_bytes)} free.`);
   if (member.is_damaged) problems.push(`${name} lost entries to disk damage, and cannot lead until it has fetched them again.`);
   if (member.value_damage) problems.push(`${name} ${member.value_damage}.`);
+  problems.push(...(member.concerns ?? []).map(({ text }) => `${name} ${text}.`));
   if (member.diverged !== null) problems.push(`${name} found that states differ, first at entry ${member.diverged}.`);
   return problems;
 }
@@ -50,10 +51,12 @@ export function judge(state) {
 
   if (mayFail === null && voters > 0) {
     details.unshift(`${answering} of ${count(voters, "voter")} can be reached, and ${needed} must be. Until then, writes and linearizable reads fail.`);
+    details.push("Start the missing members with their data. If that is lost, stop all members, and run `raftkv recover` with the data directories that are left.");
     return bad(state.leader === null ? "No leader: the majority is lost" : "The leader has lost its majority");
   }
   if (state.leader === null) return bad("No leader: requests wait for an election");
   if (state.members.some((member) => member.diverged !== null)) return bad("The members' states differ");
+  if (state.members.some(({ concerns }) => concerns?.some(({ kind }) => kind === "second_cluster"))) return bad("There is a second cluster");
   if (state.has_alarm) return bad("Writes are refused");
   if (details.length === 0) return { tone: "good", headline: voters === 1 ? "Healthy, with a single voter" : "Healthy", details };
   const headline = mayFail === 0 && answering < voters ? "Serving, but one more failure stops the cluster" : "Serving, with problems";

@@ -164,6 +164,8 @@ impl Arguments {
                 " (`--leases safe`)"
             } else if bug.is_harsh() {
                 " (`--harsh`)"
+            } else if bug.needs_operator() {
+                " (`--operator`)"
             } else {
                 ""
             },
@@ -181,7 +183,13 @@ impl Arguments {
 
     /// The first seed from `first_seed` on whose plan shows the bug.
     fn search(&self, bug: &Planted, first_seed: u64) -> Option<Shown> {
-        let fixed = Fixed { nodes: None, store: self.store, leases: bug.leases, harsh: bug.is_harsh() };
+        let fixed = Fixed {
+            nodes: None,
+            store: self.store,
+            leases: bug.leases,
+            harsh: bug.is_harsh(),
+            operator: bug.needs_operator(),
+        };
         self.find(bug, self.seeds, |at| Plan::draw(first_seed + at as u64, fixed))
     }
 

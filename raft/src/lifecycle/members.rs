@@ -5,35 +5,53 @@
 
 use std::collections::BTreeSet;
 
-use raft::address::overlap;
-use raft::core::{Change, Configuration, Member, NodeId};
-use raft::transport::Probe;
+use bytes::Bytes;
 
-use super::MemberList;
-use crate::wire::Contact;
+use super::List;
+use crate::address::overlap;
+use crate::core::{Change, Configuration, Member, NodeId};
+use crate::lineage::supersedes;
+use crate::transport::Probe;
+
+/// How a program keeps a name in the context of a member.
+#[derive(Clone, Copy)]
+pub struct Naming {
+    /// The name in a context; empty if it has none.
+    pub read: fn(&Bytes) -> String,
+    /// A context with only this name.
+    pub write: fn(&str) -> Bytes,
+}
 
 /// What the leader knows.
-pub(super) struct Situation<'a> {
-    pub(super) configuration: &'a Configuration,
-    pub(super) list: &'a MemberList,
+pub struct Situation<'a> {
+    /// Its committed configuration.
+    pub configuration: &'a Configuration,
+    /// The operator's list.
+    pub list: &'a List,
+    /// How members are named.
+    pub naming: Naming,
     /// The members that have not answered for long.
-    pub(super) silent: BTreeSet<NodeId>,
+    pub silent: BTreeSet<NodeId>,
     /// The members that answer and have the log, including the leader.
-    pub(super) caught_up: BTreeSet<NodeId>,
+    pub caught_up: BTreeSet<NodeId>,
 }
 
 impl Situation<'_> {
-    /// The members with this name, oldest first. One that `etcdctl member add` has announced has only an address.
+    /// The name under which a member counts; empty if it has none. That is the one listed for its address if its own is listed
+    /// elsewhere, as after a copied command line. One that `etcdctl member add` has announced has only an address.
+    fn name_of(&self, member: &Member) -> String {
+        let own = (self.naming.read)(&member.context);
+        let is_elsewhere = self.list.get(&own).is_some_and(|listed| !overlap(listed, &member.address));
+        let is_by_address = (own.is_empty() && member.incarnation == 0)
+            || (is_elsewhere && !crate::mutant!("heal-trusts-names"));
+        let listed = self.list.iter().find(|(_, listed)| is_by_address && overlap(listed, &member.address));
+        listed.map_or(own, |(name, _)| name.clone())
+    }
+
+    /// The members that count under this name, oldest first.
     fn members_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
-        let has_name = |member: &Member| match Contact::of(member).name {
-            own if own.is_empty() => {
-                member.incarnation == 0
-                    && self.list.get(name).is_some_and(|listed| overlap(listed, &member.address))
-            }
-            own => own == name,
-        };
         let members = self.configuration.nodes.iter().map(|(id, member)| (*id, member));
-        members.filter(|(_, member)| has_name(member)).collect()
+        members.filter(|(_, member)| self.name_of(member) == name).collect()
     }
 
     /// Whether the member votes, or will when it has caught up.
@@ -42,21 +60,28 @@ impl Situation<'_> {
     }
 
     /// Removes silent members that have a successor or are not listed. A successor takes over the vote.
-    pub(super) fn removals(&self) -> Vec<Change> {
-        let names = self.configuration.nodes.values().map(|member| Contact::of(member).name);
+    #[must_use]
+    pub fn removals(&self) -> Vec<Change> {
+        let names = self.configuration.nodes.values().map(|member| self.name_of(member));
         let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
         let mut changes = Vec::new();
         for name in names {
-            let ids: Vec<NodeId> = self.members_named(&name).into_iter().map(|(id, _)| id).collect();
-            let successor = ids.iter().copied().rfind(|id| self.caught_up.contains(id));
+            let members = self.members_named(&name);
+            let is_in_place = |member: &Member| {
+                self.list.get(&name).is_none_or(|listed| overlap(listed, &member.address))
+                    || crate::mutant!("heal-trusts-names")
+            };
+            let successor =
+                members.iter().rfind(|(id, member)| self.caught_up.contains(id) && is_in_place(member));
+            let (successor, ids) = (successor.map(|(id, _)| *id), members.iter().map(|(id, _)| *id));
             let is_listed = self.list.contains_key(&name);
-            if successor.is_none() && is_listed && !raft::mutant!("heal-removes-listed") {
+            if successor.is_none() && is_listed && !crate::mutant!("heal-removes-listed") {
                 continue;
             }
             let is_gone = |id: &NodeId| {
-                self.silent.contains(id) || (!is_listed && raft::mutant!("heal-removes-answering"))
+                self.silent.contains(id) || (!is_listed && crate::mutant!("heal-removes-answering"))
             };
-            let gone: Vec<NodeId> = ids.into_iter().filter(is_gone).collect();
+            let gone: Vec<NodeId> = ids.filter(is_gone).collect();
             let promoted = successor
                 .filter(|id| !self.configuration.voters.contains(id))
                 .filter(|_| gone.iter().any(|id| self.is_to_vote(*id)));
@@ -66,10 +91,19 @@ impl Situation<'_> {
     }
 
     /// The listed names and addresses without a member that answers.
-    pub(super) fn vacancies(&self) -> impl Iterator<Item = (&String, &String)> {
+    pub fn vacancies(&self) -> impl Iterator<Item = (&String, &String)> {
         self.list
             .iter()
             .filter(|(name, _)| self.members_named(name).iter().all(|(id, _)| self.silent.contains(id)))
+    }
+
+    /// Whether as many of the nodes at the [vacancies](Self::vacancies) are in other clusters as there are members that answer. A stray
+    /// volume at a listed address leads a cluster of its own, and must not take the empty members of the real one.
+    #[must_use]
+    pub fn is_outnumbered(&self, own: u128, found: &[&Probe]) -> bool {
+        let is_foreign = |cluster| own != cluster && !supersedes(own, cluster);
+        let foreign = found.iter().filter(|node| node.cluster.is_some_and(is_foreign)).count();
+        foreign >= (self.list.len() - self.vacancies().count()).max(1) && !crate::mutant!("heal-stray-admits")
     }
 
     /// Adds the node that has answered at the address of a vacancy as a learner, unless it is added already or does not wait for
@@ -77,7 +111,8 @@ impl Situation<'_> {
     ///
     /// The learner has no incarnation yet. So the node gets the cluster's record only after its id is committed, and two nodes
     /// cannot keep the same id.
-    pub(super) fn admission(&self, (name, address): (&str, &str), node: &Probe, id: NodeId) -> Vec<Change> {
+    #[must_use]
+    pub fn admission(&self, (name, address): (&str, &str), node: &Probe, id: NodeId) -> Vec<Change> {
         let former = self.members_named(name);
         let is_added = former.iter().any(|(_, member)| {
             member.incarnation == node.incarnation
@@ -90,7 +125,7 @@ impl Situation<'_> {
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
         let joining =
             voters.is_empty() && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
-        let context = Contact { name: name.to_owned(), ..Contact::default() }.to_context();
+        let context = (self.naming.write)(name);
         let added = Change::AddLearner { id, member: Member { context, ..Member::at(address) }, joining };
         learners.into_iter().map(Change::Remove).chain([added]).collect()
     }
@@ -100,14 +135,18 @@ impl Situation<'_> {
 mod tests {
     use super::*;
 
+    const NAMING: Naming = Naming {
+        read: |context| String::from_utf8_lossy(context).into_owned(),
+        write: |name| name.to_owned().into(),
+    };
+
     /// A configuration from words such as `3c`: the id and the name, then `?` for a learner or `+` for a joining one.
     fn configuration(members: &str) -> Configuration {
         let mut configuration = Configuration::default();
         for word in members.split(' ') {
             let (id, name) = (NodeId(word[..1].parse().unwrap()), word[1..].trim_end_matches(['?', '+']));
-            let contact = Contact { name: name.to_owned(), ..Contact::default() };
             let member =
-                Member { incarnation: id.0, address: format!("{name}:1"), context: contact.to_context() };
+                Member { incarnation: id.0, address: format!("{name}:1"), context: (NAMING.write)(name) };
             configuration.nodes.insert(id, member);
             let is_learner = word.ends_with(['?', '+']);
             if is_learner { &mut configuration.learners } else { &mut configuration.voters }.insert(id);
@@ -129,6 +168,7 @@ mod tests {
         f(Situation {
             configuration,
             list: &list,
+            naming: NAMING,
             silent: silent.iter().copied().map(NodeId).collect(),
             caught_up,
         })
@@ -163,6 +203,37 @@ mod tests {
         for (members, silent, behind, expected) in cases {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
             assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
+        }
+    }
+
+    #[test]
+    fn a_copied_name_makes_no_successor_and_no_former_self() {
+        for address in ["c:1", "unlisted:1"] {
+            let mut members = configuration("1a 2b 3b");
+            members.nodes.get_mut(&NodeId(3)).unwrap().address = address.to_owned();
+            assert_eq!(text(judge(&members, &[2], &[], |it| it.removals())), "", "{address}");
+            let former = if address == "c:1" { "" } else { "remove 3" };
+            assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), former);
+        }
+    }
+
+    #[test]
+    fn a_cluster_admits_nobody_beside_as_many_strangers() {
+        let node = |cluster| Probe {
+            member: NodeId(1),
+            incarnation: 1,
+            cluster,
+            empty: false,
+            joining: false,
+            context: Bytes::new(),
+        };
+        for (members, cluster, expected) in
+            [("1a", Some(8), true), ("1a", None, false), ("1a 2b", Some(8), false)]
+        {
+            assert_eq!(
+                judge(&configuration(members), &[], &[], |it| it.is_outnumbered(7, &[&node(cluster)])),
+                expected
+            );
         }
     }
 

@@ -1,0 +1,116 @@
+//! Gathers the view on which the life cycle decides.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft::address::overlap;
+use raft::blocking::run_on;
+use raft::clock;
+use raft::core::LogId;
+use raft::identity::Identity;
+use raft::lifecycle::{Own, Phase, Sight, Standing, Step, View};
+use raft::lineage;
+use raft::node::StartError;
+use raft::snapshot::{self, restore_dir};
+
+use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, lock};
+use crate::recovery::{self, DataDir, RecoveryError};
+
+/// How long a member that starts waits for the others. It asks again while it runs.
+const START_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Healing {
+    pub(super) fn decide(&self, view: &View) -> Step {
+        lock(&self.life_cycle).step(view)
+    }
+
+    /// Reads the disk, and asks the listed addresses and those in `also`. `phase` counts if the disk is that of a member.
+    pub(super) async fn view(
+        &self,
+        list: MemberList,
+        phase: Phase,
+        also: Vec<String>,
+    ) -> Result<View, StartError> {
+        let identity = self.identity().await?;
+        let mut own = self.own(identity.as_ref(), phase).await?;
+        let (held, is_hurried) = match &own {
+            Own::Member(Standing { hold: Some(addresses), .. }) => (addresses.clone(), false),
+            Own::Member(standing) => (Vec::new(), standing.has_run && phase == Phase::Starting),
+            _ => (Vec::new(), false),
+        };
+        let here = list.get(&self.name).map_or("", String::as_str);
+        let unlisted = held.iter().chain(&also).filter(|it| !list.values().any(|listed| overlap(listed, it)));
+        let addresses: BTreeSet<&String> = list.values().chain(unlisted).filter(|it| *it != here).collect();
+        let look = async |address: &String| {
+            let looking = self.inquirer.look(address, identity.as_ref().map(|identity| (identity, here)));
+            let (mut sight, context) = match is_hurried {
+                true => clock::timeout(&*self.clock, START_TIMEOUT, looking).await.ok()?.ok()?,
+                false => looking.await.ok()?,
+            };
+            sight.is_recovering |= context.starts_with(BEGINS_ALONE);
+            // A list without names has the addresses in their place.
+            sight.has_listed_name =
+                [&(NAMING.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
+            Some(sight)
+        };
+        let mut sights: Vec<Sight> =
+            join_all(addresses.into_iter().map(look)).await.into_iter().flatten().collect();
+        if let Own::Member(Standing { cluster, phase: Phase::Starting | Phase::Left { .. }, .. }) = own {
+            for sight in &mut sights {
+                if let Some(parent) = sight.parent.filter(|parent| parent.cluster == cluster) {
+                    sight.contains_own = self.is_contained(parent.kept).await;
+                }
+                if sight.says_removed && !raft::mutant!("removal-uncompared") {
+                    let own = self.read(recovery::outline).await.unwrap_or_default();
+                    sight.has_other_history = own.contradicts(&sight.outline);
+                }
+            }
+        }
+        if let Own::Member(standing @ Standing { has_founded_alone: true, has_run: true, .. }) = &mut own
+            && !matches!(phase, Phase::Running { .. })
+            && sights.iter().any(|it| it.cluster.is_some_and(|other| other != standing.cluster))
+            && !raft::mutant!("founder-counts-alone")
+        {
+            // In doubt it starts, and decides when it knows its configuration.
+            standing.voters = self.read(recovery::stored_voters).await.unwrap_or(list.len());
+        }
+        Ok(View::new(own, list, sights))
+    }
+
+    async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<Own, StartError> {
+        let Some((record, has_run)) = identity.and_then(|it| Some((it.cluster.as_ref()?, it.log_created)))
+        else {
+            let disk = self.disk.clone();
+            let has_backup = self.on_disk(move |_, dir| {
+                let path = restore_dir(dir);
+                let is_begun =
+                    raft::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
+                Ok(is_begun || !snapshot::files(&disk, &path)?.is_empty())
+            });
+            return Ok(if has_backup.await? { Own::Backup } else { Own::Empty });
+        };
+        let mut standing = Standing::default();
+        (standing.cluster, standing.parent) = (record.cluster, lineage::parent(record));
+        standing.has_founded_alone = record.members.keys().eq(identity.map(|it| &it.member));
+        (standing.has_run, standing.phase) = (has_run, phase);
+        standing.hold = self.hold().await?.map(|hold| hold.addresses);
+        Ok(Own::Member(standing))
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&DataDir) -> Result<T, RecoveryError> + Send + 'static,
+    ) -> Result<T, String> {
+        let dir = DataDir::new(self.disk.clone(), self.data_dir.clone(), self.kv.clone());
+        let read = run_on(&*self.worker, move || job(&dir).map_err(|it| it.to_string()));
+        read.await.unwrap_or_else(|| Err(PANICKED.to_owned()))
+    }
+
+    async fn is_contained(&self, kept: LogId) -> bool {
+        self.read(move |dir| recovery::is_contained(dir, kept)).await.unwrap_or_else(|error| {
+            tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
+            false
+        })
+    }
+}

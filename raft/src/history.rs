@@ -1,0 +1,341 @@
+//! An outline of the committed entries, by which two members notice that they have different ones.
+//!
+//! Raft rules that out, unless a member has lost what it had promised, as when its disk is put back to an earlier state. The logs show
+//! it only while they reach back to where the histories part. Afterwards one member's snapshot would silently replace the other's writes.
+//!
+//! So each member keeps a few [marks](Mark) of each term in the file `history`, and sends them before its other messages. Terms never
+//! decrease along a log (§3.3), so marks of one history are in order. Two leaders may even have had the same term. The checksums of
+//! some early commands of that term then differ.
+//!
+//! A member takes no messages from a *stranger*, whose marks contradict its own. It stops if the other voters are no majority.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{decode_body, encode_frame, first_frame};
+use crate::core::{Entry, Index, LogId, NodeId, Payload};
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{Disk, OpenMode};
+
+/// The name of the file in a data directory.
+pub const HISTORY_FILE: &str = "history";
+
+const STAGED_FILE: &str = "history.tmp";
+
+/// The file is one [frame](crate::codec) with this number, the member's incarnation, and the marks.
+const FORMAT: u32 = 1;
+
+const FILE_BYTES_MAX: u32 = 16 << 10;
+
+/// Enough for the last 42 terms that had a leader.
+const MARKS_MAX: usize = 256;
+
+/// Of how many peers the outlines are kept. The lowest ids are those of the oldest members.
+const OUTLINES_MAX: usize = 128;
+
+/// Which entries after the first one of a term get a mark.
+const SAMPLES: [u64; 4] = [1, 4, 16, 64];
+
+/// A committed entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    id: LogId,
+    /// That of its command, if it is a sample.
+    checksum: Option<u32>,
+}
+
+impl Mark {
+    fn contradicts(&self, other: &Self) -> bool {
+        let (a, b) = (self.id, other.id);
+        let differs = self.checksum.zip(other.checksum).is_some_and(|(ours, its)| ours != its);
+        (a.index <= b.index && a.term > b.term)
+            || (a.index >= b.index && a.term < b.term)
+            || (a.index == b.index && differs && !crate::mutant!("history-unsampled"))
+    }
+}
+
+/// The marks of one member at one time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outline(Vec<Mark>);
+
+impl Outline {
+    /// That of a stopped member with this incarnation, whose entries up to `committed` are committed.
+    #[must_use]
+    pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64, committed: LogId) -> Self {
+        let history = History::load(disk, dir, incarnation);
+        history.jump_to(committed);
+        history.outline()
+    }
+
+    pub(crate) const fn empty() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Whether the two members have committed different entries.
+    #[must_use]
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.0.iter().any(|ours| other.0.iter().any(|its| ours.contradicts(its)))
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// In the order of the log.
+    marks: VecDeque<Mark>,
+    /// The last committed entry.
+    head: LogId,
+    /// Counts the changes of `marks`.
+    version: u64,
+    /// The last outline of each peer. A later mark of this member may contradict it.
+    outlines: BTreeMap<NodeId, Vec<Mark>>,
+    /// The version with which those were compared last.
+    compared: u64,
+    /// With an entry at which the histories differ.
+    strangers: BTreeMap<NodeId, Index>,
+}
+
+impl State {
+    fn mark(&mut self, id: LogId, checksum: Option<u32>) {
+        if self.marks.back().is_none_or(|last| last.id.index < id.index) && id.index > Index::ZERO {
+            self.marks.push_back(Mark { id, checksum });
+            self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX));
+            self.version += 1;
+        }
+    }
+
+    fn advance(&mut self, id: LogId) {
+        if id.index > self.head.index {
+            if id.term != self.head.term {
+                self.mark(self.head, None);
+                self.mark(id, None);
+            }
+            self.head = id;
+        }
+    }
+
+    /// The first entry of the head's term that this member has seen.
+    fn term_start(&self) -> Option<Index> {
+        self.marks.iter().rev().take_while(|it| it.id.term == self.head.term).last().map(|it| it.id.index)
+    }
+
+    fn judge(&mut self, peer: NodeId) -> Option<Index> {
+        let ours = self.outline();
+        let differs = |mark: &Mark| {
+            let other = ours.iter().find(|it| it.contradicts(mark))?;
+            Some(other.id.index.min(mark.id.index))
+        };
+        let its = self.outlines.get(&peer).into_iter().flatten();
+        let at = its.filter(|_| !crate::mutant!("history-uncompared")).find_map(differs);
+        match at {
+            Some(at) => self.strangers.insert(peer, at),
+            None => self.strangers.remove(&peer),
+        };
+        at
+    }
+
+    fn outline(&self) -> Vec<Mark> {
+        let head = Mark { id: self.head, checksum: None };
+        let is_new = self.head.index > self.marks.back().map_or(Index::ZERO, |last| last.id.index);
+        self.marks.iter().copied().chain(is_new.then_some(head)).collect()
+    }
+}
+
+/// The outline of one member. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct History(Arc<Mutex<State>>);
+
+impl History {
+    /// Reads the file. It only helps to notice a conflict, so one that is missing, damaged or of another member counts as empty.
+    pub(crate) fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
+        let read = || {
+            let file = disk.open(&dir.join(HISTORY_FILE), OpenMode::Read).ok()?;
+            let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX.into()) as usize];
+            file.read_at(&mut bytes, 0).ok()?;
+            let (format, owner, marks): (u32, u64, VecDeque<Mark>) =
+                decode_body(first_frame(&bytes, FILE_BYTES_MAX).ok()??).ok()?;
+            ((format, owner) == (FORMAT, incarnation) && !crate::mutant!("history-forgotten"))
+                .then_some(marks)
+        };
+        let marks = read().unwrap_or_default();
+        let head = marks.back().map_or(LogId::ZERO, |last| last.id);
+        Self(Arc::new(Mutex::new(State { marks, head, ..State::default() })))
+    }
+
+    /// Replaces the file. A crash may keep the old one.
+    pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
+        let (staged, mut bytes, marks) = (dir.join(STAGED_FILE), BytesMut::new(), self.lock().outline());
+        encode_frame(&(FORMAT, incarnation, marks), FILE_BYTES_MAX, &mut bytes).map_err(io::Error::other)?;
+        remove::file(disk, &staged, Replacement::NoData)?;
+        let file = disk.open(&staged, OpenMode::CreateNew)?;
+        file.write_at(&bytes, 0)?;
+        file.sync_data()?;
+        disk.rename(&staged, &dir.join(HISTORY_FILE))?;
+        disk.sync_dir(dir)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// These entries are committed.
+    pub(crate) fn extend(&self, entries: &[Entry]) {
+        let mut state = self.lock();
+        let mut start = state.term_start();
+        for entry in entries {
+            let is_new_term = entry.term != state.head.term;
+            state.advance(entry.log_id());
+            start = if is_new_term { state.term_start() } else { start };
+            if let (Payload::Command(command), Some(start)) = (&entry.payload, start)
+                && SAMPLES.contains(&entry.index.0.saturating_sub(start.0))
+            {
+                state.mark(entry.log_id(), Some(crc32c::crc32c(command)));
+            }
+        }
+    }
+
+    /// A state ends with this entry.
+    pub(crate) fn jump_to(&self, last: LogId) {
+        self.lock().advance(last);
+    }
+
+    pub(crate) fn outline(&self) -> Outline {
+        Outline(self.lock().outline())
+    }
+
+    /// Changes when there is a new mark.
+    pub(crate) fn version(&self) -> u64 {
+        self.lock().version
+    }
+
+    /// What to send to a peer that has got the outline of version `sent`, if any.
+    pub(crate) fn news(&self, sent: &mut Option<u64>) -> Option<Vec<Mark>> {
+        let state = self.lock();
+        (sent.replace(state.version) != Some(state.version))
+            .then(|| state.outline())
+            .filter(|it| !it.is_empty())
+    }
+
+    /// Compares a peer's outline with this one. Returns an entry at which they differ.
+    pub(crate) fn compare(&self, peer: NodeId, its: &[Mark]) -> Option<Index> {
+        let mut state = self.lock();
+        if state.outlines.len() >= OUTLINES_MAX
+            && let Some((oldest, _)) = state.outlines.pop_first()
+        {
+            state.strangers.remove(&oldest);
+        }
+        state.outlines.insert(peer, its.iter().take(MARKS_MAX + 1).copied().collect());
+        state.judge(peer)
+    }
+
+    /// The peers whose last outline contradicts this one.
+    pub(crate) fn strangers(&self) -> BTreeMap<NodeId, Index> {
+        let state = &mut *self.lock();
+        if std::mem::replace(&mut state.compared, state.version) != state.version {
+            for peer in Vec::from_iter(state.outlines.keys().copied()) {
+                state.judge(peer);
+            }
+        }
+        state.strangers.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::core::Term;
+    use crate::disk::RealDisk;
+
+    /// Entries from their terms, which all have this command.
+    fn log(terms: &[u64], command: &'static str) -> Vec<Entry> {
+        let entry = |(index, term): (u64, &u64)| Entry {
+            term: Term(*term),
+            index: Index(index),
+            payload: Payload::Command(command.into()),
+        };
+        (1..).zip(terms).map(entry).collect()
+    }
+
+    fn of(entries: &[Entry]) -> History {
+        let history = History::default();
+        history.extend(entries);
+        history
+    }
+
+    fn differ(a: &History, b: &History) -> bool {
+        let outline = b.lock().outline();
+        a.compare(NodeId(2), &outline).is_some()
+    }
+
+    fn terms() -> impl Strategy<Value = Vec<u64>> {
+        prop::collection::vec(1..6_u64, 1..40).prop_map(|mut terms| {
+            terms.sort_unstable();
+            terms
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn outlines_differ_exactly_if_the_terms_of_an_entry_do(a in terms(), b in terms()) {
+            let expected = a.iter().zip(&b).any(|(a, b)| a != b);
+            prop_assert_eq!(differ(&of(&log(&a, "x")), &of(&log(&b, "x"))), expected);
+        }
+
+        #[test]
+        fn snapshots_and_replays_of_one_log_never_differ(terms in terms(), parts in prop::collection::vec((0..40_usize, 0..9_usize), 0..6)) {
+            let (entries, history) = (log(&terms, "x"), History::default());
+            for (from, count) in parts {
+                let part = &entries[from % entries.len()..];
+                history.jump_to(part[0].log_id());
+                history.extend(&part[..count.min(part.len())]);
+                prop_assert!(!differ(&history, &of(&entries)) && !differ(&of(&entries), &history));
+            }
+        }
+    }
+
+    #[test]
+    fn two_leaders_of_one_term_differ_in_their_commands() {
+        let (ours, terms) = (of(&log(&[1; 3], "x")), [1; 900]);
+        assert!(differ(&ours, &of(&log(&terms, "y"))) && ours.strangers().contains_key(&NodeId(2)));
+        assert!(!differ(&ours, &of(&log(&terms, "x"))) && ours.strangers().is_empty());
+    }
+
+    #[test]
+    fn a_peer_becomes_a_stranger_when_this_member_commits_another_entry() {
+        let (entries, ours) = (log(&[1; 3], "x"), History::default());
+        assert!(!differ(&ours, &of(&log(&[1; 900], "y"))));
+        ours.extend(&entries);
+        assert_eq!(ours.strangers(), [(NodeId(2), Index(2))].into());
+    }
+
+    #[test]
+    fn the_file_keeps_its_format_and_counts_only_if_it_is_intact_and_of_this_member() {
+        let temporary = tempfile::tempdir().unwrap();
+        let (dir, history) = (temporary.path(), of(&log(&[1, 1, 1, 3], "x")));
+        history.store(&RealDisk, dir, 7).unwrap();
+        let load = |incarnation| History::load(&RealDisk, dir, incarnation).lock().outline();
+        assert_eq!((load(7), load(8)), (history.lock().outline(), Vec::new()));
+        let mut bytes = std::fs::read(dir.join(HISTORY_FILE)).unwrap();
+        let command = postcard::to_stdvec(&crc32c::crc32c(b"x")).unwrap();
+        assert_eq!(bytes[8..], [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 0, 3, 4, 0]].concat());
+        bytes[12] ^= 1;
+        std::fs::write(dir.join(HISTORY_FILE), bytes).unwrap();
+        assert_eq!(load(7), []);
+    }
+
+    #[test]
+    fn the_longest_outline_fits_into_the_file() {
+        let terms: Vec<u64> = (0..2_000).map(|number| u64::MAX / 4 + number / 2).collect();
+        let (temporary, history) = (tempfile::tempdir().unwrap(), of(&log(&terms, "x")));
+        history.store(&RealDisk, temporary.path(), u64::MAX).unwrap();
+        assert_eq!(History::load(&RealDisk, temporary.path(), u64::MAX).lock().marks.len(), MARKS_MAX);
+    }
+}

@@ -1,0 +1,120 @@
+//! The file `CONFLICT`, which keeps a member stopped until a person has chosen between two histories.
+//!
+//! ```text
+//! conflict 1 INCARNATION
+//! ADDRESS ADDRESS
+//! REASON
+//! ```
+//!
+//! It counts only for the disk with this incarnation. So it ends with a recovery, or when the member's files are moved away.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use crate::disk::remove::{self, Replacement};
+use crate::disk::{Disk, OpenMode};
+
+/// The name of the file in a data directory.
+pub const HOLD_FILE: &str = "CONFLICT";
+
+const STAGED_FILE: &str = "CONFLICT.tmp";
+
+/// How much of the file is read.
+const BYTES_MAX: u64 = 64 << 10;
+
+/// Why a member stays stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// Where the other side has answered. The hold ends when all of these nodes have given up their data. Without any, it does not end.
+    pub addresses: Vec<String>,
+    /// The conflict, in one line.
+    pub reason: String,
+}
+
+impl Hold {
+    /// Reads the hold of the member with this incarnation. A damaged file is a hold that does not end.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<Option<Self>> {
+        let file = match disk.open(&dir.join(HOLD_FILE), OpenMode::Read) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        let mut bytes = vec![0; file.len()?.min(BYTES_MAX) as usize];
+        file.read_at(&mut bytes, 0)?;
+        let text = String::from_utf8_lossy(&bytes);
+        let parse = || {
+            let mut lines = text.strip_prefix("conflict 1 ")?.lines();
+            let owner = u64::from_str_radix(lines.next()?, 16).ok()?;
+            let addresses = lines.next()?.split_whitespace().map(str::to_owned).collect();
+            Some((owner == incarnation).then_some(Self { addresses, reason: lines.next()?.to_owned() }))
+        };
+        let damaged =
+            || Some(Self { addresses: Vec::new(), reason: format!("the file {HOLD_FILE} is damaged") });
+        Ok(parse().unwrap_or_else(damaged))
+    }
+
+    /// Writes the file, durably.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
+        let staged = dir.join(STAGED_FILE);
+        let text = format!("conflict 1 {incarnation:016x}\n{}\n{}\n", self.addresses.join(" "), self.reason);
+        remove::file(disk, &staged, Replacement::Source)?;
+        let file = disk.open(&staged, OpenMode::CreateNew)?;
+        file.write_at(text.as_bytes(), 0)?;
+        file.sync_data()?;
+        disk.rename(&staged, &dir.join(HOLD_FILE))?;
+        disk.sync_dir(dir)
+    }
+
+    /// Removes the file, durably.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn end(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+        remove::file(disk, &dir.join(HOLD_FILE), Replacement::NoData)?;
+        disk.sync_dir(dir)
+    }
+
+    /// The message of a member that stops or does not start.
+    #[must_use]
+    pub fn explain(&self, dir: &Path) -> String {
+        format!(
+            "this member stops with its data in place, which may be the only copy of acknowledged writes: {}. For a key-value store, run `raftkv conflict {}` \
+             with the endpoints of the other side: it shows what each side has, and how to go on with either",
+            self.reason,
+            dir.display()
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::RealDisk;
+
+    #[test]
+    fn a_hold_counts_for_its_disk_and_a_damaged_one_for_all() {
+        let temporary = tempfile::tempdir().unwrap();
+        let (dir, load) =
+            (temporary.path(), |incarnation| Hold::load(&RealDisk, temporary.path(), incarnation).unwrap());
+        for addresses in [vec![], vec!["http://a:1,http://b:1".to_owned(), "c:1".to_owned()]] {
+            let hold = Hold { addresses, reason: "some reason".to_owned() };
+            hold.store(&RealDisk, dir, 7).unwrap();
+            assert_eq!((load(7), load(8)), (Some(hold), None));
+        }
+        let stored = "conflict 1 0000000000000007\nhttp://a:1,http://b:1 c:1\nsome reason\n";
+        assert_eq!(
+            std::fs::read_to_string(dir.join(HOLD_FILE)).unwrap(),
+            stored,
+            "the format does not change"
+        );
+        std::fs::write(dir.join(HOLD_FILE), "conflict 1 7").unwrap();
+        assert_eq!(load(8).unwrap().addresses, [""; 0]);
+        Hold::end(&RealDisk, dir).unwrap();
+        assert_eq!(load(7), None);
+    }
+}

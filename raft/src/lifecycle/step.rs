@@ -1,0 +1,220 @@
+//! The outputs of a [`LifeCycle`](super::LifeCycle), each with its reason.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use super::Sight;
+use crate::core::{LogId, NodeId};
+use crate::identity::ClusterId;
+
+/// What a member does until the next round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Step {
+    /// It [answers](crate::formation::Presence) questions, notes calls, and changes nothing.
+    Listen,
+    /// It waits without an id until a cluster answers.
+    Wait(Waiting),
+    /// It takes part in the [formation](crate::formation) of a cluster.
+    Form {
+        /// Whether it is the only founder. Otherwise all listed members are.
+        is_alone: bool,
+    },
+    /// It asks this cluster for an id and its record.
+    Join {
+        /// The cluster.
+        cluster: u128,
+    },
+    /// It restores its backup.
+    Restore,
+    /// It starts, or keeps running. A hold ends.
+    Serve,
+    /// It stops running, and looks again.
+    Leave,
+    /// It moves its files away, and is empty afterwards.
+    SetAside,
+    /// It stops with its data in place, and records a hold.
+    Stop(Conflict),
+    /// Its hold stays, so it does not start.
+    Stay,
+    /// It ends, because the list does not name it.
+    Exit,
+    /// It becomes the only member of a new cluster.
+    Recover,
+    /// It does not recover.
+    Refuse {
+        /// Why not.
+        objection: Objection,
+        /// Whether another member was told to recover too. It then starts as usual: that one must keep seeing it.
+        is_shared: bool,
+    },
+}
+
+/// Why an empty member neither forms a cluster nor joins one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Waiting {
+    /// The operator has said so.
+    NeverForms,
+    /// The operator has named a cluster, and that does not answer.
+    Pinned {
+        /// That cluster.
+        wanted: u128,
+        /// Another one, which does.
+        found: Option<u128>,
+    },
+    /// A cluster has answered or called before.
+    ClusterExists,
+    /// Two clusters answer, and are equally strong.
+    SeveralClusters,
+}
+
+impl fmt::Display for Waiting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NeverForms => "waiting for a cluster to join",
+            Self::Pinned { wanted, found } => {
+                write!(f, "waiting for a cluster to join: this node is set to cluster {}, ", ClusterId(*wanted))?;
+                return match found {
+                    Some(found) => write!(f, "but {} answers. Correct --cluster-id or the list", ClusterId(*found)),
+                    None => f.write_str(
+                        "which does not answer. If all members have lost their data, remove --cluster-id, and restore a backup",
+                    ),
+                };
+            }
+            Self::ClusterExists => {
+                "waiting for a cluster to join: one has answered or called since this node started. If it is gone for good, restart \
+                 this node to form a new one"
+            }
+            Self::SeveralClusters => {
+                "waiting for a cluster to join: several answer at the listed addresses. Stop the nodes with the wrong data, and keep \
+                 their files"
+            }
+        })
+    }
+}
+
+/// Why a recovery is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Objection {
+    /// The cluster needs none.
+    Majority {
+        /// The survivors, and those that answer.
+        members: BTreeSet<NodeId>,
+    },
+    /// The cluster has a leader, so it needs none.
+    Led {
+        /// A member that knows it.
+        member: NodeId,
+        /// Its address.
+        address: String,
+    },
+    /// Another member has recovered the cluster.
+    Recovered {
+        /// A member of the recovered cluster.
+        member: NodeId,
+        /// Its address.
+        address: String,
+    },
+    /// Another member is about to, and has at least as much.
+    MoreUpToDate {
+        /// That member.
+        member: NodeId,
+        /// Its address.
+        address: String,
+    },
+}
+
+impl fmt::Display for Objection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Majority { members } => {
+                let ids: Vec<String> = members.iter().map(|id| id.0.to_string()).collect();
+                write!(f, "members {} are there and are a majority", ids.join(", "))
+            }
+            Self::Led { member, address } => {
+                write!(f, "member {} at {address} has a leader, so a majority is there", member.0)
+            }
+            Self::Recovered { member, address } => {
+                write!(f, "member {} at {address} has recovered this cluster already", member.0)
+            }
+            Self::MoreUpToDate { member, address } => {
+                write!(
+                    f,
+                    "member {} at {address} recovers this cluster too, and its log is at least as up to date",
+                    member.0
+                )
+            }
+        }
+    }
+}
+
+/// Two histories, between which a person must choose.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Conflict {
+    /// How the other cluster is related to the member's.
+    pub cause: Cause,
+    /// The other cluster.
+    pub cluster: u128,
+    /// Where it has answered.
+    pub addresses: Vec<String>,
+}
+
+/// The kind of a [`Conflict`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The other cluster was recovered from the member's, and may lack its last writes.
+    LaterWrites {
+        /// The last entry that the recovery kept.
+        kept: LogId,
+    },
+    /// The other cluster comes from a recovery whose point is unknown.
+    Replaced,
+    /// The member was recovered from the other cluster, which works.
+    NotLost,
+    /// Neither cluster has replaced the other.
+    SecondCluster,
+    /// Those who have removed the member have committed other entries than it has.
+    OtherHistory,
+    /// The operator has named another cluster than the member's, which is [`Conflict::cluster`]. That needs no hold.
+    NotWanted,
+}
+
+impl Conflict {
+    pub(super) fn of(cause: Cause, cluster: u128, nodes: &[&Sight]) -> Self {
+        Self { cause, cluster, addresses: nodes.iter().map(|it| it.address.clone()).collect() }
+    }
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (cluster, at) = (ClusterId(self.cluster), self.addresses.join(" and "));
+        match self.cause {
+            Cause::LaterWrites { kept } => write!(
+                f,
+                "cluster {cluster} at {at} was recovered from this member's cluster at entry {}, and this member may have later writes",
+                kept.index
+            ),
+            Cause::Replaced => {
+                write!(
+                    f,
+                    "cluster {cluster} at {at} comes from a recovery, and it is unknown which writes it lacks"
+                )
+            }
+            Cause::NotLost => {
+                write!(f, "this member was recovered, but cluster {cluster} at {at} has a majority and works")
+            }
+            Cause::SecondCluster => write!(f, "another cluster, {cluster}, works at {at}"),
+            Cause::OtherHistory => f.write_str(
+                "the members that have removed this one have committed other entries. That happens if the disk of another member is put \
+                 back to an earlier state",
+            ),
+            Cause::NotWanted => {
+                write!(f, "its data belongs to cluster {cluster}, and not to the one that it is set to")
+            }
+        }
+    }
+}

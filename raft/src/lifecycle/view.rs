@@ -1,0 +1,213 @@
+//! The inputs of a [`LifeCycle`](super::LifeCycle).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::core::{LogId, NodeId};
+use crate::history::Outline;
+use crate::lineage::{fences, supersedes};
+
+/// The address for peers of each name.
+pub type List = BTreeMap<String, String>;
+
+/// What the operator has set.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct Wishes {
+    /// The member's name in the list.
+    pub name: String,
+    /// Which cluster it may form.
+    pub founding: Founding,
+    /// If set, it only belongs to this cluster or to one that was recovered from it.
+    pub cluster: Option<u128>,
+    /// For how many rounds it listens before it forms or recovers a cluster. That must be longer than a member pauses between two calls.
+    pub quiet_rounds: u32,
+}
+
+impl Wishes {
+    /// It forms a cluster with all listed members, after six rounds.
+    #[must_use]
+    pub const fn new(name: String) -> Self {
+        Self { name, founding: Founding::WithAll, cluster: None, quiet_rounds: 6 }
+    }
+
+    pub(super) fn allows(&self, cluster: u128) -> bool {
+        self.cluster.is_none_or(|wanted| cluster == wanted || supersedes(cluster, wanted))
+    }
+}
+
+/// Which cluster a member without one forms if none answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Founding {
+    /// One of all listed members.
+    WithAll,
+    /// The same, but with a backup on its disk one of itself alone.
+    Alone,
+    /// One of itself alone, from a backup that it restores when all others are empty.
+    Restore,
+    /// None, unless it has a backup on its disk.
+    Never,
+}
+
+/// What a member knows in one round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct View {
+    /// Its own disk.
+    pub own: Own,
+    /// The operator's list. For a recovery: any names for the addresses that it asks.
+    pub list: List,
+    /// The nodes that have answered at other addresses than its own.
+    pub sights: Vec<Sight>,
+    /// Whether a member of some cluster has tried to reach a member at its address.
+    pub is_called: bool,
+}
+
+impl View {
+    /// Nobody has called.
+    #[must_use]
+    pub const fn new(own: Own, list: List, sights: Vec<Sight>) -> Self {
+        Self { own, list, sights, is_called: false }
+    }
+}
+
+/// What is on a member's disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Own {
+    /// Nothing that it has promised.
+    Empty,
+    /// A restored backup, and no cluster yet.
+    Backup,
+    /// The data of a member.
+    Member(Standing),
+    /// The data of one or more members, from which the operator wants a new cluster.
+    Recovering(Claim),
+}
+
+/// A member of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Standing {
+    /// Its cluster.
+    pub cluster: u128,
+    /// The cluster from which that was recovered, if that is known.
+    pub parent: Option<u128>,
+    /// Whether it was the only member at first. It may still be, and then acknowledges writes as soon as it runs.
+    pub has_founded_alone: bool,
+    /// How many voters its cluster has, if it runs or was the only member at first.
+    pub voters: usize,
+    /// Whether it has run in this cluster.
+    pub has_run: bool,
+    /// The [addresses](super::Hold::addresses) of its hold, if it has one.
+    pub hold: Option<Vec<String>>,
+    /// Whether it runs.
+    pub phase: Phase,
+}
+
+/// Whether a member runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Phase {
+    /// Not yet.
+    #[default]
+    Starting,
+    /// It does.
+    Running {
+        /// Whether it knows a leader.
+        has_leader: bool,
+    },
+    /// It has stopped because somebody said that it is removed.
+    Left {
+        /// Whether its own log confirms that.
+        is_removed: bool,
+    },
+}
+
+/// What a recovery would be made of.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Claim {
+    /// The cluster that it replaces.
+    pub cluster: u128,
+    /// The members whose data it has.
+    pub survivors: BTreeSet<NodeId>,
+    /// The last entry that it keeps.
+    pub last: LogId,
+    /// The voters, and the outgoing ones of a joint configuration.
+    pub voters: [BTreeSet<NodeId>; 2],
+    /// The members that do not vote.
+    pub learners: BTreeSet<NodeId>,
+}
+
+/// The origin of a recovered cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Parent {
+    /// The cluster that it replaces.
+    pub cluster: u128,
+    /// The last entry that it took over.
+    pub kept: LogId,
+}
+
+/// The node at another address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sight {
+    /// That address.
+    pub address: String,
+    /// Its id.
+    pub id: NodeId,
+    /// Its cluster, if it is in one.
+    pub cluster: Option<u128>,
+    /// Whether it has never acknowledged anything.
+    pub is_empty: bool,
+    /// Whether it has the name that is listed for its address.
+    pub has_listed_name: bool,
+    /// Whether it knows a leader.
+    pub has_leader: bool,
+    /// Whether it runs release 0.2.0, which names neither a leader nor a parent.
+    pub is_old: bool,
+    /// The origin of its cluster, if that is known.
+    pub parent: Option<Parent>,
+    /// Whether a committed configuration of its cluster has removed the member that looks.
+    pub says_removed: bool,
+    /// What it has committed, if it says that.
+    pub outline: Outline,
+    /// Whether that contradicts what the member that looks has committed.
+    pub has_other_history: bool,
+    /// Whether its cluster was recovered from that of the member that looks, and has all of its writes.
+    pub contains_own: bool,
+    /// Whether it is about to recover its cluster.
+    pub is_recovering: bool,
+    /// The last entry that it would keep, once it knows that.
+    pub last: Option<LogId>,
+}
+
+impl Sight {
+    /// A node that has told nothing else.
+    #[must_use]
+    pub const fn new(address: String, id: NodeId, cluster: Option<u128>) -> Self {
+        Self {
+            address,
+            id,
+            cluster,
+            is_empty: cluster.is_none(),
+            has_listed_name: false,
+            has_leader: false,
+            is_old: false,
+            parent: None,
+            says_removed: false,
+            outline: Outline::empty(),
+            has_other_history: false,
+            contains_own: false,
+            is_recovering: false,
+            last: None,
+        }
+    }
+
+    /// Whether its cluster has replaced `cluster`.
+    #[must_use]
+    pub fn replaces(&self, cluster: u128) -> bool {
+        self.cluster.is_some_and(|its| fences(its, self.parent.map(|it| it.cluster), cluster))
+    }
+}

@@ -1,0 +1,38 @@
+//! Stops a node with its data in place if its cluster has lost entries that are committed here.
+
+use crate::lifecycle::Hold;
+use crate::state_machine::StateMachine;
+
+use super::conflicts::Conflicts;
+use super::event_loop::EventLoop;
+
+impl<S: StateMachine> EventLoop<S> {
+    /// Stores new marks, at most once per election timeout. Stops the node if strangers leave it no majority.
+    pub(super) fn tick_history(&mut self) {
+        let Conflicts { history, incarnation, stored: (version, ticks), .. } = &mut self.conflicts;
+        *ticks = ticks.saturating_add(1);
+        if *ticks >= self.options.core.election_timeout_ticks && *version != history.version() {
+            (*version, *ticks) = (history.version(), 0);
+            self.storage.store_history(history.clone(), *incarnation);
+        }
+        let (strangers, configuration) = (history.strangers(), self.raft.configuration());
+        let Some((stranger, at)) = strangers.iter().find(|(id, _)| configuration.is_voter(**id)) else {
+            return;
+        };
+        let others = configuration.members().into_iter().filter(|id| !strangers.contains_key(id)).collect();
+        if !configuration.is_quorum(&others) {
+            self.hold(&format!("member {} has committed another entry {at} than this one", stranger.0));
+        }
+    }
+
+    /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
+    pub(super) fn hold(&mut self, finding: &str) {
+        crate::sometimes!("membership/histories-conflict");
+        if std::mem::replace(&mut self.conflicts.is_held, true) {
+            return;
+        }
+        let reason =
+            format!("{finding}. That happens if the disk of another member is put back to an earlier state");
+        self.storage.hold(Hold { addresses: Vec::new(), reason });
+    }
+}

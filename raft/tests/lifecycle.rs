@@ -1,0 +1,369 @@
+//! Explores every state of three [`LifeCycle`]s under an operator who does anything, a few times.
+//!
+//! Raft is abstracted: a cluster has a leader while a majority of its members runs, and a write reaches all members that run. A round is
+//! atomic, and all processes reach each other. The simulator covers the rest.
+
+use raft::core::{LogId, NodeId};
+use raft::lifecycle::{Claim, LifeCycle, Own, Parent, Phase, Sight, Standing, Step, View, Wishes};
+use raft::lineage::successor;
+use stateright::{Checker, Model, Property};
+
+const NODES: [usize; 3] = [0, 1, 2];
+
+const CONTAINED: &str = "data is set aside only if a cluster has its writes";
+const SILENCE: &str = "a process that has seen a cluster forms no other";
+const ONE_RECOVERY: &str = "no member recovers while a recovery of its cluster runs";
+
+/// A bit for each node, or for each write.
+type Set = u8;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Cluster {
+    id: u128,
+    /// With the writes that it took over.
+    parent: Option<(u128, Set)>,
+    members: Set,
+    is_founded_alone: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Disk {
+    cluster: usize,
+    writes: Set,
+    has_run: bool,
+    is_removed: bool,
+    hold: Option<Vec<String>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Mode {
+    Starting,
+    Forming,
+    Recovering,
+    Running,
+    Left,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Process {
+    life_cycle: LifeCycle,
+    mode: Mode,
+    has_seen_cluster: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Node {
+    disk: Option<Disk>,
+    process: Option<Process>,
+    lists_only_itself: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    nodes: [Node; 3],
+    clusters: Vec<Cluster>,
+    writes: u8,
+    /// How many more commands the operator gives.
+    commands: u8,
+    broken: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Round,
+    Start,
+    Write,
+    Stop,
+    Wipe,
+    Remove,
+    /// `raftkv recover --apply`, which reaches nobody.
+    Recover,
+    Force,
+    /// The list names only this member, or all again.
+    EditList,
+}
+
+fn id(node: usize) -> NodeId {
+    NodeId(node as u64 + 1)
+}
+
+fn last(writes: Set) -> LogId {
+    LogId::new(1, writes.count_ones().into())
+}
+
+impl World {
+    fn mode(&self, node: usize) -> Option<Mode> {
+        self.nodes[node].process.as_ref().map(|process| process.mode)
+    }
+
+    /// The members of a cluster that run.
+    fn running(&self, cluster: usize) -> Vec<usize> {
+        let is_in = |disk: &Disk| disk.cluster == cluster && !disk.is_removed;
+        let runs = |node: &usize| {
+            self.mode(*node) == Some(Mode::Running) && self.nodes[*node].disk.as_ref().is_some_and(is_in)
+        };
+        NODES.into_iter().filter(runs).collect()
+    }
+
+    fn has_leader(&self, cluster: usize) -> bool {
+        2 * self.running(cluster).len() > self.clusters[cluster].members.count_ones() as usize
+    }
+
+    fn sight(&self, node: usize, of: usize) -> Option<Sight> {
+        let (mode, own) = (self.mode(of)?, self.nodes[node].disk.as_ref());
+        let Some(disk) = &self.nodes[of].disk else { return Some(Sight::new(of.to_string(), id(of), None)) };
+        let cluster = &self.clusters[disk.cluster];
+        let mut sight = Sight::new(of.to_string(), id(of), Some(cluster.id));
+        sight.has_listed_name = true;
+        sight.has_leader = mode == Mode::Running && self.has_leader(disk.cluster);
+        sight.parent = cluster.parent.map(|(cluster, writes)| Parent { cluster, kept: last(writes) });
+        sight.says_removed =
+            own.is_some_and(|own| own.is_removed && own.cluster == disk.cluster) && !disk.is_removed;
+        sight.contains_own = own.zip(cluster.parent).is_some_and(|(own, (parent, writes))| {
+            self.clusters[own.cluster].id == parent && own.writes & !writes == 0
+        });
+        (sight.is_recovering, sight.last) = (mode == Mode::Recovering, Some(last(disk.writes)));
+        matches!(mode, Mode::Running | Mode::Recovering).then_some(sight)
+    }
+
+    fn own(&self, node: usize, mode: Mode) -> Own {
+        let Some(disk) = &self.nodes[node].disk else { return Own::Empty };
+        let cluster = &self.clusters[disk.cluster];
+        if mode == Mode::Recovering {
+            let mut claim = Claim::default();
+            (claim.cluster, claim.last, claim.survivors) = (cluster.id, last(disk.writes), [id(node)].into());
+            claim.voters[0] =
+                NODES.into_iter().filter(|it| cluster.members & (1 << it) != 0).map(id).collect();
+            return Own::Recovering(claim);
+        }
+        let mut standing = Standing::default();
+        (standing.cluster, standing.parent) = (cluster.id, cluster.parent.map(|(parent, _)| parent));
+        (standing.has_founded_alone, standing.has_run) = (cluster.is_founded_alone, disk.has_run);
+        standing.voters = cluster.members.count_ones() as usize;
+        standing.hold.clone_from(&disk.hold);
+        standing.phase = match mode {
+            Mode::Running => Phase::Running { has_leader: self.has_leader(disk.cluster) },
+            Mode::Left => Phase::Left { is_removed: false },
+            _ => Phase::Starting,
+        };
+        Own::Member(standing)
+    }
+
+    fn view(&self, node: usize, mode: Mode) -> View {
+        let asks_all = !self.nodes[node].lists_only_itself || mode == Mode::Recovering;
+        let listed = || NODES.into_iter().filter(move |other| asks_all || *other == node);
+        let sights = listed().filter(|other| *other != node).filter_map(|other| self.sight(node, other));
+        let list = listed().map(|it| (it.to_string(), it.to_string())).collect();
+        let mut view = View::new(self.own(node, mode), list, sights.collect());
+        view.is_called = (0..self.clusters.len())
+            .any(|it| self.clusters[it].members & (1 << node) != 0 && !self.running(it).is_empty());
+        view
+    }
+
+    fn boot(&mut self, node: usize, mode: Mode) {
+        let mut wishes = Wishes::new(node.to_string());
+        wishes.quiet_rounds = 1;
+        self.nodes[node].process =
+            Some(Process { life_cycle: LifeCycle::new(wishes), mode, has_seen_cluster: false });
+    }
+
+    fn set_mode(&mut self, node: usize, mode: Mode) {
+        self.nodes[node].process.as_mut().unwrap().mode = mode;
+    }
+
+    fn expect(&mut self, rule: &'static str, holds: bool) {
+        self.broken = self.broken.or((!holds).then_some(rule));
+    }
+
+    fn round(&mut self, node: usize) -> Option<()> {
+        let view = self.view(node, self.mode(node)?);
+        let process = self.nodes[node].process.as_mut()?;
+        process.has_seen_cluster |= view.is_called || view.sights.iter().any(|it| it.cluster.is_some());
+        let (step, has_seen_cluster) = (process.life_cycle.step(&view), process.has_seen_cluster);
+        match step {
+            Step::Form { .. } => {
+                self.expect(SILENCE, !has_seen_cluster);
+                self.form(node);
+            }
+            Step::Join { cluster } => self.join(node, self.clusters.iter().position(|it| it.id == cluster)?),
+            Step::Serve => {
+                let disk = self.nodes[node].disk.as_mut()?;
+                (disk.has_run, disk.hold) = (true, None);
+                self.set_mode(node, Mode::Running);
+            }
+            Step::Leave => self.set_mode(node, Mode::Left),
+            Step::SetAside => self.set_aside(node),
+            Step::Stop(conflict) => {
+                self.nodes[node].disk.as_mut()?.hold = Some(conflict.addresses);
+                self.nodes[node].process = None;
+            }
+            Step::Recover => {
+                let own = self.clusters[self.nodes[node].disk.as_ref()?.cluster].id;
+                let is_child =
+                    |it: &usize| self.clusters[*it].parent.is_some_and(|(parent, _)| parent == own);
+                self.expect(
+                    ONE_RECOVERY,
+                    (0..self.clusters.len()).filter(is_child).all(|it| self.running(it).is_empty()),
+                );
+                self.recover(node);
+                self.boot(node, Mode::Starting);
+            }
+            Step::Refuse { is_shared: true, .. } => self.boot(node, Mode::Starting),
+            Step::Stay | Step::Exit | Step::Refuse { .. } => self.nodes[node].process = None,
+            _ if view.own == Own::Empty => self.set_mode(node, Mode::Starting),
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn form(&mut self, node: usize) {
+        self.set_mode(node, Mode::Forming);
+        let agrees = |it: &usize| self.mode(*it) == Some(Mode::Forming) && !self.nodes[*it].lists_only_itself;
+        let founders = if self.nodes[node].lists_only_itself { vec![node] } else { NODES.to_vec() };
+        if founders.len() == 1 || founders.iter().all(agrees) {
+            let cluster = self.clusters.len();
+            let (id, members) = ((cluster as u128 + 1) << 100, founders.iter().map(|it| 1 << it).sum());
+            self.clusters.push(Cluster { id, parent: None, members, is_founded_alone: founders.len() == 1 });
+            founders.into_iter().for_each(|founder| self.run_in(founder, cluster, 0));
+        }
+    }
+
+    fn run_in(&mut self, node: usize, cluster: usize, writes: Set) {
+        self.nodes[node].disk = Some(Disk { cluster, writes, has_run: true, ..Disk::default() });
+        self.set_mode(node, Mode::Running);
+    }
+
+    fn writes_of(&self, cluster: usize) -> Set {
+        self.running(cluster)
+            .iter()
+            .flat_map(|it| &self.nodes[*it].disk)
+            .fold(0, |all, disk| all | disk.writes)
+    }
+
+    fn join(&mut self, node: usize, cluster: usize) {
+        self.set_mode(node, Mode::Starting);
+        if self.has_leader(cluster) {
+            self.run_in(node, cluster, self.writes_of(cluster));
+            self.clusters[cluster].members |= 1 << node;
+        }
+    }
+
+    fn set_aside(&mut self, node: usize) {
+        let disk = self.nodes[node].disk.take().unwrap();
+        let has_all =
+            |cluster: &Cluster| cluster.parent.is_some_and(|(_, writes)| disk.writes & !writes == 0);
+        self.expect(CONTAINED, disk.is_removed || self.clusters.iter().any(has_all));
+        self.set_mode(node, Mode::Starting);
+    }
+
+    /// Later recoveries by lower nodes get lower ids, so both orders occur.
+    fn recover(&mut self, node: usize) {
+        let Disk { cluster, writes, .. } = self.nodes[node].disk.take().unwrap();
+        let (parent, cluster) = (self.clusters[cluster].id, self.clusters.len());
+        let id = successor(parent, (10 * node + cluster) as u32);
+        self.clusters.push(Cluster {
+            id,
+            parent: Some((parent, writes)),
+            members: 1 << node,
+            is_founded_alone: true,
+        });
+        self.nodes[node].disk = Some(Disk { cluster, writes, ..Disk::default() });
+    }
+
+    fn act(&mut self, node: usize, action: Action) -> Option<()> {
+        let cluster = self.nodes[node].disk.as_ref().map(|disk| disk.cluster);
+        if !matches!(action, Action::Round | Action::Start | Action::Write) {
+            self.commands = self.commands.checked_sub(1)?;
+        }
+        match (action, self.mode(node)) {
+            (Action::Round, _) => self.round(node)?,
+            (Action::Start, None) => self.boot(node, Mode::Starting),
+            (Action::Write, Some(Mode::Running)) if self.writes < 2 && self.has_leader(cluster?) => {
+                let writes = self.writes_of(cluster?) | 1 << self.writes;
+                self.writes += 1;
+                self.running(cluster?)
+                    .into_iter()
+                    .for_each(|it| self.nodes[it].disk.as_mut().unwrap().writes = writes);
+            }
+            (Action::Stop, Some(_)) => self.nodes[node].process = None,
+            (Action::Wipe, _) => (self.nodes[node].disk, self.nodes[node].process) = (None, None),
+            (Action::Remove, None) if self.has_leader(cluster?) => {
+                self.clusters[cluster?].members &= !(1 << node);
+                self.nodes[node].disk.as_mut()?.is_removed = true;
+            }
+            (Action::Recover, None) if cluster.is_some() => self.recover(node),
+            (Action::Force, None) if cluster.is_some() => self.boot(node, Mode::Recovering),
+            (Action::EditList, _) => self.nodes[node].lists_only_itself ^= true,
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Whether all lists are whole, and no round changes anything.
+    fn is_settled(&self) -> bool {
+        NODES.into_iter().all(|node| {
+            let mut next = self.clone();
+            next.round(node);
+            next == *self && !self.nodes[node].lists_only_itself
+        })
+    }
+
+    fn leaders(&self) -> usize {
+        (0..self.clusters.len()).filter(|it| self.has_leader(*it)).count()
+    }
+}
+
+struct Operator {
+    commands: u8,
+}
+
+impl Model for Operator {
+    type State = World;
+    type Action = (usize, Action);
+
+    /// A cluster after a power cut.
+    fn init_states(&self) -> Vec<World> {
+        let node = |_| Node { disk: Some(Disk { has_run: true, ..Disk::default() }), ..Node::default() };
+        let clusters = vec![Cluster { id: 1, parent: None, members: 0b111, is_founded_alone: false }];
+        vec![World { nodes: NODES.map(node), clusters, writes: 0, commands: self.commands, broken: None }]
+    }
+
+    fn actions(&self, _: &World, actions: &mut Vec<Self::Action>) {
+        use Action::{EditList, Force, Recover, Remove, Round, Start, Stop, Wipe, Write};
+        for action in [Round, Start, Write, Stop, Wipe, Remove, Recover, Force, EditList] {
+            actions.extend(NODES.map(|node| (node, action)));
+        }
+    }
+
+    fn next_state(&self, world: &World, (node, action): Self::Action) -> Option<World> {
+        let mut next = world.clone();
+        next.act(node, action).map(|()| next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(CONTAINED, |_, world: &World| world.broken != Some(CONTAINED)),
+            Property::always(SILENCE, |_, world: &World| world.broken != Some(SILENCE)),
+            Property::always(ONE_RECOVERY, |_, world: &World| world.broken != Some(ONE_RECOVERY)),
+            Property::always("at rest, one cluster works at most", |_, world: &World| {
+                world.leaders() < 2 || !world.is_settled()
+            }),
+            Property::sometimes("two clusters work for a while", |_, world: &World| world.leaders() > 1),
+            Property::sometimes("a member stops for a conflict", |_, world: &World| {
+                world.nodes.iter().flat_map(|node| &node.disk).any(|disk| disk.hold.is_some())
+            }),
+            Property::sometimes("all join a recovery", |_, world: &World| {
+                world.clusters.len() > 1 && world.running(1).len() == 3
+            }),
+        ]
+    }
+}
+
+/// `RAFTKV_COMMANDS` lets the operator do more.
+#[test]
+fn no_operator_makes_the_life_cycle_break_its_rules() {
+    let commands = std::env::var("RAFTKV_COMMANDS").map_or(3, |text| text.parse().unwrap());
+    let checker = Operator { commands }.checker().spawn_bfs().join();
+    println!("{} states", checker.unique_state_count());
+    checker.assert_properties();
+}

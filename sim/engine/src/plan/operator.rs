@@ -1,0 +1,71 @@
+//! The steps of an operator, who follows the manual or errs.
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use crate::random::Random;
+use crate::scenario::Scenario;
+
+/// How many of 1,000 ordinary runs end with an operator.
+const RUNS_PER_MILLE: u32 = 80;
+
+const STEPS: usize = 4;
+
+/// One thing that an operator does. The next one begins when the cluster is whole again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperatorStep {
+    pub act: Act,
+    /// Decides the members and the times. So the step stays the same when others are removed.
+    pub seed: u64,
+}
+
+/// The kinds of steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Act {
+    /// A volume is lost, and the healing is disturbed.
+    LoseVolume,
+    /// Two are lost at once.
+    LoseTwoVolumes,
+    /// A former self returns when all members that it knew have been replaced.
+    ReturnToStrangers,
+    /// A member is down for long.
+    Outage,
+    /// The list grows to five members, or shrinks to three.
+    Resize,
+    /// Each volume is replaced the moment that the member before it is ready.
+    Hurry,
+    /// One member of a cluster that works is recovered.
+    RecoverOne,
+    /// Several members are recovered, each alone.
+    RecoverSeveral,
+    /// One of two recoveries is used, and the other one is started later.
+    AbandonRecovery,
+    /// The power fails during a recovery.
+    InterruptRecovery,
+    /// Several members start with `--force-new-cluster` at once, and it is left on.
+    ForceSeveral,
+    /// One member of a cluster that works starts with it.
+    ForceOne,
+    /// An empty member reads a list that names only itself.
+    ShortList,
+    /// The list has a wrong address, or lacks a member.
+    MisspellList,
+    /// A member starts with the name of another one.
+    CopyName,
+    /// A member starts with the volume of another cluster.
+    StrayVolume,
+    /// A member starts with an old copy of its volume.
+    OldVolume,
+    /// All volumes are lost, and `--restore` is given to some members and left on.
+    LoseAll,
+    /// One member of a cluster that works is recovered while no member has self-healing.
+    RecoverWithoutHealing,
+}
+
+pub(super) fn steps(seed: u64, scenario: &Scenario) -> Vec<OperatorStep> {
+    let mut random = Random::stream(seed, "operator");
+    let has_steps = scenario.operator || (!scenario.harsh && random.chance(RUNS_PER_MILLE));
+    let step = |_| OperatorStep { act: *random.pick(Act::value_variants()), seed: random.next_u64() };
+    (0..if has_steps { STEPS } else { 0 }).map(step).collect()
+}

@@ -1,0 +1,241 @@
+//! The process on a pod: what `raftkv serve --self-healing` does, and a client that writes through its member.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use kv::backup::{self, REVISION_BUMP};
+use kv::command::{Operation, Put};
+use kv::recovery::DataDir;
+use kv::server::{
+    FrontEnd, Guard, Healing, Node, NodeSetup, Port, RecoveryRequest, RestoreBackup, ServerOptions,
+    StartRecovery,
+};
+use kv::state_machine::KvOptions;
+use kv::store::StoreKind;
+use kv::wire::Contact;
+use raft::clock::timeout;
+use raft::core::{Config, Member, NodeId};
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{OpenMode, SharedDisk};
+use raft::net::{BoxStream, Remote};
+use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
+use raft::wal::WalOptions;
+
+use super::pods::{DATA_DIR, Pods, Volume, name};
+use crate::constants::draw;
+use crate::context::RunContext;
+use crate::env::blocking::SimBlocking;
+use crate::env::disk::SimDisk;
+use crate::random::derive;
+use crate::simulation::MILLISECOND;
+
+/// Only there to be given the member's API.
+struct NoFrontEnd;
+
+impl FrontEnd for NoFrontEnd {
+    fn serve(&self, _: BoxStream, _: Remote, _: Port, _: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+}
+
+impl Pods {
+    /// Returns when the process ends by itself, with its message if it fails.
+    pub(super) async fn serve(&self, pod: usize, seed: u64, disk: &SimDisk) -> Result<(), String> {
+        let (environment, setup) = (self.environment(pod, seed, disk), self.setup(pod, seed));
+        let (own, list, is_forced, heals, (founding, cluster)) = {
+            let pod = &self.state.lock().pods[pod];
+            (name(pod.name), pod.list.clone(), pod.is_forced, pod.heals, pod.founding)
+        };
+        let recovery = StartRecovery {
+            dir: DataDir::new(environment.disk.clone(), DATA_DIR.into(), setup.kv),
+            listen: setup.raft.listen,
+            addresses: list.values().cloned().collect(),
+            peer: setup.raft.peer,
+            environment: environment.clone(),
+            seed,
+        };
+        recovery
+            .run(is_forced.then_some(RecoveryRequest::Forced), |_| self.note(&format!("p{pod} recovers")))
+            .await?;
+        self.renew_store(pod);
+        if !heals {
+            let others: Vec<String> =
+                list.into_iter().filter(|(name, _)| *name != own).map(|(_, at)| at).collect();
+            return Box::pin(self.serve_guarded(pod, seed, &others, environment)).await;
+        }
+        let restore = self.restorer(pod, environment.disk.clone());
+        let pods = self.clone();
+        // Each round begins here, also the one after the files were set aside.
+        let list = Arc::new(move || {
+            pods.configure(pod, |it| {
+                it.volume.follow_files();
+                Ok(it.list.clone())
+            })
+        });
+        let healing = Healing::new(own, list, &self.setup(pod, seed), environment)
+            .founding(founding, cluster)
+            .restoring(restore);
+        loop {
+            let node = healing.start(&self.served(pod, seed)).await.map_err(|error| error.to_string())?;
+            self.started(pod, &node);
+            let reason = tokio::select! {
+                biased;
+                reason = healing.run(&node) => reason,
+                never = self.write(pod, &node) => match never {},
+            };
+            self.ended(pod, *reason == StopReason::Removed);
+            if *reason != StopReason::Removed {
+                return Err(reason.to_string());
+            }
+            if !healing.set_aside(node).await.map_err(|error| error.to_string())? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// A member without self-healing.
+    async fn serve_guarded(
+        &self,
+        pod: usize,
+        seed: u64,
+        others: &[String],
+        environment: Environment,
+    ) -> Result<(), String> {
+        let identity = self.configure(pod, |it| it.volume.identity()).expect("it is a member");
+        let (mut setup, id) = (self.served(pod, seed), identity.member);
+        setup.raft.members = setup.raft.members.into_values().map(|own| (id, own)).collect();
+        setup.raft.join = identity.cluster.is_some_and(|record| !record.members.contains_key(&id));
+        setup.server.clients = setup.server.clients.into_values().map(|own| (id, own)).collect();
+        (setup.raft.core.id, setup.server.id, setup.raft.overrides) = (id, id, false);
+        let guard = Guard::new(others, &setup, environment);
+        let node = guard.start(&setup).await.map_err(|error| error.to_string())?;
+        self.started(pod, &node);
+        let reason = tokio::select! {
+            biased;
+            reason = guard.run(&node) => reason,
+            never = self.write(pod, &node) => match never {},
+        };
+        self.ended(pod, false);
+        if *reason != StopReason::Removed {
+            return Err(reason.to_string());
+        }
+        guard.confirm_removal(node).await.map_err(|error| error.to_string())
+    }
+
+    /// The setup of a node that clients use.
+    fn served(&self, pod: usize, seed: u64) -> NodeSetup {
+        let (mut setup, state) = (self.setup(pod, seed), Arc::clone(&self.state));
+        setup.server.front_end = Some(Arc::new(move |api| {
+            let former = state.lock().pods[pod].api.replace(api);
+            drop(former);
+            Arc::new(NoFrontEnd)
+        }));
+        setup
+    }
+
+    fn restorer(&self, pod: usize, disk: SharedDisk) -> RestoreBackup {
+        let pods = self.clone();
+        Arc::new(move || {
+            pods.note(&format!("p{pod} restores the backup"));
+            let (file, path) = (pods.state.lock().backup.clone(), Path::new("/backup"));
+            let copy = || {
+                remove::file(&*disk, path, Replacement::NoData)?;
+                disk.open(path, OpenMode::CreateNew)?.write_at(&file, 0)
+            };
+            copy().map_err(|error| error.to_string())?;
+            pods.may_lose_power(pod);
+            backup::restore(&disk, path, DATA_DIR.as_ref(), REVISION_BUMP)
+                .map(drop)
+                .map_err(|error| error.to_string())
+        })
+    }
+
+    async fn write(&self, pod: usize, node: &Node) -> Infallible {
+        let ready = async {
+            node.ready().await;
+            self.state.lock().pods[pod].is_ready = true;
+            std::future::pending().await
+        };
+        let (time, cluster) = (&self.context.time, node.raft().cluster().unwrap_or_default());
+        let writes = async {
+            loop {
+                time.sleep(150 * MILLISECOND).await;
+                let api = self.state.lock().pods[pod].api.clone();
+                let Some(api) = api.filter(|_| self.has_clients()) else { continue };
+                let (key, sent_ns) = (self.ledger(|ledger| ledger.next_key()), time.now_ns());
+                let put = api.operate(Operation::Put(Put::new(format!("k{key}"), "v")));
+                if let Ok(Ok(_)) = timeout(&self.clock(), Duration::from_secs(2), put).await {
+                    self.acknowledge(cluster, key, sent_ns);
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            never = ready => never,
+            never = writes => never,
+        }
+    }
+
+    fn environment(&self, pod: usize, seed: u64, disk: &SimDisk) -> Environment {
+        let RunContext { time, scenario, .. } = &self.context;
+        let (delays, slowness) = (scenario.job_delays.clone(), Arc::new(AtomicU32::new(1)));
+        let blocking =
+            SimBlocking::new(time.clone(), self.trace.clone(), 0, seed, delays, slowness, Arc::new(|_| {}));
+        Environment {
+            clock: Arc::new(self.clock()),
+            net: Arc::new(self.network.of_host(pod)),
+            disk: Arc::new(disk.clone()),
+            blocking: Arc::new(blocking),
+        }
+    }
+
+    pub(super) fn setup(&self, pod: usize, seed: u64) -> NodeSetup {
+        let (id, peer, client) = (NodeId(1), format!("p{pod}:peer"), format!("p{pod}:client"));
+        let context =
+            Contact { client: client.clone(), name: name(self.state.lock().pods[pod].name) }.to_context();
+        let members = [(id, Member { context, ..Member::at(&peer) })].into();
+        let mut raft =
+            NodeOptions::new(core_config(id, derive(seed, "node")), DATA_DIR.into(), peer, members);
+        raft.tick = Duration::from_millis(40);
+        raft.wal = WalOptions { segment_bytes: 4 << 10, recycled_max: 1 };
+        raft.space =
+            SpaceOptions { low_bytes: 64 << 10, critical_bytes: 32 << 10, ballast_bytes: 0, check_ticks: 50 };
+        (raft.peer.connect_timeout, raft.peer.backoff_max) = (Duration::from_millis(500), raft.tick * 5);
+        raft.peer.read_idle_max = Duration::from_secs(3);
+        // New members soon need a snapshot.
+        (raft.checkpoint_bytes, raft.snapshot_entries, raft.snapshot_log_bytes) = (
+            draw("the pods' checkpoint_bytes", 2 << 10, &[512]),
+            draw("the pods' snapshot_entries", 50, &[5, 500]),
+            0,
+        );
+        (raft.retain_log_bytes, raft.keep_log_bytes, raft.keep_log_ticks) = (1 << 10, 0, 0);
+        let state = self.state.lock();
+        let Volume { disk, store, .. } = &state.pods[pod].volume;
+        let disk = disk.clone();
+        store.powered_like(move || disk.is_off());
+        let kv = KvOptions::new(raft.data_dir.join("store"), StoreKind::Memory(store.clone()));
+        NodeSetup { raft, kv, server: ServerOptions::new(id, client, BTreeMap::new()) }
+    }
+}
+
+fn core_config(id: NodeId, seed: u64) -> Config {
+    Config {
+        id,
+        election_timeout_ticks: 10,
+        heartbeat_ticks: 2,
+        append_bytes_max: draw("the pods' append_bytes_max", 8 << 10, &[256]),
+        inflight_messages_max: draw("the pods' inflight_messages_max", 8, &[1]),
+        inflight_bytes_max: 64 << 10,
+        log_bytes_max: 1 << 20,
+        uncommitted_bytes_max: u64::MAX,
+        unapplied_bytes_max: u64::MAX,
+        failover_ticks: draw("the pods' failover_ticks", 2, &[0, 5]),
+        reads_pending_max: 64,
+        seed,
+    }
+}
