@@ -76,7 +76,9 @@ async fn has_correct_data(cluster: &Cluster, id: usize) -> bool {
 #[test]
 fn a_diverged_node_stops_and_rebuilds_its_state() {
     let mut cluster = cluster_with_data();
-    let wrong = 2;
+    // A follower: after a leader has stopped, the next entry has another term than the forged one.
+    let leader = cluster.json(&["status"])["leader"].as_u64().unwrap();
+    let wrong = if leader == 2 { 3 } else { 2 };
     cluster.stop(wrong);
     // If its store already had all entries, the wrong one comes after them. The others must have one there, too.
     run(cluster.client(2).put("later", VALUE)).unwrap();
