@@ -353,6 +353,10 @@ pub(crate) struct ServeArgs {
     /// otherwise one less than the cores, up to 8]
     #[arg(long, env = "RAFTKV_CLIENT_THREADS", value_parser = units::count::<u64>, value_name = "COUNT")]
     pub(crate) client_threads: Option<u64>,
+    /// The memory of this node, such as 512MiB. Caches, queues and the budget for clients follow from it [default: the limit of
+    /// the cgroup, or the machine's memory]
+    #[arg(long, env = "RAFTKV_MEMORY_BYTES", value_parser = units::bytes::<u64>, value_name = "SIZE")]
+    pub(crate) memory_bytes: Option<u64>,
     /// Shut down when stdin closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) stop_with_stdin: bool,
@@ -396,6 +400,7 @@ impl ServeArgs {
             backups: self.backups,
             start: self.start,
             client_threads: self.client_threads.or(args.client_threads),
+memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..*args
         };
         Ok((args, cli.global.log_format))
@@ -449,8 +454,7 @@ impl ServeArgs {
             join: self.join,
             self_healing: self.self_healing,
             backups: self.backups.clone(),
-            client_threads: self.client_threads,
-            log_format,
+            client_threads: self.client_threads, memory_bytes: self.memory_bytes, log_format,
             ..Overrides::default()
         };
         self.etcd.add_to(overrides, self.names_members(), member)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::NodeId;
 
+use super::memory::MEMORY_BYTES_MIN;
 use super::{
     Addresses, ConfigError, DiskLimits, Limits, NodeConfig, REQUEST_BYTES, TICK_MS, Timeouts, Tls,
     listen_addresses,
@@ -84,6 +85,10 @@ impl NodeConfig {
                 "limits.request_bytes is {request_bytes}; it must be between {min} and {max}"
             ));
         }
+        if self.memory.bytes < MEMORY_BYTES_MIN {
+            let bytes = self.memory.bytes;
+            return wrong(format!("limits.memory_bytes or --memory-bytes is {bytes}; it must be at least 64MiB"));
+        }
         if segment_bytes < 2 * request_bytes || segment_bytes > 1 << 30 {
             return wrong(format!(
                 "limits.segment_bytes is {segment_bytes}; it must be between twice limits.request_bytes and 1073741824"
@@ -102,14 +107,14 @@ impl NodeConfig {
         }
         let counts = [
             ("txn_operations", self.limits.txn_operations),
-            ("connections", self.limits.connections),
+            ("connections", self.memory.connections),
             ("requests_per_connection", self.limits.requests_per_connection),
             ("proposals", self.limits.proposals),
             ("reads", self.limits.reads),
         ];
         let bytes = [
-            ("uncommitted_bytes", self.limits.uncommitted_bytes),
-            ("unapplied_bytes", self.limits.unapplied_bytes),
+            ("uncommitted_bytes", self.memory.uncommitted_bytes),
+            ("unapplied_bytes", self.memory.unapplied_bytes),
             ("checkpoint_bytes", self.disk.checkpoint_bytes),
         ];
         if let Some((key, bytes)) = bytes.iter().find(|(_, bytes)| *bytes < request_bytes) {

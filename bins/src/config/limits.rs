@@ -63,19 +63,23 @@ impl Default for Timeouts {
 /// The possible values of `limits.request_bytes`.
 pub(crate) const REQUEST_BYTES: RangeInclusive<u64> = 1 << 10..=8 << 20;
 
-/// Limits. The defaults fit a small server. [`DiskLimits`](super::DiskLimits) has those of optional limits.
+/// Limits. The defaults fit a small server. [`DiskLimits`](super::DiskLimits) and
+/// [`MemoryLimits`](super::MemoryLimits) have those of optional limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Limits {
+    /// The memory of the node, in bytes. By default the limit of its cgroup, or the machine's memory.
+    #[serde(deserialize_with = "bytes")]
+    pub(crate) memory_bytes: Option<u64>,
     /// Largest request, in bytes.
     #[serde(deserialize_with = "bytes")]
     pub(crate) request_bytes: u64,
     /// Operations in one transaction.
     #[serde(deserialize_with = "count")]
     pub(crate) txn_operations: usize,
-    /// Client connections. The limit on open files lowers it.
+    /// Client connections. By default one for each 64 KiB of memory. The limit on open files lowers it.
     #[serde(deserialize_with = "count")]
-    pub(crate) connections: usize,
+    pub(crate) connections: Option<usize>,
     /// Threads that serve the connections of clients, at most 256. With 0, they share the thread of consensus. By default 0 on up
     /// to two cores, and otherwise one less than the cores, up to 8.
     #[serde(deserialize_with = "count")]
@@ -88,13 +92,13 @@ pub(crate) struct Limits {
     pub(crate) proposals: usize,
     /// Bytes of concurrent commands in the whole node.
     #[serde(deserialize_with = "bytes")]
-    pub(crate) proposal_bytes: u64,
+    pub(crate) proposal_bytes: Option<u64>,
     /// Bytes of uncommitted commands in the leader's log.
     #[serde(deserialize_with = "bytes")]
-    pub(crate) uncommitted_bytes: u64,
+    pub(crate) uncommitted_bytes: Option<u64>,
     /// Bytes of committed commands that are not applied.
     #[serde(deserialize_with = "bytes")]
-    pub(crate) unapplied_bytes: u64,
+    pub(crate) unapplied_bytes: Option<u64>,
     /// Applied log that stays in memory for slow followers, in bytes.
     #[serde(deserialize_with = "bytes")]
     pub(crate) retain_log_bytes: u64,
@@ -125,7 +129,7 @@ pub(crate) struct Limits {
     pub(crate) scrub_bytes_per_second: u64,
     /// The store's cache, in bytes.
     #[serde(deserialize_with = "bytes")]
-    pub(crate) cache_bytes: u64,
+    pub(crate) cache_bytes: Option<u64>,
     /// Size of a log segment, in bytes.
     #[serde(deserialize_with = "bytes")]
     pub(crate) segment_bytes: Option<u64>,
@@ -150,15 +154,16 @@ impl Default for Limits {
     fn default() -> Self {
         const MIB: u64 = 1 << 20;
         Self {
-            request_bytes: 3 * MIB / 2,
+            memory_bytes: None,
+request_bytes: 3 * MIB / 2,
             txn_operations: 128,
-            connections: usize::MAX,
+            connections: None,
             client_threads: None,
             requests_per_connection: 1024,
             proposals: 8192,
-            proposal_bytes: 64 * MIB,
-            uncommitted_bytes: 64 * MIB,
-            unapplied_bytes: 64 * MIB,
+            proposal_bytes: None,
+            uncommitted_bytes: None,
+            unapplied_bytes: None,
             retain_log_bytes: 4 * MIB,
             checkpoint_bytes: None,
             snapshot_log_bytes: None,
@@ -168,7 +173,7 @@ impl Default for Limits {
             reads: 8192,
             snapshot_bytes_per_second: 128 * MIB,
             scrub_bytes_per_second: MIB,
-            cache_bytes: 32 * MIB,
+            cache_bytes: None,
             segment_bytes: None,
             free_low_bytes: None,
             free_critical_bytes: None,

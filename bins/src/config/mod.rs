@@ -7,6 +7,7 @@ mod backups;
 mod check;
 mod disk;
 mod limits;
+mod memory;
 #[cfg(test)]
 mod tests;
 pub(crate) mod units;
@@ -32,6 +33,7 @@ use check::check_members;
 pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
 pub(crate) use limits::{Limits, REQUEST_BYTES, Timeouts};
+pub(crate) use memory::MemoryLimits;
 
 /// An error in the configuration, in one line.
 #[derive(Debug, thiserror::Error)]
@@ -173,6 +175,7 @@ pub(crate) struct Overrides {
     pub(crate) request_bytes: Option<u64>,
     pub(crate) txn_operations: Option<usize>,
     pub(crate) client_threads: Option<u64>,
+pub(crate) memory_bytes: Option<u64>,
     pub(crate) snapshot_entries: Option<u64>,
     pub(crate) keep: Option<AutoCompaction>,
     pub(crate) backups: BackupArgs,
@@ -190,6 +193,7 @@ impl Overrides {
             request_bytes: self.request_bytes.unwrap_or(file.request_bytes),
             txn_operations: self.txn_operations.unwrap_or(file.txn_operations),
             client_threads: self.client_threads.or(file.client_threads),
+memory_bytes: self.memory_bytes.or(file.memory_bytes),
             snapshot_entries: self.snapshot_entries.or(file.snapshot_entries),
             keep_revisions,
             keep_revisions_seconds,
@@ -233,6 +237,7 @@ pub(crate) struct NodeConfig {
     pub(crate) timeouts: Timeouts,
     pub(crate) limits: Limits,
     pub(crate) disk: DiskLimits,
+pub(crate) memory: MemoryLimits,
     pub(crate) backups: Option<BackupSchedule>,
     pub(crate) store: StoreChoice,
     pub(crate) tls: Tls,
@@ -284,7 +289,8 @@ impl NodeConfig {
             join: flags.join || file.join,
             self_healing: flags.self_healing.unwrap_or(file.self_healing),
             timeouts,
-            limits,
+            memory: MemoryLimits::new(&limits, memory::available_bytes()),
+limits,
             disk,
             backups: backups.map_err(ConfigError::Value)?,
             store: file.store,

@@ -65,9 +65,9 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
         inflight_messages_max: 256,
         inflight_bytes_max: 16 * MIB,
         // The log kept for slow followers, and twice the largest amount of concurrent proposals.
-        log_bytes_max: limits.retain_log_bytes + 2 * limits.proposal_bytes,
-        uncommitted_bytes_max: limits.uncommitted_bytes,
-        unapplied_bytes_max: limits.unapplied_bytes,
+        log_bytes_max: limits.retain_log_bytes + 2 * config.memory.proposal_bytes,
+        uncommitted_bytes_max: config.memory.uncommitted_bytes,
+        unapplied_bytes_max: config.memory.unapplied_bytes,
         failover_ticks: config.failover_ticks(),
         reads_pending_max: limits.reads,
         seed,
@@ -83,7 +83,8 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
     // A list of names describes the first start. `etcdctl member update` may have changed an address since.
     raft.overrides = config.name.is_none();
     raft.peer.snapshot_bytes_per_second = limits.snapshot_bytes_per_second;
-    raft.scrub_bytes_per_second = limits.scrub_bytes_per_second;
+    (raft.peer.queue_bytes_max, raft.peer.incoming_bytes_max) = (config.memory.peer_bytes, config.memory.peer_bytes);
+raft.scrub_bytes_per_second = limits.scrub_bytes_per_second;
     raft.retain_log_bytes = limits.retain_log_bytes;
     raft.checkpoint_bytes = disk.checkpoint_bytes;
     raft.snapshot_log_bytes = disk.snapshot_log_bytes;
@@ -102,7 +103,7 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
     raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max };
     let store = config.data_dir.join("store");
     let StoreChoice::Sled = config.store;
-    let sled = SledOptions { cache_bytes: limits.cache_bytes, ..SledOptions::new(&store) };
+    let sled = SledOptions { cache_bytes: config.memory.cache_bytes, ..SledOptions::new(&store) };
     let kv = KvOptions {
         dead_bytes_min: 2 * disk.checkpoint_bytes,
         ..KvOptions::new(store, StoreKind::Sled(sled))
@@ -121,12 +122,12 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
         txn_operations_max: limits.txn_operations,
     };
     server.limits = ServerLimits {
-        connections_max: limits.connections.min(connections_max()),
+        connections_max: config.memory.connections.min(connections_max()),
         requests_per_connection_max: limits.requests_per_connection,
         proposals_max: limits.proposals,
-        proposal_bytes_max: limits.proposal_bytes,
+        proposal_bytes_max: config.memory.proposal_bytes,
         reads_max: limits.reads,
-        ..ServerLimits::default()
+watch_bytes_max: config.memory.watch_bytes,
     };
     server.shutdown_timeout = std::time::Duration::from_millis(config.timeouts.shutdown_ms);
     server.pages_listen = config.metrics_listen.clone();
@@ -138,10 +139,11 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
         progress_interval: std::time::Duration::from_millis(config.timeouts.watch_progress_ms),
     };
     let (front_end, auth) = (etcd::restricted_front_end(options, config.http.clone(), metrics), config.auth);
-    let slow = config.timeouts.slow_thresholds();
+    let (slow, memory_bytes) = (config.timeouts.slow_thresholds(), config.memory.bytes);
     server.front_end = Some(Arc::new(move |api| {
         api.set_auth_settings(auth);
         api.set_slow_thresholds(slow);
+api.account().memory().set_bytes(memory_bytes);
         front_end(api)
     }));
     let data_dir = config.data_dir.clone();
@@ -312,7 +314,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         clients = %config.client_listen,
         peers = %config.peer_listen,
         data_dir = %config.data_dir.display(),
-        version = env!("CARGO_PKG_VERSION"),
+        memory_mib = config.memory.bytes / MIB,
+version = env!("CARGO_PKG_VERSION"),
         commit = crate::version::COMMIT,
         "starting"
     );

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use raft::core::LogId;
 
 use super::losses::{DamagedVersion, Losses};
@@ -94,10 +95,18 @@ impl Version {
 pub struct Versions<R> {
     from: R,
     input: StateReader,
-    block: std::vec::IntoIter<Version>,
+    /// A value is decompressed only when its turn comes: those of one block can be thousands of times its size.
+    block: Option<(Block, std::vec::IntoIter<Row>)>,
     has_ended: bool,
     /// `None` if a lost value is an error.
     losses: Option<Losses>,
+}
+
+/// A row of a block.
+struct Row {
+    key: Bytes,
+    stamp: Stamp,
+    value: Bytes,
 }
 
 /// Reads a state. The content is verified while it is read.
@@ -112,7 +121,7 @@ pub fn read<R: Read>(from: R) -> Result<(State, Versions<R>), StoreError> {
 impl<R: Read> Versions<R> {
     pub(super) fn open(mut from: R) -> Result<(Head, Self), StoreError> {
         let (head, input) = StateReader::open(&mut from)?;
-        Ok((head, Self { from, input, block: Vec::new().into_iter(), has_ended: false, losses: None }))
+        Ok((head, Self { from, input, block: None, has_ended: false, losses: None }))
     }
 
     /// Returns a version whose value is lost as a deletion, instead of an error. [`lost`](Self::lost) lists them.
@@ -138,32 +147,34 @@ impl<R: Read> Versions<R> {
         self.input.has_damaged_files
     }
 
-    fn of_block(&mut self, block: &Block) -> Result<Vec<Version>, StoreError> {
-        let version = |row: RowRef<'_>| {
-            let (key, value) = (block.bytes.slice_ref(row.key), self.input.value(block, row));
-            match &mut self.losses {
-                Some(losses) => losses.add(row, value.is_some()),
-                None if value.is_some() => {}
-                None => {
-                    return Err(is_lost(&DamagedVersion {
-                        key,
-                        revision: row.stamp.revision,
-                        is_current: true,
-                    }));
-                }
-            }
-            let stamp = if value.is_some() { row.stamp } else { Stamp::deletion(row.stamp.position()) };
-            let kv = KeyValue {
-                key,
-                value: value.unwrap_or_default(),
-                create_revision: stamp.create_revision,
-                mod_revision: stamp.revision,
-                version: stamp.version,
-                lease: stamp.lease,
-            };
-            Ok(Version { order: stamp.order, kv })
+    fn begin(&mut self, block: Block) {
+        
+        let row = |row: RowRef<'_>| Row { key: block.bytes.slice_ref(row.key), stamp: row.stamp, value: block.bytes.slice_ref(row.value) };
+        let rows: Vec<_> = block.rows().unwrap_or_default().into_iter().map(row).collect();
+        self.block = Some((block, rows.into_iter()));
+    }
+
+    /// The next version of the current block.
+    fn next_of_block(&mut self) -> Option<Result<Version, StoreError>> {
+        let (block, rows) = self.block.as_mut()?;
+        let Row { key, stamp, value } = rows.next()?;
+        let row = RowRef { key: &key, stamp, value: &value };
+        let value = self.input.value(block, row);
+        match &mut self.losses {
+            Some(losses) => losses.add(row, value.is_some()),
+            None if value.is_some() => {}
+            None => return Some(Err(is_lost(&DamagedVersion { key, revision: stamp.revision, is_current: true }))),
+        }
+        let stamp = if value.is_some() { stamp } else { Stamp::deletion(stamp.position()) };
+        let kv = KeyValue {
+            key,
+            value: value.unwrap_or_default(),
+            create_revision: stamp.create_revision,
+            mod_revision: stamp.revision,
+            version: stamp.version,
+            lease: stamp.lease,
         };
-        block.rows().unwrap_or_default().into_iter().map(version).collect()
+        Some(Ok(Version { order: stamp.order, kv }))
     }
 }
 
@@ -176,16 +187,13 @@ impl<R: Read> Iterator for Versions<R> {
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.has_ended {
-            if let Some(version) = self.block.next() {
-                return Some(Ok(version));
+            if let Some(version) = self.next_of_block() {
+                self.has_ended = version.is_err();
+                return Some(version);
             }
-            let next = match self.input.next_part(&mut self.from, |_| {}) {
-                Ok(Some(Part::Block(block))) => self.of_block(&block).map(Some),
-                Ok(Some(Part::File(_))) => continue,
-                ended => ended.map(|_| None),
-            };
-            match next {
-                Ok(Some(versions)) => self.block = versions.into_iter(),
+            match self.input.next_part(&mut self.from, |_| {}) {
+                Ok(Some(Part::Block(block))) => self.begin(block),
+                Ok(Some(Part::File(_))) => {}
                 Ok(None) => self.has_ended = true,
                 Err(error) => {
                     self.has_ended = true;

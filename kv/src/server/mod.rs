@@ -21,6 +21,7 @@ mod front_end;
 mod healing;
 mod local;
 mod lookout;
+pub mod memory;
 mod native;
 mod node;
 mod options;
@@ -60,13 +61,14 @@ pub use healing::{
     Guard, Healing, MemberList, ReadMemberList, RecoveryRequest, RestoreBackup, StartRecovery, objection,
 };
 pub use lookout::Lookout;
+pub use memory::{Unread, UnreadAnswer};
 pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
     Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
-    MemberState, RangePages, RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError,
+    MemberState, RangePages, RangeParts, RequestPermit, SavedState, UpgradeError,
     ValueDamage, WatchPermit, with_member_names,
 };
 

@@ -25,7 +25,7 @@ pub struct ServerLimits {
     pub requests_per_connection_max: usize,
     /// The maximum number of concurrent commands on the whole node. Further ones wait.
     pub proposals_max: usize,
-    /// The maximum size in bytes of all running and waiting commands on the whole node, and the same for reads.
+    /// The maximum size in bytes of all running and waiting commands on the whole node.
     pub proposal_bytes_max: u64,
     /// The maximum number of concurrent reads on the whole node. Further ones wait.
     pub reads_max: usize,

@@ -146,6 +146,12 @@ impl FrameStream {
         Poll::Ready(Ok(()))
     }
 
+    /// The number of bytes that were received and not taken yet.
+    #[must_use]
+    pub fn untaken_bytes(&self) -> usize {
+        self.input.len()
+    }
+
     /// The number of bytes waiting to be sent.
     #[must_use]
     pub fn unsent_bytes(&self) -> usize {

@@ -19,20 +19,21 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use kv::server::Api;
+use kv::server::memory::{Account, Pool as MemoryPool};
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use raft::blocking::RealBlocking;
 use serde_json::json;
 use tonic::body::Body;
-use tonic::codegen::StdError;
+
 use tonic::{Code, Status};
 
 use crate::monitoring::metrics::Metrics;
 use crate::services::dispatch::Router;
 use crate::services::grpc::deadline::{self, Deadline};
-use crate::services::grpc::request_budget::RequestBody;
-use crate::services::grpc::response_budget::Paced;
-use crate::services::grpc::unary::{self, PREFIX_BYTES};
+use crate::services::grpc::requests::{self, RequestBody};
+use crate::services::grpc::responses;
+use crate::services::grpc::unary::PREFIX_BYTES;
+use crate::services::range::Whole;
 use crate::services::pool::Pool;
 use etcd_proto::DESCRIPTORS;
 pub(crate) use from_json::from_json;
@@ -150,11 +151,7 @@ struct CountedServices {
 }
 
 impl CountedServices {
-    async fn call<B>(&self, request: Request<B>) -> Response<Body>
-    where
-        B: http_body::Body<Data = Bytes> + Send + 'static,
-        B::Error: Into<StdError> + Send + 'static,
-    {
+    async fn call(&self, request: Request<impl RequestBody>) -> Response<Body> {
         let call = self.metrics.begin(request.uri().path());
         call.answer(self.router.call(request.map(|body| self.metrics.receive(body))).await)
     }
@@ -162,14 +159,13 @@ impl CountedServices {
 
 /// Translates between JSON and the services.
 pub(crate) struct Gateway {
-    services: CountedServices,
-    api: Api,
+    metrics: Arc<Metrics>,
     /// By path, without the version.
     methods: BTreeMap<&'static str, MethodDescriptor>,
 }
 
 impl Gateway {
-    pub(crate) fn new(router: Router, api: Api, metrics: Metrics) -> Self {
+    pub(crate) fn new(metrics: Metrics) -> Self {
         let pool = descriptors();
         let methods = ROUTES.iter().flat_map(|(service, paths)| {
             let Some(service) = pool.get_service_by_name(service) else {
@@ -182,15 +178,11 @@ impl Gateway {
                 }
             })
         });
-        let services = CountedServices { router, metrics: Arc::new(metrics) };
-        Self { services, api, methods: methods.collect() }
+        Self { metrics: Arc::new(metrics), methods: methods.collect() }
     }
 
-    /// Answers a request, or returns it if its path is not one of the API.
-    pub(crate) async fn answer(
-        &self,
-        request: Request<RequestBody<Incoming>>,
-    ) -> Result<Response<Body>, Request<RequestBody<Incoming>>> {
+    /// Answers a request with the services of its connection, or returns it if its path is not one of the API.
+    pub(crate) async fn answer(&self, router: &Router, request: Request<Incoming>) -> Result<Response<Body>, Request<Incoming>> {
         let path = request.uri().path();
         let Some(path) = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix)) else {
             return Err(request);
@@ -198,82 +190,85 @@ impl Gateway {
         let Some(method) = self.methods.get(path) else {
             return Ok(text(StatusCode::NOT_FOUND, "Not Found\n"));
         };
-        Ok(match *request.method() {
+        let services = CountedServices { router: router.clone(), metrics: Arc::clone(&self.metrics) };
+Ok(match *request.method() {
             Method::GET if method.is_server_streaming() && websocket::is_wanted(request.headers()) => {
-                self.stream(method, request).unwrap_or_else(|status| refused(&status))
+                services.stream(method, request).unwrap_or_else(|status| refused(&status))
             }
-            Method::POST => self.call(method, request).await.unwrap_or_else(|status| refused(&status)),
+            Method::POST => services.post(method, request).await.unwrap_or_else(|status| refused(&status)),
             Method::OPTIONS => text(StatusCode::OK, ""),
             _ => text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
         })
     }
 
+    }
+
+impl CountedServices {
     /// Answers a request for a stream over WebSocket.
-    fn stream(
-        &self,
+    fn stream(self,
         method: &MethodDescriptor,
-        mut request: Request<RequestBody<Incoming>>,
+        mut request: Request<Incoming>,
     ) -> Result<Response<Body>, Status> {
         let Some(upgrade) = websocket::Upgrade::of(&mut request) else {
             return Ok(text(StatusCode::BAD_REQUEST, "the header Sec-WebSocket-Key is missing\n"));
         };
-        let mut deadline = deadline::start(&self.api, request.headers())?;
+        let mut deadline = deadline::start(self.router.api(), request.headers())?;
         let token = websocket::token(request.headers()).and_then(|token| HeaderValue::from_str(token).ok());
         let mut call = grpc_request(method, request.into_parts().0)?;
         call.headers_mut().extend(token.map(|token| (header::AUTHORIZATION, token)));
-        let (services, input, output) = (self.services.clone(), method.input(), method.output());
+        let (account, input, output) = (self.router.api().account().clone(), method.input(), method.output());
         // A method with a single request begins when the requests have ended.
         let requests_max = if method.is_client_streaming() { usize::MAX } else { 1 };
         let call = move |requests: websocket::Requests| async move {
             let requests = StreamBody::new(BodyStream::new(requests).take(requests_max));
-            let response = deadline::before(&mut deadline, services.call(call.map(|()| requests))).await;
+            let response = deadline::before(&mut deadline, self.call(call.map(|()| requests))).await;
             match response.and_then(checked) {
-                Ok(body) => lines(output, body, deadline).into_body(),
-                Err(status) => Body::new(Full::from(last_line(&status))),
+                Ok(response) => lines(output, response, deadline, account),
+                Err(status) => Response::new(Body::new(Full::from(last_line(&status)))),
             }
         };
         Ok(upgrade.accept(move |json| encode(input.clone(), json), call))
     }
 
-    async fn call(
-        &self,
-        method: &MethodDescriptor,
-        request: Request<RequestBody<Incoming>>,
+    async fn post(&self, method: &MethodDescriptor,
+        request: Request<Incoming>,
     ) -> Result<Response<Body>, Status> {
-        let mut deadline = deadline::start(&self.api, request.headers())?;
-        let body = deadline::before(&mut deadline, self.forward(method, request)).await??;
+        let mut deadline = deadline::start(self.router.api(), request.headers())?;
+        let response = deadline::before(&mut deadline, self.forward(method, request)).await??;
+        let account = self.router.api().account();
         if method.is_server_streaming() {
-            let mut response = lines(method.output(), body, deadline);
-            // A renewal cannot wait in the history.
-            if method.name() != "LeaseKeepAlive" {
-                response.extensions_mut().insert(Paced);
-            }
-            return Ok(response);
+            return Ok(lines(method.output(), response, deadline, account.clone()));
         }
+        let (parts, body) = response.into_parts();
         let body = body.collect().await?;
         if let Some(trailers) = body.trailers() {
             check(trailers)?;
         }
-        let mut bytes = BytesMut::from(body.to_bytes());
-        let message = next_message(&mut bytes).ok_or_else(|| Status::internal("the answer is empty"))?;
+        let mut message = body.to_bytes();
+        message.advance(PREFIX_BYTES.min(message.len()));
         // Large answers wait for their translation.
-        let _counted = self.api.unread().count(message.len());
+        let pool = parts.extensions.get().copied().unwrap_or(MemoryPool::of_encoded(message.len()));
+        let _held = account.charge(pool, message.len());
         let json = decode(method.output(), message, ["", ""]).await?;
-        Ok(answer(StatusCode::OK, Body::new(Full::new(json.into()))))
+        let mut response = answer(StatusCode::OK, Body::new(Full::new(json.into())));
+        response.extensions_mut().insert(pool);
+        Ok(response)
     }
 
-    /// Translates a request and passes it to its service. Returns the body of the response.
+    /// Translates a request and passes it to its service. 
     async fn forward(
         &self,
         method: &MethodDescriptor,
-        request: Request<RequestBody<Incoming>>,
-    ) -> Result<Body, Status> {
-        let (parts, mut body) = request.into_parts();
-        let json = unary::receive(&mut body, REQUEST_BYTES_MAX).await?;
-        let messages = encode(method.input(), json).await?;
-        // The body holds the request's share of memory, also while that waits for its translation.
-        drop(body);
-        checked(self.services.call(grpc_request(method, parts)?.map(|()| Full::new(messages))).await)
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Status> {
+        let (parts, body) = request.into_parts();
+        let json = requests::whole(self.router.api(), body, REQUEST_BYTES_MAX).await?;
+        let (messages, held) = (encode(method.input(), json.bytes).await?, json.held);
+        // A stream keeps its messages until it is polled.
+        let messages = responses::charged(messages, held);
+        let mut request = grpc_request(method, parts)?.map(|()| Full::new(messages));
+        request.extensions_mut().insert(Whole);
+        checked(self.call(request).await)
     }
 }
 
@@ -329,9 +324,9 @@ async fn decode(
     translate(message.len(), move || to_json(&kind, &message, around)).await
 }
 
-/// The body of a gRPC response, unless its headers hold an error.
-fn checked(response: Response<Body>) -> Result<Body, Status> {
-    check(response.headers()).map(|()| response.into_body())
+/// A gRPC response, unless its headers hold an error.
+fn checked(response: Response<Body>) -> Result<Response<Body>, Status> {
+    check(response.headers()).map(|()| response)
 }
 
 /// Returns the error that the headers or trailers of a gRPC response hold.
@@ -343,14 +338,19 @@ fn check(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 /// Streams messages, each as a line `{"result": …}`. An error is the last line.
-fn lines(kind: MessageDescriptor, body: Body, deadline: Deadline) -> Response<Body> {
+fn lines(kind: MessageDescriptor, response: Response<Body>, deadline: Deadline, account: Account) -> Response<Body> {
+    let pool = response.extensions().get().copied().unwrap_or(MemoryPool::Events);
+    let body = response.into_body();
     let state = Some((body, BytesMut::new(), deadline));
     let lines = stream::unfold(state, move |state| {
-        let kind = kind.clone();
-        async move {
+        let (kind, account) = (kind.clone(), account.clone());
+async move {
             let (mut body, mut received, mut deadline) = state?;
             loop {
                 if let Some(message) = next_message(&mut received) {
+    let _held = account.charge(pool, message.len());
+    // The rest would keep the whole buffer.
+    if message.len() > LARGE_BYTES { received = BytesMut::from(&received[..]); }
                     let line = match decode(kind.clone(), message, ["{\"result\":", "}\n"]).await {
                         Ok(line) => line,
                         Err(status) => return Some((last_line(&status), None)),
@@ -377,8 +377,9 @@ fn lines(kind: MessageDescriptor, body: Body, deadline: Deadline) -> Response<Bo
         }
     });
     let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
-    answer(StatusCode::OK, Body::new(StreamBody::new(frames)))
-}
+    let mut response = answer(StatusCode::OK, Body::new(StreamBody::new(frames)));
+response.extensions_mut().insert(pool);
+response }
 
 fn last_line(status: &Status) -> Vec<u8> {
     let http = http_status(status.code());
@@ -400,7 +401,7 @@ fn answer(status: StatusCode, body: Body) -> Response<Body> {
     response
 }
 
-fn refused(status: &Status) -> Response<Body> {
+pub(crate) fn refused(status: &Status) -> Response<Body> {
     let (message, code) = (status.message(), status.code() as i32);
     // Clients of different versions of etcd's gateway read either `error` or `message`.
     let error = json!({ "error": message, "code": code, "message": message }).to_string();

@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use kv::server::memory::{Account, Pool};
 use raft::clock::{self, RealClock};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -24,7 +25,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::services::grpc::response_budget::ResponseBudget;
+
 
 /// The maximum size of a client's message. The largest valid one holds two keys.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -52,12 +53,12 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&str> {
 #[derive(Clone)]
 pub(crate) struct AfterHttp {
     session: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
-    answers: ResponseBudget,
+    account: Account,
 }
 
 impl AfterHttp {
-    pub(crate) fn new(answers: ResponseBudget) -> Self {
-        Self { session: Arc::default(), answers }
+    pub(crate) fn new(account: Account) -> Self {
+        Self { session: Arc::default(), account }
     }
 
     fn set(&self, session: BoxFuture<'static, ()>) {
@@ -109,10 +110,10 @@ impl Upgrade {
     ) -> Response<Body>
     where
         E: Future<Output = Result<Bytes, Status>> + Send,
-        F: Future<Output = Body> + Send,
+        F: Future<Output = Response<Body>> + Send,
     {
         let Self { after, upgraded, response } = self;
-        let unread = after.answers.clone();
+        let account = after.account.clone();
         let session = async move {
             let Ok(mut upgraded) = upgraded.await.map(TokioIo::new) else { return };
             // The connection may still hold back the answer to the request.
@@ -147,11 +148,12 @@ impl Upgrade {
             };
             let requests = stream::poll_fn(move |cx| requests.poll_recv(cx)).boxed();
             let writing = async {
-                let mut lines = call(StreamBody::new(requests)).await;
+                let (parts, mut lines) = call(StreamBody::new(requests)).await.into_parts();
+                let pool = parts.extensions.get().copied().unwrap_or(Pool::Tiny);
                 while let Some(Ok(line)) = lines.frame().await {
                     let mut line = line.into_data().unwrap_or_default();
                     line.truncate(line.trim_ascii_end().len());
-                    let _counted = unread.count_if_large(line.len());
+                    let _unsent = account.charge_unsent(pool, line.len());
                     let Ok(text) = line.try_into() else { return };
                     if answers.lock().await.send(Message::Text(text)).await.is_err() {
                         return;

@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use kv::server::memory::Pool;
 use kv::server::{Api, FrontEnd, Port};
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, FilteredStream, Remote};
@@ -23,10 +24,11 @@ use super::head_timeout::{ActiveRequest, HEAD_TIMEOUT, HeadTimeout, Requests};
 use super::options::HttpOptions;
 use super::write_coalescing::CoalescedWrites;
 use crate::gateway::websocket::AfterHttp;
-use crate::gateway::{Gateway, text};
+use crate::gateway::{Gateway, refused, text};
 use crate::monitoring::metrics::Metrics;
 use crate::monitoring::probes::Probes;
-use crate::services::grpc::request_budget::RequestBody;
+use crate::services::grpc::requests::{call_bytes, no_room};
+use crate::services::grpc::responses::{self, REPORT_BYTES};
 use crate::services::{Connection, ServiceOptions, Services};
 use crate::{CertificateName, Options};
 
@@ -61,7 +63,7 @@ struct Shared {
 impl Server {
     pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
         let services = Services::new(api, ServiceOptions { options, ..ServiceOptions::default() });
-        let gateway = Gateway::new(services.router.clone(), api.clone(), metrics.clone());
+        let gateway = Gateway::new(metrics.clone());
         let probes = Probes::new(api.clone(), metrics.clone(), options.client_scheme);
         Self { shared: Arc::new(Shared { api: api.clone(), http, services, gateway, probes, metrics }) }
     }
@@ -116,17 +118,20 @@ impl Shared {
             let request = request.map(|body| self.metrics.receive(body));
             return client.connection.call(request).map(|response| call.answer(response)).left_future();
         }
-        request.extensions_mut().insert(client.connection.quota.clone());
-        let responses = client.connection.responses.clone();
-        let response = Arc::clone(self).answer_http(client.connection.receive(request), client.clone());
-        response.map(move |response| responses.send(response)).boxed().right_future()
+        let account = client.connection.router.api().account().clone();
+        let response = Arc::clone(self).answer_http(request, client.clone());
+        response.map(move |response| responses::send(&account, response)).boxed().right_future()
     }
 
     async fn answer_http(
         self: Arc<Self>,
-        request: Request<RequestBody<Incoming>>,
-        client: Client,
-    ) -> Response<Body> {
+        request: Request<Incoming>, client: Client) -> Response<Body> {
+        let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
+        let (account, bytes) = (router.api().account(), call_bytes(&request));
+        let _held = match if is_probe { account.take_for_probe(bytes) } else { account.take(Pool::Requests, bytes) } {
+            Ok(held) => held,
+            Err(reason) => return refused(&no_room(reason)),
+        };
         if grpc_suffix(&request).is_some() {
             let reason =
                 "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";
@@ -138,10 +143,17 @@ impl Shared {
             return text(StatusCode::MISDIRECTED_REQUEST, reason);
         }
         let origin = request.headers().get(header::ORIGIN).cloned();
-        let answer = if client.may_use_gateway { self.gateway.answer(request).await } else { Err(request) };
+        let answer = if client.may_use_gateway { self.gateway.answer(router, request).await } else { Err(request) };
         let mut response = match answer {
             Ok(response) => response,
-            Err(request) => self.probes.answer(&request.map(drop), client.may_use_gateway).await,
+            Err(request) if is_probe => self.probes.answer(&request.map(drop), false).await,
+            Err(request) => {
+                let request = request.map(drop);
+                let _room = account.reserve(Pool::Reports, REPORT_BYTES).await;
+                let mut page = self.probes.answer(&request, client.may_use_gateway).await;
+                page.extensions_mut().insert(Pool::Reports);
+                page
+            }
         };
         self.http.add_cors(origin, response.headers_mut());
         response
@@ -195,7 +207,7 @@ impl FrontEnd for Server {
         let shared = Arc::clone(&self.shared);
         let client = self.client(&from, port);
         Box::pin(async move {
-            let after = AfterHttp::new(client.connection.responses.clone());
+            let after = AfterHttp::new(client.connection.router.api().account().clone());
             let requests = Requests::default();
             let service = service_fn(|mut request: Request<Incoming>| {
                 // HTTP/2 never continues with another protocol.
@@ -233,7 +245,7 @@ impl FrontEnd for Server {
                 biased;
                 () = serving => {}
                 () = client.connection.until_stuck() => {
-                    tracing::warn!(%from, "closed a connection: the client reads a large answer too slowly");
+                    tracing::warn!(%from, "closed a connection: the client reads its answers too slowly");
                 }
             }
         })

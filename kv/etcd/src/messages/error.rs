@@ -157,6 +157,10 @@ impl From<Error> for Status {
 /// Clients repeat a request after errors such as "leader changed". So one that may have been done always "timed out", whatever
 /// its last attempt was told.
 pub(crate) fn status(error: &ClientError) -> Status {
+    if let ClientError::NotDone(ClientReason::Server { reason: ServerReason::AnswerTooLarge, .. }) = error {
+        let why = "the answer does not fit into this member's memory; ask for fewer keys, or for their own order over gRPC";
+        return Status::resource_exhausted(format!("etcdserver: {why}"));
+    }
     // etcd has no such error.
     match (error, error.reason().damaged_value()) {
         (_, Some(lost)) if !lost.is_temporary() => return Status::data_loss(format!("etcdserver: {lost}")),

@@ -30,6 +30,11 @@ impl Probes {
         Self { api: api.for_caller(Caller::Cluster), metrics, ui: Ui::new(api, client_scheme) }
     }
 
+    /// Whether the page is a health check. Those wait for no client.
+    pub(crate) fn is_probe(path: &str) -> bool {
+        path == "/health" || checks(path).is_some()
+    }
+
     /// `/ui` shows keys, so it is served only if `has_gateway`: where the keys can be read as JSON anyway.
     pub(crate) async fn answer(&self, request: &Request<()>, has_gateway: bool) -> Response<Body> {
         let (method, path) = (request.method(), request.uri().path());

@@ -5,32 +5,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{Request, Response};
+use http_body_util::BodyExt;
 use kv::server::{Api, ConnectionQuota};
 use raft::net::Remote;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 
 use super::dispatch::Router;
-use super::grpc::request_budget::{RequestBody, RequestBudget};
-use super::grpc::response_budget::{CHECK_INTERVAL, ResponseBudget};
+use super::grpc::responses;
 use super::resources::{Resources, ServiceOptions};
 
 /// The gRPC services of one member.
 pub struct Services {
     api: Api,
-    pub(crate) router: Router,
-    requests: RequestBudget,
+    router: Router,
 }
 
 /// The calls of one client's connection, which share its limits. Cheap to clone.
 #[derive(Clone)]
 pub struct Connection {
-    api: Api,
-    /// Has the quota already, which saves each gRPC request the allocation of an extension.
-    router: Router,
-    pub(crate) quota: ConnectionQuota,
-    requests: RequestBudget,
-    pub(crate) responses: ResponseBudget,
+ pub(crate) router: Router,
 }
 
 impl Services {
@@ -38,7 +32,7 @@ impl Services {
     #[must_use]
     pub fn new(api: &Api, options: ServiceOptions) -> Self {
         let router = Router::new(api, Arc::new(Resources::new(options)));
-        Self { api: api.clone(), router, requests: RequestBudget::new(api.clone()) }
+        Self { api: api.clone(), router }
     }
 
     /// Begins a client's connection.
@@ -54,13 +48,7 @@ impl Services {
     }
 
     fn connection(&self, quota: ConnectionQuota) -> Connection {
-        Connection {
-            api: self.api.clone(),
-            router: self.router.on_connection(quota.clone()),
-            quota,
-            requests: self.requests.for_connection(),
-            responses: ResponseBudget::new(self.api.unread().clone()),
-        }
+        Connection { router: self.router.on_connection(quota) }
     }
 }
 
@@ -72,20 +60,14 @@ impl Connection {
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<StdError>,
     {
-        let responses = self.responses.clone();
-        self.router.call(self.receive(request)).map(move |response| responses.send(response))
+        let account = self.router.api().account().clone();
+        let request = request.map(|body| body.map_err(Into::<StdError>::into));
+        self.router.call(request).map(move |response| responses::send(&account, response))
     }
 
-    /// Counts a request's body while it arrives.
-    pub(crate) fn receive<B>(&self, request: Request<B>) -> Request<RequestBody<B>> {
-        let (parts, body) = request.into_parts();
-        let body = self.requests.receive(parts.uri.path(), body);
-        Request::from_parts(parts, body)
-    }
-
-    /// Completes when the client reads a large response too slowly. The transport must then close the connection.
+    /// Completes when the client reads its responses too slowly. The transport must then close the connection.
     pub async fn until_stuck(&self) {
-        let (pause, others_wait) = (|| self.api.sleep(CHECK_INTERVAL), || self.api.unread().is_awaited());
-        self.responses.until_stuck(pause, others_wait).await;
+        let api = self.router.api();
+api.account().until_stuck(|pause| api.sleep(pause)).await;
     }
 }

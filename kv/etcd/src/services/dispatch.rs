@@ -3,30 +3,31 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future};
+use http_body_util::Full;
+use kv::server::memory::{Charge, Pool};
 use http::{Request, Response};
 use kv::command::Caller;
 use kv::server::{Api, ConnectionQuota};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding;
-use tonic::codegen::{Service, StdError};
+use tonic::codegen::Service;
 
 use super::access;
 use super::auth::Auth;
 use super::cluster::Cluster;
 use super::condition::Condition;
 use super::election::Election;
-use super::grpc::deadline;
-use super::grpc::request_budget::message_bytes_max;
-use super::grpc::txn_size;
-use super::grpc::unary;
+use super::grpc::requests::{self, Received, RequestBody};
+use super::grpc::responses::{self, REPORT_BYTES};
+use super::grpc::traffic::Traffic;
+use super::grpc::{deadline, stream, txn_size};
+use super::grpc::unary::{self, Answering, Call};
 use super::health::Health;
 use super::history::History;
 use super::journal::Journal;
 use super::kv::Kv;
-use super::lease::Lease;
+use super::lease::{self, Lease};
 use super::lock::Lock;
 use super::maintenance::Maintenance;
 use super::peers::Peers;
@@ -39,7 +40,6 @@ use super::watch;
 use crate::messages::error::Error;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
-use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::condition_server::ConditionServer;
@@ -48,8 +48,9 @@ use crate::proto::raftkvpb::journal_server::JournalServer;
 use crate::proto::raftkvpb::peers_server::PeersServer;
 use crate::proto::raftkvpb::upgrade_server::UpgradeServer;
 use crate::proto::raftkvpb::usage_server::UsageServer;
-use crate::proto::v3electionpb::election_server::ElectionServer;
-use crate::proto::v3lockpb::lock_server::LockServer;
+
+/// The memory that a call which stays open takes in addition.
+const STREAM_BYTES: usize = 6 << 10;
 
 /// Passes requests to all services.
 #[derive(Clone)]
@@ -68,112 +69,146 @@ impl Router {
         Self { api: self.api.clone().on_connection(quota), resources: Arc::clone(&self.resources) }
     }
 
-    /// Answers a request. Its path names the service and the method. The gateway serves all connections, so its requests
-    /// carry their [`ConnectionQuota`] as an extension.
-    pub(crate) fn call<B>(&self, request: Request<B>) -> impl Future<Output = Response<Body>> + use<B>
-    where
-        B: http_body::Body<Data = Bytes> + Send + 'static,
-        B::Error: Into<StdError> + Send + 'static,
-    {
-        let Self { api, resources } = match request.extensions().get::<ConnectionQuota>() {
-            Some(quota) => self.on_connection(quota.clone()),
-            None => self.clone(),
+    /// The store as the requests of this connection see it.
+    pub(crate) const fn api(&self) -> &Api {
+        &self.api
+    }
+
+    /// Answers a request. Its path names the service and the method. Whatever that is, the call is charged to its connection,
+    /// and does no work while that has no room for answers.
+    pub(crate) fn call<B: RequestBody>(&self, request: Request<B>) -> impl Future<Output = Response<Body>> + use<B> {
+        let (traffic, account) = (Traffic::of(request.uri().path()), self.api.account());
+        let bytes = requests::call_bytes(&request);
+        let held = match traffic {
+            Traffic::Probe => account.take_for_probe(bytes),
+            Traffic::Waiting | Traffic::Stream(_) => account.take(Pool::Watches, bytes + STREAM_BYTES),
+            Traffic::Sized | Traffic::Report => account.take(Pool::Requests, bytes),
         };
-        let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
-        let lacks_leader = needs_leader && api.member_state().leader.is_none();
-        let answer = if !lacks_leader && access::needs_no_check(&request) {
-            dispatch(api, resources, request)
-        } else {
-            Box::pin(async move {
-                if lacks_leader && !api.has_leader().await {
-                    return Err(Error::NO_LEADER.into());
-                }
-                let (parts, body) = request.into_parts();
-                let api = tokio::select! {
-                    biased;
-                    allowed = access::admit(&api, &parts) => allowed?,
-                    () = api.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
-                };
-                dispatch(api, resources, Request::from_parts(parts, body)).await
-            })
+        let needs_leader = stream::needs_leader(request.headers());
+        let is_plain = traffic == Traffic::Sized
+            && access::needs_no_check(&request)
+            && !(needs_leader && self.api.member_state().leader.is_none())
+            && account.try_reserve(Pool::Tiny, 0).is_some();
+        let call = Call { api: self.api.clone(), resources: Arc::clone(&self.resources), request };
+        let (answer, held): (Answering, _) = match held {
+            Err(reason) => (Box::pin(future::err(requests::no_room(reason))), None),
+            Ok(held) if is_plain => (dispatch(call), Some(held)),
+            Ok(held) => (Box::pin(admit_and_dispatch(call, traffic, held)), None),
         };
-        answer.map(|answer| answer.unwrap_or_else(Status::into_http))
+        answer.map(move |answer| {
+            drop(held);
+            answer.unwrap_or_else(Status::into_http)
+        })
     }
 }
 
-/// Passes a request to its service, which acts for the caller of `api`.
-fn dispatch<B>(
-    api: Api,
-    resources: Arc<Resources>,
-    request: Request<B>,
-) -> BoxFuture<'static, Result<Response<Body>, Status>>
-where
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    let bytes_max = message_bytes_max(&api);
-    match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
+async fn admit_and_dispatch(
+    Call { api, resources, request }: Call<impl RequestBody>,
+    traffic: Traffic,
+    held: Charge,
+) -> Result<Response<Body>, Status> {
+    let needs_leader = stream::needs_leader(request.headers());
+    if needs_leader && api.member_state().leader.is_none() && !api.has_leader().await {
+        return Err(Error::NO_LEADER.into());
+    }
+    let (parts, body) = request.into_parts();
+    let api = tokio::select! {
+        biased;
+        allowed = access::admit(&api, &parts) => allowed?,
+        () = api.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
+    };
+    let account = api.account().clone();
+    let _room = match traffic {
+        Traffic::Probe => None,
+        Traffic::Report => Some(account.reserve(Pool::Reports, REPORT_BYTES).await),
+        _ => Some(account.reserve(Pool::Tiny, 0).await),
+    };
+    let mut response = dispatch(Call { api, resources, request: Request::from_parts(parts, body) }).await?;
+    match traffic {
+        Traffic::Stream(pool) => response = responses::pace(&account, pool, held, response),
+        Traffic::Report => _ = response.extensions_mut().insert(Pool::Reports),
+        _ => {}
+    }
+    Ok(response)
+}
+
+/// Passes a request to its service, which acts for the caller of its `api`.
+fn dispatch(call: Call<impl RequestBody>) -> Answering {
+    match call.request.uri().path().strip_prefix("/etcdserverpb.KV/") {
         Some("Range") => Box::pin(async move {
-            range::answer(&api, unary::message(request, bytes_max).await?, &resources).await
+            let whole = call.request.extensions().get().copied();
+            let (range, _held) = requests::only(&call.api, call.request).await?.decode()?;
+            range::answer(&call.api, range, whole, &call.resources).await
         }),
         Some("RangeStream") => Box::pin(async move {
-            let range = unary::message(request, bytes_max).await?;
-            range_stream::answer(api, range, resources.sizes.range_page_bytes).await
+            let range = requests::only(&call.api, call.request).await?.decode()?;
+            range_stream::answer(call.api, range, call.resources.sizes.range_page_bytes).await
         }),
-        Some("Put") => unary::call(request, resources, bytes_max, |put| Kv(api).put(put)),
-        Some("DeleteRange") => {
-            unary::call(request, resources, bytes_max, |delete| Kv(api).delete_range(delete))
-        }
+        Some("Put") => call.unary(|api, put| Kv(api).put(put)),
+        Some("DeleteRange") => call.unary(|api, delete| Kv(api).delete_range(delete)),
         Some("Txn") => {
-            let operations_max = api.txn_operations_max();
-            let check = move |txn: &[u8]| txn_size::check(txn, operations_max);
-            unary::call_checked(request, resources, bytes_max, check, |txn| Kv(api).txn(txn))
+            let operations_max = call.api.txn_operations_max();
+            call.unary_checked(move |txn| txn_size::check(txn, operations_max), |api, txn| Kv(api).txn(txn))
         }
-        Some("Compact") => unary::call(request, resources, bytes_max, |compact| Kv(api).compact(compact)),
-        None if request.uri().path() == "/grpc.health.v1.Health/List" => {
-            unary::call(request, resources, bytes_max, move |list| {
-                Health(api.for_caller(Caller::Cluster)).list(list)
-            })
-        }
+        Some("Compact") => call.unary(|api, compact| Kv(api).compact(compact)),
         // Locks and campaigns can wait for ever. The methods above end in time by themselves, and need no timer.
         _ => Box::pin(async move {
-            let mut deadline = deadline::start(&api, request.headers())?;
-            deadline::before(&mut deadline, dispatch_others(api, resources, request)).await
+            let mut deadline = deadline::start(&call.api, call.request.headers())?;
+            deadline::before(&mut deadline, dispatch_others(call)).await?
         }),
     }
 }
 
 /// Like [`dispatch`], for all services but KV.
-async fn dispatch_others<B>(api: Api, resources: Arc<Resources>, request: Request<B>) -> Response<Body>
-where
-    B: http_body::Body + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    macro_rules! call {
-        ($service:expr) => {{
-            let answer = $service.accept_compressed(CompressionEncoding::Gzip).call(request).await;
-            answer.unwrap_or_else(|never| match never {})
-        }};
+fn dispatch_others(call: Call<impl RequestBody>) -> Answering {
+    match call.request.uri().path() {
+        "/etcdserverpb.Watch/Watch" => Box::pin(future::ready(watch::call(call))),
+        "/etcdserverpb.Lease/LeaseKeepAlive" => Box::pin(future::ready(lease::keep_alive(call))),
+        "/etcdserverpb.Lease/LeaseGrant" => call.unary(|api, it| Lease(api).lease_grant(it)),
+        "/etcdserverpb.Lease/LeaseRevoke" => call.unary(|api, it| Lease(api).lease_revoke(it)),
+        "/etcdserverpb.Lease/LeaseTimeToLive" => call.unary(|api, it| Lease(api).lease_time_to_live(it)),
+        "/etcdserverpb.Lease/LeaseLeases" => call.unary(|api, it| Lease(api).lease_leases(it)),
+        "/v3lockpb.Lock/Lock" => call.unary(|api, it| Lock(api).lock(it)),
+        "/v3lockpb.Lock/Unlock" => call.unary(|api, it| Lock(api).unlock(it)),
+        "/v3electionpb.Election/Campaign" => call.unary(|api, it| Election(api).campaign(it)),
+        "/v3electionpb.Election/Proclaim" => call.unary(|api, it| Election(api).proclaim(it)),
+        "/v3electionpb.Election/Leader" => call.unary(|api, it| Election(api).leader(it)),
+        "/v3electionpb.Election/Resign" => call.unary(|api, it| Election(api).resign(it)),
+        "/v3electionpb.Election/Observe" => Box::pin(async move {
+            let (request, _held) = requests::only(&call.api, call.request).await?.decode()?;
+            Election(call.api).observe(&request)
+        }),
+        "/grpc.health.v1.Health/List" => call.unary(|api, it| Health(api.for_caller(Caller::Cluster)).list(it)),
+        _ => Box::pin(dispatch_generated(call)),
     }
-    match request.uri().path().split('/').nth(1) {
-        Some("etcdserverpb.Lease") => call!(LeaseServer::new(Lease(api))),
+}
+
+/// Passes a request to a server that the gRPC library has generated. It gets the whole message, inflated.
+async fn dispatch_generated(Call { api, resources, request }: Call<impl RequestBody>) -> Result<Response<Body>, Status> {
+    let (mut parts, body) = request.into_parts();
+    let Received { bytes, held: _held } = requests::only(&api, Request::from_parts(parts.clone(), body)).await?;
+    parts.headers.remove("grpc-encoding");
+    let framed = Bytes::from([&unary::prefix(bytes.len())?[..], &bytes].concat());
+    drop(bytes);
+    let request = Request::from_parts(parts, Full::new(framed));
+    macro_rules! call {
+        ($service:expr) => {
+            $service.call(request).await.unwrap_or_else(|never| match never {})
+        };
+    }
+    Ok(match request.uri().path().split('/').nth(1) {
         Some("etcdserverpb.Cluster") => {
             call!(ClusterServer::new(Cluster { api, options: resources.options }))
         }
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api, resources))),
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
-        Some("etcdserverpb.Watch") => watch::call(&api, resources, request).unwrap_or_else(Status::into_http),
         Some("raftkvpb.Condition") => call!(ConditionServer::new(Condition(api))),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Journal") => call!(JournalServer::new(Journal(api))),
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("raftkvpb.Usage") => call!(UsageServer::new(Usage(api))),
-        Some("v3lockpb.Lock") => call!(LockServer::new(Lock(api))),
-        Some("v3electionpb.Election") => call!(ElectionServer::new(Election(api))),
-        Some("grpc.health.v1.Health") => {
-            call!(HealthServer::new(Health(api.for_caller(Caller::Cluster))))
-        }
-        _ => Status::unimplemented("unknown service or method").into_http(),
-    }
+        Some("grpc.health.v1.Health") => call!(HealthServer::new(Health(api.for_caller(Caller::Cluster)))),
+        _ => return Err(Status::unimplemented("unknown service or method")),
+    })
 }

@@ -1,16 +1,17 @@
 //! The Election service.
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use http::Response;
 use kv::command::{
     Compare, CompareTarget, DeleteRange, KeyRange, KeyValue, OperationResult, Put, Relation, Revision, Txn,
     TxnOperation,
 };
 use kv::server::{Api, WatchPermit};
-use tonic::{Request, Response, Status};
+use kv::server::memory::Pool;
+use tonic::Status;
+use tonic::body::Body;
 
-use super::grpc::response_budget::Paced;
+use super::grpc::{stream, unary};
 use super::pool;
 use super::wait_queue::{self, Waiter};
 use crate::messages::convert;
@@ -19,11 +20,11 @@ use crate::messages::header::{self, signed};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
-    ProclaimResponse, ResignRequest, ResignResponse, election_server,
+    ProclaimResponse, ResignRequest, ResignResponse,
 };
 
 /// Campaigns for the lead, and reports who has it.
-#[derive(Clone)]
+
 pub(crate) struct Election(pub(crate) Api);
 
 fn leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
@@ -59,8 +60,8 @@ impl Election {
 struct Observer {
     api: Api,
     name: Bytes,
-    /// The pair that was last reported, and the revision up to which its changes are known.
-    reported: Option<(KeyValue, Revision)>,
+    /// The key that was last reported, and the revision up to which its changes are known.
+    reported: Option<(Bytes, Revision)>,
     _permit: WatchPermit,
 }
 
@@ -69,10 +70,12 @@ impl Observer {
     async fn next(&mut self) -> Result<(KeyValue, Revision), Status> {
         loop {
             if let Some((leader, revision)) = self.reported.take() {
-                let key = KeyRange::Key(leader.key);
-                if let Some(pair) = wait_queue::next_change(&self.api, key, revision, false).await?
+                let key = KeyRange::Key(leader);
+if let Some(pair) = wait_queue::next_change(&self.api, key, revision, false).await?
                     && pair.version > 0
                 {
+                    // Many observers share this pair. Each gets a copy when there is room for it.
+                    drop(self.api.account().reserve(Pool::Small, pair.value.len()).await);
                     let revision = pair.mod_revision;
                     return Ok((pair, revision));
                 }
@@ -88,13 +91,9 @@ impl Observer {
     }
 }
 
-#[tonic::async_trait]
-impl election_server::Election for Election {
-    async fn campaign(
-        &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Response<CampaignResponse>, Status> {
-        let CampaignRequest { name, lease, value } = request.into_inner();
+impl Election {
+    pub(super) async fn campaign(self, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+        let CampaignRequest { name, lease, value } = request;
         let (place, revision) = Waiter::at_front(&self.0, &name, lease, value).await?;
         let leader = LeaderKey {
             name,
@@ -103,52 +102,44 @@ impl election_server::Election for Election {
             lease: convert::lease_number(Some(place.lease)),
         };
         let header = header::at(&self.0, revision);
-        Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
+        Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
     }
 
-    async fn proclaim(
-        &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Response<ProclaimResponse>, Status> {
-        let ProclaimRequest { leader, value } = request.into_inner();
+    pub(super) async fn proclaim(self, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
+        let ProclaimRequest { leader, value } = request;
         let header = Some(self.set_value(&leader_key(leader)?, value).await?);
-        Ok(Response::new(ProclaimResponse { header }))
+        Ok(ProclaimResponse { header })
     }
 
-    async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let (leader, revision) = wait_queue::first(&self.0, &request.into_inner().name).await?;
+    pub(super) async fn leader(self, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+        let (leader, revision) = wait_queue::first(&self.0, &request.name).await?;
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
         let header = Some(header::at(&self.0, revision));
-        Ok(Response::new(LeaderResponse { header, kv: Some(convert::pair(leader)) }))
+        Ok(LeaderResponse { header, kv: Some(convert::pair(leader)) })
     }
 
-    type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
-
-    async fn observe(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
-        let name = request.into_inner().name;
-        let _permit = wait_queue::permit(&self.0, &name, 0)?;
+    pub(super) fn observe(self, request: &LeaderRequest) -> Result<Response<Body>, Status> {
+        let _permit = wait_queue::permit(&self.0, &request.name, 0)?;
+        // The request's buffer can be much larger than the name.
+        let name = Bytes::copy_from_slice(&request.name);
         let observer = Observer { api: self.0.clone(), name, reported: None, _permit };
-        let leaders = stream::try_unfold(observer, |mut observer| {
+        let leaders = futures_util::stream::try_unfold(observer, |mut observer| {
             pool::detach(async move {
                 let (leader, revision) = observer.next().await?;
-                observer.reported = Some((leader.clone(), revision));
+                observer.reported = Some((Bytes::copy_from_slice(&leader.key), revision));
+                
                 let header = Some(header::at(&observer.api, revision));
-                Ok(Some((LeaderResponse { header, kv: Some(convert::pair(leader)) }, observer)))
+                let message = stream::frame(&observer.api, &LeaderResponse { header, kv: Some(convert::pair(leader)) })?;
+                Ok(Some((message, observer)))
             })
         });
-        let mut response =
-            Response::new(crate::services::grpc::stream::guard(leaders.boxed(), &self.0, false));
-        response.extensions_mut().insert(Paced);
-        Ok(response)
+        Ok(unary::response(stream::body_of(stream::guard(leaders, &self.0, false))))
     }
 
-    async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let leader = leader_key(request.into_inner().leader)?;
+    pub(super) async fn resign(self, request: ResignRequest) -> Result<ResignResponse, Status> {
+        let leader = leader_key(request.leader)?;
         let delete = DeleteRange { range: KeyRange::Key(leader.key.clone()), prev_kv: false };
         let (_, header) = self.as_leader(&leader, TxnOperation::DeleteRange(delete)).await?;
-        Ok(Response::new(ResignResponse { header: Some(header) }))
+        Ok(ResignResponse { header: Some(header) })
     }
 }

@@ -1,19 +1,23 @@
 //! The Lease service.
 
-use futures_util::stream::BoxStream;
+use http::Response;
+use prost::Message;
 use futures_util::{Stream, StreamExt};
 use kv::command::{LeaseId, Operation, OperationResult};
 use kv::server::Api;
 use kv::wire::LeaseReport;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
+use tonic::body::Body;
 
+use super::grpc::requests::{self, RequestBody};
 use super::grpc::stream;
+use super::grpc::unary::{self, Call};
 use super::kv::unexpected;
 use super::pool;
 use crate::messages::convert;
 use crate::messages::error::{Error, status};
 use crate::messages::header;
-use crate::proto::etcdserverpb::{self as pb, lease_server};
+use crate::proto::etcdserverpb as pb;
 
 /// The shortest time to live, in seconds. As in etcd, a request for less gets this.
 const TTL_MIN: i64 = 2;
@@ -25,7 +29,6 @@ const TTL_MAX: i64 = 9_000_000_000;
 const RENEWALS_MAX: usize = 64;
 
 /// Grants, renews and reports leases.
-#[derive(Clone)]
 pub(crate) struct Lease(pub(crate) Api);
 
 /// Whole seconds, as etcd rounds them.
@@ -57,13 +60,24 @@ where
     renewals.map(pool::detach).buffered(raft::drawn!(RENEWALS_MAX))
 }
 
-#[tonic::async_trait]
-impl lease_server::Lease for Lease {
-    async fn lease_grant(
-        &self,
-        request: Request<pb::LeaseGrantRequest>,
-    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
+/// Answers the stream of renewals.
+pub(super) fn keep_alive(Call { api, request, .. }: Call<impl RequestBody>) -> Result<Response<Body>, Status> {
+    let (needs_leader, renewing) = (stream::needs_leader(request.headers()), api.clone());
+    let permitted = requests::each::<pb::LeaseKeepAliveRequest>(&api, request)?.then(move |request| {
+        let api = renewing.clone();
+        async move { (api.renewal_permit().await, api, request) }
+    });
+    let renewals = permitted.map(|(permit, api, request)| async move {
+        let _permit = permit;
+        let renewed = renew(api, request?.id).await?;
+        unary::with_prefix(&renewed, renewed.encoded_len())
+    });
+    Ok(unary::response(stream::body_of(stream::guard(pipelined(renewals), &api, needs_leader))))
+}
+
+impl Lease {
+    pub(super) async fn lease_grant(self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
+        let pb::LeaseGrantRequest { ttl, id } = request;
         if ttl > TTL_MAX {
             return Err(Error::TTL_TOO_LARGE.into());
         }
@@ -74,45 +88,20 @@ impl lease_server::Lease for Lease {
         let OperationResult::LeaseGranted { lease } = done.result else { return Err(unexpected()) };
         let header = Some(header::at(&self.0, done.revision));
         let id = convert::lease_number(Some(lease));
-        Ok(Response::new(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
+        Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
     }
 
-    async fn lease_revoke(
-        &self,
-        request: Request<pb::LeaseRevokeRequest>,
-    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let lease = convert::lease(request.into_inner().id).ok_or(Error::LEASE_NOT_FOUND)?;
+    pub(super) async fn lease_revoke(self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
+        let lease = convert::lease(request.id).ok_or(Error::LEASE_NOT_FOUND)?;
         let done = self.0.operate(Operation::RevokeLease { lease }).await.map_err(|error| status(&error))?;
-        Ok(Response::new(pb::LeaseRevokeResponse { header: Some(header::at(&self.0, done.revision)) }))
+        Ok(pb::LeaseRevokeResponse { header: Some(header::at(&self.0, done.revision)) })
     }
 
-    type LeaseKeepAliveStream = BoxStream<'static, Result<pb::LeaseKeepAliveResponse, Status>>;
-
-    async fn lease_keep_alive(
-        &self,
-        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let needs_leader = stream::needs_leader(request.metadata());
-        let api = self.0.clone();
-        let permitted = request.into_inner().then(move |request| {
-            let api = api.clone();
-            async move { (api.renewal_permit().await, api, request) }
-        });
-        let renewals = permitted.map(|(permit, api, request)| async move {
-            let _permit = permit;
-            renew(api, request?.id).await
-        });
-        Ok(Response::new(stream::guard(pipelined(renewals), &self.0, needs_leader)))
-    }
-
-    async fn lease_time_to_live(
-        &self,
-        request: Request<pb::LeaseTimeToLiveRequest>,
-    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+    pub(super) async fn lease_time_to_live(self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+        let pb::LeaseTimeToLiveRequest { id, keys } = request;
         let report = report(&self.0, id, keys).await?;
         let header = Some(header::now(&self.0));
-        Ok(Response::new(match report {
+        Ok(match report {
             Some(LeaseReport { ttl_ms, left_ms, keys }) => pb::LeaseTimeToLiveResponse {
                 header,
                 id,
@@ -121,17 +110,14 @@ impl lease_server::Lease for Lease {
                 keys,
             },
             None => pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
-        }))
+        })
     }
 
-    async fn lease_leases(
-        &self,
-        _: Request<pb::LeaseLeasesRequest>,
-    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+    pub(super) async fn lease_leases(self, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
         let leases = self.0.leases().await.map_err(|error| status(&error))?;
         let id = |lease: LeaseId| pb::LeaseStatus { id: convert::lease_number(Some(lease)) };
         let leases = leases.into_iter().map(id).collect();
-        Ok(Response::new(pb::LeaseLeasesResponse { header: Some(header::now(&self.0)), leases }))
+        Ok(pb::LeaseLeasesResponse { header: Some(header::now(&self.0)), leases })
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) mod maintenance;
 mod passwords;
 mod peers;
 pub(crate) mod pool;
-mod range;
+pub(crate) mod range;
 mod range_stream;
 mod resources;
 pub(crate) mod upgrade;

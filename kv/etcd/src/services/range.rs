@@ -3,39 +3,41 @@
 //! A gRPC message begins with its length, which the index can tell without reading values. Encoded protobuf messages can be
 //! concatenated, so each part of the pairs is encoded as a response of its own.
 
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future, stream};
 use http::Response;
-use http_body::{Frame, SizeHint};
+
 use kv::command::KeyValue;
+use kv::server::memory::Pool;
 use kv::server::{Api, RangeParts};
 use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::grpc::unary;
-use super::range_stream::body_of;
+use super::grpc::stream::body_of;
 use super::resources::Resources;
 use crate::messages::error::status;
 use crate::messages::{convert, header};
 use crate::proto::etcdserverpb as pb;
 
-/// What an answer in parts counts as in the budget of unread answers: the part that is being sent, the next one, and a share
-/// of the state that its revision keeps in memory. This makes it a large answer, so small ones do not wait for it.
-const UNREAD_BYTES: usize = 8 << 20;
+/// An extension of a request whose answer is needed as a whole.
+#[derive(Clone, Copy)]
+pub(crate) struct Whole;
 
 pub(super) async fn answer(
     api: &Api,
-    request: pb::RangeRequest,
-    resources: &Resources,
+    request: pb::RangeRequest, whole: Option<Whole>, resources: &Resources,
 ) -> Result<Response<Body>, Status> {
     let consistency = convert::consistency(request.serializable);
     let range = convert::range(request)?;
     let is_old = range.revision.is_some();
-    let found = api.range_in_parts(range, consistency, resources.sizes.range_page_bytes, encoded_bytes).await;
+    let found = match whole {
+        Some(Whole) => api.range(range, consistency).await.map(|found| (found, None)),
+        None => api.range_in_parts(range, consistency, resources.sizes.range_page_bytes, encoded_bytes).await,
+    };
     let (found, parts) = found.map_err(|error| status(&error))?;
     // Clients read, and then watch from the revision in the header on. After a read of the newest state, it must be
     // exactly the revision that was read. Otherwise they would miss changes.
@@ -43,7 +45,7 @@ pub(super) async fn answer(
     let response = pb::RangeResponse { header: Some(header), ..convert::range_response(found) };
     match parts {
         Some(parts) => in_parts(response, parts),
-        None => unary::answer(resources, response).await,
+        None => unary::answer(api.account(), resources, response).await,
     }
 }
 
@@ -74,33 +76,7 @@ fn in_parts(mut response: pb::RangeResponse, parts: RangeParts) -> Result<Respon
         }
     });
     let once = |bytes: Vec<u8>| stream::once(future::ok(Bytes::from(bytes)));
-    let body = body_of(once(head).chain(pairs).chain(once(tail)));
-    Ok(unary::response(Body::new(Announced { body, left: unary::PREFIX_BYTES + bytes })))
-}
-
-/// A body that tells the [response budget](super::grpc::response_budget) what to count.
-struct Announced {
-    body: Body,
-    left: usize,
-}
-
-impl http_body::Body for Announced {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
-        self.left = data.map_or(0, |data| self.left.saturating_sub(data.len()));
-        Poll::Ready(frame)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        let mut hint = SizeHint::new();
-        hint.set_lower(self.left.min(UNREAD_BYTES) as u64);
-        hint
-    }
+    let mut response = unary::response(body_of(once(head).chain(pairs).chain(once(tail))));
+    response.extensions_mut().insert(Pool::Large);
+    Ok(response)
 }

@@ -7,7 +7,8 @@
 //! Requests continue while the client does not read its answers, because other clients may wait for their permits.
 //!
 //! Everything is bounded. While there are too many concurrent requests, or the client does not read its answers, no
-//! further requests are read. A connection without any traffic is closed after a while.
+//! further requests are read. The buffers and the waiting answers are charged to the connection's account.
+//! A connection without any traffic is closed after a while.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,11 +23,12 @@ use raft::net::BoxStream;
 use tokio::sync::watch;
 
 use crate::wire::{
-    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, Outcome, REQUEST_OVERHEAD_BYTES,
+    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, REQUEST_OVERHEAD_BYTES,
     Request, RequestBody, ServerHello, ServerReason, WireError,
 };
 
 use crate::server::Phase;
+use crate::server::memory::{Charge, Gate, Pool, TINY_BYTES};
 use crate::server::service::{Service, WATCHES_PER_REQUEST};
 
 use super::Origin;
@@ -62,7 +64,8 @@ pub(crate) async fn serve(
             )));
         }
     }
-    let mut connection = Connection {
+    let dispatcher = Dispatcher::new(&service, origin);
+let mut connection = Connection {
         next_phase: next_phase(phase, Phase::Serving),
         phase: Phase::Serving,
         idle: idle(&service),
@@ -71,7 +74,11 @@ pub(crate) async fn serve(
         pending: FuturesUnordered::new(),
         watches: FuturesUnordered::new(),
         answered: VecDeque::new(),
-        dispatcher: Dispatcher::new(&service, origin),
+        events: Gate::new(dispatcher.account().clone(), Pool::Events),
+        input: None,
+        output: None, has_events: false,
+        stuck: None,
+        dispatcher,
         service,
     };
     std::future::poll_fn(|cx| connection.turn(cx)).await
@@ -126,7 +133,15 @@ struct Connection {
     /// The requests that wait for events. They take no permit of other requests, because they may wait for long.
     watches: FuturesUnordered<Pending>,
     /// Answers that wait for space in the output.
-    answered: VecDeque<Answered>,
+    answered: VecDeque<(Answered, Charge)>,
+    events: Gate,
+    /// A large request that has arrived in part, and the output that the client has not taken.
+    input: Option<Charge>,
+    output: Option<[Charge; 2]>,
+/// Whether the output has events.
+has_events: bool,
+    /// Completes if the client keeps that output for too long.
+    stuck: Option<BoxFuture<'static, ()>>,
     dispatcher: Dispatcher,
     phase: Phase,
     next_phase: PhaseFuture,
@@ -156,7 +171,7 @@ impl Connection {
         loop {
             self.dispatcher.tick();
             let has_more = self.collect_answers(cx)?;
-            let sent = self.frames.poll_send(cx)?.is_ready();
+            let sent = self.send(cx)?;
             if self.phase == Phase::Draining && sent && self.running() == 0 {
                 return Poll::Ready(Ok(()));
             }
@@ -166,8 +181,8 @@ impl Connection {
             if has_more || self.begin_requests()? {
                 continue;
             }
-            if self.is_full() {
-                // The next answer makes room for a request.
+            if self.is_full() || !self.has_room_for_input()? {
+// The next answer makes room for a request.
                 return Poll::Pending;
             }
             match self.frames.poll_receive(cx)? {
@@ -177,6 +192,42 @@ impl Connection {
                 Poll::Ready(false) => return Poll::Ready(Ok(())),
                 Poll::Pending => return Poll::Pending,
             }
+        }
+    }
+
+    /// Sends the output. Returns whether all of it has left.
+    fn send(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        let (account, before) = (self.dispatcher.account(), self.frames.written_bytes());
+        if self.frames.poll_send(cx)?.is_ready() {
+            (self.output, self.stuck, self.has_events) = (None, None, false);
+            return Ok(true);
+        }
+        account.note_sent((self.frames.written_bytes() - before) as usize);
+        // What is in the pool for tiny answers holds back those of all sizes.
+        let bytes = self.frames.unsent_bytes();
+        let events = account.charge(Pool::Events, if self.has_events { bytes } else { 0 });
+        self.output = Some([account.charge_unsent(Pool::Tiny, bytes), events]);
+        let stuck = self.stuck.get_or_insert_with(|| {
+            let (account, clock) = (account.clone(), Arc::clone(&self.service.local.clock));
+            Box::pin(async move { account.until_stuck(|pause| clock.sleep_until(clock.now() + pause)).await })
+        });
+        match stuck.as_mut().poll(cx) {
+            Poll::Ready(()) => Err(WireError::Protocol("the client reads its answers too slowly".into())),
+            Poll::Pending => Ok(false),
+        }
+    }
+
+    /// Counts a large request while it arrives. Without room, it waits for the running requests, if there are any.
+    fn has_room_for_input(&mut self) -> Result<bool, WireError> {
+        let bytes = self.frames.untaken_bytes();
+        if bytes <= TINY_BYTES {
+            return Ok(true);
+        }
+        let input = self.input.get_or_insert_with(|| self.dispatcher.account().charge(Pool::Requests, 0));
+        match input.grow(bytes - input.bytes()) {
+            Ok(()) => Ok(true),
+            Err(_) if self.running() > 0 => Ok(false),
+            Err(reason) => Err(WireError::Protocol(reason.to_string())),
         }
     }
 
@@ -193,15 +244,29 @@ impl Connection {
 
     /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
     fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        let has_space = |frames: &FrameStream| frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX);
+        while has_space(&self.frames) && let Some((answered, _charge)) = self.answered.pop_front() {
+            self.answer(answered)?;
+        }
         while let Some(answered) = next_answer(&mut self.pending, cx) {
-            self.answered.push_back(answered);
+            if has_space(&self.frames) {
+                self.answer(answered)?;
+            } else {
+                let bytes = postcard::experimental::serialized_size(&answered.outcome).unwrap_or_default();
+                let charge = self.dispatcher.account().charge_unsent(Pool::of_encoded(bytes), bytes);
+                self.answered.push_back((answered, charge));
+            }
         }
-        while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) {
-            // Events stay in the history until there is space for them.
-            let answered = self.answered.pop_front().or_else(|| next_answer(&mut self.watches, cx));
-            let Some(Answered { id, outcome, .. }) = answered else { return Ok(false) };
-            self.answer(id, outcome)?;
+        // Events stay in the history until there is space for them.
+        while has_space(&self.frames) {
+            let may_take = !self.watches.is_empty() && self.events.poll(cx).is_ready();
+            let Some(answered) = may_take.then(|| next_answer(&mut self.watches, cx)).flatten() else {
+                return Ok(false);
+            };
+            self.answer(answered)?;
+self.has_events = true;
         }
+        self.events.leave();
         Ok(true)
     }
 
@@ -209,16 +274,17 @@ impl Connection {
     fn begin_requests(&mut self) -> Result<bool, WireError> {
         let mut any = false;
         while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) && !self.is_full() {
+            let before = self.frames.untaken_bytes();
             let Some(request) = self.frames.take::<Request>()? else { break };
-            any = true;
+            (any, self.input) = (true, None);
             let is_watch = matches!(request.body, RequestBody::Watch { .. });
             let requests = if is_watch { &self.watches } else { &self.pending };
-            requests.push(self.dispatcher.start(request));
+            requests.push(self.dispatcher.start(request, before - self.frames.untaken_bytes()));
         }
         Ok(any)
     }
 
-    fn answer(&mut self, id: u64, outcome: Outcome) -> Result<(), WireError> {
+    fn answer(&mut self, Answered { id, outcome, .. }: Answered) -> Result<(), WireError> {
         let leader = self.dispatcher.leader_hint(&outcome);
         match self.frames.push(&Answer { id, outcome, leader }) {
             Err(WireError::Frame(FrameError::TooLarge { .. })) => {

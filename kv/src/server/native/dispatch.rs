@@ -7,24 +7,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use raft::clock::BoxFuture;
+
 use raft::core::RequestError;
 
 use crate::client::Consistency;
-use crate::command::{Caller, CommandBody, KeyRange, Range, Response};
+use crate::command::{Caller, CommandBody, Range, Response};
 use crate::limits::PAGE_BYTES_MAX;
-use crate::server::service::{Api, Limiter, Permit, ReadFailure, Reservation, Running, Service};
+use crate::server::memory::{Account, Charge, Pool, SMALL_BYTES, TINY_BYTES};
+use crate::server::service::{Admission, Admitted, Api, ReadFailure, Running, Service};
 use crate::server::usage::{Meter, Source, Stage};
 use crate::state_machine::Page;
-use crate::wire::{Outcome, ReadMode, Reply, Request, RequestBody, ServerReason};
+use crate::wire::{LeaseRequest, Outcome, ReadMode, Reply, Request, RequestBody, ServerReason};
 
 use super::{Origin, watch};
 
-/// The maximum number of large answers that a connection prepares and sends at the same time. Further ones wait.
-const LARGE_ANSWERS_MAX: usize = 2;
-
-/// The memory that a waiting command takes, besides its keys and values.
-const COMMAND_BYTES: u64 = 64;
+/// The memory that a running request takes, besides its own bytes.
+const REQUEST_BYTES: usize = 1024;
 
 /// A running request.
 pub(super) struct Pending {
@@ -34,6 +32,7 @@ pub(super) struct Pending {
     reader: Option<(Arc<Service>, Caller)>,
     /// Empty if the work has taken it.
     meter: Meter,
+memory: Option<Charge>,
 }
 
 /// Ends the measurement of a command or of a request about leases.
@@ -45,18 +44,14 @@ fn record(meter: &mut Meter, outcome: &Outcome) {
     }
 }
 
-enum Work {
-    Small {
-        running: Running,
-        _memory: Option<Reservation>,
-    },
-    /// A page of a range or a costly command, with the connection's permit for it.
-    Large(BoxFuture<'static, Result<(Outcome, Permit), ServerReason>>),
+struct Work {
+    running: Running,
+    _admitted: Option<Admitted>,
 }
 
 impl From<Running> for Work {
     fn from(running: Running) -> Self {
-        Self::Small { running, _memory: None }
+        Self { running, _admitted: None }
     }
 }
 
@@ -65,25 +60,19 @@ pub(super) struct Answered {
     pub(super) id: u64,
     pub(super) outcome: Outcome,
     /// Held until the answer is in the connection's output.
-    _permit: Option<Permit>,
+    _memory: Option<Charge>,
 }
 
 impl Future for Pending {
     type Output = Answered;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answered> {
-        let (mut outcome, _permit) = match &mut self.work {
-            Work::Small { running, .. } => (std::task::ready!(running.poll_unpin(cx)), None),
-            Work::Large(work) => match std::task::ready!(work.poll_unpin(cx)) {
-                Ok((outcome, permit)) => (outcome, Some(permit)),
-                Err(reason) => (Err(reason.into()), None),
-            },
-        };
+        let mut outcome = std::task::ready!(self.work.running.poll_unpin(cx));
         if let Some(Err(error)) = self.reader.as_ref().map(|(service, sender)| service.admit_again(sender)) {
             outcome = Err(ServerReason::Auth(error).into());
         }
         record(&mut self.meter, &outcome);
-        Poll::Ready(Answered { id: self.id, outcome, _permit })
+        Poll::Ready(Answered { id: self.id, outcome, _memory: self.memory.take() })
     }
 }
 
@@ -94,17 +83,21 @@ pub(super) struct Dispatcher {
     origin: Origin,
     /// Only a client has one. What a member forwards was counted there.
     source: Option<Arc<Source>>,
-    large_answers: Limiter,
-}
+    }
 
 impl Dispatcher {
     pub(super) fn new(service: &Arc<Service>, origin: Origin) -> Self {
         let api = Api::new(service).for_caller(Caller::Cluster);
-        let source = match &origin {
-            Origin::Client(from) => Some(Source::new(&service.usage, from)),
-            Origin::Member | Origin::InProcess => None,
+        let quota = match &origin {
+            Origin::Client(from) => api.connection_quota_of(from),
+            Origin::Member | Origin::InProcess => api.member_quota(),
         };
-        Self { api, origin, source, large_answers: Limiter::new(LARGE_ANSWERS_MAX) }
+        let api = api.on_connection(quota);
+        Self { source: api.sender().0.cloned(), api, origin }
+    }
+
+    pub(super) fn account(&self) -> &Account {
+        self.api.account()
     }
 
     /// Sets the time for the requests that begin or end before the next call.
@@ -124,11 +117,14 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn start(&self, request: Request) -> Pending {
+    /// Starts a request whose frame had `bytes`.
+pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
         let Request { id, timeout_ms, token, mut body } = request;
         let service = &self.api.service;
         let mut meter = Meter::default();
-        let (work, reader) = match service.admit(&self.origin, &token, &mut body) {
+        let mut memory = None;
+        let taken = self.account().take(Pool::Requests, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
+        let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
                 let caller = reader.as_ref().unwrap_or(&Caller::Anonymous);
                 meter = self.meter(&body, caller);
@@ -137,7 +133,7 @@ impl Dispatcher {
             Err(reason) => (Err(reason), None),
         };
         let work = work.unwrap_or_else(|reason| Running::refused(reason).into());
-        Pending { id, work, reader: reader.map(|sender| (Arc::clone(service), sender)), meter }
+        Pending { id, work, reader: reader.map(|sender| (Arc::clone(service), sender)), meter, memory }
     }
 
     /// Where the client should send a request that this member refused. Members know their leader themselves, except those of
@@ -163,7 +159,7 @@ impl Dispatcher {
         let running = match body {
             RequestBody::Range { range, after, mode } => {
                 let mode = if is_in_process && mode == ReadMode::Leader { ReadMode::Any } else { mode };
-                return self.range(range, after, mode, timeout, std::mem::take(meter));
+                self.range(range, after, mode, timeout, std::mem::take(meter))?
             }
             RequestBody::Watch { request, wait_ms } => watch::start(
                 &self.api,
@@ -171,47 +167,60 @@ impl Dispatcher {
                 &request,
                 Duration::from_millis(wait_ms.into()),
             )?,
-            RequestBody::Members => Running::new(std::future::ready(Ok(Reply::Members(service.members())))),
-            RequestBody::Status => {
-                let service = Arc::clone(service);
-                Running::new(async move { Ok(Reply::Status(Box::new(service.report().await))) })
-            }
-            RequestBody::BackupBegin | RequestBody::BackupRead { .. } | RequestBody::BackupEnd { .. } => {
-                service.local.ready()?;
-                Running::new(back_up(Arc::clone(service), body))
-            }
-            _ if is_in_process => Running::new(Arc::clone(service).relay(body)),
             RequestBody::Propose(_) => return self.propose(body, timeout, meter),
-            _ => service.lead(&body, timeout)?,
+            RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => lead(service, is_in_process, body, timeout)?,
+            RequestBody::Lease(request) => {
+                let api = self.api.clone();
+                Running::new(async move {
+                    let _room = api.room_for_list(request).await;
+                    lead(&api.service, is_in_process, body, timeout)?.await
+                })
+            }
+            // The size of the other answers is not known before. Only a frame of a backup is large.
+            _ => {
+                let (api, is_frame) = (self.api.clone(), matches!(body, RequestBody::BackupRead { .. }));
+                let (pool, bytes) = if is_frame { (Pool::Small, SMALL_BYTES) } else { (Pool::Tiny, TINY_BYTES) };
+                Running::new(async move {
+                    let _room = api.account().reserve(pool, bytes).await;
+                    let service = &api.service;
+                    match body {
+                        RequestBody::Members => Ok(Reply::Members(service.members())),
+                        RequestBody::Status => Ok(Reply::Status(Box::new(service.report().await))),
+                        RequestBody::BackupBegin | RequestBody::BackupRead { .. } | RequestBody::BackupEnd { .. } => {
+                            back_up(service, body).await
+                        }
+                        _ => lead(service, is_in_process, body, timeout)?.await,
+                    }
+                })
+            }
         };
         Ok(running.into())
     }
 
     fn propose(&self, body: RequestBody, timeout: Duration, meter: &mut Meter) -> Result<Work, ServerReason> {
         let service = &self.api.service;
-        service.local.ready()?;
+        let is_in_process = matches!(self.origin, Origin::InProcess);
+        if !is_in_process {
+            service.local.ready()?;
+        }
         let operation = match &body {
             RequestBody::Propose(CommandBody::Operate { operation, .. }) => Some(operation),
             _ => None,
         };
-        // The commands of members have waited there.
-        let of_client = operation.filter(|_| matches!(self.origin, Origin::Client(_)));
-        let cost = of_client.and_then(|operation| service.high_cost(operation));
-        let memory = service.admit_command(operation, cost.as_ref(), COMMAND_BYTES)?;
-        let Some(cost) = cost else {
-            meter.enter(Stage::Consensus);
-            return Ok(Work::Small { running: service.lead(&body, timeout)?, _memory: Some(memory) });
+        let waiting = match self.api.admit_write(operation, matches!(self.origin, Origin::Member))? {
+            Admission::Now(admitted) => {
+                meter.enter(Stage::Consensus);
+                return Ok(Work { running: lead(service, is_in_process, body, timeout)?, _admitted: Some(admitted) });
+            }
+            Admission::Later(waiting) => waiting,
         };
-        let (service, large_answers) = (Arc::clone(service), self.large_answers.clone());
-        let mut meter = std::mem::take(meter);
-        Ok(Work::Large(Box::pin(async move {
-            let permits =
-                async { (large_answers.acquire().await, service.acquire_costly(&cost).await, memory) };
-            let (permit, _costly, _memory) = service.local.in_time(timeout, permits).await?;
+        let (service, mut meter) = (Arc::clone(service), std::mem::take(meter));
+        Ok(Work::from(Running::new(async move {
+            let _admitted = service.local.in_time(timeout, waiting).await??;
             meter.enter(Stage::Consensus);
-            let outcome = service.lead(&body, timeout)?.await;
+            let outcome = lead(&service, is_in_process, body, timeout)?.await;
             record(&mut meter, &outcome);
-            Ok((outcome, permit))
+            outcome
         })))
     }
 
@@ -221,39 +230,33 @@ impl Dispatcher {
         after: Option<Bytes>,
         mode: ReadMode,
         timeout: Duration,
-        mut meter: Meter,
-    ) -> Result<Work, ServerReason> {
+        meter: Meter,) -> Result<Running, ServerReason> {
         let api = self.api.clone();
         api.service.local.ready()?;
-        let memory = api.admit_read(&range.range)?;
+        
         let consistency = match mode {
             ReadMode::Leader => api.service.local.leading().map(|_| Consistency::Linearizable)?,
             ReadMode::Any => Consistency::Linearizable,
             ReadMode::Serializable => Consistency::Serializable,
         };
         let page = Page { after, bytes_max: Some(raft::drawn!(PAGE_BYTES_MAX, 300)) };
-        let outcome = |read| match read {
-            Ok(result) => Ok(Reply::Range(result)),
-            Err(ReadFailure::Refused(refusal)) => Ok(Reply::RangeRefused(refusal)),
-            Err(ReadFailure::Server(reason)) => Err(reason.into()),
-        };
-        if matches!(range.range, KeyRange::Key(_)) {
-            return Ok(Work::from(Running::new(async move {
-                let (node, _memory) = (api.service.confirm(consistency, timeout).await?, memory);
-                outcome(api.read(&node.reader, range, page, &mut meter).await)
-            })));
-        }
-        let large_answers = self.large_answers.clone();
-        Ok(Work::Large(Box::pin(async move {
-            let (node, _memory) = (api.service.confirm(consistency, timeout).await?, memory);
-            meter.enter(Stage::Queue);
-            let permit = api.service.local.in_time(timeout, large_answers.acquire()).await?;
-            Ok((outcome(api.read(&node.reader, range, page, &mut meter).await), permit))
-        })))
+        Ok(Running::new(async move {
+            match api.read_at_once((range, page), consistency, timeout, meter).await {
+                Ok(result) => Ok(Reply::Range(result)),
+                Err(ReadFailure::Refused(refusal)) => Ok(Reply::RangeRefused(refusal)),
+                Err(ReadFailure::Server(reason)) => Err(reason.into()),
+            }
+        }))
     }
 }
 
-async fn back_up(service: Arc<Service>, body: RequestBody) -> Outcome {
+/// Starts a request that only the leader can do. One from this process is forwarded to it.
+fn lead(service: &Arc<Service>, is_in_process: bool, body: RequestBody, timeout: Duration) -> Result<Running, ServerReason> {
+    if is_in_process { Ok(Running::new(Arc::clone(service).relay(body))) } else { service.lead(&body, timeout) }
+}
+
+async fn back_up(service: &Arc<Service>, body: RequestBody) -> Outcome {
+    service.local.ready()?;
     Ok(match body {
         RequestBody::BackupBegin => Reply::Backup(service.begin_backup().await?),
         RequestBody::BackupRead { backup, frame } => {

@@ -23,13 +23,13 @@ pub(super) fn start(
     request: &WatchRequest,
     wait: Duration,
 ) -> Result<Running, ServerReason> {
-    let permits = (api.watch_permit(&request.range, 0)?, api.service.reserve_long_poll(&request.range)?);
+    let permit = api.watch_permit(&request.range, 0)?;
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
     let watcher = local.ready()?.watches.watch(request);
     let meter = WatchMeter::new(sender, &request.range);
     Ok(Running::new(async move {
-        let _permits = permits;
+        let _permit = permit;
         let outcome = next_events(&local, watcher, wait).await;
         if let Ok(Reply::Events { events, .. }) = &outcome {
             let pairs = events.iter().flat_map(|event| event.prev_kv.iter().chain([&event.kv]));

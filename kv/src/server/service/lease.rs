@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raft::core::{Reason, RoleName};
 
-use super::limits::{AnswerSize, Permit};
+use super::read::Room;
 use super::users::refused;
 use super::{Api, Running, Service};
 use crate::auth::Rights;
@@ -24,25 +24,24 @@ use crate::state_machine::KvReader;
 use crate::state_machine::leases::Renewed;
 use crate::wire::{LeaseReport, LeaseRequest, Outcome, Reply, RequestBody, ServerReason};
 
-const SHORT_LIST_MAX: usize = 256;
+/// The memory that a key or a lease takes in a list, besides the key's bytes.
+const ITEM_BYTES: usize = 64;
 
 impl Service {
     /// Starts a request about leases on this member, which must lead.
     pub(super) fn lead_lease_request(
         self: &Arc<Self>,
-        request: LeaseRequest,
-        timeout: Duration,
-    ) -> Result<Running, ServerReason> {
-        let memory = self.reserve_read(0)?;
+        request: LeaseRequest, timeout: Duration) -> Running {
+        
         let service = Arc::clone(self);
-        Ok(Running::new(async move {
-            let _permits = (service.permit_for_read(timeout).await?, memory);
+        Running::new(async move {
+            let _permit = service.permit_for_read(timeout).await?;
             let now_ms = service.lead_leases().await?;
             if let LeaseRequest::KeepAlive { lease } = request {
                 service.renew(lease, now_ms).await?;
             }
             service.answer_about_leases(request, now_ms)
-        }))
+        })
     }
 
     /// Gives a lease its full time again, if it exists.
@@ -115,8 +114,7 @@ impl Api {
     /// # Errors
     /// The caller may not read all keys that it asks for, or see [`ClientError`].
     pub async fn lease(&self, lease: LeaseId, with_keys: bool) -> Result<Option<LeaseReport>, ClientError> {
-        let keys = |reader: &KvReader| reader.leases().get(lease).map_or(0, |(_, keys)| keys.len());
-        let _permit = self.permit_for_list(|reader| if with_keys { keys(reader) } else { 0 }).await;
+        let _room = self.room_for_list(LeaseRequest::Show { lease, with_keys }).await;
         let report = self.report_on(LeaseRequest::Show { lease, with_keys }).await?;
         let keys = report.as_ref().map_or(&[][..], |report| &report.keys);
         let auth = self.with_newest_users().await?.reader.auth_for_callers().map_err(refused)?;
@@ -130,7 +128,7 @@ impl Api {
     /// # Errors
     /// The caller may not read the keys of all, or see [`ClientError`].
     pub async fn leases(&self) -> Result<Vec<LeaseId>, ClientError> {
-        let _permit = self.permit_for_list(|reader| reader.leases().len()).await;
+        let _room = self.room_for_list(LeaseRequest::List).await;
         let listed = self.service.forwarder.call(RequestBody::Lease(LeaseRequest::List)).await?;
         let Reply::Leases(leases) = listed else { return Err(wrong_answer()) };
         let (reader, caller) = (self.with_newest_users().await?.reader.clone(), self.caller.clone());
@@ -151,14 +149,16 @@ impl Api {
         }
     }
 
-    /// A long list of keys or leases waits like a large range.
-    async fn permit_for_list(&self, length: impl FnOnce(&KvReader) -> usize) -> Option<Permit> {
-        let length = self.service.local.node().map_or(0, |node| length(&node.reader));
-        if length > raft::drawn!(SHORT_LIST_MAX) {
-            Some(self.service.permit_for_range(AnswerSize::Large).await)
-        } else {
-            None
-        }
+    /// Waits for room for the keys or leases in the answer.
+    pub(crate) async fn room_for_list(&self, request: LeaseRequest) -> impl Send + use<> {
+        let bytes = self.service.local.node().map_or(0, |node| match request {
+            LeaseRequest::List => node.reader.leases().len() * ITEM_BYTES,
+            LeaseRequest::Show { lease, with_keys: true } => {
+                node.reader.leases().get(lease).map_or(0, |(_, keys)| keys.map(|key| key.len() + ITEM_BYTES).sum())
+            }
+            _ => 0,
+        });
+        Room::of(self, bytes).await
     }
 
     /// While authentication is enabled, waits until this member has the newest permissions and the newest keys of leases.

@@ -1,14 +1,14 @@
 //! Limits on concurrent requests.
 //!
 //! A limited number of requests run at the same time. Others wait in a [`Limiter`] and start in the order in which they
-//! arrived. Their memory is limited by a [`Budget`]: a request that exceeds it is answered as `Overloaded`, and was not
-//! done.
+//! arrived. A [`Budget`] enforces a limit that the operator has set: a request that exceeds it is answered as `Overloaded`, and
+//! was not done. [`memory`](crate::server::memory) bounds what clients can make a node hold.
 
-use std::pin::pin;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::wire::ServerReason;
 
@@ -81,41 +81,6 @@ impl Drop for Reservation {
     }
 }
 
-/// Limits the commands that cost much more than their own size.
-pub(crate) struct CostlyCommands {
-    /// Those with a large answer.
-    large: Limiter,
-    /// The values that commands write again. Each counts whatever its size, because it may grow until the command is applied.
-    rewrites: Limiter,
-    /// The memory of all that wait or run. Other commands have their own.
-    pub(crate) memory: Arc<Budget>,
-}
-
-/// So many commands with a large answer run at the same time.
-const LARGE_COMMANDS_MAX: usize = 8;
-/// So many values are written again at the same time. Of the largest size, they fit between the log and the store.
-const REWRITES_MAX: u8 = 16;
-
-impl CostlyCommands {
-    pub(crate) fn new(bytes_max: u64) -> Self {
-        Self {
-            large: Limiter::new(LARGE_COMMANDS_MAX),
-            rewrites: Limiter::new(REWRITES_MAX.into()),
-            memory: Budget::new("bytes of commands with large answers or effects", bytes_max),
-        }
-    }
-
-    /// Waits until a command with an answer of this size may run.
-    pub(crate) async fn permit_for_answer(&self, bytes: usize) -> Option<Permit> {
-        if AnswerSize::of(bytes) == AnswerSize::Large { Some(self.large.acquire().await) } else { None }
-    }
-
-    /// Waits until a command may write this many values again.
-    pub(crate) async fn permit_for_rewrites(&self, rewrites: usize) -> Permit {
-        self.rewrites.acquire_many(u8::try_from(rewrites).unwrap_or(u8::MAX).min(REWRITES_MAX).into()).await
-    }
-}
-
 /// Counts something that is under way until dropped.
 pub(crate) struct InFlight<'a>(&'a AtomicU64);
 
@@ -129,110 +94,6 @@ impl<'a> InFlight<'a> {
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The size of the answer to a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AnswerSize {
-    Small,
-    Large,
-}
-
-/// Answers up to this size wait for nothing.
-pub(crate) const TINY_BYTES_MAX: usize = 64 << 10;
-
-impl AnswerSize {
-    pub(crate) const fn of(bytes: usize) -> Self {
-        if bytes <= Self::Small.bytes_max() { Self::Small } else { Self::Large }
-    }
-
-    /// The maximum size in bytes.
-    pub(crate) const fn bytes_max(self) -> usize {
-        if matches!(self, Self::Small) { 1 << 20 } else { usize::MAX }
-    }
-}
-
-/// The maximum size of a small answer on the network: JSON takes up to four times as much.
-const SMALL_SENT_BYTES_MAX: u64 = 4 << 20;
-
-/// The answers that clients have not read yet. New ranges wait while these take too much memory. Small answers wait only
-/// for other small ones, so one client that reads a large answer slowly does not delay them.
-#[derive(Clone)]
-pub struct Unread(Arc<UnreadBytes>);
-
-struct UnreadBytes {
-    all: AtomicU64,
-    /// The part of `all` that is in small answers.
-    small: AtomicU64,
-    max: u64,
-    less: Notify,
-    /// The number of ranges that wait.
-    waiting: AtomicU64,
-}
-
-/// Counts an answer as unread until dropped.
-pub struct UnreadAnswer {
-    unread: Unread,
-    bytes: u64,
-}
-
-impl Unread {
-    /// Large answers wait while the unread ones have `max` bytes or more, and small ones while the small unread ones have a
-    /// quarter of that.
-    #[must_use]
-    pub fn new(max: u64) -> Self {
-        let zero = || AtomicU64::new(0);
-        Self(Arc::new(UnreadBytes { all: zero(), small: zero(), max, less: Notify::new(), waiting: zero() }))
-    }
-
-    /// Counts an answer of this size.
-    #[must_use]
-    pub fn count(&self, bytes: usize) -> UnreadAnswer {
-        let answer = UnreadAnswer { unread: self.clone(), bytes: bytes as u64 };
-        answer.counters().for_each(|counter| _ = counter.fetch_add(answer.bytes, Ordering::Relaxed));
-        answer
-    }
-
-    /// Whether ranges wait until clients have read more.
-    #[must_use]
-    pub fn is_awaited(&self) -> bool {
-        self.0.waiting.load(Ordering::Relaxed) > 0
-    }
-
-    /// Waits while the unread answers take too much.
-    pub(crate) async fn has_room(&self, size: AnswerSize) {
-        let has_room = || match size {
-            AnswerSize::Small => self.0.small.load(Ordering::Relaxed) < self.0.max / 4,
-            AnswerSize::Large => self.0.all.load(Ordering::Relaxed) < self.0.max,
-        };
-        if has_room() {
-            return;
-        }
-        let _waiting = InFlight::begin(&self.0.waiting);
-        loop {
-            let mut less = pin!(self.0.less.notified());
-            // From here on no notification is missed.
-            less.as_mut().enable();
-            if has_room() {
-                return;
-            }
-            less.await;
-        }
-    }
-}
-
-impl UnreadAnswer {
-    fn counters(&self) -> impl Iterator<Item = &AtomicU64> {
-        let UnreadBytes { all, small, .. } = &*self.unread.0;
-        std::iter::once(all).chain((self.bytes <= SMALL_SENT_BYTES_MAX).then_some(small))
-    }
-}
-
-impl Drop for UnreadAnswer {
-    fn drop(&mut self) {
-        self.counters().for_each(|counter| _ = counter.fetch_sub(self.bytes, Ordering::Relaxed));
-        self.unread.0.less.notify_waiters();
     }
 }
 
@@ -269,47 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn new_ranges_wait_until_clients_have_read_the_earlier_answers() {
-        testkit::in_memory::run(async {
-            const MIB: usize = 1 << 20;
-            for (size, bytes) in [(AnswerSize::Large, 90 * MIB), (AnswerSize::Small, 4 * MIB)] {
-                let unread = Unread::new(100 << 20);
-                let others = (0..7).map(|_| unread.count(bytes)).collect::<Vec<_>>();
-                let waits = tokio::spawn({
-                    let unread = unread.clone();
-                    async move { unread.has_room(size).await }
-                });
-                tokio::task::yield_now().await;
-                assert!(!waits.is_finished() && unread.is_awaited(), "{size:?}");
-                if size == AnswerSize::Large {
-                    unread.has_room(AnswerSize::Small).await;
-                }
-                drop(others);
-                waits.await.unwrap();
-                assert!(!unread.is_awaited());
-            }
-        });
-    }
-
-    #[test]
-    fn costly_commands_wait_for_each_other_and_cheap_ones_do_not() {
-        use futures_util::FutureExt;
-        let costly = CostlyCommands::new(1 << 20);
-        let large = || costly.permit_for_answer(2 << 20).now_or_never();
-        let running: Vec<_> = std::iter::from_fn(large).take(100).collect();
-        assert_eq!(running.len(), LARGE_COMMANDS_MAX);
-        assert!(costly.permit_for_answer(1 << 20).now_or_never().is_some());
-        let all = costly.permit_for_rewrites(1_000).now_or_never().unwrap();
-        assert!(costly.permit_for_rewrites(1).now_or_never().is_none());
-        assert!(costly.permit_for_rewrites(0).now_or_never().is_some());
-        drop(all);
-        let running: Vec<_> =
-            std::iter::from_fn(|| costly.permit_for_rewrites(1).now_or_never()).take(100).collect();
-        assert_eq!(running.len(), usize::from(REWRITES_MAX));
-    }
-
-    #[test]
-    fn a_budget_refuses_more_than_its_limit_and_is_returned() {
+ fn a_budget_refuses_more_than_its_limit_and_is_returned() {
         let budget = Budget::new("things", 10);
         let all = budget.take(10).unwrap();
         assert!(matches!(budget.take(1), Err(ServerReason::Overloaded { .. })));

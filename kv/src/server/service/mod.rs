@@ -48,10 +48,10 @@ use crate::wire::{Outcome, Reply, RequestBody, ServerReason};
 
 use super::forward::{Attempt, Forwarder};
 use super::local::{Local, Proposed};
+use super::memory::{Account, Memory, Unread};
 use super::usage::Usage;
 use open_backups::Backups;
-use quotas::WatchQuota;
-use read::Reads;
+
 use tokens::Tokens;
 use write::Writes;
 
@@ -59,8 +59,7 @@ pub(crate) use addresses::without_repeats;
 pub use backup::SavedState;
 pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
-pub(crate) use limits::{Limiter, Permit, Reservation};
-pub use limits::{Unread, UnreadAnswer};
+pub(crate) use limits::{InFlight, Limiter, Permit};
 pub(crate) use members::{check_changes, next_id};
 pub use overview::{BackupState, MemberHealth};
 pub use quorum_check::MemberChangeError;
@@ -72,9 +71,9 @@ pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
 pub use upgrade::UpgradeError;
 pub use why::with_member_names;
+pub(crate) use write::{Admission, Admitted};
 
-/// No further large ranges are read while the answers that clients have not read yet take this much memory.
-const UNREAD_BYTES_MAX: u64 = 256 << 20;
+
 
 /// The state that all connections of a server share.
 pub(crate) struct Service {
@@ -82,9 +81,13 @@ pub(crate) struct Service {
     pub(crate) usage: Arc<Usage>,
     forwarder: Arc<Forwarder>,
     writes: Writes,
-    reads: Reads,
+    /// The reads that wait for their read index.
+    confirming: Limiter,
+    /// The budget for clients, and the reserve for other members.
+    memory: Arc<Memory>,
+    reserve: Arc<Memory>,
+    /// The account of requests that come from this process.
     unread: Unread,
-    watches: WatchQuota,
     backups: Backups,
     pub(crate) tokens: Tokens,
     /// Warns that tokens are not bound to the cluster yet.
@@ -153,6 +156,7 @@ impl Service {
 
     pub(crate) fn new(local: Arc<Local>) -> Arc<Self> {
         let limits = local.options.limits;
+let memory = Memory::new(limits.proposal_bytes_max);
         Arc::new_cyclic(|service: &Weak<Self>| {
             let (service, own) = (service.clone(), Arc::clone(&local));
             let attempt = move |body: &RequestBody, timeout: Duration| -> Attempt {
@@ -167,9 +171,10 @@ impl Service {
                 usage: Usage::new(&local.clock),
                 local,
                 writes: Writes::new(&limits),
-                reads: Reads::new(&limits),
-                unread: Unread::new(UNREAD_BYTES_MAX),
-                watches: WatchQuota::of_node(),
+                confirming: Limiter::new(limits.reads_max),
+                unread: Unread(Account::new(&memory)),
+                memory,
+                reserve: Memory::new(limits.proposal_bytes_max),
                 backups: Backups::default(),
                 tokens: Tokens::default(),
                 unbound_tokens: Once::new(),
@@ -184,7 +189,7 @@ impl Service {
         })
     }
 
-    /// Starts a request that only the leader can do. A command must have been [admitted](Self::admit_command). The caller waits
+    /// Starts a request that only the leader can do. A command must have been [admitted](Api::admit_write). The caller waits
     /// for `timeout`.
     pub(crate) fn lead(
         self: &Arc<Self>,
@@ -193,19 +198,14 @@ impl Service {
     ) -> Result<Running, ServerReason> {
         match body {
             RequestBody::Propose(command) => self.propose(command, timeout),
-            RequestBody::Lease(request) => self.lead_lease_request(*request, timeout),
+            RequestBody::Lease(request) => Ok(self.lead_lease_request(*request, timeout)),
             other => self.lead_members(other.clone()),
         }
     }
 
-    /// Forwards a request of [`Api::client`] as it is.
+    /// Forwards a request of [`Api::client`] as it is. A command must have been admitted.
     pub(crate) async fn relay(self: Arc<Self>, body: RequestBody) -> Outcome {
-        let _memory = match &body {
-            RequestBody::Propose(CommandBody::Operate { operation, .. }) => {
-                Some(self.admit_command(Some(operation), None, write::COMMAND_BYTES)?)
-            }
-            _ => None,
-        };
+        
         self.forwarder.call(body).await.map_err(|error| error.map(server_reason))
     }
 }

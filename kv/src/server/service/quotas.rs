@@ -1,6 +1,6 @@
-//! Limits on requests that stay open: watches, observers, waiting locks and reads, renewals of leases and logins.
+//! What the requests of one connection share: its account of memory, and its turns for past events, renewals and logins.
 //!
-//! Each connection has its own share, so one client cannot take what others need.
+//! Each connection has its own, so one client cannot take what others need.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use super::Api;
 use super::limits::{Budget, Limiter, Permit, Reservation};
 use crate::command::KeyRange;
 use crate::limits::range_bytes;
+use crate::server::memory::{Account, Charge, Memory, Pool};
 use crate::server::options::ServerLimits;
 use crate::server::usage::{Sender, Source};
 use crate::watch::PastReads;
@@ -17,48 +18,18 @@ use crate::wire::ServerReason;
 
 /// How many watches may wait on a connection, for each other request that may run on it.
 pub(crate) const WATCHES_PER_REQUEST: usize = 8;
-/// The maximum number of watches on a node. Each takes about a KiB.
-const WATCHES_MAX: u64 = 1 << 20;
-/// The maximum size of the keys that they watch.
-const WATCH_BYTES_MAX: u64 = 256 << 20;
-/// A connection may have this part of both. A proxy sends the watches of many programs over one.
-const CONNECTION_PART: u64 = 8;
-/// A connection may have this part of the node's memory for reads: over 30,000 short ranges by default.
-const READ_BYTES_PART: u64 = 2;
+/// The memory that a watch takes, besides its keys.
+const WATCH_BYTES: usize = 1536;
 /// How many renewals of leases run at the same time for one connection. Further ones wait.
 const RENEWALS_MAX: usize = 1_024;
 /// How many passwords of one connection wait for a processor. So the logins of other clients wait for only so many.
 const LOGINS_MAX: usize = 2;
 
-/// Limits on the number of watches, and on the size of their keys.
-pub(crate) struct WatchQuota {
-    count: Arc<Budget>,
-    bytes: Arc<Budget>,
-}
-
-impl WatchQuota {
-    pub(crate) fn of_node() -> Self {
-        Self {
-            count: Budget::new("watches on this member", WATCHES_MAX),
-            bytes: Budget::new("bytes of watched keys on this member", WATCH_BYTES_MAX),
-        }
-    }
-
-    /// An operator who lowers the limit on requests lowers that on watches too, as in the private protocol.
-    fn of_connection(limits: &ServerLimits) -> Self {
-        let requests = limits.requests_per_connection_max;
-        let lowered = requests.saturating_mul(WATCHES_PER_REQUEST) as u64;
-        let is_lowered = requests < ServerLimits::default().requests_per_connection_max;
-        let count_max = if is_lowered { lowered } else { lowered.max(WATCHES_MAX / CONNECTION_PART) };
-        Self {
-            count: Budget::new("watches on this connection", count_max),
-            bytes: Budget::new("bytes of watched keys on this connection", WATCH_BYTES_MAX / CONNECTION_PART),
-        }
-    }
-
-    fn take(&self, bytes: usize) -> Result<[Reservation; 2], ServerReason> {
-        Ok([self.count.take(1)?, self.bytes.take(bytes as u64)?])
-    }
+/// An operator who lowers the limit on requests limits the watches too.
+fn watches_max(limits: &ServerLimits) -> u64 {
+    let requests = limits.requests_per_connection_max;
+    let is_lowered = requests < ServerLimits::default().requests_per_connection_max;
+    if is_lowered { (requests * WATCHES_PER_REQUEST) as u64 } else { u64::MAX }
 }
 
 /// The limits that the requests of one connection share. Cheap to clone.
@@ -66,8 +37,8 @@ impl WatchQuota {
 pub struct ConnectionQuota(Arc<Shares>);
 
 struct Shares {
-    watches: WatchQuota,
-    read_bytes: Arc<Budget>,
+    account: Account,
+ watches: Arc<Budget>,
     past_reads: PastReads,
     renewals: Limiter,
     logins: Limiter,
@@ -76,8 +47,8 @@ struct Shares {
 
 /// Counts a watch toward the limits until it is dropped.
 pub struct WatchPermit {
-    _of_connection: Option<[Reservation; 2]>,
-    _of_node: [Reservation; 2],
+    _count: Option<Reservation>,
+ _memory: Charge,
 }
 
 /// Counts a request among the running ones of its connection until it is dropped.
@@ -89,21 +60,24 @@ impl Api {
     /// The limits for a new connection. Pass them to [`on_connection`](Self::on_connection) for each of its requests.
     #[must_use]
     pub fn connection_quota(&self) -> ConnectionQuota {
-        self.quota(None)
+        self.quota(&self.service.memory, None)
     }
 
     /// Like [`connection_quota`](Self::connection_quota). The requests also count for [`top`](Self::top) and the slow log.
     #[must_use]
     pub fn connection_quota_of(&self, client: &Remote) -> ConnectionQuota {
-        self.quota(Some(Source::new(&self.service.usage, client)))
+        self.quota(&self.service.memory, Some(Source::new(&self.service.usage, client)))
     }
 
-    fn quota(&self, source: Option<Arc<Source>>) -> ConnectionQuota {
-        let limits = &self.service.local.options.limits;
-        let read_bytes_max = limits.proposal_bytes_max / READ_BYTES_PART;
+    /// The limits for a connection of another member, or of this one. Clients cannot use up its memory.
+    pub(crate) fn member_quota(&self) -> ConnectionQuota {
+        self.quota(&self.service.reserve, None)
+    }
+
+    fn quota(&self, memory: &Arc<Memory>, source: Option<Arc<Source>>) -> ConnectionQuota {
         ConnectionQuota(Arc::new(Shares {
-            watches: WatchQuota::of_connection(limits),
-            read_bytes: Budget::new("bytes of reads on this connection", read_bytes_max),
+            account: Account::new(memory),
+            watches: Budget::new("watches on this connection", watches_max(&self.service.local.options.limits)),
             past_reads: PastReads::default(),
             renewals: Limiter::new(RENEWALS_MAX),
             logins: Limiter::new(LOGINS_MAX),
@@ -111,7 +85,7 @@ impl Api {
         }))
     }
 
-    /// The store for a request on a connection. Without this, only the limits of the whole node apply.
+    /// The store for a request on a connection. All requests without one share an account.
     #[must_use]
     pub fn on_connection(self, quota: ConnectionQuota) -> Self {
         Self { connection: Some(quota), ..self }
@@ -121,7 +95,13 @@ impl Api {
         self.connection.as_ref().map(|quota| &*quota.0)
     }
 
-    pub(super) fn sender(&self) -> Sender<'_> {
+    /// The account for the memory of this handle's connection.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        self.shares().map_or(&self.service.unread.0, |shares| &shares.account)
+    }
+
+    pub(crate) fn sender(&self) -> Sender<'_> {
         (self.shares().and_then(|shares| shares.source.as_ref()), &self.caller)
     }
 
@@ -131,14 +111,9 @@ impl Api {
     /// The keys are too long, or there are too many watches.
     pub fn watch_permit(&self, range: &KeyRange, more_bytes: usize) -> Result<WatchPermit, ServerReason> {
         self.service.local.options.requests.check_read(range)?;
-        let bytes = range_bytes(range).saturating_add(more_bytes);
-        let _of_connection = self.shares().map(|shares| shares.watches.take(bytes)).transpose()?;
-        Ok(WatchPermit { _of_connection, _of_node: self.service.watches.take(bytes)? })
-    }
-
-    /// The memory for the reads of this connection.
-    pub(super) fn connection_reads(&self) -> Option<&Arc<Budget>> {
-        self.shares().map(|shares| &shares.read_bytes)
+        let _count = self.shares().map(|shares| shares.watches.take(1)).transpose()?;
+        let _memory = self.account().take(Pool::Watches, WATCH_BYTES + range_bytes(range) + more_bytes)?;
+        Ok(WatchPermit { _count, _memory })
     }
 
     /// The limit that the watchers of a new stream [share](crate::watch::Watcher::sharing).
@@ -165,20 +140,3 @@ async fn acquire(limiter: Option<&Limiter>) -> RequestPermit {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_connection_gets_an_eighth_of_the_watches_of_a_node() {
-        let (node, connection) = (WatchQuota::of_node(), WatchQuota::of_connection(&ServerLimits::default()));
-        let fill = |quota: &WatchQuota, bytes| {
-            std::iter::repeat_with(|| quota.take(bytes).ok())
-                .map_while(|permit| permit)
-                .collect::<Vec<_>>()
-                .len()
-        };
-        assert_eq!((fill(&connection, 256), fill(&node, 256)), (131_072, 1_048_576));
-        assert_eq!((fill(&connection, 1 << 20), fill(&node, 1 << 20)), (32, 256));
-    }
-}

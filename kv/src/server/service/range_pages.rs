@@ -14,7 +14,7 @@ pub struct RangePages {
     /// With the revision of the first page, and what is left of the limit.
     range: Range,
     page: Page,
-    _memory: Box<dyn Send>,
+    
 }
 
 impl Api {
@@ -34,10 +34,9 @@ impl Api {
             return Err(self.local_error(ServerReason::Invalid(invalid.to_owned())));
         }
         let meter = Meter::of_range(self.sender(), &range.range);
-        let memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
-        let reader = self.up_to_date(consistency).await?.reader.clone();
+        let reader = self.admit_read(&range.range, consistency).await?.clone();
         let page = Page { after: None, bytes_max: Some(page_bytes) };
-        RangePages { api: self.clone(), reader, range, page, _memory: Box::new(memory) }.read(meter).await
+        RangePages { api: self.clone(), reader, range, page }.read(meter).await
     }
 }
 

@@ -2,23 +2,37 @@
 
 use std::time::Duration;
 
-use raft::clock::{BoxFuture, Monotonic};
+use raft::clock::{self, Monotonic};
+use raft::core::Reason;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::Api;
-use super::limits::AnswerSize;
+use super::read::{ReadFailure, Room};
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{KeyRange, KeyValue, Range, RangeResult, Refusal, Revision};
+use crate::server::memory::SMALL_BYTES;
 use crate::server::usage::{Meter, Stage};
 use crate::state_machine::pinned_range::{EncodedBytes, PinnedRange};
 use crate::state_machine::{KvReader, Page};
-use crate::store::StoreError;
+
 use crate::wire::ServerReason;
 
 /// How long a range may keep compacted history from being freed. Kubernetes compacts at this interval.
 const PIN_MAX: Duration = Duration::from_secs(300);
 
+/// How often a range that has outlasted this looks for a compaction.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The room of a range in parts: the part that is being sent, the next one, and a share of the state that its revision keeps in
+/// memory. This makes it a large answer, so small ones do not wait for it.
+const ROOM_BYTES: usize = 8 << 20;
+
 /// A part, and the range that it came from.
-type Part = (Result<Vec<KeyValue>, StoreError>, Box<PinnedRange>);
+type Part = (Vec<KeyValue>, Box<PinnedRange>);
+
+/// A task that reads a part, and keeps it until the sender is dropped.
+type ReadAhead = (Option<oneshot::Sender<()>>, JoinHandle<Result<Part, ReadFailure>>);
 
 /// The pairs of a large range. A worker reads one part ahead of the caller.
 pub struct RangeParts {
@@ -29,14 +43,14 @@ pub struct RangeParts {
     part_bytes: usize,
     /// From then on, a compaction ends the read.
     pub(in crate::server) pinned_until: Monotonic,
-    next: Option<BoxFuture<'static, Result<Part, ServerReason>>>,
+    next: Option<ReadAhead>,
     meter: Meter,
-    _memory: Box<dyn Send>,
+    _room: Room,
 }
 
 impl Api {
     /// Like [`range`](Self::range). But a range in key order that is larger than `part_bytes` has no pairs in its result: they
-    /// follow in parts of about that size, unless they are very many small ones. The caller must count them as [unread](Self::unread), which limits their number.
+    /// follow in parts of about that size, unless they are very many small ones. 
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -53,29 +67,36 @@ impl Api {
         // Reads of a single key need no space for this.
         Box::pin(async move {
             let mut meter = Meter::of_range(self.sender(), &range.range);
-            let memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
-            let reader = self.up_to_date(consistency).await?.reader.clone();
+            let reader = self.admit_read(&range.range, consistency).await?.clone();
             meter.enter(Stage::Queue);
-            let small = self.service.permit_for_range(AnswerSize::Small).await;
-            meter.enter(Stage::Reading);
-            let bytes_max = part_bytes.min(AnswerSize::Small.bytes_max());
-            let whole = self.scan_up_to(&reader, (range.clone(), Page::default()), bytes_max).await;
-            if let Some(whole) = whole.map_err(|failure| self.read_error(failure))? {
-                meter.found(&whole);
-                return Ok((whole, None));
+            let mut room = Room::for_range(self).await;
+            loop {
+                meter.enter(Stage::Reading);
+                let whole = self.scan_up_to(&reader, (range.clone(), Page::default()), part_bytes.min(room.bytes()));
+                if let Some(whole) = whole.await.map_err(|failure| self.read_error(failure))? {
+                    meter.found(&whole);
+                    return Ok((whole, None));
+                }
+                meter.enter(Stage::Queue);
+                if room.bytes() >= part_bytes.min(SMALL_BYTES) {
+                    break;
+                }
+                room = room.grow(self).await.map_err(|reason| self.local_error(reason))?;
             }
-            drop(small);
+            drop(room);
             raft::sometimes!("reads/range-in-parts");
-            meter.enter(Stage::Queue);
-            let _large = self.service.permit_for_range(AnswerSize::Large).await;
+            let mut room = Room::of(self, ROOM_BYTES).await;
             meter.enter(Stage::Reading);
             let pinned = reader.pin_range(&self.caller, range.clone()).map_err(ClientReason::Refused)?;
             let (result, bytes, pinned) = self.measure(Box::new(pinned), encoded_bytes).await?;
-            if pinned.is_scattered() {
-                let whole = self.scan_up_to(&reader, (range, Page::default()), usize::MAX).await;
-                if let Some(whole) = whole.map_err(|failure| self.read_error(failure))? {
-                    meter.found(&whole);
-                    return Ok((whole, None));
+            if pinned.is_scattered() && 2 * bytes <= self.account().memory().answer_bytes_max() {
+                drop(room);
+                // In memory, a small pair takes more than on the network.
+                room = Room::of(self, 2 * bytes + ROOM_BYTES).await;
+                let found = self.scan_up_to(&reader, (range.clone(), Page::default()), usize::MAX).await;
+                if let Some(found) = found.map_err(|failure| self.read_error(failure))? {
+                    meter.found(&found);
+                    return Ok((found, None));
                 }
             }
             let mut parts = RangeParts {
@@ -87,7 +108,7 @@ impl Api {
                 pinned_until: self.service.local.clock.now() + raft::drawn!(PIN_MAX, 8),
                 next: None,
                 meter,
-                _memory: Box::new(memory),
+                _room: room,
             };
             parts.read_ahead(pinned);
             Ok((result, Some(parts)))
@@ -122,28 +143,46 @@ impl RangeParts {
     /// # Errors
     /// See [`ClientError`]. The revision has been compacted, and the read has taken more than five minutes.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, ClientError> {
-        let Some(next) = &mut self.next else { return Ok(None) };
+        let Some((keep, task)) = &mut self.next else { return Ok(None) };
         self.meter.enter(Stage::Reading);
-        let part = next.await;
+        *keep = None;
+        let part = task.await.unwrap_or_else(|_| Err(ServerReason::from(Reason::Stopped).into()));
         self.next = None;
-        let (pairs, range) = part.map_err(|reason| self.api.local_error(reason))?;
-        let pairs = pairs.map_err(|error| self.api.read_failed(error.into()))?;
-        let (requested, oldest) = (self.revision, self.reader.compacted());
-        if requested < oldest && self.api.service.local.clock.now() >= self.pinned_until {
-            return Err(ClientReason::Refused(Refusal::RevisionCompacted { requested, oldest }).into());
-        }
+        let (pairs, range) = part.map_err(|failure| self.api.read_error(failure))?;
         self.meter.add_pairs(&pairs);
         self.read_ahead(range);
         Ok(Some(pairs))
     }
 
+    /// The task frees the history in time, also if the caller never asks for the part.
     fn read_ahead(&mut self, mut range: Box<PinnedRange>) {
         if range.is_read() {
-            std::mem::take(&mut self.meter).found(&RangeResult::default());
-        } else {
-            self.meter.enter(Stage::Sending);
-            let (workers, part_bytes) = (&self.api.service.local.range_workers, self.part_bytes);
-            self.next = Some(Box::pin(workers.run(move || (range.read(part_bytes), range))));
+            return std::mem::take(&mut self.meter).found(&RangeResult::default());
         }
+        self.meter.enter(Stage::Sending);
+        let (service, reader) = (self.api.service.clone(), self.reader.clone());
+        let (requested, pinned_until, part_bytes) = (self.revision, self.pinned_until, self.part_bytes);
+        let read = service.local.range_workers.run(move || (range.read(part_bytes), range));
+        let (keep, asked) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            let (pairs, range) = read.await?;
+            let pairs = pairs.map_err(|error| service.read_failure(error.into()))?;
+            let clock = &*service.local.clock;
+            let compacted = async {
+                if clock.now() < pinned_until {
+                    clock.sleep_until(pinned_until).await;
+                }
+                while reader.compacted() <= requested {
+                    clock::sleep(clock, PAUSE).await;
+                }
+                Refusal::RevisionCompacted { requested, oldest: reader.compacted() }
+            };
+            tokio::select! {
+                biased;
+                refusal = compacted => Err(ReadFailure::Refused(refusal)),
+                _ = asked => Ok((pairs, range)),
+            }
+        });
+        self.next = Some((Some(keep), task));
     }
 }

@@ -7,23 +7,20 @@ use std::time::Duration;
 use raft::clock;
 use raft::core::Reason;
 
-use super::limits::{AnswerSize, Budget, Limiter, Permit, Reservation, TINY_BYTES_MAX, Unread};
+use super::limits::Permit;
 use super::{Api, Service};
 use crate::client::{ClientError, ClientReason, Consistency, Done};
 use crate::command::{Caller, KeyRange, Operation, Range, RangeResult, Refusal, Revision, Txn};
-use crate::limits::{TXN_RANGES_BYTES_MAX, operation_bytes, range_bytes};
+use crate::limits::TXN_RANGES_BYTES_MAX;
 use crate::server::local::{Attached, REQUEST_TIMEOUT, run_on, timed_out};
-use crate::server::options::ServerLimits;
+use crate::server::memory::{Charge, Pool, SMALL_BYTES, TINY_BYTES, Unread};
 use crate::server::usage::{Meter, Stage};
 use crate::state_machine::reading::Step;
 use crate::state_machine::{HistoryHash, KvReader, Page, ReadError};
 use crate::wire::ServerReason;
 
-/// The memory that a waiting read takes, besides its keys.
-const READ_BYTES: u64 = 1024;
-
-/// The maximum number of small ranges that are read at the same time, and the same for large ones. Further ones wait.
-const RANGES_MAX: usize = 8;
+/// A read starts again with this many times the room when its answer has outgrown a small one.
+const ROOM_GROWTH: usize = 8;
 
 /// The pause before a read asks for the leader again.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -42,45 +39,43 @@ impl From<ServerReason> for ReadFailure {
     }
 }
 
-/// The limits of a member's reads.
-pub(super) struct Reads {
-    /// The reads that wait for their read index.
-    confirming: Limiter,
-    memory: Arc<Budget>,
-    /// The memory of reads that wait for events. They wait for long, so they do not take that of the others.
-    long_polls: Arc<Budget>,
-    small_ranges: Limiter,
-    large_ranges: Limiter,
-}
+/// Room for an answer whose size is not known before it is read.
+pub(super) struct Room(Charge);
 
-impl Reads {
-    pub(super) fn new(limits: &ServerLimits) -> Self {
-        Self {
-            confirming: Limiter::new(limits.reads_max),
-            memory: Budget::new("bytes of reads", limits.proposal_bytes_max),
-            long_polls: Budget::new("bytes of watches", limits.proposal_bytes_max),
-            small_ranges: Limiter::new(raft::drawn!(RANGES_MAX)),
-            large_ranges: Limiter::new(raft::drawn!(RANGES_MAX)),
+impl Room {
+    /// Where there is none for a small answer, a tiny one may still pass.
+    pub(super) async fn for_range(api: &Api) -> Self {
+        match api.account().try_reserve(Pool::Small, SMALL_BYTES) {
+            Some(charge) => Self(charge),
+            None => Self::of(api, TINY_BYTES).await,
         }
+    }
+
+    pub(super) async fn of(api: &Api, bytes: usize) -> Self {
+        Self(api.account().reserve(Pool::of_answer(bytes), bytes).await)
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    /// Returns this room, and waits for a larger one.
+    pub(super) async fn grow(self, api: &Api) -> Result<Self, ServerReason> {
+        let (bytes, bytes_max) = (self.bytes(), api.account().memory().answer_bytes_max());
+        drop(self);
+        if bytes >= bytes_max {
+            return Err(ServerReason::AnswerTooLarge);
+        }
+        Ok(Self::of(api, bytes.saturating_mul(ROOM_GROWTH).max(SMALL_BYTES).min(bytes_max)).await)
     }
 }
 
 impl Service {
-    /// Counts the memory of a read with this many bytes of keys.
-    pub(super) fn reserve_read(&self, bytes: usize) -> Result<Reservation, ServerReason> {
-        self.reads.memory.take(READ_BYTES + bytes as u64)
-    }
-
-    /// Counts the memory of a read that waits for changes of `keys`.
-    pub(crate) fn reserve_long_poll(&self, keys: &KeyRange) -> Result<Reservation, ServerReason> {
-        self.reads.long_polls.take(READ_BYTES + range_bytes(keys) as u64)
-    }
-
     /// Waits until another read may ask for its read index.
     pub(super) async fn permit_for_read(&self, timeout: Duration) -> Result<Permit, ServerReason> {
-        match self.reads.confirming.try_acquire() {
+        match self.confirming.try_acquire() {
             Some(permit) => Ok(permit),
-            None => Box::pin(self.local.in_time(timeout, self.reads.confirming.acquire())).await,
+            None => Box::pin(self.local.in_time(timeout, self.confirming.acquire())).await,
         }
     }
 
@@ -93,7 +88,7 @@ impl Service {
     }
 
     /// Waits until this member may answer a client's read. It fails if the leadership is in doubt.
-    pub(crate) async fn confirm(
+    async fn confirm(
         &self,
         consistency: Consistency,
         timeout: Duration,
@@ -106,15 +101,6 @@ impl Service {
             node.check_stale_reads()?;
         }
         Ok(node)
-    }
-
-    /// Waits until a range with an answer of this size may be read. Answers are in memory until their clients have read
-    /// them.
-    pub(super) async fn permit_for_range(&self, size: AnswerSize) -> Permit {
-        let Reads { small_ranges, large_ranges, .. } = &self.reads;
-        let permit = if size == AnswerSize::Small { small_ranges } else { large_ranges }.acquire().await;
-        self.unread.has_room(size).await;
-        permit
     }
 
     pub(super) fn read_failure(&self, error: ReadError) -> ReadFailure {
@@ -132,27 +118,33 @@ impl Api {
     /// See [`ClientError`].
     pub async fn range(&self, range: Range, consistency: Consistency) -> Result<RangeResult, ClientError> {
         let mut meter = Meter::of_range(self.sender(), &range.range);
-        let _memory = self.admit_read(&range.range).map_err(|reason| self.local_error(reason))?;
-        let node = self.up_to_date(consistency).await?;
-        self.read(&node.reader, range, Page::default(), &mut meter)
+        let reader = self.admit_read(&range.range, consistency).await?;
+ self.read(reader, range, Page::default(), &mut meter)
             .await
             .map_err(|failure| self.read_error(failure))
     }
 
-    /// Checks a read against the limits, and counts its memory.
-    pub(crate) fn admit_read(&self, keys: &KeyRange) -> Result<impl Send + use<>, ServerReason> {
-        self.service.local.options.requests.check_read(keys)?;
-        self.reserve_read(range_bytes(keys))
+    /// Checks a read against the limits, and waits until this member may answer it.
+    pub(super) async fn admit_read(&self, keys: &KeyRange, consistency: Consistency) -> Result<&KvReader, ClientError> {
+        self.service.local.options.requests.check_read(keys).map_err(|limit| self.local_error(limit.into()))?;
+        Ok(&self.up_to_date(consistency).await?.reader)
     }
 
-    /// Counts the memory of a read that may have to wait, toward the limits of its connection and of the node.
-    fn reserve_read(&self, bytes: usize) -> Result<(Option<Reservation>, Reservation), ServerReason> {
-        let of_connection = self.connection_reads().map(|reads| reads.take(READ_BYTES + bytes as u64));
-        Ok((of_connection.transpose()?, self.service.reserve_read(bytes)?))
+    /// Reads a page of a range for a client that goes to another member if this one cannot answer now.
+    pub(crate) async fn read_at_once(
+        &self,
+        (range, page): (Range, Page),
+        consistency: Consistency,
+        timeout: Duration,
+        mut meter: Meter,
+    ) -> Result<RangeResult, ReadFailure> {
+        self.service.local.options.requests.check_read(&range.range).map_err(ServerReason::from)?;
+        let node = self.service.confirm(consistency, timeout).await?;
+        self.read(&node.reader, range, page, &mut meter).await
     }
 
     /// Reads a page of a range, after it was admitted and confirmed. The default page is the whole range.
-    pub(crate) async fn read(
+    pub(super) async fn read(
         &self,
         reader: &KvReader,
         range: Range,
@@ -163,9 +155,10 @@ impl Api {
         if matches!(range.range, KeyRange::Key(_)) {
             // To read the disk here would block all connections.
             let cached = reader.cached(&self.caller, &range, &page);
-            // Each answer gets its own copy of the value, so a large one must wait like a range.
+            // Each answer gets its own copy of the value. Probes read none, and so never wait.
             let may_pass = |result: &RangeResult| {
-                page.bytes_max.is_some() || result.kvs.iter().all(|pair| pair.value.len() <= TINY_BYTES_MAX)
+                let has_room = |bytes| self.account().try_reserve(Pool::of_answer(bytes), bytes).is_some();
+                result.kvs.iter().all(|pair| has_room(pair.value.len()))
             };
             if let Some(result) = cached.map_err(|error| self.service.read_failure(error))?.filter(may_pass) {
                 meter.found(&result);
@@ -177,7 +170,7 @@ impl Api {
     }
 
     /// Reads on workers, so that a large read does not block the connections. The size of the answer is not known before, so the
-    /// read starts again when it outgrows its permit. A page is bounded anyway.
+    /// read starts again when it outgrows its room.
     async fn scan(
         &self,
         reader: &KvReader,
@@ -185,19 +178,22 @@ impl Api {
         page: Page,
         meter: &mut Meter,
     ) -> Result<RangeResult, ReadFailure> {
-        let mut size = (!matches!(range.range, KeyRange::Key(_))).then_some(AnswerSize::Small);
+        meter.enter(Stage::Queue);
+        let mut room = match range.range {
+            KeyRange::Key(_) if range.count_only => Room(self.account().charge(Pool::Tiny, TINY_BYTES)),
+            KeyRange::Key(_) => Room::of(self, TINY_BYTES).await,
+            _ => Room::for_range(self).await,
+        };
         loop {
-            meter.enter(Stage::Queue);
-            let (_permit, bytes_max) = match size {
-                Some(size) => (Some(self.service.permit_for_range(size).await), size.bytes_max()),
-                None => (None, TINY_BYTES_MAX),
-            };
             meter.enter(Stage::Reading);
-            let bytes_max = if page.bytes_max.is_some() { usize::MAX } else { bytes_max };
+            // A page is bounded anyway.
+            let is_bounded = page.bytes_max.is_some() && room.bytes() >= SMALL_BYTES;
+            let bytes_max = if is_bounded { usize::MAX } else { room.bytes() };
             if let Some(result) = self.scan_up_to(reader, (range.clone(), page.clone()), bytes_max).await? {
                 return Ok(result);
             }
-            size = Some(size.map_or(AnswerSize::Small, |_| AnswerSize::Large));
+            meter.enter(Stage::Queue);
+            room = room.grow(self).await?;
         }
     }
 
@@ -246,24 +242,23 @@ impl Api {
         let service = &self.service;
         let local_error = |reason| self.local_error(reason);
         service.local.options.requests.check(&operation).map_err(|limit| local_error(limit.into()))?;
-        let _memory = self.reserve_read(operation_bytes(&operation)).map_err(local_error)?;
+        
         let reader = self.up_to_date(consistency).await?.reader.clone();
         let operation = Arc::new(operation);
-        let mut size = AnswerSize::Small;
+        meter.enter(Stage::Queue);
+        let mut room = Room::for_range(self).await;
         loop {
-            meter.enter(Stage::Queue);
-            let _permit = service.permit_for_range(size).await;
             meter.enter(Stage::Reading);
-            let bytes_max = TXN_RANGES_BYTES_MAX.min(size.bytes_max() as u64);
+            let (bytes_max, is_small) = (TXN_RANGES_BYTES_MAX.min(room.bytes() as u64), room.bytes() <= SMALL_BYTES);
             let read = || {
                 let (reader, caller, operation) =
                     (reader.clone(), self.caller.clone(), Arc::clone(&operation));
                 let read = move || reader.execute(&caller, &operation, bytes_max);
                 async move {
-                    match size {
-                        AnswerSize::Small => run_on(&service.local.worker, read).await,
-                        AnswerSize::Large => service.local.range_workers.run(read).await,
-                    }
+                    match is_small {
+  true => run_on(&service.local.worker, read).await,
+  false => service.local.range_workers.run(read).await,
+}
                 }
             };
             let done = service.after_repairs(read).await.map_err(local_error)?;
@@ -271,10 +266,11 @@ impl Api {
                 meter.executed(&result);
                 return Ok(Done { revision, result });
             }
-            if size == AnswerSize::Large {
+            if bytes_max == TXN_RANGES_BYTES_MAX {
                 return Err(ClientReason::Refused(Refusal::AnswerTooLarge).into());
             }
-            size = AnswerSize::Large;
+            meter.enter(Stage::Queue);
+room = room.grow(self).await.map_err(local_error)?;
         }
     }
 
@@ -288,7 +284,7 @@ impl Api {
         hash.map_err(|reason| self.local_error(reason))?.map_err(|error| self.read_failed(error))
     }
 
-    /// The large answers that clients have not read yet. A front end counts its own.
+    /// Counts answers on the [account](Self::account) of the requests that have no connection.
     #[must_use]
     pub fn unread(&self) -> &Unread {
         &self.service.unread

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft::clock;
+use raft::clock::{self, BoxFuture};
 use raft::core::Reason;
 
-use super::limits::{AnswerSize, Budget, CostlyCommands, InFlight, Limiter, Reservation, TINY_BYTES_MAX};
+use super::limits::{Budget, InFlight, Limiter, Permit, Reservation};
 use super::{Api, Running, Service};
 use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Command, CommandBody, Operation, OperationResult};
 use crate::limits::operation_bytes;
+use crate::server::memory::{Charge, Pool, TINY_BYTES};
 use crate::server::options::ServerLimits;
 use crate::server::usage::{Meter, Stage};
 use crate::state_machine::KvReader;
@@ -20,8 +21,11 @@ use crate::state_machine::copies::Copies;
 use crate::state_machine::cost::Cost;
 use crate::wire::ServerReason;
 
-/// The memory that a waiting command of an [`Api`] takes, besides its keys and values.
-pub(super) const COMMAND_BYTES: u64 = 1024;
+/// What a command counts toward the limit on commands, besides its keys and values.
+const COMMAND_BYTES: u64 = 64;
+
+/// So many values are written again at the same time. Of the largest size, they fit between the log and the store.
+const REWRITES_MAX: u8 = 16;
 
 /// How long a command's answer waits for this member's own state.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
@@ -30,9 +34,10 @@ const BEHIND_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Writes {
     /// The commands between this member's log and its store.
     proposals: Limiter,
-    /// The memory of the commands that are not costly, whether this member leads or not.
+    /// The size of the running commands, whether this member leads or not.
     memory: Arc<Budget>,
-    costly: CostlyCommands,
+    /// The values that commands write again. Each counts whatever its size, because it may grow until the command is applied.
+    rewrites: Limiter,
     /// Forwarded commands that wait for their outcome.
     pub(super) pending: AtomicU64,
     /// Forwarded commands that were not done, or whose outcome is unknown.
@@ -44,49 +49,28 @@ impl Writes {
         Self {
             proposals: Limiter::new(limits.proposals_max),
             memory: Budget::new("bytes of commands", limits.proposal_bytes_max),
-            costly: CostlyCommands::new(limits.proposal_bytes_max),
+            rewrites: Limiter::new(REWRITES_MAX.into()),
             pending: AtomicU64::new(0),
             failed: AtomicU64::new(0),
         }
     }
 }
 
+/// What a command holds while it runs.
+pub(crate) struct Admitted {
+    _memory: Reservation,
+    _answer: Option<Charge>,
+    _rewrites: Option<Permit>,
+}
+
+/// When a command may run.
+pub(crate) enum Admission {
+    Now(Admitted),
+    /// Its connection has no room for the answer, or the answer or the effect is much larger than the command.
+    Later(BoxFuture<'static, Result<Admitted, ServerReason>>),
+}
+
 impl Service {
-    /// The cost of an operation, if its answer or its effect is much larger than itself. It must then wait for
-    /// [permits](Self::acquire_costly).
-    pub(crate) fn high_cost(&self, operation: &Operation) -> Option<Cost> {
-        let cost = self.local.node()?.reader.cost(operation);
-        (cost.answer_bytes > TINY_BYTES_MAX || cost.rewrites > 0).then_some(cost)
-    }
-
-    /// Checks a command against the limits, and counts its memory. Commands about sessions have no operation. The front
-    /// end needs `overhead_bytes` for the request, besides its keys and values.
-    pub(crate) fn admit_command(
-        &self,
-        operation: Option<&Operation>,
-        cost: Option<&Cost>,
-        overhead_bytes: u64,
-    ) -> Result<Reservation, ServerReason> {
-        if let Some(operation) = operation {
-            if operation.is_too_deep() {
-                return Err(ServerReason::Invalid("transactions are nested too deeply".to_owned()));
-            }
-            self.local.options.requests.check(operation)?;
-        }
-        let budget = if cost.is_some() { &self.writes.costly.memory } else { &self.writes.memory };
-        budget.take(overhead_bytes + operation.map_or(0, operation_bytes) as u64)
-    }
-
-    /// Waits until there is room for the answer and the rows of a costly command. They are counted until the result is dropped.
-    pub(crate) async fn acquire_costly(&self, cost: &Cost) -> impl Send + use<> {
-        let large = self.writes.costly.permit_for_answer(cost.answer_bytes).await;
-        if cost.answer_bytes > TINY_BYTES_MAX {
-            self.unread.has_room(AnswerSize::of(cost.answer_bytes)).await;
-        }
-        let answer = self.unread.count(cost.answer_bytes);
-        (large, answer, self.writes.costly.permit_for_rewrites(cost.rewrites).await)
-    }
-
     /// Proposes a command on this member.
     pub(super) fn propose(
         self: &Arc<Self>,
@@ -133,16 +117,49 @@ impl Api {
         self.write(operation, true).await
     }
 
+    /// Checks a command against the limits. Commands about sessions have no operation. One that `has_waited` on the member that
+    /// forwards it does not wait again.
+    pub(crate) fn admit_write(&self, operation: Option<&Operation>, has_waited: bool) -> Result<Admission, ServerReason> {
+        let (service, mut cost) = (&self.service, Cost::default());
+        if let Some(operation) = operation {
+            if operation.is_too_deep() {
+                return Err(ServerReason::Invalid("transactions are nested too deeply".to_owned()));
+            }
+            service.local.options.requests.check(operation)?;
+            if let Some(node) = service.local.node().filter(|_| !has_waited) {
+                cost = node.reader.cost(operation);
+            }
+        }
+        let bytes = COMMAND_BYTES + operation.map_or(0, operation_bytes) as u64;
+        let Cost { answer_bytes, rewrites } = cost;
+        let pool = Pool::of_answer(answer_bytes);
+        if answer_bytes <= TINY_BYTES && rewrites == 0 {
+            let _answer = (answer_bytes > 0).then(|| self.account().try_reserve(pool, answer_bytes));
+            if !matches!(_answer, Some(None)) {
+                let _memory = service.writes.memory.take(bytes)?;
+                return Ok(Admission::Now(Admitted { _memory, _answer: _answer.flatten(), _rewrites: None }));
+            }
+        }
+        let api = self.clone();
+        Ok(Admission::Later(Box::pin(async move {
+            let writes = &api.service.writes;
+            let _answer = Some(api.account().reserve(pool, answer_bytes).await);
+            let rewrites = u8::try_from(rewrites).unwrap_or(u8::MAX).min(REWRITES_MAX);
+            let _rewrites = Some(writes.rewrites.acquire_many(rewrites.into()).await);
+            Ok(Admitted { _memory: writes.memory.take(bytes)?, _answer, _rewrites })
+        })))
+    }
+
     async fn write(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
         let mut meter = Meter::of_operation(self.sender(), &operation, true);
         self.check(|_| Ok(())).await?;
-        let cost = self.service.high_cost(&operation);
-        let memory = self.service.admit_command(Some(&operation), cost.as_ref(), COMMAND_BYTES);
-        let memory = memory.map_err(|reason| self.local_error(reason))?;
-        let Some(cost) = cost else { return self.forward(operation, until_known, &mut meter).await };
+        let waiting = match self.admit_write(Some(&operation), false).map_err(|reason| self.local_error(reason))? {
+            Admission::Now(_admitted) => return self.forward(operation, until_known, &mut meter).await,
+            Admission::Later(waiting) => waiting,
+        };
         // Few commands need this, so the others need no space for it.
         Box::pin(async move {
-            let permits = (memory, self.service.acquire_costly(&cost).await);
+            let permits = waiting.await.map_err(|reason| self.local_error(reason))?;
             // A command in the log is applied even if its client gives up, and so it keeps its permits.
             let api = self.clone();
             let forwarded = async move { (api.forward(operation, until_known, &mut meter).await, permits) };

@@ -1,8 +1,10 @@
-//! What gRPC itself asks of a server: framing, compression, deadlines, and limits on the memory of requests and responses.
+//! What gRPC itself asks of a server: framing, compression and deadlines. Requests and responses are charged to the
+//! [account](kv::server::memory) of their connection here, whatever their method.
 
 pub(crate) mod deadline;
-pub(crate) mod request_budget;
-pub(crate) mod response_budget;
+pub(crate) mod requests;
+pub(crate) mod responses;
 pub(super) mod stream;
+pub(super) mod traffic;
 pub(super) mod txn_size;
 pub(crate) mod unary;

@@ -1,18 +1,25 @@
-//! Streams of responses that end when this member can no longer serve them.
+//! Streams of responses: their framing, and their end when this member can no longer serve them.
 
 use std::task::Poll;
 
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Future, Stream, StreamExt};
+use bytes::Bytes;
+use futures_util::{Future, Stream, StreamExt, TryStreamExt, future};
+use http::{HeaderMap, HeaderValue};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use kv::server::memory::Pool;
+use prost::Message;
+use tonic::body::Body;
 use kv::server::Api;
 use tonic::Status;
-use tonic::metadata::MetadataMap;
 
+
+use super::{responses, unary};
 use crate::messages::error::Error;
 
 /// Whether the client wants an error if this member knows no leader, instead of waiting for one.
-pub(crate) fn needs_leader(metadata: &MetadataMap) -> bool {
-    metadata.get("hasleader").is_some_and(|value| value == "true")
+pub(crate) fn needs_leader(headers: &HeaderMap) -> bool { headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 /// Ends `responses` with an error when the server stops, and with `needs_leader` also when this member is cut off from
@@ -44,3 +51,28 @@ pub(crate) fn guard<T: 'static>(
     });
     guarded.boxed()
 }
+
+/// Encodes a message that may wait until its stream is polled again, and charges it meanwhile.
+pub(crate) fn frame(api: &Api, message: &impl Message) -> Result<Bytes, Status> {
+    let bytes = message.encoded_len();
+    let charge = api.account().charge(Pool::of_encoded(bytes), bytes);
+    Ok(responses::charged(unary::with_prefix(message, bytes)?, charge))
+}
+
+/// A body with these bytes, and then the status.
+pub(crate) fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+    let mut trailers = HeaderMap::new();
+    trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+    let frames = data.map_ok(Frame::data);
+    let frames = frames.chain(stream::once(future::ok(Frame::trailers(trailers)))).or_else(|status| {
+        let mut trailers = HeaderMap::new();
+        future::ready(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
+    });
+    // Nothing follows the first trailers.
+    let frames = frames.scan(false, |has_ended, frame| {
+        let is_last = !frame.as_ref().is_ok_and(Frame::is_data);
+        future::ready((!std::mem::replace(has_ended, is_last)).then_some(frame))
+    });
+    Body::new(StreamBody::new(frames))
+}
+

@@ -6,10 +6,15 @@
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
 
+use super::requests::{Received, no_room};
 use crate::messages::error::Error;
 
 /// The comparisons and operations in a transaction and those nested in it, unless the limit per branch asks for more.
 const PARTS_MAX: usize = 32_768;
+
+/// The memory that a part takes when it is decoded, and how many of them are a part of their call.
+const PART_BYTES: usize = 256;
+const FREE_PARTS: usize = 4;
 
 /// The decoder refuses deeper messages.
 const DEPTH_MAX: u32 = 100;
@@ -19,13 +24,17 @@ const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const REQUEST_TXN: u32 = 4;
 
-/// Checks an encoded `TxnRequest`. `operations_max` is the limit per branch. Malformed ones are left to the decoder.
-pub(crate) fn check(txn: &[u8], operations_max: usize) -> Result<(), Status> {
-    let mut left = PARTS_MAX.max(operations_max.saturating_mul(3));
-    if txn.len() / 2 <= left || fits(txn, &mut left, DEPTH_MAX) {
-        return Ok(());
-    }
-    Err(Error::TOO_MANY_OPERATIONS.into())
+/// Checks an encoded `TxnRequest`, and charges its parts. `operations_max` is the limit per branch.
+pub(crate) fn check(txn: &mut Received, operations_max: usize) -> Result<(), Status> {
+    let parts = count(&txn.bytes, operations_max)?;
+    txn.held.grow(parts.saturating_sub(FREE_PARTS) * PART_BYTES).map_err(no_room)
+}
+
+/// Malformed transactions are left to the decoder.
+fn count(txn: &[u8], operations_max: usize) -> Result<usize, Status> {
+    let all = PARTS_MAX.max(operations_max.saturating_mul(3));
+    let mut left = all;
+    if fits(txn, &mut left, DEPTH_MAX) { Ok(all - left) } else { Err(Error::TOO_MANY_OPERATIONS.into()) }
 }
 
 fn fits(txn: &[u8], left: &mut usize, depth: u32) -> bool {
@@ -68,8 +77,8 @@ mod tests {
             let nested = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 128];
             TxnRequest { compare: Vec::new(), success: nested.clone(), failure: nested }.encode_to_vec()
         };
-        assert!(check(&encoded(127), 128).is_ok());
-        assert!(check(&encoded(128), 128).unwrap_err().message().contains("too many operations"));
-        assert!(check(&encoded(128), 20_000).is_ok());
+        assert!(count(&encoded(127), 128).is_ok());
+        assert!(count(&encoded(128), 128).unwrap_err().message().contains("too many operations"));
+        assert!(count(&encoded(128), 20_000).is_ok());
     }
 }

@@ -15,12 +15,13 @@ use kv::command::{AuthError, KeyRange, Revision};
 use kv::server::usage::WatchMeter;
 use kv::server::{Api, WatchPermit};
 use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::message::{Outgoing, encoded_bytes, event};
 use crate::messages::error::{Error, known, over_limit};
 use crate::messages::header::{self, signed};
 use crate::proto::etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion};
+use crate::services::grpc::requests::Messages;
 use crate::services::resources::Resources;
 
 /// Stands for no watch, or for all of them.
@@ -76,7 +77,7 @@ impl ProgressRequest {
 pub(super) struct Watches {
     api: Api,
     /// `None` after the client has sent its last request. Its watches go on.
-    requests: Option<Streaming<pb::WatchRequest>>,
+    requests: Option<Messages<pb::WatchRequest>>,
     watches: BTreeMap<i64, Watch>,
     next_id: i64,
     waiting: FuturesUnordered<BoxFuture<'static, Result<Reported, Aborted>>>,
@@ -122,7 +123,7 @@ fn watched(key: &[u8], end: &[u8]) -> Result<KeyRange, String> {
 }
 
 impl Watches {
-    pub(super) fn new(api: Api, requests: Streaming<pb::WatchRequest>, resources: Arc<Resources>) -> Self {
+    pub(super) fn new(api: Api, requests: Messages<pb::WatchRequest>, resources: Arc<Resources>) -> Self {
         let users_revision = api.users_revision();
         Self {
             requests: Some(requests),

@@ -1,0 +1,241 @@
+//! What one connection holds of the budget.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use raft::clock::BoxFuture;
+
+use super::{Counters, Memory, POOLS, Pool, TINY_BYTES};
+use crate::server::service::InFlight;
+use crate::wire::ServerReason;
+
+/// Up to this much, a connection may draw on the last quarter of a pool.
+const FLOOR_BYTES: u64 = TINY_BYTES as u64;
+
+/// How often to check whether a client reads its answers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A client with this much to read must read something during this many checks.
+const SILENT_BYTES_MIN: u64 = 1 << 20;
+const SILENT_CHECKS_MAX: u32 = 6;
+/// While memory is scarce, a client with this much to read must read the second amount between two checks.
+const SLOW_BYTES_MIN: u64 = FLOOR_BYTES / 2;
+const READ_BYTES_MIN: u64 = 1 << 20;
+
+/// The memory that one connection holds. Clones share it.
+#[derive(Clone)]
+pub struct Account(Arc<Shared>);
+
+struct Shared {
+    memory: Arc<Memory>,
+    own: Counters,
+    /// Only the first waiting answer of a pool looks for room, so they get it in order.
+    queues: [tokio::sync::Mutex<()>; POOLS],
+    /// The bytes that wait for the client, and those that it has read. To have read all counts as [`READ_BYTES_MIN`].
+    unsent: AtomicU64,
+    sent: AtomicU64,
+}
+
+/// Counts memory until it is dropped.
+#[must_use]
+pub struct Charge {
+    account: Account,
+    pool: Pool,
+    bytes: u64,
+    is_unsent: bool,
+}
+
+impl Account {
+    pub(crate) fn new(memory: &Arc<Memory>) -> Self {
+        Self(Arc::new(Shared {
+            memory: Arc::clone(memory),
+            own: Counters::default(),
+            queues: Default::default(),
+            unsent: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
+        }))
+    }
+
+    /// The budget that this account draws on.
+    #[must_use]
+    pub fn memory(&self) -> &Memory {
+        &self.0.memory
+    }
+
+    /// Whoever has room may take any amount. So large answers never starve, and each connection overdraws by one at most.
+    fn has_room(&self, pool: Pool, bytes: usize) -> bool {
+        let Shared { memory, own, .. } = &*self.0;
+        let (own, used, size) = (own.against(pool), memory.used.against(pool), memory.size(pool));
+        2 * own + used < size / 4 * 3 || (own + bytes as u64 <= FLOOR_BYTES && used < size)
+    }
+
+    /// Counts memory that is taken already.
+    pub fn charge(&self, pool: Pool, bytes: usize) -> Charge {
+        let mut charge = Charge { account: self.clone(), pool, bytes: 0, is_unsent: false };
+        charge.add(bytes);
+        charge
+    }
+
+    /// Counts bytes that wait until the client reads them.
+    pub fn charge_unsent(&self, pool: Pool, bytes: usize) -> Charge {
+        let mut charge = self.charge(pool, bytes);
+        self.0.unsent.fetch_add(charge.bytes, Ordering::Relaxed);
+        charge.is_unsent = true;
+        charge
+    }
+
+    /// Takes memory for a request.
+    ///
+    /// # Errors
+    /// The connection has no room.
+    pub fn take(&self, pool: Pool, bytes: usize) -> Result<Charge, ServerReason> {
+        let mut charge = self.charge(pool, 0);
+        charge.grow(bytes).map(|()| charge)
+    }
+
+    /// Takes memory for a health check. Other connections cannot make this fail.
+    ///
+    /// # Errors
+    /// The connection has other requests, and no room.
+    pub fn take_for_probe(&self, bytes: usize) -> Result<Charge, ServerReason> {
+        let is_light = self.0.own.against(Pool::Requests) < FLOOR_BYTES;
+        if is_light { Ok(self.charge(Pool::Requests, bytes)) } else { self.take(Pool::Requests, bytes) }
+    }
+
+    /// Takes room for an answer, if there is some and no earlier answer waits for it.
+    #[must_use]
+    pub fn try_reserve(&self, pool: Pool, bytes: usize) -> Option<Charge> {
+        let is_first = self.0.memory.waiting() == 0 || self.0.queues[pool as usize].try_lock().is_ok();
+        (is_first && self.has_room(pool, bytes)).then(|| self.charge(pool, bytes))
+    }
+
+    /// Waits for room for an answer. The caller must hold no other room meanwhile, and must be polled whether its client reads or
+    /// not.
+    pub async fn reserve(&self, pool: Pool, bytes: usize) -> Charge {
+        match self.try_reserve(pool, bytes) {
+            Some(charge) => charge,
+            None => Box::pin(self.wait(pool, bytes)).await,
+        }
+    }
+
+    async fn wait(&self, pool: Pool, bytes: usize) -> Charge {
+        raft::sometimes!("memory/answer-waits");
+        let Shared { memory, queues, .. } = &*self.0;
+        let _waiting = InFlight::begin(&memory.waiting);
+        let _first = queues[pool as usize].lock().await;
+        loop {
+            let mut freed = pin!(memory.freed.notified());
+            // From here on no notification is missed.
+            freed.as_mut().enable();
+            if self.has_room(pool, bytes) {
+                return self.charge(pool, bytes);
+            }
+            freed.await;
+        }
+    }
+
+    /// Notes that the client has read a part of what is [unsent](Self::charge_unsent).
+    pub fn note_sent(&self, bytes: usize) {
+        self.0.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Completes when the client has stopped reading in the middle of large answers, or reads very slowly while others wait for
+    /// memory. The front end must then close the connection.
+    pub async fn until_stuck(&self, sleep: impl Fn(Duration) -> BoxFuture<'static, ()>) {
+        let (mut before, mut silent_checks) = (None, 0);
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let unsent = self.0.unsent.load(Ordering::Relaxed);
+            let now = (unsent >= SLOW_BYTES_MIN).then(|| self.0.sent.load(Ordering::Relaxed));
+            let read = now.zip(before).map(|(now, before): (u64, u64)| now - before);
+            silent_checks = if read == Some(0) && unsent >= SILENT_BYTES_MIN { silent_checks + 1 } else { 0 };
+            let is_slow = read.is_some_and(|read| read < READ_BYTES_MIN);
+            if silent_checks == SILENT_CHECKS_MAX || (is_slow && self.0.memory.is_scarce()) {
+                return;
+            }
+            before = now;
+        }
+    }
+}
+
+impl Charge {
+    /// The bytes that it counts.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes as usize
+    }
+
+    /// Takes more memory for the same request.
+    ///
+    /// # Errors
+    /// The connection has no room.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), ServerReason> {
+        if bytes > 0 && !self.account.has_room(self.pool, bytes) {
+            let what = format!("this connection has used its share of the memory for {}", self.pool.name());
+            return Err(ServerReason::Overloaded { what });
+        }
+        self.add(bytes);
+        Ok(())
+    }
+
+    fn add(&mut self, bytes: usize) {
+        let Shared { memory, own, .. } = &*self.account.0;
+        if bytes > 0 {
+            own.of(self.pool).fetch_add(bytes as u64, Ordering::SeqCst);
+            memory.used.of(self.pool).fetch_add(bytes as u64, Ordering::SeqCst);
+            self.bytes += bytes as u64;
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let (Shared { memory, own, unsent, sent, .. }, bytes) = (&*self.account.0, self.bytes);
+        if bytes == 0 {
+            return;
+        }
+        if self.is_unsent && unsent.fetch_sub(bytes, Ordering::Relaxed) == bytes {
+            sent.fetch_add(READ_BYTES_MIN, Ordering::Relaxed);
+        }
+        own.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);
+        memory.used.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);
+        let is_answer = !matches!(self.pool, Pool::Requests | Pool::Watches);
+        if is_answer && memory.waiting() > 0 && !raft::mutant!("room-unannounced") {
+            memory.freed.notify_waiters();
+        }
+    }
+}
+
+/// Holds a stream back while its connection has no room for another message.
+pub struct Gate {
+    account: Account,
+    pool: Pool,
+    waiting: Option<BoxFuture<'static, ()>>,
+}
+
+impl Gate {
+    /// A gate for messages that are charged to `pool`.
+    #[must_use]
+    pub const fn new(account: Account, pool: Pool) -> Self {
+        Self { account, pool, waiting: None }
+    }
+
+    /// Ready when the stream may take its next message. After `Pending`, it must be polled again when it is woken.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.waiting.is_none() && self.account.try_reserve(self.pool, 0).is_some() {
+            return Poll::Ready(());
+        }
+        let (account, pool) = (self.account.clone(), self.pool);
+        let waiting = self.waiting.get_or_insert_with(|| Box::pin(async move { drop(account.wait(pool, 0).await) }));
+        ready!(waiting.as_mut().poll(cx));
+        self.waiting = None;
+        Poll::Ready(())
+    }
+
+    /// Gives up the place in the queue, because the stream will not be polled for a while.
+    pub(crate) fn leave(&mut self) {
+        self.waiting = None;
+    }
+}

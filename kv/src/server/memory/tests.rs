@@ -1,0 +1,104 @@
+use std::cell::Cell;
+use std::pin::pin;
+
+use futures_util::FutureExt;
+
+use super::*;
+
+/// A node on which the pools for tiny and small answers have 16 MiB each.
+fn memory() -> Arc<Memory> {
+    let memory = Memory::new(0);
+    memory.set_bytes(256 * MIB);
+    memory
+}
+
+/// Takes as many answers of this size as a new connection may.
+fn fill(memory: &Arc<Memory>, bytes: usize) -> Vec<Charge> {
+    let account = Account::new(memory);
+    std::iter::from_fn(|| account.try_reserve(Pool::of_answer(bytes), bytes)).collect()
+}
+
+#[test]
+fn a_connection_gets_half_of_what_is_left_and_a_light_one_the_last_quarter() {
+    let memory = memory();
+    let heavy: Vec<_> = (0..20).map(|_| fill(&memory, SMALL_BYTES)).collect();
+    assert_eq!(heavy.iter().map(Vec::len).take(7).collect::<Vec<_>>(), [4, 3, 2, 1, 1, 1, 0]);
+    let light: Vec<_> = (0..1_000).flat_map(|_| fill(&memory, TINY_BYTES)).collect();
+    assert!(memory.pools().all(|(pool, used, size)| pool != Pool::Tiny || used == size));
+    drop((heavy, light));
+    assert!(memory.pools().all(|(_, used, _)| used == 0));
+}
+
+#[test]
+fn all_pools_together_take_about_half_of_the_memory() {
+    for bytes in [128 * MIB, 1024 * MIB, 4096 * MIB] {
+        let all: u64 = Pool::ALL.iter().map(|pool| pool.bytes(bytes)).sum();
+        assert!(all <= bytes / 5 * 3, "{all} of {bytes}");
+    }
+}
+
+#[test]
+fn small_answers_do_not_wait_for_large_ones() {
+    let account = Account::new(&memory());
+    let _large = account.reserve(Pool::Large, 1 << 30).now_or_never().unwrap();
+    assert!(account.try_reserve(Pool::Large, 2 << 20).is_none());
+    for pool in [Pool::Tiny, Pool::Small, Pool::Reports, Pool::Events] {
+        assert!(account.try_reserve(pool, TINY_BYTES).is_some(), "{pool:?}");
+    }
+}
+
+#[test]
+fn the_answers_of_a_connection_get_their_room_in_order() {
+    let account = Account::new(&memory());
+    let all = account.charge(Pool::Small, 16 << 20);
+    let mut first = pin!(account.reserve(Pool::Small, 16 << 20));
+    let mut given_up = Box::pin(account.reserve(Pool::Small, 1));
+    let mut last = pin!(account.reserve(Pool::Small, 1));
+    assert!(first.as_mut().now_or_never().is_none() && given_up.as_mut().now_or_never().is_none());
+    assert!(last.as_mut().now_or_never().is_none());
+    drop((all, given_up));
+    assert!(account.try_reserve(Pool::Small, 1).is_none() && last.as_mut().now_or_never().is_none());
+    let first = first.now_or_never().unwrap();
+    assert!(last.as_mut().now_or_never().is_none());
+    drop(first);
+    assert!(last.now_or_never().is_some());
+    assert_eq!(account.memory().waiting(), 0);
+}
+
+#[test]
+fn a_probe_is_refused_only_for_what_its_own_connection_holds() {
+    let memory = memory();
+    let (full, new) = (Account::new(&memory), Account::new(&memory));
+    let _all = full.take(Pool::Requests, 1 << 30).unwrap();
+    assert!(new.take(Pool::Requests, 1).is_err() && new.take_for_probe(4096).is_ok());
+    assert!(full.take_for_probe(4096).is_err());
+}
+
+/// Whether the client counts as stuck after this many checks, if it reads this much before each.
+fn is_stuck(account: &Account, checks: u32, read_bytes: usize) -> bool {
+    let left = Cell::new(checks);
+    let sleep = |_| {
+        account.note_sent(read_bytes);
+        match left.replace(left.get().saturating_sub(1)) {
+            0 => std::future::pending().boxed(),
+            _ => std::future::ready(()).boxed(),
+        }
+    };
+    account.until_stuck(sleep).now_or_never().is_some()
+}
+
+#[test]
+fn a_silent_client_is_closed_after_a_minute_and_a_slow_one_only_while_others_wait() {
+    let memory = memory();
+    let [reader, watcher, other] = [(); 3].map(|()| Account::new(&memory));
+    let _event = watcher.charge_unsent(Pool::Events, 1_000);
+    let answer = reader.charge_unsent(Pool::Large, 100 << 20);
+    assert!(!is_stuck(&reader, 6, 0) && is_stuck(&reader, 7, 0));
+    assert!(!is_stuck(&reader, 100, 1));
+    let mut waits = pin!(other.reserve(Pool::Large, 2 << 20));
+    assert!(waits.as_mut().now_or_never().is_none());
+    assert!(is_stuck(&reader, 2, (1 << 20) - 1) && !is_stuck(&reader, 100, 1 << 20));
+    assert!(!is_stuck(&watcher, 100, 0), "it holds almost nothing");
+    drop(answer);
+    assert!(!is_stuck(&reader, 100, 0));
+}
