@@ -4,16 +4,44 @@ use std::borrow::Cow;
 use std::fmt::Write;
 use std::io::{self, IsTerminal};
 
-/// Escapes control characters other than those in `kept`, and bytes that are not UTF-8. JSON stays valid.
+/// Unicode's format characters (category Cf), and its separators of lines and paragraphs. They are invisible, or reorder the text
+/// around them, so that one key passes for another.
+const fn is_format_control(c: char) -> bool {
+    matches!(
+        c,
+        '\u{ad}'
+            | '\u{600}'..='\u{605}'
+            | '\u{61c}'
+            | '\u{6dd}'
+            | '\u{70f}'
+            | '\u{890}'..='\u{891}'
+            | '\u{8e2}'
+            | '\u{180e}'
+            | '\u{200b}'..='\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}'
+            | '\u{feff}'
+            | '\u{fff9}'..='\u{fffb}'
+            | '\u{110bd}'
+            | '\u{110cd}'
+            | '\u{13430}'..='\u{1343f}'
+            | '\u{1bca0}'..='\u{1bca3}'
+            | '\u{1d173}'..='\u{1d17a}'
+            | '\u{e0001}'
+            | '\u{e0020}'..='\u{e007f}'
+    )
+}
+
+/// Escapes control and format characters other than those in `kept`, and bytes that are not UTF-8. JSON stays valid.
 fn escaped(bytes: &[u8], kept: &[char]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             let _ = match c {
-                _ if !c.is_control() || kept.contains(&c) => text.write_char(c),
+                _ if !(c.is_control() || is_format_control(c)) || kept.contains(&c) => text.write_char(c),
                 '\t' | '\n' | '\r' => write!(text, "{}", c.escape_default()),
                 ..' ' => write!(text, "\\x{:02x}", u32::from(c)),
-                _ => write!(text, "\\u{:04x}", u32::from(c)),
+                _ => c.encode_utf16(&mut [0; 2]).iter().try_for_each(|unit| write!(text, "\\u{unit:04x}")),
             };
         }
         for byte in chunk.invalid() {
@@ -74,5 +102,13 @@ mod tests {
         let json = serde_json::json!("\u{1b}\u{7f}\u{9b}");
         let shown = escaped(json.to_string().as_bytes(), &[]);
         assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), json);
+    }
+
+    #[test]
+    fn no_key_can_reorder_or_hide_text() {
+        let key = "a\u{202e}b\u{2066}\u{200b}\u{61c}\u{2028}\u{e0041}שלום";
+        assert_eq!(cell(key.as_bytes()), r"a\u202eb\u2066\u200b\u061c\u2028\udb40\udc41שלום");
+        let shown = message(&serde_json::json!(key).to_string());
+        assert_eq!(serde_json::from_str::<String>(&shown).unwrap(), key);
     }
 }
