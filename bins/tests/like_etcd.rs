@@ -186,7 +186,7 @@ fn a_cluster_starts_with_etcds_options_and_takes_a_new_member() {
 }
 
 #[test]
-fn a_learner_is_ready_only_after_its_promotion() {
+fn a_learner_tells_systemd_that_it_has_started_and_is_ready_after_its_promotion() {
     let mut servers = Servers::new(2, "http");
     servers.start(0, 1, &[]);
     servers.wait(0);
@@ -197,14 +197,14 @@ fn a_learner_is_ready_only_after_its_promotion() {
     let passes = |page: &str| std::future::ready(servers.ask(1, &format!("GET {page}"), "").is_some());
     run(eventually("the learner has caught up", || passes("/readyz?exclude=non_learner")));
     assert!(!run(passes("/readyz")));
-    servers.notices.set_read_timeout(Some(std::time::Duration::from_millis(300))).unwrap();
-    assert!(servers.notices.recv(&mut [0; 100]).is_err(), "systemd is told that a learner is ready");
+    servers.notices.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut notice = [0; 8];
+    servers.notices.recv(&mut notice).unwrap();
+    assert_eq!(&notice, b"READY=1\n");
 
     let promoted = || servers.call(0, "cluster/member/promote", &json!({ "ID": id })).is_some();
     run(eventually("the learner is promoted", || std::future::ready(promoted())));
     run(eventually("the voter is ready", || passes("/readyz")));
-    servers.notices.set_read_timeout(Some(PATIENCE)).unwrap();
-    servers.notices.recv(&mut [0; 100]).unwrap();
 }
 
 #[test]

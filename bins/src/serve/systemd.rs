@@ -9,7 +9,7 @@ use kv::server::Node;
 /// Does nothing unless systemd has started this process.
 pub(super) async fn notify_when_ready(node: &Node) -> Infallible {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
-        node.ready().await;
+        node.started().await;
         if let Err(error) = notify(&socket) {
             tracing::warn!(%error, "cannot tell systemd that this node is ready");
         }

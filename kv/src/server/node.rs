@@ -182,10 +182,18 @@ impl Node {
 
     /// Completes when this member votes, no change of the voters is under way, and it has applied all that its cluster had committed a moment ago.
     pub async fn ready(&self) {
+        self.caught_up(|api| api.role_obstacle().is_none()).await;
+    }
+
+    /// Like [`ready`](Self::ready), but a learner that waits for an operator's promotion need not vote. The operator may be waiting
+    /// for this start.
+    pub async fn started(&self) {
+        self.caught_up(|api| api.role_obstacle().is_none() || api.awaits_promotion()).await;
+    }
+
+    async fn caught_up(&self, has_role: fn(&Api) -> bool) {
         let (service, api) = (&self.server.service, Api::new(&self.server.service));
-        while api.role_obstacle().is_some()
-            || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err()
-        {
+        while !has_role(&api) || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err() {
             api.sleep(READY_PAUSE).await;
         }
     }

@@ -14,7 +14,7 @@ use crate::command::Revision;
 use crate::server::forward::wrong_answer;
 use crate::server::local::run_on;
 use crate::timeline::Timeline;
-use crate::wire::{NodeReport, PeerReport, Reply, RequestBody};
+use crate::wire::{MemberRole, NodeReport, PeerReport, Reply, RequestBody};
 
 /// A member that has known no leader for this long is probably cut off.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
@@ -105,6 +105,15 @@ impl Api {
     pub fn health_obstacle(&self) -> Option<&'static str> {
         let heals = self.service.heals.load(std::sync::atomic::Ordering::Relaxed);
         self.role_obstacle().filter(|_| heals || self.is_voter())
+    }
+
+    /// Whether this member is a learner that neither the leader nor self-healing will promote.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        let local = &self.service.local;
+        let role = local
+            .node()
+            .and_then(|node| MemberRole::of(local.options.id, &node.membership.borrow().configuration));
+        role == Some(MemberRole::Learner) && !self.service.heals.load(Ordering::Relaxed)
     }
 
     /// The alarms raised by hand that this member knows of. It asks no other member.
