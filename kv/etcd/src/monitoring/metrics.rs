@@ -3,7 +3,7 @@
 //! Almost all values are read when they are asked for. Only requests, writes to the log and the traffic between members
 //! are counted when they happen.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll, ready};
@@ -23,7 +23,7 @@ use prometheus::{
     Encoder, Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     Opts, PullingGauge, Registry, TextEncoder, exponential_buckets,
 };
-use prost_reflect::DescriptorPool;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 use raft::core::NodeId;
 use raft::transport::PeerEvent;
 use tonic::body::Body;
@@ -35,12 +35,22 @@ use crate::messages::header::member_id;
 use crate::services::upgrade::commit;
 use etcd_proto::DESCRIPTORS;
 
-/// The paths of all methods. Clients can send others, which must not become labels: each label stays in memory.
-static METHODS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+/// The paths of all methods, and their `grpc_type`. Clients can send others, which must not become labels: each label stays in memory.
+static METHODS: LazyLock<BTreeMap<String, &'static str>> = LazyLock::new(|| {
     let services = DescriptorPool::decode(DESCRIPTORS).unwrap_or_default();
     let methods = services.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    methods.map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name())).collect()
+    let kind = |method: &MethodDescriptor| match (method.is_client_streaming(), method.is_server_streaming())
+    {
+        (false, false) => "unary",
+        (false, true) => "server_stream",
+        (true, false) => "client_stream",
+        (true, true) => "bidi_stream",
+    };
+    methods.map(|it| (format!("/{}/{}", it.parent_service().full_name(), it.name()), kind(&it))).collect()
 });
+
+/// Unary calls that wait for other clients. They are not timed, because etcd's alert `etcdGRPCRequestsSlow` reads all unary series.
+const WAITING: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The metrics of a server. Clones share them.
 #[derive(Clone)]
@@ -240,9 +250,9 @@ impl Metrics {
         // The buckets of etcd: 1 ms to 8 s.
         let log_writes = log_writes.buckets(exponential_buckets(0.001, 2.0, 14)?);
         let log_writes = Histogram::with_opts(log_writes)?;
-        let method = |path| Arc::new(Method::new(path, &started, &handled, &handling));
-        let methods = METHODS.iter().map(|path| (path.as_str(), method(path))).collect();
-        let unknown = method("/unknown/unknown");
+        let method = |path, kind| Arc::new(Method::new(path, kind, &started, &handled, &handling));
+        let methods = METHODS.iter().map(|(path, kind)| (path.as_str(), method(path, kind))).collect();
+        let unknown = method("/unknown/unknown", "unary");
         registry.register(Box::new(started.clone()))?;
         registry.register(Box::new(handled.clone()))?;
         registry.register(Box::new(handling.clone()))?;
@@ -355,7 +365,7 @@ impl Metrics {
         let watch_streams = (path == "/etcdserverpb.Watch/Watch").then(|| self.watch_streams.clone());
         Call {
             watch_streams: watch_streams.inspect(IntGauge::inc),
-            _timer: method.handling().start_timer(),
+            _timer: (!WAITING.contains(&path)).then(|| method.handling().start_timer()),
             method: Arc::clone(method),
             sent_bytes: self.sent_bytes.clone(),
             code: None,
@@ -380,17 +390,13 @@ impl Method {
     /// Both counters exist from the start, because rates need a first value.
     fn new(
         path: &'static str,
+        kind: &'static str,
         started: &IntCounterVec,
         handled: &IntCounterVec,
         handling: &HistogramVec,
     ) -> Self {
         let mut names = path.split('/').skip(1);
         let (service, method) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
-        let kind = match method {
-            "Watch" | "LeaseKeepAlive" => "bidi_stream",
-            "Snapshot" | "Observe" => "server_stream",
-            _ => "unary",
-        };
         Self {
             labels: [method, service, kind],
             started: started.with_label_values(&[method, service, kind]),
@@ -423,7 +429,7 @@ pub(crate) struct Call {
     watch_streams: Option<IntGauge>,
     code: Option<&'static str>,
     /// Records the time when it is dropped.
-    _timer: HistogramTimer,
+    _timer: Option<HistogramTimer>,
 }
 
 impl Call {
@@ -527,5 +533,29 @@ mod tests {
         let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
         assert!(text.contains("grpc_method=\"Put\"") && text.contains("grpc_method=\"unknown\""), "{text}");
         assert!(!text.to_lowercase().contains("invented"), "{text}");
+    }
+
+    #[test]
+    fn no_call_that_lasts_as_long_as_clients_want_is_timed_as_unary() {
+        let metrics = Metrics::default();
+        METHODS.keys().for_each(|path| drop(metrics.begin(path)));
+        let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
+        for (service, method, kind, is_timed) in [
+            ("etcdserverpb.KV", "Range", "unary", true),
+            ("etcdserverpb.KV", "RangeStream", "server_stream", true),
+            ("etcdserverpb.Watch", "Watch", "bidi_stream", true),
+            ("grpc.health.v1.Health", "Watch", "server_stream", true),
+            ("v3lockpb.Lock", "Lock", "unary", false),
+            ("v3electionpb.Election", "Campaign", "unary", false),
+        ] {
+            let labels =
+                format!(r#"{{grpc_method="{method}",grpc_service="{service}",grpc_type="{kind}"}} 1"#);
+            assert!(text.contains(&format!("grpc_server_started_total{labels}")), "{labels}");
+            assert_eq!(
+                text.contains(&format!("grpc_server_handling_seconds_count{labels}")),
+                is_timed,
+                "{labels}"
+            );
+        }
     }
 }
