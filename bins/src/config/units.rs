@@ -22,8 +22,19 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
+/// A whole number with a prefix for its base, such as `0x2710`. Go's flags take these.
+fn with_radix(text: &str) -> Option<u64> {
+    let mut prefixes = [("0x", 16), ("0o", 8), ("0b", 2)].into_iter();
+    prefixes.find_map(|(prefix, radix)| {
+        u64::from_str_radix(&text.strip_prefix(prefix)?.replace('_', ""), radix).ok()
+    })
+}
+
 /// Splits a text into the number with which it begins, and the rest.
 fn split_number(text: &str) -> (&str, &str) {
+    if with_radix(text).is_some() {
+        return (text, "");
+    }
     let is_exponent =
         |at: usize| text[at + 1..].starts_with(|c: char| c.is_ascii_digit() || "+-".contains(c));
     let is_part = |(at, c): &(usize, char)| {
@@ -37,7 +48,7 @@ fn split_number(text: &str) -> (&str, &str) {
 /// `number` times `unit`, and whether that was whole before it was rounded.
 fn scaled(number: &str, unit: u64) -> Option<(u128, bool)> {
     let number = number.replace('_', "");
-    if let Ok(whole) = number.parse::<u64>() {
+    if let Some(whole) = number.parse().ok().or_else(|| with_radix(&number)) {
         return Some((u128::from(whole) * u128::from(unit), true));
     }
     let product =
@@ -235,5 +246,13 @@ mod tests {
         for text in ["1.5", "-1", "inf", "10k", "1e10"] {
             assert!(count::<u32>(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn whole_numbers_can_have_the_prefixes_of_go() {
+        assert_eq!(["0x2710", "0X27_10", "0o23420"].map(count::<u64>), [const { Ok(10_000) }; 3]);
+        assert_eq!(["0x1B", "0b11", "0b"].map(bytes::<u64>), [Ok(27), Ok(3), Ok(0)]);
+        assert_eq!(milliseconds::<u64>("0x3e8"), Ok(1_000));
+        assert!(["0x", "0xg", "0b2", "-0x1"].map(count::<u64>).iter().all(Result::is_err));
     }
 }

@@ -46,11 +46,14 @@ fn origins(text: &str) -> Result<Allowed, String> {
     })
 }
 
+/// Ports are dropped: only the host of a request is compared.
 fn hosts(text: &str) -> Result<Allowed, String> {
-    allowed(text, |host| {
+    allowed(text, |item| {
         // An IPv6 address has several colons.
-        if host.contains('/') || host.matches(':').count() == 1 || host.contains("]:") {
-            return Err(format!("{host:?} must be a name or an IP address, without a scheme or port"));
+        let with_port = item.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+        let (host, port) = with_port.unwrap_or((item, "0"));
+        if host.is_empty() || item.contains('/') || port.parse::<u16>().is_err() {
+            return Err(format!("{item:?} must be a name or an IP address, without a scheme"));
         }
         Ok(host.to_owned())
     })
@@ -83,8 +86,9 @@ mod tests {
     #[test]
     fn hosts_have_no_port() {
         assert_eq!(hosts("a, ::1,[::1]").unwrap().0, ["a", "::1", "[::1]"]);
-        for wrong in ["a:2379", "http://a", "[::1]:2379"] {
-            assert!(hosts(wrong).unwrap_err().contains("without a scheme or port"));
+        assert_eq!(hosts("a:2379,[::1]:2379").unwrap().0, ["a", "[::1]"]);
+        for wrong in ["a:port", "http://a", ":2379"] {
+            assert!(hosts(wrong).unwrap_err().contains("without a scheme"));
         }
     }
 }

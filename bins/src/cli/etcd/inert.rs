@@ -173,7 +173,12 @@ pub(super) struct WithoutEffect(pub(super) Vec<(&'static str, &'static str)>);
 impl Args for WithoutEffect {
     fn augment_args(mut command: Command) -> Command {
         let arg = |flag: &'static str| {
-            Arg::new(flag).long(flag).hide(true).num_args(0..=1).action(ArgAction::Append)
+            Arg::new(flag)
+                .long(flag)
+                .hide(true)
+                .num_args(0..=1)
+                .allow_negative_numbers(true)
+                .action(ArgAction::Append)
         };
         for flag in WITHOUT_EFFECT.iter().flat_map(|(_, flags)| *flags) {
             command = command.arg(arg(flag));

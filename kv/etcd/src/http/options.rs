@@ -1,7 +1,7 @@
 //! What is served over HTTP besides gRPC, where, and to which web pages.
 
 use http::uri::Authority;
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderValue, Request, header};
 
 /// Restricts the JSON gateway and the pages for operators. By default nothing is restricted, as in etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,11 +25,13 @@ impl Default for HttpOptions {
 }
 
 impl HttpOptions {
-    pub(crate) fn allows_host(&self, headers: &HeaderMap) -> bool {
+    pub(crate) fn allows_host<B>(&self, request: &Request<B>) -> bool {
         if self.hosts.is_empty() {
             return true;
         }
-        let named = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        // HTTP/2 has `:authority` in place of the header. It wins if a request has both (RFC 9113, section 8.3.1).
+        let in_header = || Authority::try_from(request.headers().get(header::HOST)?.as_bytes()).ok();
+        let named = request.uri().authority().cloned().or_else(in_header);
         named.is_some_and(|named| {
             let named = named.host().trim_matches(['[', ']']);
             self.hosts.iter().any(|host| host.trim_matches(['[', ']']).eq_ignore_ascii_case(named))
@@ -57,5 +59,18 @@ impl HttpOptions {
         ] {
             response.insert(name, HeaderValue::from_static(value));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_authority_of_http_2_names_the_host() {
+        let options = HttpOptions { hosts: vec!["listed".to_owned()], ..HttpOptions::default() };
+        assert!(options.allows_host(&Request::get("http://listed:2379/version").body(()).unwrap()));
+        let other = Request::get("http://other/version").header(header::HOST, "listed");
+        assert!(!options.allows_host(&other.body(()).unwrap()));
     }
 }

@@ -132,7 +132,7 @@ impl Shared {
                 "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";
             return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
         }
-        if !client.may_name_any_host && !self.http.allows_host(request.headers()) {
+        if !client.may_name_any_host && !self.http.allows_host(&request) {
             let reason =
                 "the header Host names a host that is not in --host-whitelist; add it there, or use TLS\n";
             return text(StatusCode::MISDIRECTED_REQUEST, reason);
