@@ -129,6 +129,7 @@ fn a_schedule_that_cannot_work_is_refused() {
         (&["--backup-dir", &data, "--backup-interval", "60"], "needs a unit"),
         (&["--backup-dir", &data, "--backup-interval", "0s"], "at least 1s"),
         (&["--backup-dir", &data], "it is the data directory"),
+        (&["--backup-dir", &format!("{data}/new/../store/backups")], "empties `store`"),
         (&["--backup-dir", &config], "cannot save backups into"),
     ] {
         let refused = raftkv(&[&["serve", "--stop-with-stdin", "--config", &config], flags].concat(), "");
@@ -220,5 +221,15 @@ fn a_restored_member_is_alone_if_the_restore_or_the_start_says_so() {
         let members = format!("--initial-cluster=a=http://{},b=http://{}", node.peer, node.spare);
         node.start(&["--name=a", &members, "--initial-cluster-state=existing", at_start]);
         assert_eq!(put_as_root(&node.client), 1_000_000_009);
+    }
+}
+
+#[test]
+fn a_new_member_can_save_backups_below_its_data_directory() {
+    let mut node = Single::new();
+    let dir = node.path("data/snapshots");
+    for _start in 0..2 {
+        node.start(&["--backup-dir", &dir]);
+        run(eventually("there is a backup", || async { !backups(Path::new(&dir)).is_empty() }));
     }
 }

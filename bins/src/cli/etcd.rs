@@ -26,6 +26,7 @@ use crate::config::{
     Addresses, ConfigError, Forms, MemberFlag, Overrides, REQUEST_BYTES, TICK, Tls, url_list,
 };
 use auth::AuthArgs;
+pub(crate) use auth::JwtOptions;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
@@ -388,12 +389,7 @@ impl EtcdArgs {
         if self.initial_advertise_peer_urls.is_some()
             && let Some(listed) = listed.get_mut(name)
         {
-            if !address::overlap(listed, peer) {
-                return wrong(format!(
-                    "--{flag} has {name} at {listed}, but --initial-advertise-peer-urls says {peer}"
-                ));
-            }
-            peer.clone_into(listed);
+            *listed = self.own_urls(listed, peer)?.to_owned();
         }
         let Some((_, id)) = listed.keys().zip(1..).find(|(listed, _)| *listed == name) else {
             let names: Vec<_> = listed.keys().map(String::as_str).collect();
@@ -542,7 +538,7 @@ mod tests {
 
     #[test]
     fn flags_without_effect_are_named() {
-        let args = serve("--quota-backend-bytes 7 --pre-vote --wal-dir=/w --name a");
+        let args = serve("--quota-backend-bytes -1 --pre-vote --wal-dir=/w --name a");
         let mut flags: Vec<_> = args.etcd.without_effect.0.iter().map(|(flag, _)| *flag).collect();
         flags.sort_unstable();
         assert_eq!(flags, ["pre-vote", "quota-backend-bytes", "wal-dir"]);
@@ -581,7 +577,7 @@ mod tests {
         for line in [
             "--initial-cluster-state=existing",
             "--initial-cluster b=http://h:1",
-            "--initial-cluster a=http://h:1 --initial-advertise-peer-urls http://h:2",
+            "--initial-cluster a=http://[::1]:1 --initial-advertise-peer-urls http://[::1]:2",
         ] {
             let line = format!("--name a --advertise-client-urls http://h:9 {line}");
             assert!(config(&line).is_err(), "a new member needs correct options");
@@ -601,8 +597,8 @@ mod tests {
             ("--name a --initial-cluster a", "\"a\" is not NAME=URL"),
             ("--name a --initial-cluster a=h:1", "is not a URL such as"),
             (
-                "--name a --initial-cluster a=http://h:1 --initial-advertise-peer-urls http://h:2",
-                "says http://h:2",
+                "--name a --initial-cluster a=http://[::1]:1 --initial-advertise-peer-urls http://[::1]:2",
+                "says http://[::1]:2",
             ),
             ("--listen-client-urls http://0.0.0.0:2379", "--advertise-client-urls is missing"),
             ("--name a --id 1", "either by --id and --member"),

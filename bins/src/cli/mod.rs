@@ -29,8 +29,8 @@ use crate::config::{
 use crate::version::VERSION;
 
 use etcd::EtcdArgs;
-pub(crate) use etcd::as_for_etcd;
 pub(crate) use etcd::restored::{RestoredMembers, is_restored};
+pub(crate) use etcd::{JwtOptions, as_for_etcd};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 pub(crate) use member::{
     AddArgs, ChangeArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,

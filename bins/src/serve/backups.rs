@@ -9,7 +9,7 @@
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -84,21 +84,63 @@ pub(super) async fn run(backups: Option<&Backups>, node: &Node) -> Infallible {
     }
 }
 
+/// An absolute path without links, also if its end does not exist yet.
+fn resolved(path: &Path) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for part in std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components() {
+        if part == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(part);
+            resolved = resolved.canonicalize().unwrap_or(resolved);
+        }
+    }
+    resolved
+}
+
+/// Checks that backups can be saved into `dir`.
+fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure> {
+    let unusable =
+        |why: &str| failed(format!("cannot save backups into {} (--backup-dir): {why}", dir.display()));
+    if let Ok(below) = resolved(dir).strip_prefix(resolved(data_dir)) {
+        let advice = "choose a directory on another disk";
+        match below.iter().next().map(|folder| folder.to_str().unwrap_or_default()) {
+            None => return Err(unusable(&format!("it is the data directory; {advice}"))),
+            Some(folder @ ("logs" | "store" | "restore")) => {
+                let why =
+                    format!("a recovery or a restore empties `{folder}` in the data directory; {advice}");
+                if !is_member {
+                    return Err(unusable(&why));
+                }
+                tracing::warn!("the backups in {} are in danger: {why}", dir.display());
+            }
+            Some("snapshots") => tracing::warn!(
+                "the backups in {} are among the member's own files, and go with them when it is replaced; {advice}",
+                dir.display()
+            ),
+            Some(_) => {}
+        }
+        // The first start and a restore need a data directory without other files. The first backup creates the folder.
+        if !is_member {
+            return Ok(());
+        }
+    }
+    std::fs::create_dir_all(dir).map_err(|error| unusable(&error.to_string()))?;
+    match RealDisk.lock_dir(dir) {
+        Err(error) if error.kind() != ErrorKind::WouldBlock => Err(unusable(&error.to_string())),
+        _ => Ok(()),
+    }
+}
+
 impl Backups {
     /// Checks that the directory can be used, and adds the metrics.
-    pub(super) fn new(config: &NodeConfig, metrics: &etcd::Metrics) -> Result<Option<Self>, Failure> {
+    pub(super) fn new(
+        config: &NodeConfig,
+        is_member: bool,
+        metrics: &etcd::Metrics,
+    ) -> Result<Option<Self>, Failure> {
         let Some(schedule) = config.backups.clone() else { return Ok(None) };
-        let dir = &schedule.dir;
-        let unusable = |why: &str| failed(format!("cannot save backups into {}: {why}", dir.display()));
-        std::fs::create_dir_all(dir).map_err(|error| unusable(&error.to_string()))?;
-        if dir.canonicalize().ok() == config.data_dir.canonicalize().ok() {
-            return Err(unusable("it is the data directory; choose one on another disk"));
-        }
-        if let Some(error) =
-            RealDisk.lock_dir(dir).err().filter(|error| error.kind() != ErrorKind::WouldBlock)
-        {
-            return Err(unusable(&error.to_string()));
-        }
+        check_dir(&schedule.dir, &config.data_dir, is_member)?;
         let newest_ms = Arc::new(AtomicI64::new(0));
         let (shown, started) = (Arc::clone(&newest_ms), Timestamp::now());
         let help = "The age of the newest backup of this cluster in the backup directory, or the time since the start.";
@@ -216,15 +258,20 @@ pub(super) struct Named {
     pub(super) saved_at: Timestamp,
 }
 
-/// The newest scheduled backup in `dir` that is not from one of the `ignored` clusters. A damaged one counts too.
+/// The newest scheduled backup in `dir` that is not from one of the `ignored` clusters. A damaged or packed one counts too.
 pub(super) fn newest_of_any_cluster(dir: &Path, ignored: &[u128]) -> Result<Option<Named>, Failure> {
     let parse = |name: &String| {
-        let (time, cluster) = name.strip_prefix("raftkv-")?.strip_suffix(".snap")?.split_once('-')?;
+        let (stem, end) = name.strip_prefix("raftkv-")?.split_once(".snap")?;
+        ["", ".gz", ".zip", ".zlib", ".zst"].contains(&end).then_some(())?;
+        let (time, cluster) = stem.split_once('-')?;
         let time = jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok()?;
         let saved_at = jiff::tz::Offset::UTC.to_timestamp(time).ok()?;
         Some(Named { path: dir.join(name), cluster: u128::from_str_radix(cluster, 16).ok()?, saved_at })
     };
-    let names = RealDisk.list(dir).map_err(at(dir))?;
+    let names = match RealDisk.list(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(at(dir))?,
+    };
     let backups = names.iter().filter_map(parse).filter(|backup| !ignored.contains(&backup.cluster));
     Ok(backups.max_by_key(|backup| backup.saved_at))
 }

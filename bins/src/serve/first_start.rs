@@ -3,11 +3,9 @@
 //! Only the named member restores, as a cluster of one. The others join it as they join any cluster, so they need no copy of the
 //! file. It restores only when all of them have said that they are empty, so the option does no harm to a cluster that exists.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use kv::server::RestoreBackup;
-use raft::disk::{RealDisk, SharedDisk};
 use raft::identity::ClusterId;
 use raft::lifecycle::Founding;
 use raft::snapshot::open_backup;
@@ -15,7 +13,7 @@ use raft::snapshot::open_backup;
 use super::backups::{Named, newest_of_any_cluster};
 use super::member_id;
 use crate::cli::{ServeArgs, is_restored};
-use crate::commands::snapshot::{restore_whole, saved_at};
+use crate::commands::snapshot::{BackupFile, restore_whole, saved_at};
 use crate::config::NodeConfig;
 use crate::failure::Failure;
 
@@ -68,8 +66,9 @@ pub(super) fn restorer(args: &ServeArgs, config: &NodeConfig) -> Option<RestoreB
     let (file, config, abandoned) =
         (args.start.restore()?.value.clone(), config.clone(), args.start.abandoned().to_vec());
     let restore = move || {
+        let file = BackupFile::open(&file, Some(&config.data_dir))?;
         expect_no_later_cluster(&file, newest(&config, &abandoned)?, &abandoned)?;
-        tracing::warn!(file = %file.display(), "all members are empty, so this one restores the backup");
+        tracing::warn!(file = %file.path.display(), "all members are empty, so this one restores the backup");
         let backup = restore_whole(&file, &config.data_dir)?;
         tracing::warn!(revision = backup.revision, keys = backup.keys, "restored the backup");
         Ok::<_, Failure>(())
@@ -98,15 +97,18 @@ fn explain_guard(name: &str, Named { path, cluster, .. }: &Named, abandoned: &[u
 }
 
 /// An option that was left on must not bring back the same file after the next disaster.
-fn expect_no_later_cluster(file: &Path, newest: Option<Named>, abandoned: &[u128]) -> Result<(), Failure> {
-    crate::commands::snapshot::check_file(file)?;
-    let cluster = open_backup(&(Arc::new(RealDisk) as SharedDisk), file).ok().map(|(label, _)| label.cluster);
+fn expect_no_later_cluster(
+    file: &BackupFile,
+    newest: Option<Named>,
+    abandoned: &[u128],
+) -> Result<(), Failure> {
+    let cluster = open_backup(&file.disk, &file.path).ok().map(|(label, _)| label.cluster);
     match newest.filter(|it| Some(it.cluster) != cluster && Some(it.saved_at) >= saved_at(file)) {
         None => Ok(()),
         Some(Named { path, cluster, .. }) => Err(Failure::NotDone(format!(
             "{} is not restored, because {} is from another cluster and may be newer. Name that file in --restore (in the Helm \
              chart: restore). To go on without it, set --abandon {} (backups.abandon)",
-            file.display(),
+            file.path.display(),
             path.display(),
             and(abandoned, cluster)
         ))),

@@ -4,6 +4,7 @@ pub(crate) mod allocator;
 mod backups;
 mod first_start;
 mod healing;
+mod jwt;
 pub(crate) mod member_id;
 mod observer;
 mod recovery;
@@ -288,8 +289,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
     let nets = Nets::new(&config)?;
     let metrics = etcd::Metrics::default();
-    let backups = backups::Backups::new(&config, &metrics)?;
-
+    let backups = backups::Backups::new(&config, member.is_some(), &metrics)?;
+    let issuer = args.etcd.jwt_options().map(jwt::issuer).transpose()?.flatten();
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
     let prepared = Box::pin(async {
         let mut founding = first_start::founding(&args, &config)?;
@@ -302,6 +303,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         prepared = prepared => prepared?,
     };
     let mut setup = setup(&config, seed()?, &nets, metrics);
+    if let Some(issuer) = issuer {
+        setup.server.front_end = setup.server.front_end.map(|make| jwt::accept(issuer, make));
+    }
     if let Some(root) = &root {
         setup.server.front_end = setup.server.front_end.map(|make| Arc::clone(root).guard(make));
     }

@@ -48,6 +48,9 @@ pub use services::upgrade::set_commit;
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.
 pub const ETCD_VERSION: &str = "3.6.5";
 
+/// The version of etcd whose format backups have. etcd writes it without a patch number.
+const STORAGE_VERSION: &str = "3.6.0";
+
 /// What an operator can choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -65,7 +68,7 @@ impl Default for Options {
     }
 }
 
-/// A token from the Auth service, as clients of the store's own protocol
+/// A token from the Auth service or an outside issuer, as clients of the store's own protocol
 /// [need it](kv::client::ClientOptions::token).
 #[must_use]
 pub fn token(text: &str) -> Bytes {

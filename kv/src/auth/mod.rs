@@ -7,6 +7,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod issuer;
 mod rights;
 mod rules;
 mod settings;
@@ -22,6 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{AuthChange, AuthError, Caller, KeyRange, Permission};
 
+pub(crate) use issuer::as_issued;
+pub use issuer::{IssuedClaims, TokenIssuer};
 pub use rights::Rights;
 pub use rules::Rule;
 pub use settings::{AuthSettings, TokenTtl};

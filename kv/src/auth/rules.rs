@@ -49,9 +49,9 @@ impl Rule {
             ("etcdserverpb.Maintenance", "Defragment" | "Hash" | "HashKV" | "Snapshot") => Self::RootOfMember,
             ("etcdserverpb.Maintenance", "MoveLeader" | "Downgrade") => Self::Root,
 
-            ("etcdserverpb.Auth", "Authenticate") => Self::Anyone,
+            ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => Self::Anyone,
             ("etcdserverpb.Auth", "UserGet" | "RoleGet") => Self::Own,
-            ("etcdserverpb.Auth", "AuthEnable" | "AuthDisable" | "AuthStatus") => Self::Root,
+            ("etcdserverpb.Auth", "AuthEnable" | "AuthDisable") => Self::Root,
             ("etcdserverpb.Auth", "UserAdd" | "UserList" | "UserDelete" | "UserChangePassword") => Self::Root,
             ("etcdserverpb.Auth", "UserGrantRole" | "UserRevokeRole") => Self::Root,
             ("etcdserverpb.Auth", "RoleAdd" | "RoleList" | "RoleDelete") => Self::Root,

@@ -13,35 +13,15 @@ use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifi
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
+use webpki::KeyUsage;
 use x509_parser::parse_x509_certificate;
-use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
+use super::any_usage;
 use super::ciphers::provider;
+use super::refusals::{IS_AUTHORITY, OLD_VERSION, SHORT_KEY, critical_extension, has_short_key};
 use super::restrictions::Restrictions;
-
-/// Says of a certificate why the TLS library refuses it, and what to do.
-pub(super) const OLD_VERSION: &str = "has an old version of X.509, but version 3 is needed: sign it again with an extension \
-                                      file (`openssl x509 -req -extfile FILE`)";
-
-/// The same of an authority's certificate that a client or a server shows.
-const IS_AUTHORITY: &str = "is that of an authority: sign it again with the extension `basicConstraints=CA:FALSE`, or add it \
-                            to the trusted authorities";
-
-/// The same of a key that Go accepts.
-pub(super) const SHORT_KEY: &str = "has an RSA key with fewer than 2048 bits: make a longer one";
-
-pub(super) fn has_short_key(certificate: &CertificateDer<'_>) -> bool {
-    let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
-    let Ok(PublicKey::RSA(key)) = parsed.public_key().parsed() else { return false };
-    key.modulus.iter().skip_while(|byte| **byte == 0).count() < 2048 / 8
-}
-
-/// Whether a certificate has version 1 or 2 of X.509. OpenSSL makes such certificates if it gets no extensions.
-pub(super) fn has_old_version(certificate: &CertificateDer<'_>) -> bool {
-    parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| parsed.version() != X509Version::V3)
-}
 
 /// Trusted authorities.
 #[derive(Clone)]
@@ -69,6 +49,7 @@ impl Authorities {
         Ok(Arc::new(Verifier {
             signed: signed.build()?,
             trusted: self.certificates,
+            store: self.store,
             restrictions: self.restrictions,
         }))
     }
@@ -79,6 +60,7 @@ impl Authorities {
         Ok(Arc::new(Verifier {
             signed: signed.build()?,
             trusted: self.certificates,
+            store: self.store,
             restrictions: self.restrictions,
         }))
     }
@@ -89,6 +71,7 @@ struct Verifier<V: ?Sized> {
     /// Checks certificates that an authority has signed.
     signed: Arc<V>,
     trusted: Arc<[CertificateDer<'static>]>,
+    store: Arc<RootCertStore>,
     restrictions: Arc<Restrictions>,
 }
 
@@ -113,6 +96,27 @@ impl<V: ?Sized> Verifier<V> {
             _ => Err(CertificateError::BadEncoding.into()),
         }
     }
+
+    /// Continues after rustls has refused a chain with `error`. Accepts it only if nothing but its usage was in the way.
+    fn reconsider(
+        &self,
+        error: Error,
+        (certificate, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+        usage: KeyUsage,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        if let Some(fault) = critical_extension(certificate) {
+            return Err(Error::General(format!("the certificate of the other side {fault}")));
+        }
+        let verified = match intermediates.iter().chain([certificate]).any(any_usage::is_stated) {
+            true => any_usage::verify((certificate, intermediates), &self.store, usage, now),
+            false => Err(error),
+        };
+        verified.map_err(|error| match intermediates.iter().find_map(critical_extension) {
+            Some(fault) => Error::General(format!("an intermediate certificate of the other side {fault}")),
+            None => error,
+        })
+    }
 }
 
 impl ClientCertVerifier for Verifier<dyn ClientCertVerifier> {
@@ -126,8 +130,10 @@ impl ClientCertVerifier for Verifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if !self.trusts(certificate, now)? {
-            self.signed.verify_client_cert(certificate, intermediates, now)?;
+        if !self.trusts(certificate, now)?
+            && let Err(error) = self.signed.verify_client_cert(certificate, intermediates, now)
+        {
+            self.reconsider(error, (certificate, intermediates), KeyUsage::client_auth(), now)?;
         }
         self.restrictions.check(certificate, intermediates).map(|()| ClientCertVerified::assertion())
     }
@@ -166,8 +172,10 @@ impl ServerCertVerifier for Verifier<WebPkiServerVerifier> {
     ) -> Result<ServerCertVerified, Error> {
         if self.trusts(certificate, now)? {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-        } else {
-            self.signed.verify_server_cert(certificate, intermediates, name, ocsp, now)?;
+        } else if let Err(error) = self.signed.verify_server_cert(certificate, intermediates, name, ocsp, now)
+        {
+            self.reconsider(error, (certificate, intermediates), KeyUsage::server_auth(), now)?;
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
         }
         self.restrictions.check(certificate, intermediates).map(|()| ServerCertVerified::assertion())
     }
@@ -200,6 +208,7 @@ mod tests {
     use rustls::pki_types::pem::PemObject;
 
     use super::*;
+    use crate::refusals::has_old_version;
 
     /// Made by `openssl x509 -req` without an extension file.
     const VERSION_1: &str = "-----BEGIN CERTIFICATE-----

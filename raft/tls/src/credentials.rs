@@ -12,25 +12,26 @@ use std::time::Duration;
 use raft::clock::{self, RealClock};
 use raft::net::{BoxStream, Remote};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{CertificateError, ClientConfig, ServerConfig, SupportedProtocolVersion};
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
 use x509_parser::parse_x509_certificate;
 
-use crate::authorities::{Authorities, OLD_VERSION, SHORT_KEY, has_old_version, has_short_key};
+use crate::authorities::Authorities;
 use crate::ciphers::provider;
+use crate::refusals::{
+    self, KEY_KINDS, OLD_VERSION, SHORT_KEY, critical_extension, has_old_version, has_short_key,
+};
 use crate::restrictions::{Restrictions, common_name};
 use crate::self_signed::{self, AnyServer};
 use crate::{ciphers, pem};
 
 /// How often to check whether the files have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-const KEY_KINDS: &str = "P-256, P-384, P-521, Ed25519, or RSA with at least 2048 bits";
 
 /// Why certificates cannot be used. The message names the file, and says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -255,7 +256,7 @@ impl TlsFiles {
     }
 
     fn authorities(&self, ca: &[u8], restrictions: &Arc<Restrictions>) -> Result<Authorities, String> {
-        let certificates = pem::certificates(ca).map_err(|error| format!("{} {error}", name(&self.ca)))?;
+        let certificates = certificates(&name(&self.ca), ca)?;
         if certificates.iter().any(has_short_key) {
             tracing::warn!("an authority in {} {SHORT_KEY}; what it has signed is refused", name(&self.ca));
         }
@@ -278,7 +279,10 @@ impl Identity {
             _ => return Err("a certificate and its key are needed together".to_owned()),
         };
         let (cert_path, key_path) = (name(cert_path), name(key_path));
-        let chain = pem::certificates(cert).map_err(|error| format!("{cert_path} {error}"))?;
+        let chain = certificates(&cert_path, cert)?;
+        if let Some(fault) = chain.first().and_then(critical_extension) {
+            return Err(format!("{cert_path} {fault}"));
+        }
         for certificate in &chain {
             if has_old_version(certificate) {
                 return Err(format!("{cert_path} {OLD_VERSION}"));
@@ -303,6 +307,14 @@ impl Identity {
             .map_err(|error| format!("{cert_path} with the key {key_path} is not usable: {error}"))?;
         Ok(Some(Self(Arc::new(certified.into()))))
     }
+}
+
+fn certificates(path: &str, file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let bundle = pem::certificates(file).map_err(|error| format!("{path} {error}"))?;
+    if bundle.is_cut_off {
+        tracing::warn!("the last certificate in {path} is cut off; it is ignored, as in etcd");
+    }
+    Ok(bundle.certificates)
 }
 
 fn name(path: &Option<PathBuf>) -> String {
@@ -388,29 +400,7 @@ fn explain(error: io::Error) -> io::Error {
     let reason = match reason {
         rustls::Error::InvalidMessage(_) => "the other side does not use TLS".to_owned(),
         rustls::Error::NoCertificatesPresented => "the other side has sent no certificate".to_owned(),
-        rustls::Error::InvalidCertificate(reason) => match reason {
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "the certificate of the other side has expired".to_owned()
-            }
-            // The signature is wrong if another authority has the name of a trusted one.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "no trusted authority has signed the certificate of the other side".to_owned()
-            }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "the certificate of the other side is not valid yet; compare the clocks".to_owned()
-            }
-            CertificateError::Revoked => "the certificate of the other side is revoked".to_owned(),
-            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
-            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => format!(
-                "the certificate of the other side is signed in a way that is not supported; sign it with SHA-256, \
-                 SHA-384 or SHA-512, and with {KEY_KINDS}"
-            ),
-            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => format!(
-                "the certificate of the other side has the wrong extendedKeyUsage (servers need serverAuth, clients \
-                 clientAuth, and members both): {reason}"
-            ),
-            reason => format!("the certificate of the other side is not valid: {reason}"),
-        },
+        rustls::Error::InvalidCertificate(reason) => refusals::in_words(reason),
         rustls::Error::General(reason) => reason.clone(),
         rustls::Error::AlertReceived(alert) => {
             format!("the other side has refused the connection: {alert:?}")

@@ -14,13 +14,17 @@
 //!
 //! For a network of your own, [`Credentials`] encrypts single streams.
 
+mod any_usage;
 mod authorities;
 mod ciphers;
 mod credentials;
 mod net;
 mod pem;
+mod public_key;
+mod refusals;
 mod restrictions;
 mod self_signed;
 
 pub use credentials::{Credentials, TlsError, TlsFiles, Versions};
 pub use net::environment;
+pub use public_key::{KeyKind, PublicKey};

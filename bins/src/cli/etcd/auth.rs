@@ -1,5 +1,6 @@
 //! etcd's options for tokens and passwords.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,7 +10,7 @@ use crate::config::units::{self, SECOND};
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct AuthArgs {
-    /// `simple`, or `jwt,ttl=TIME` for tokens that end after this time even if they are used
+    /// `simple`, or `jwt,ttl=TIME` for tokens that end after this time even if they are used; with `pub-key=FILE,sign-method=METHOD`, those of an outside issuer are valid too
     #[arg(long, value_parser = token_options, num_args = 0..=1, value_name = "TYPE,OPTION=VALUE,..")]
     auth_token: Option<TokenOptions>,
     /// A token ends when it was not used for this long
@@ -26,21 +27,41 @@ struct TokenOptions {
     ttl: Option<Duration>,
     /// The type and options that change nothing.
     ignored: Vec<String>,
+    jwt: JwtOptions,
+}
+
+/// The options of `--auth-token=jwt` that say how tokens of an outside issuer are signed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JwtOptions {
+    pub(crate) sign_method: Option<String>,
+    pub(crate) public_key: Option<PathBuf>,
+    /// Or the shared secret.
+    pub(crate) private_key: Option<PathBuf>,
 }
 
 fn token_options(text: &str) -> Result<TokenOptions, String> {
-    let mut options = TokenOptions::default();
+    let is_jwt = units::items(text).any(|item| item.eq_ignore_ascii_case("jwt"));
+    let mut options = TokenOptions { is_jwt, ..TokenOptions::default() };
     for item in units::items(text) {
         let (name, value) = item.split_once('=').unwrap_or((item, ""));
+        let given = Some(value.trim()).filter(|value| !value.is_empty());
         match name.trim().to_ascii_lowercase().as_str() {
-            "simple" => {}
-            "jwt" => options.is_jwt = true,
+            "simple" | "jwt" => {}
+            "sign-method" if is_jwt => options.jwt.sign_method = given.map(str::to_owned),
+            "pub-key" if is_jwt => options.jwt.public_key = given.map(PathBuf::from),
+            "priv-key" if is_jwt => options.jwt.private_key = given.map(PathBuf::from),
             "ttl" if value.is_empty() => {}
             "ttl" => options.ttl = Some(units::duration(value, SECOND)?),
             other => options.ignored.push(other.to_owned()),
         }
     }
     Ok(options)
+}
+
+impl super::EtcdArgs {
+    pub(crate) fn jwt_options(&self) -> Option<&JwtOptions> {
+        self.auth.auth_token.as_ref().map(|options| &options.jwt)
+    }
 }
 
 impl AuthArgs {
@@ -67,10 +88,7 @@ impl AuthArgs {
             tracing::warn!("--bcrypt-cost is {cost}, not between 4 and 31; the default is used, as in etcd");
         }
         if let Some(options) = self.auth_token.as_ref().filter(|options| !options.ignored.is_empty()) {
-            tracing::warn!(
-                "members sign tokens with the cluster's own secret, so these parts of --auth-token have no effect: {}",
-                options.ignored.join(", ")
-            );
+            tracing::warn!("these parts of --auth-token have no effect: {}", options.ignored.join(", "));
         }
     }
 }

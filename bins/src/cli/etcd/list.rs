@@ -1,5 +1,9 @@
 //! Where the list of members comes from: `--initial-cluster`, or `--initial-cluster-file`.
 
+use std::net::{SocketAddr, ToSocketAddrs};
+
+use raft::address;
+
 use super::{ClusterState, EtcdArgs, wrong};
 use crate::config::{ConfigError, read_text};
 
@@ -19,19 +23,52 @@ impl EtcdArgs {
         if self.initial_cluster_file.is_some() { "initial-cluster-file" } else { "initial-cluster" }
     }
 
-    /// The list, separated by commas. In the file, lines separate too, and those that begin with `#` are comments.
+    /// The list, separated by commas. In the file, lines separate too, and `#` begins a comment.
     pub(super) fn list_text(&self) -> Result<String, ConfigError> {
         let Some(path) = &self.initial_cluster_file else {
             return Ok(self.initial_cluster.clone().unwrap_or_default());
         };
         let text = read_text(path)?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+        let lines = text.lines().map(without_comment).map(str::trim);
         let text = lines.collect::<Vec<_>>().join(",");
         if !text.contains('=') {
             return wrong(format!("--initial-cluster-file: {} lists no member as NAME=URL", path.display()));
         }
         Ok(text)
     }
+
+    /// The peer URLs of a new member that is `listed` at some, and advertises others. As in etcd, one side may have a host's name
+    /// and the other its address. Then the list counts, because the other members have only that.
+    pub(super) fn own_urls<'a>(&self, listed: &'a str, advertised: &'a str) -> Result<&'a str, ConfigError> {
+        if address::overlap(listed, advertised) {
+            return Ok(advertised);
+        }
+        let mut failures = String::new();
+        let mut resolved = |urls: &str| -> Vec<SocketAddr> {
+            let resolve = |host| {
+                let found = str::to_socket_addrs(host);
+                found.map_err(|error| failures += &format!("; cannot resolve {host}: {error}")).ok()
+            };
+            address::split(urls).map(address::host_port).filter_map(resolve).flatten().collect()
+        };
+        let (ours, theirs) = (resolved(advertised), resolved(listed));
+        if ours.iter().any(|address| theirs.contains(address)) {
+            return Ok(listed);
+        }
+        let (flag, name) = (self.list_flag(), self.name());
+        wrong(format!(
+            "--{flag} has {name} at {listed}, but --initial-advertise-peer-urls says {advertised}{failures}"
+        ))
+    }
+}
+
+/// A `#` within a name is a part of it.
+fn without_comment(line: &str) -> &str {
+    let is_in_name = |at: usize| {
+        let entry = line[..at].rsplit(',').next().unwrap_or_default();
+        !entry.contains('=') && entry.ends_with(|c: char| !c.is_whitespace())
+    };
+    line.match_indices('#').find(|(at, _)| !is_in_name(*at)).map_or(line, |(at, _)| &line[..at])
 }
 
 #[cfg(test)]
@@ -47,15 +84,35 @@ mod tests {
             config(&format!("--name b --initial-cluster-file {}", file.display()))
         };
         let expected = config("--name b --initial-cluster a=http://a:1,b=http://b:1").unwrap();
-        for text in ["a=http://a:1,b=http://b:1\n", "# x=http://x:1\r\nb=http://b:1,\r\n\r\n  a=http://a:1"] {
+        for text in [
+            "a=http://a:1,b=http://b:1\n",
+            "# x=http://x:1\r\nb=http://b:1,\r\n\r\n  a=http://a:1",
+            "a=http://a:1 \t# rack 1, x=http://x:1\nb=http://b:1# rack #2",
+            "a=http://a:1,#x=http://x:1\n  # x\nb=http://b:1",
+        ] {
             assert_eq!(with_file(text).unwrap(), expected, "{text:?}");
         }
+        assert_eq!(with_file("b=http://b:1\nc#1=http://c:1 # new").unwrap().members.len(), 2);
         for (text, expected) in [
             ("\n", "lists no member"),
             ("b=http://b:1\na", "--initial-cluster-file: \"a\" is not NAME=URL"),
             ("a=http://a:1", "--initial-cluster-file lists a, but not --name b"),
         ] {
             assert!(with_file(text).is_err_and(|error| error.contains(expected)), "{:?}", with_file(text));
+        }
+    }
+
+    #[test]
+    fn a_name_and_its_address_are_the_same_member() {
+        let own = |listed: &str, advertised: &str| {
+            let flags =
+                format!("--name a --initial-cluster a={listed} --initial-advertise-peer-urls {advertised}");
+            config(&flags).map(|config| config.members[&config.id].peer.clone())
+        };
+        let (name, address) = ("http://localhost:7", "http://127.0.0.1:7");
+        assert_eq!([own(name, address), own(address, name)], [name, address].map(|it| Ok(it.to_owned())));
+        for other in ["http://127.0.0.1:8", "http://127.0.0.2:7"] {
+            assert!(own(name, other).unwrap_err().ends_with(&format!("says {other}")));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! `raftkv snapshot`: saves, verifies and restores backups.
 
+mod file;
 pub(crate) mod part;
 
 use std::path::{Path, PathBuf};
@@ -22,6 +23,8 @@ use crate::commands::{client, process_seed, yes_if};
 use crate::failure::Failure;
 use crate::output::json::{damaged_version, json_id};
 use crate::output::{print, print_json};
+pub(crate) use file::BackupFile;
+use file::OpenError;
 use part::{Part, at, directory};
 
 /// The data directories of `raftkv local`.
@@ -61,7 +64,7 @@ async fn save(args: SaveArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> 
     accept(&lost.iter().filter(|it| it.is_current).cloned().collect::<Vec<_>>(), args.accept_loss)?;
     part.finish()?;
     if global.json {
-        let mut answer = json(&found, &lost, saved_at(&args.file));
+        let mut answer = json(&found, &lost, saved_at(&BackupFile::plain(&args.file)));
         answer["file"] = args.file.display().to_string().into();
         answer["endpoint"] = endpoint.into();
         print_json(&answer)?;
@@ -106,49 +109,36 @@ async fn receive(stream: &mut BackupStream, part: &mut Part) -> Result<(), Failu
     Ok(())
 }
 
-/// Checks that there is a backup to read.
-pub(crate) fn check_file(file: &Path) -> Result<(), Failure> {
-    match std::fs::metadata(file) {
-        Ok(found) if found.is_dir() => {
-            Err(Failure::NotDone(format!("{} is a directory; give the file of a backup", file.display())))
-        }
-        Ok(_) => Ok(()),
-        Err(error) => Err(Failure::NotDone(format!("{}: {error}; check the path", file.display()))),
-    }
-}
-
 /// Reads a backup of raftkv or etcd. Returns also the values that it lacks.
-fn inspect(file: &Path, may_be_copy: bool) -> Result<(Backup, Vec<DamagedVersion>), BackupError> {
-    let disk = disk();
-    let whole = match etcd::database::is_database(&disk, file) {
-        true if may_be_copy => etcd::database::inspect_copy(&disk, file),
-        true => etcd::database::inspect(&disk, file),
-        false => return backup::inspect_despite_loss(&disk, file),
+fn inspect(file: &BackupFile, may_be_copy: bool) -> Result<(Backup, Vec<DamagedVersion>), BackupError> {
+    let whole = match file.is_database() {
+        true if may_be_copy => etcd::database::inspect_copy(&file.disk, &file.path),
+        true => etcd::database::inspect(&file.disk, &file.path),
+        false => return backup::inspect_despite_loss(&file.disk, &file.path),
     };
     Ok((whole?, Vec::new()))
 }
 
 /// Whether a file is a copy of etcd's `member/snap/db`, and so has no checksum.
-fn is_copy(file: &Path, found: &Backup) -> bool {
-    etcd::database::is_database(&disk(), file) && !etcd::database::has_checksum(found.bytes)
+fn is_copy(file: &BackupFile, found: &Backup) -> bool {
+    file.is_database() && !etcd::database::has_checksum(found.bytes)
 }
 
 /// When a backup was saved, to the second. Those of etcd and of raftkv 0.1.0 do not say.
-pub(crate) fn saved_at(file: &Path) -> Option<Timestamp> {
-    let disk = disk();
-    let saved_at_ms = match etcd::database::is_database(&disk, file) {
-        true => etcd::database::saved_at_ms(&disk, file)?,
-        false => open_backup(&disk, file).ok()?.0.saved_at_ms()?,
+pub(crate) fn saved_at(file: &BackupFile) -> Option<Timestamp> {
+    let saved_at_ms = match file.is_database() {
+        true => etcd::database::saved_at_ms(&file.disk, &file.path)?,
+        false => open_backup(&file.disk, &file.path).ok()?.0.saved_at_ms()?,
     };
     Timestamp::from_second((saved_at_ms / 1000).try_into().ok()?).ok()
 }
 
 /// When a backup was saved, for people.
-fn describe_time(file: &Path) -> String {
+fn describe_time(file: &BackupFile) -> String {
     if let Some(saved_at) = saved_at(file) {
         return saved_at.to_string();
     }
-    let changed = std::fs::metadata(file).and_then(|found| found.modified()).ok();
+    let changed = std::fs::metadata(&file.path).and_then(|found| found.modified()).ok();
     match changed.and_then(|changed| Timestamp::try_from(changed).ok()) {
         Some(changed) => format!("not recorded; the file was last changed at {changed:.0}"),
         None => "not recorded".to_owned(),
@@ -156,8 +146,11 @@ fn describe_time(file: &Path) -> String {
 }
 
 fn status(args: &SnapshotStatusArgs, as_json: bool) -> Result<ExitCode, Failure> {
-    check_file(&args.file)?;
-    let (found, lost) = match inspect(&args.file, args.skip_hash_check) {
+    let file = match BackupFile::open(&args.file, None) {
+        Err(error @ OpenError::Damaged { .. }) => return Err(Failure::Negative(error.to_string())),
+        file => file?,
+    };
+    let (found, lost) = match inspect(&file, args.skip_hash_check) {
         Ok(found) => found,
         Err(error) if error.is_damage() => {
             return Err(Failure::Negative(error.to_string()));
@@ -165,9 +158,9 @@ fn status(args: &SnapshotStatusArgs, as_json: bool) -> Result<ExitCode, Failure>
         Err(error) => return Err(Failure::NotDone(error.to_string())),
     };
     if as_json {
-        print_json(&json(&found, &lost, saved_at(&args.file)))?;
+        print_json(&json(&found, &lost, saved_at(&file)))?;
     } else {
-        print(text(&found, &args.file).as_bytes())?;
+        print(text(&found, &file).as_bytes())?;
         lost.iter().try_for_each(|version| print(format!("lost       {version}").as_bytes()))?;
     }
     Ok(yes_if(!lost.iter().any(|version| version.is_current)))
@@ -193,7 +186,7 @@ fn json(found: &Backup, lost: &[DamagedVersion], saved_at: Option<Timestamp>) ->
     })
 }
 
-fn text(found: &Backup, file: &Path) -> String {
+fn text(found: &Backup, file: &BackupFile) -> String {
     let members: Vec<_> = found.members.iter().map(u64::to_string).collect();
     // A backup in etcd's format names no cluster and no members.
     let cluster =
@@ -236,12 +229,12 @@ fn check_flags_of_etcd(args: &RestoreArgs) -> Result<Option<RestoredMembers>, Fa
         .transpose()?)
 }
 
-fn restore_into(dir: &Path, args: &RestoreArgs) -> Result<Backup, Failure> {
-    let (disk, file, bump, mut accepted) = (disk(), &args.file, args.bump_revision, Ok(()));
-    let restored = match etcd::database::is_database(&disk, file) {
-        true if args.skip_hash_check => etcd::database::restore_copy(&disk, file, dir, bump),
-        true => etcd::database::restore(&disk, file, dir, bump),
-        false => backup::restore_despite_loss(&disk, file, dir, bump, |lost| {
+fn restore_into(dir: &Path, file: &BackupFile, args: &RestoreArgs) -> Result<Backup, Failure> {
+    let (bump, mut accepted) = (args.bump_revision, Ok(()));
+    let restored = match file.is_database() {
+        true if args.skip_hash_check => etcd::database::restore_copy(&file.disk, &file.path, dir, bump),
+        true => etcd::database::restore(&file.disk, &file.path, dir, bump),
+        false => backup::restore_despite_loss(&file.disk, &file.path, dir, bump, |lost| {
             accepted = accept(lost, args.accept_loss);
             accepted.is_ok()
         }),
@@ -251,11 +244,10 @@ fn restore_into(dir: &Path, args: &RestoreArgs) -> Result<Backup, Failure> {
 }
 
 /// Restores a backup of raftkv or etcd as the command does without options.
-pub(crate) fn restore_whole(file: &Path, dir: &Path) -> Result<Backup, Failure> {
-    let disk = disk();
-    let restored = match etcd::database::is_database(&disk, file) {
-        true => etcd::database::restore(&disk, file, dir, backup::REVISION_BUMP),
-        false => backup::restore(&disk, file, dir, backup::REVISION_BUMP),
+pub(crate) fn restore_whole(file: &BackupFile, dir: &Path) -> Result<Backup, Failure> {
+    let restored = match file.is_database() {
+        true => etcd::database::restore(&file.disk, &file.path, dir, backup::REVISION_BUMP),
+        false => backup::restore(&file.disk, &file.path, dir, backup::REVISION_BUMP),
     };
     restored.map(|(backup, _)| backup).map_err(|error| Failure::NotDone(error.to_string()))
 }
@@ -266,19 +258,19 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
         true => LOCAL.iter().map(|node| data_dir.join(node)).collect(),
         false => vec![data_dir.clone()],
     };
-    check_file(&args.file)?;
+    let file = BackupFile::open(&args.file, Some(&data_dir))?;
     let disk = disk();
     let definite = |error: BackupError| Failure::NotDone(error.to_string());
     // Check all directories first, so that none is restored if another cannot be.
     dirs.iter().try_for_each(|dir| backup::check_data_dir(&disk, dir)).map_err(definite)?;
     let mut found = None;
     for dir in &dirs {
-        let backup = restore_into(dir, args)?;
+        let backup = restore_into(dir, &file, args)?;
         members.iter().try_for_each(|members| members.store(dir)).map_err(at(dir))?;
         found = Some(backup);
     }
     let Some(found) = found else { return Err(Failure::NotDone("nothing to restore into".to_owned())) };
-    if is_copy(&args.file, &found) {
+    if is_copy(&file, &found) {
         tracing::warn!(
             "the file has no checksum, and lacks the writes that etcd had only in its log when it was copied"
         );

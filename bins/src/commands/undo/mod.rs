@@ -19,6 +19,7 @@ use serde_json::{Map, Value, json};
 use super::local::StopSignals;
 use super::{client, process_seed, yes_if};
 use crate::cli::{GlobalArgs, Moment, UndoArgs};
+use crate::commands::snapshot::BackupFile;
 use crate::failure::Failure;
 use crate::output::{json::insert_bytes, print, print_json, terminal, time};
 use repetition::Returns;
@@ -125,10 +126,13 @@ async fn plan(client: &Client, args: &UndoArgs, global: &GlobalArgs) -> Result<P
     };
     let mut returns = Returns::new(args.to, &current.pairs);
     let (Target { state: earlier, unix_ms }, source) = match (&args.from, args.to) {
-        (Some(file), moment) => (
-            target::in_backup(file, &prefix, moment, returns.as_mut())?,
-            target::source(file, client, global).await,
-        ),
+        (Some(file), moment) => {
+            let file = BackupFile::open(file, None)?;
+            (
+                target::in_backup(&file, &prefix, moment, returns.as_mut())?,
+                target::source(&file, client, global).await,
+            )
+        }
         (None, Some(moment)) => {
             (target::in_history(client, global, &prefix, moment, returns.as_mut()).await?, None)
         }

@@ -1,8 +1,6 @@
 //! The earlier state that `raftkv undo` puts back: from the cluster's history, or from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd::proto::raftkvpb::history_client::HistoryClient;
@@ -11,7 +9,6 @@ use kv::backup::{self, Contents};
 use kv::client::{Client, ClientError, ClientReason};
 use kv::command::{KeyRange, Refusal};
 use kv::undo;
-use raft::disk::{RealDisk, SharedDisk};
 use raft::identity::ClusterId;
 use raft::snapshot::{NO_CLUSTER, open_backup};
 use tonic::Code;
@@ -21,7 +18,7 @@ use super::state::{self, State};
 use crate::cli::{GlobalArgs, Moment};
 use crate::commands::answers::ask_all;
 use crate::commands::login::{channel, with_token};
-use crate::commands::snapshot::check_file;
+use crate::commands::snapshot::BackupFile;
 use crate::commands::upgrade::releases;
 use crate::failure::Failure;
 use crate::output::time;
@@ -93,17 +90,15 @@ async fn revision_at(global: &GlobalArgs, unix_ms: u64) -> Result<RevisionAtResp
 }
 
 pub(super) fn in_backup(
-    file: &Path,
+    file: &BackupFile,
     prefix: &Bytes,
     moment: Option<Moment>,
     returns: Option<&mut Returns>,
 ) -> Result<Target, Failure> {
-    check_file(file)?;
-    let disk: SharedDisk = Arc::new(RealDisk);
     let select = |contents: Contents<'_>| select(contents, prefix, moment, returns);
-    let selected = match etcd::database::is_database(&disk, file) {
-        true => etcd::database::visit(&disk, file, select).map(|target| (target, Vec::new())),
-        false => backup::visit_despite_loss(&disk, file, select),
+    let selected = match file.is_database() {
+        true => etcd::database::visit(&file.disk, &file.path, select).map(|target| (target, Vec::new())),
+        false => backup::visit_despite_loss(&file.disk, &file.path, select),
     };
     let (target, lost) = selected.map_err(|error| Failure::NotDone(error.to_string()))?;
     let Target { mut state, unix_ms } = target?;
@@ -129,8 +124,8 @@ pub(super) enum Source {
 }
 
 /// `None` if that is not known. A backup in etcd's format names no cluster.
-pub(super) async fn source(file: &Path, client: &Client, global: &GlobalArgs) -> Option<Source> {
-    let theirs = open_backup(&(Arc::new(RealDisk) as SharedDisk), file).ok()?.0.cluster;
+pub(super) async fn source(file: &BackupFile, client: &Client, global: &GlobalArgs) -> Option<Source> {
+    let theirs = open_backup(&file.disk, &file.path).ok()?.0.cluster;
     let releases = releases(&ask_all(client, &global.endpoints).await, global).await.ok()?;
     let ours = releases.values().map(|release| release.cluster_id).find(|id| *id != 0)?;
     if theirs == NO_CLUSTER {

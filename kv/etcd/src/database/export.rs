@@ -1,6 +1,7 @@
 //! Writes the state of a member as a database.
 
 use kv::backup::{State, StoreError, Version, Versions};
+use kv::command::Revision;
 use kv::server::SavedState;
 use prost::Message;
 use raft::snapshot::SnapshotReader;
@@ -9,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::writer::{Bucket, Layout, Pages, Tree};
 use super::{
     AUTH, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX,
-    KEY, LEASE, Lease, META, Role, SAVED_AT, TERM, User, position,
+    KEY, LEASE, Lease, META, Role, SAVED_AT, STORAGE_VERSION, TERM, User, position,
 };
 use crate::messages::convert;
 use crate::messages::header::signed;
@@ -35,19 +36,22 @@ struct Pass {
     saved_at_ms: Option<u64>,
     versions: Versions<SnapshotReader>,
     keys: Tree,
+    /// Of the last pair in `keys`. An empty store is at revision 1.
+    revision: Revision,
     pages: Pages,
 }
 
 impl Pass {
     fn new(saved: &SavedState, saved_at_ms: Option<u64>) -> Result<Self, StoreError> {
         let (state, versions) = saved.read()?;
-        Ok(Self { state, saved_at_ms, versions, keys: Tree::default(), pages: Pages::new() })
+        Ok(Self { state, saved_at_ms, versions, keys: Tree::default(), revision: 1, pages: Pages::new() })
     }
 
     /// Writes until there are pages of at least `bytes`. Returns the layout if the last page is among them.
     fn advance(&mut self, bytes: usize) -> Result<Option<Layout>, StoreError> {
         while self.pages.written.len() < bytes.max(1) {
             let Some(version) = self.versions.next() else {
+                self.mark_revision();
                 let buckets =
                     buckets(&self.state, self.saved_at_ms, std::mem::take(&mut self.keys), &mut self.pages);
                 return Ok(Some(self.pages.end(buckets)));
@@ -56,10 +60,20 @@ impl Pass {
             if version.kv.version == 0 && raft::mutant!("backup-resurrects") {
                 continue;
             }
+            self.revision = version.kv.mod_revision;
             let (key, value) = pair(version);
             self.keys.push(&mut self.pages, &key, &value);
         }
         Ok(None)
+    }
+
+    /// `etcdutl` takes the revision from the last pair, and adds `--bump-revision` to that. But no key has the revision after a
+    /// restore or a recovery. So the deletion of no key holds it, which etcd does not count as a key.
+    fn mark_revision(&mut self) {
+        if self.revision < self.state.revision {
+            let deletion = [position(self.state.revision, 0), vec![DELETION]].concat();
+            self.keys.push(&mut self.pages, &deletion, &[]);
+        }
     }
 }
 
@@ -117,7 +131,7 @@ fn bucket(
 fn buckets(state: &State, saved_at_ms: Option<u64>, keys: Tree, pages: &mut Pages) -> Vec<Bucket> {
     let auth = [
         (ENABLED.to_vec(), vec![u8::from(state.auth.is_enabled())]),
-        (AUTH_REVISION.to_vec(), state.auth.revision().to_be_bytes().to_vec()),
+        (AUTH_REVISION.to_vec(), state.auth.reported_revision().to_be_bytes().to_vec()),
     ];
     let roles = state.auth.roles().iter().map(|(name, role)| {
         let permissions = role.permissions().iter().map(convert::listed).collect();
@@ -142,6 +156,7 @@ fn buckets(state: &State, saved_at_ms: Option<u64>, keys: Tree, pages: &mut Page
         (COMPACTION_DONE, compaction.clone()),
         (SAVED_AT, saved_at_ms.map(|ms| [state.last.index.0.to_be_bytes(), ms.to_be_bytes()].concat())),
         (COMPACTION_BEGUN, compaction),
+        (STORAGE_VERSION, Some(crate::STORAGE_VERSION.into())),
         (TERM, Some(state.last.term.0.to_be_bytes().to_vec())),
     ];
     let meta = meta.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?)));

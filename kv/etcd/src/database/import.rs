@@ -8,7 +8,8 @@ use bytes::Bytes;
 use kv::auth::Auth;
 use kv::backup::StoreError;
 use kv::backup::{self, Backup, BackupError, Contents, State, Version};
-use kv::command::{Access, AuthChange, KeyRange, KeyValue, Permission};
+use kv::command::{Access, AuthChange, KeyRange, KeyValue, Permission, Revision};
+use kv::limits::KEY_BYTES_MAX;
 use prost::Message;
 use raft::core::{Index, LogId, Term};
 use raft::disk::{OpenMode, SharedDisk};
@@ -30,6 +31,8 @@ mod tests;
 const SECTOR_BYTES: u64 = 512;
 const SUM_BYTES: u64 = super::CHECKSUM_BYTES as u64;
 const CHUNK_BYTES: usize = 1 << 20;
+/// How much of a key a message shows.
+const SHOWN_BYTES: usize = 64;
 
 /// Whether a file is a backup in etcd's format. The answer is no if it cannot be read.
 #[must_use]
@@ -211,7 +214,35 @@ impl Import {
         Ok(pairs.map(move |pair| parse(pair?).ok_or_else(malformed)))
     }
 
+    /// Leaves out the keys that are too long. [`state`](Self::state) makes sure that they are deleted.
     fn versions(&self) -> Result<impl Iterator<Item = Result<Version, BackupError>> + '_, BackupError> {
+        Ok(self.all_versions()?.filter(|version| !version.as_ref().is_ok_and(is_too_long)))
+    }
+
+    /// The last revision that has changed a key which is too long for raftkv. Fails if such a key still exists.
+    fn last_long_key(&self) -> Result<Option<Revision>, BackupError> {
+        // By their hashes, because one key can have megabytes.
+        let (mut existing, mut last) = (BTreeMap::new(), None);
+        for version in self.all_versions()? {
+            let Some(Version { kv, .. }) = Some(version?).filter(is_too_long) else { continue };
+            let hash = Sha256::digest(&kv.key);
+            last = Some(kv.mod_revision);
+            match kv.version {
+                0 => existing.remove(&hash),
+                _ => existing.insert(hash, (kv.key.len(), kv.key.first_chunk::<SHOWN_BYTES>().copied())),
+            };
+        }
+        let Some((bytes, start)) = existing.values().next() else { return Ok(last) };
+        let reason = format!(
+            "a key has {bytes} bytes; keys need 1 to {KEY_BYTES_MAX}. It begins with \"{}\". Delete all such keys in etcd \
+             (there are {}), and save a new backup",
+            start.as_ref().map_or(&[][..], |start| start).escape_ascii(),
+            existing.len()
+        );
+        Err(unusable(self.path(), reason))
+    }
+
+    fn all_versions(&self) -> Result<impl Iterator<Item = Result<Version, BackupError>> + '_, BackupError> {
         // `etcdutl snapshot restore --bump-revision` writes a pair without a value at the new revision. It stays there.
         let read = |pair: Pair| if pair.value.is_empty() { Some(None) } else { version(pair).map(Some) };
         Ok(self.read(KEY, read)?.filter_map(Result::transpose))
@@ -231,11 +262,14 @@ impl Import {
             let Lease { id, ttl } = Lease::decode(pair.value).ok()?;
             Some((lease(id)?, self::number(ttl).saturating_mul(1000)))
         })?;
+        // An empty store is at revision 1.
+        let revision = newest.unwrap_or_default().max(compacted).max(1);
+        // The history is incomplete where it had such a key.
+        let complete_from = self.last_long_key()?.map_or(0, |last| last.saturating_add(1).min(revision));
         Ok(State {
             last: LogId { index: Index(number(INDEX).max(1)), term: Term(number(TERM).max(1)) },
-            // An empty store is at revision 1.
-            revision: newest.unwrap_or_default().max(compacted).max(1),
-            compacted,
+            revision,
+            compacted: compacted.max(complete_from),
             cluster_time_ms: 0,
             state_hash: 0,
             leases: leases.collect::<Result<_, _>>()?,
@@ -285,6 +319,10 @@ fn granted(permissions: Vec<authpb::Permission>) -> Vec<Permission> {
         }
     }
     granted
+}
+
+const fn is_too_long(version: &Version) -> bool {
+    version.kv.key.len() > KEY_BYTES_MAX
 }
 
 fn version(pair: Pair) -> Option<Version> {

@@ -50,6 +50,7 @@ const INDEX: &[u8] = b"consistent_index";
 const TERM: &[u8] = b"term";
 const COMPACTION_BEGUN: &[u8] = b"scheduledCompactRev";
 const COMPACTION_DONE: &[u8] = b"finishedCompactRev";
+const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// Only raftkv writes this: the value of `INDEX`, then the time in milliseconds since the Unix epoch. An etcd that was restored
 /// from the file keeps the pair, but the index then differs.
 const SAVED_AT: &[u8] = b"raftkvSavedAt";

@@ -44,7 +44,7 @@ pub(crate) async fn admit(api: &Api, request: &Parts) -> Result<Api, Status> {
             // Some programs send it as most HTTP services want it.
             let token = token.as_bytes();
             let token = bytes(token.strip_prefix(b"Bearer ").unwrap_or(token));
-            api.identify(&token).await.map_err(|error| status(&error))?
+            api.identify_for(rule, &token).await.map_err(|error| status(&error))?
         }
         (None, Some(CertificateName(name))) => certified(api, name).await?,
         (None, None) => Caller::Anonymous,
@@ -67,8 +67,11 @@ async fn certified(api: &Api, name: &str) -> Result<Caller, Status> {
     }
 }
 
-/// The token with this text. No valid token is empty, so that is the result for other texts.
+/// The token with this text. A JSON web token stays as it is. No valid token is empty, so that is the result for other texts.
 pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
+    if text.as_ref().contains(&b'.') {
+        return Bytes::copy_from_slice(text.as_ref());
+    }
     URL_SAFE_NO_PAD.decode(text).unwrap_or_default().into()
 }
 

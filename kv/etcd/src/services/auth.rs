@@ -69,8 +69,8 @@ impl auth_server::Auth for Auth {
     }
 
     async fn auth_status(&self, _: Request<pb::AuthStatusRequest>) -> Answer<pb::AuthStatusResponse> {
-        let users = self.users(|_, _| false).await?;
-        let (enabled, auth_revision) = (users.is_enabled(), users.revision());
+        let users = self.0.auth().await.map_err(|error| status(&error))?;
+        let (enabled, auth_revision) = (users.is_enabled(), users.reported_revision());
         Ok(Response::new(pb::AuthStatusResponse { header: self.header(), enabled, auth_revision }))
     }
 

@@ -14,10 +14,9 @@ use tonic::Status;
 
 use super::pool;
 use super::resources::Resources;
-use crate::ETCD_VERSION;
+use crate::STORAGE_VERSION;
 use crate::database::Export;
 use crate::messages::error::{Error, status};
-use crate::messages::header;
 use crate::proto::etcdserverpb::SnapshotResponse;
 
 /// A backup that is not read for this long ends.
@@ -36,7 +35,6 @@ pub(super) async fn stream(
         }
         _ => status(&error),
     })?;
-    let header = Some(header::now(api));
     let export =
         resources.backups.run(move || Export::new(state, saved_at_ms)).await?.map_err(ended_early)?;
     let remaining = export.bytes();
@@ -53,8 +51,9 @@ pub(super) async fn stream(
                 // Only now is it certain that the file is complete.
                 return reading.await.map(|()| None);
             };
-            let (remaining_bytes, version) = (remaining - blob.len() as u64, ETCD_VERSION.to_owned());
-            let part = SnapshotResponse { header, remaining_bytes, blob, version };
+            let (remaining_bytes, version) = (remaining - blob.len() as u64, STORAGE_VERSION.to_owned());
+            // As in etcd, there is no header.
+            let part = SnapshotResponse { header: None, remaining_bytes, blob, version };
             Ok(Some((part, (parts, reading, remaining_bytes))))
         });
     let api = api.clone();

@@ -14,13 +14,13 @@ use tonic::{Request, Response, Status};
 
 use super::backup;
 use super::resources::Resources;
-use crate::ETCD_VERSION;
 use crate::messages::convert;
 use crate::messages::error::{Error, known, status};
 use crate::messages::header::{self, member_id, signed};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{self as pb, maintenance_server};
+use crate::{ETCD_VERSION, STORAGE_VERSION};
 
 /// What etcd reports as the revision of the last compaction before the first.
 const NOT_COMPACTED: i64 = -1;
@@ -138,7 +138,7 @@ impl maintenance_server::Maintenance for Maintenance {
             errors,
             db_size_in_use: bytes,
             is_learner: report.learners.contains(&report.id),
-            storage_version: "3.6.0".to_owned(),
+            storage_version: STORAGE_VERSION.to_owned(),
             db_size_quota: signed(self.0.quota_bytes(&report)).max(bytes),
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
@@ -183,8 +183,9 @@ impl maintenance_server::Maintenance for Maintenance {
             return Err(Error::NOT_LEADER.into());
         }
         let target = self.member(request.into_inner().target_id).await?.ok_or(Error::BAD_TRANSFEREE)?;
-        // Another member may win the election.
-        if self.0.transfer_leader(Some(target)).await.map_err(|error| status(&error))? != target {
+        // As in etcd, the request can be repeated. Another member may win the election.
+        let leads = self.0.member_state().leader == Some(target.0);
+        if !leads && self.0.transfer_leader(Some(target)).await.map_err(|error| status(&error))? != target {
             return Err(Error::LEADER_CHANGED.into());
         }
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))

@@ -37,6 +37,7 @@ async fn save(cluster: &Cluster, file: &Path) {
         let expected = remaining.map(|remaining: u64| remaining - part.blob.len() as u64);
         assert!(expected.is_none_or(|expected| expected == part.remaining_bytes));
         remaining = Some(part.remaining_bytes);
+        assert_eq!((part.header, part.version.as_str()), (None, "3.6.0"));
         bytes.extend_from_slice(&part.blob);
     }
     assert_eq!(remaining, Some(0));
@@ -225,5 +226,38 @@ fn metrics_have_etcds_names_and_the_values_of_this_member() {
         for line in expected {
             assert!(text.lines().any(|found| found == line), "{line} is missing:\n{text}");
         }
+    });
+}
+
+#[test]
+fn the_keys_of_a_backup_reach_its_revision_also_after_a_restore() {
+    run(async {
+        let of_etcd = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd-3.5.db");
+        let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk) as SharedDisk);
+        etcd::database::restore(&disk, &of_etcd, &dir.path().join("1"), 1000).unwrap();
+        let file = dir.path().join("second.db");
+        let cluster = Cluster::restored(dir, 1).await;
+        let root = by(&authenticate(&cluster, 1, "root", "rootpw").await.unwrap(), pb::AuthDisableRequest {});
+        AuthClient::new(cluster.channel(1)).auth_disable(root).await.unwrap();
+        save(&cluster, &file).await;
+        let found = etcd::database::inspect(&disk, &file).unwrap();
+        assert_eq!((found.revision, found.keys), (1008, 2));
+        let bytes = std::fs::read(&file).unwrap();
+        let deletion = [&1008_u64.to_be_bytes()[..], b"_", &[0; 8], b"t"].concat();
+        for wanted in [&deletion[..], b"storageVersion3.6.0"] {
+            assert!(bytes.windows(wanted.len()).any(|found| found == wanted), "{wanted:?}");
+        }
+    });
+}
+
+#[test]
+fn the_leadership_can_be_moved_to_the_leader() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        KvClient::new(cluster.channel(1)).put(put("a", Vec::new())).await.unwrap();
+        let mut client = MaintenanceClient::new(cluster.channel(1));
+        let before = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
+        let moved = client.move_leader(pb::MoveLeaderRequest { target_id: before.leader }).await.unwrap();
+        assert_eq!(moved.into_inner().header.unwrap().raft_term, before.raft_term);
     });
 }

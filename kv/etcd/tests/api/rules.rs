@@ -76,7 +76,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Maintenance.Downgrade", Some("maintenance/downgrade"), "{}", Root),
     ("Auth.AuthEnable", Some("auth/enable"), "{}", Root),
     ("Auth.AuthDisable", Some("auth/disable"), "{}", Root),
-    ("Auth.AuthStatus", Some("auth/status"), "{}", Root),
+    ("Auth.AuthStatus", Some("auth/status"), "{}", Nobody),
     ("Auth.Authenticate", Some("auth/authenticate"), r#"{"name":"bob","password":"bobpw"}"#, Nobody),
     ("Auth.UserAdd", Some("auth/user/add"), r#"{"name":"bob"}"#, Root),
     ("Auth.UserGet", Some("auth/user/get"), r#"{"name":"alice"}"#, Alice),

@@ -5,11 +5,11 @@
 //! last seen a token.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
-use crate::auth::{Audience, Auth, AuthSettings, TokenTtl};
+use crate::auth::{Audience, Auth, AuthSettings, Rule, TokenIssuer, TokenTtl, as_issued};
 use crate::command::{AuthError, Caller};
 use crate::server::local::Attached;
 
@@ -25,6 +25,7 @@ pub(crate) fn precision_ms(ttl: TokenTtl) -> u64 {
 #[derive(Default)]
 pub(crate) struct Tokens {
     state: Mutex<State>,
+    pub(super) issuer: OnceLock<Arc<dyn TokenIssuer>>,
 }
 
 #[derive(Default)]
@@ -103,7 +104,23 @@ impl Attached {
 
     /// Returns the caller that a token stands for, if it is valid now.
     pub(crate) fn identify(&self, tokens: &Tokens, auth: &Auth, token: &[u8]) -> Result<Caller, AuthError> {
-        tokens.check(auth, token, self.reader.cluster_time_ms(), self.audience())
+        self.identify_for(Rule::Keys, tokens, auth, token)
+    }
+
+    /// The same for a request with this rule.
+    pub(super) fn identify_for(
+        &self,
+        rule: Rule,
+        tokens: &Tokens,
+        auth: &Auth,
+        token: &[u8],
+    ) -> Result<Caller, AuthError> {
+        match as_issued(token).zip(tokens.issuer.get()) {
+            Some((token, issuer)) => {
+                auth.issued_caller(&issuer.verify(token).ok_or(auth.invalid_token())?, rule)
+            }
+            None => tokens.check(auth, token, self.reader.cluster_time_ms(), self.audience()),
+        }
     }
 
     /// A token for requests to other members. Empty if they need none.

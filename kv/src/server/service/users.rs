@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft::clock;
 
 use super::Api;
-use crate::auth::{Auth, AuthSettings, Rights, Rule};
+use crate::auth::{Auth, AuthSettings, Rights, Rule, TokenIssuer};
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{AuthError, Caller};
 use crate::server::local::{Attached, REQUEST_TIMEOUT, timed_out};
@@ -30,14 +30,28 @@ impl Api {
         self.service.tokens.set_settings(settings);
     }
 
+    /// Makes this member accept the tokens of an outside issuer besides the cluster's own, for all protocols. Call it when the
+    /// front end is made. Only the first call counts.
+    pub fn set_token_issuer(&self, issuer: Arc<dyn TokenIssuer>) {
+        let _ = self.service.tokens.issuer.set(issuer);
+    }
+
     /// Finds the user that a token belongs to.
     ///
     /// # Errors
     /// This member cannot judge the token yet, and cannot reach the cluster.
     pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
+        self.identify_for(Rule::Keys, token).await
+    }
+
+    /// The same for a request with this rule. An old token of an outside issuer is still valid where no keys are involved.
+    ///
+    /// # Errors
+    /// As for [`identify`](Self::identify).
+    pub async fn identify_for(&self, rule: Rule, token: &[u8]) -> Result<Caller, ClientError> {
         let check = || {
             let node = self.service.local.node().ok_or(AuthError::Behind)?;
-            node.identify(&self.service.tokens, &*node.reader.auth_for_callers()?, token)
+            node.identify_for(rule, &self.service.tokens, &*node.reader.auth_for_callers()?, token)
         };
         let mut checked = check();
         if checked == Err(AuthError::Behind) {

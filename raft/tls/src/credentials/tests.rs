@@ -165,7 +165,9 @@ async fn what_is_not_supported_is_named() {
     let contents = short.read().unwrap();
     let verifier = short.authorities(&contents.ca.unwrap(), &Arc::default()).unwrap().of_clients().unwrap();
     let chain = pem::certificates(&contents.cert.unwrap()).unwrap();
-    let error = verifier.verify_client_cert(&chain[0], &[], rustls::pki_types::UnixTime::now()).unwrap_err();
+    let error = verifier
+        .verify_client_cert(&chain.certificates[0], &[], rustls::pki_types::UnixTime::now())
+        .unwrap_err();
     assert!(error.to_string().contains("fewer than 2048 bits"), "{error}");
 }
 
@@ -358,4 +360,62 @@ async fn members_accept_only_each_other() {
         let (_stream, received) = tokio::join!(send, async { listener.accept().await?.0.read_u8().await });
         assert_eq!(received.ok(), is_accepted.then_some(7));
     }
+}
+
+#[tokio::test]
+async fn a_certificate_for_any_usage_is_accepted_and_checked_like_others() {
+    use rcgen::ExtendedKeyUsagePurpose::{Any, CodeSigning};
+    let (authority, stranger) = (Authority::new(), Authority::new());
+    let sign = |by: &Authority, name: &str, host: &str, usage, last_year| {
+        let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        (params.extended_key_usages, params.not_after) = (vec![usage], rcgen::date_time_ymd(last_year, 1, 1));
+        TlsFiles { ca: Some(authority.dir.path().join("ca")), ..by.sign_with(name, &params) }
+    };
+    let any = sign(&authority, "any", "localhost", Any, 4000);
+    assert_eq!(connect(&any, &any).await.as_deref(), Ok("any"));
+    for (files, expected) in [
+        (sign(&stranger, "stranger", "localhost", Any, 4000), "no trusted authority"),
+        (sign(&authority, "old", "localhost", Any, 2001), "has expired"),
+        (sign(&authority, "code", "localhost", CodeSigning, 4000), "wrong extendedKeyUsage"),
+    ] {
+        for refused in [connect(&any, &files).await, connect(&files, &any).await] {
+            assert!(refused.as_ref().is_err_and(|error| error.contains(expected)), "{expected}: {refused:?}");
+        }
+    }
+    let elsewhere = connect(&sign(&authority, "far", "elsewhere", Any, 4000), &any).await.unwrap_err();
+    assert!(elsewhere.contains("not valid for name"), "{elsewhere}");
+}
+
+#[test]
+fn a_critical_extension_that_is_not_supported_is_named() {
+    let (authority, mut params) = (Authority::new(), CertificateParams::default());
+    // The policy `anyPolicy`.
+    let policies = vec![0x30, 8, 0x30, 6, 6, 4, 0x55, 0x1d, 0x20, 0];
+    params.custom_extensions.push(rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 32], policies));
+    params.custom_extensions[0].set_criticality(true);
+    let files = authority.sign_with("policy", &params);
+    let read =
+        |path: &Option<PathBuf>| certificates("", &std::fs::read(path.as_ref().unwrap()).unwrap()).unwrap();
+    let verifier = Authorities::new(read(&files.ca), Arc::default()).unwrap().of_clients().unwrap();
+    let of_other_side =
+        verifier.verify_client_cert(&read(&files.cert)[0], &[], rustls::pki_types::UnixTime::now());
+    for error in [of_other_side.unwrap_err().to_string(), Credentials::load(files).err().unwrap().to_string()]
+    {
+        assert!(error.contains("has the critical extension certificatePolicies"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_bundle_works_without_a_last_certificate_that_is_cut_off() {
+    let authority = Authority::new();
+    let files = authority.sign("member", 4000);
+    let ca = files.ca.clone().unwrap();
+    let whole = std::fs::read_to_string(&ca).unwrap();
+    for end in [14, 100, whole.len() - 8] {
+        std::fs::write(&ca, [&whole, &whole[..end]].concat()).unwrap();
+        assert_eq!(connect(&files, &files).await.as_deref(), Ok("member"), "{end}");
+    }
+    std::fs::write(&ca, &whole[..100]).unwrap();
+    assert!(Credentials::load(files).err().unwrap().to_string().contains("it is cut off"));
 }

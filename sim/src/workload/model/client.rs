@@ -411,7 +411,7 @@ impl Shared {
             self.tokens.retain(|_, current| current != token);
         } else if let (Ok(_), false, Some(process), Some(first)) =
             (answer, is_native, process, points.first())
-            && !matches!(request, Request::Login { .. })
+            && !request.needs_no_user()
             && points.iter().all(|point| point.state.users.enabled_at.is_some())
         {
             self.renewed.insert((*token, *node), (process, first.cluster_time_ms));

@@ -413,7 +413,7 @@ impl<'a> Check<'a> {
 /// The check that a member makes by its own state, before it looks at the content of a request.
 fn admit(call: &Call, users: &Users, caller: &Caller) -> Result<(), Error> {
     match call.request {
-        Request::Login { .. } => Ok(()),
+        _ if call.request.needs_no_user() => Ok(()),
         _ if call.is_native => users.require_root(caller),
         _ => users.limits(caller).map(drop),
     }

@@ -192,6 +192,11 @@ impl From<Status> for Error {
 }
 
 impl Request {
+    /// Whether the member ignores the caller's credentials.
+    pub(super) const fn needs_no_user(&self) -> bool {
+        matches!(self, Self::Login { .. } | Self::Query(UsersQuery::Status))
+    }
+
     /// The first key that it names.
     pub(super) fn first_key(&self) -> Option<&Bytes> {
         fn of_txn(txn: &pb::TxnRequest) -> Option<&Bytes> {

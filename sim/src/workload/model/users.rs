@@ -91,7 +91,7 @@ impl Users {
 
     /// Refuses a request unless the caller has the right. `keys` tell which keys a lease has.
     pub(super) fn authorize(&self, caller: &Caller, request: &Request, keys: &Keys) -> Result<(), Error> {
-        if matches!(request, Request::Login { .. }) {
+        if request.needs_no_user() {
             return Ok(());
         }
         let Some(user) = self.limits(caller)? else { return Ok(()) };
@@ -130,7 +130,9 @@ impl Users {
     pub(super) fn query(&self, query: &UsersQuery) -> Result<Response, Error> {
         Ok(match query {
             UsersQuery::Status => {
-                Response::Status { is_enabled: self.enabled_at.is_some(), revision: self.revision }
+                // etcd does not count the change that enables authentication.
+                let is_enabled = self.enabled_at.is_some();
+                Response::Status { is_enabled, revision: self.revision - u64::from(is_enabled) }
             }
             UsersQuery::Users => Response::Names(self.users.keys().cloned().collect()),
             UsersQuery::Roles => Response::Names(self.roles.keys().cloned().collect()),

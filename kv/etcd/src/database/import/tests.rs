@@ -72,3 +72,26 @@ fn users_keep_the_rights_that_they_had_in_etcd() {
     assert_eq!(rights.read(&KeyRange::Key("e".into())), Ok(()));
     assert!(rights.read(&KeyRange::Key("d".into())).is_err());
 }
+
+#[test]
+fn a_key_that_is_too_long_matters_only_while_it_exists() {
+    let put = |key: &[u8], revision: i64| {
+        let (key, create_revision) = (Bytes::copy_from_slice(key), revision);
+        let kv = mvccpb::KeyValue {
+            key,
+            create_revision,
+            mod_revision: revision,
+            version: 1,
+            ..Default::default()
+        };
+        (position(revision.cast_unsigned(), 0), kv.encode_to_vec())
+    };
+    let long = vec![b'x'; KEY_BYTES_MAX + 1];
+    let deletion = ([position(4, 0), vec![DELETION]].concat(), put(&long, 4).1);
+    let mut keys = vec![put(b"a", 2), put(&long, 3), deletion, put(b"b", 5), put(b"c", 6)];
+    let found = open(&[(KEY, keys.clone())]).inspect().unwrap();
+    assert_eq!((found.revision, found.compacted, found.keys), (6, 5, 3));
+    keys.push(put(&long, 7));
+    let error = open(&[(KEY, keys)]).inspect().unwrap_err().to_string();
+    assert!(error.contains("a key has 16385 bytes") && error.contains("begins with \"xxx"), "{error}");
+}
