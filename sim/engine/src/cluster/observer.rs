@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use raft::core::{
-    Entry, Event as CoreEvent, HardState, LogId, Message, MessageBody, NodeId, ReadyNumber, RoleName,
+    Entry, Event as CoreEvent, HardState, Index, LogId, Message, MessageBody, NodeId, ReadyNumber, RoleName,
     SnapshotOutcome, Term,
 };
 use raft::node::Observer;
@@ -52,6 +52,8 @@ struct NodeState {
     view: Option<Arc<dyn View>>,
     /// When this process applied its last entry.
     applied_ns: Option<u64>,
+    /// The commits of this process that it has not applied yet, with their times.
+    unapplied: VecDeque<(Index, u64)>,
     /// The last term in which this process acknowledged entries.
     acknowledged: Term,
     /// Whether any process of the node was ever up with its current disk.
@@ -238,6 +240,9 @@ impl Observer for NodeObserver {
         if let CoreEvent::RoleChanged { role, term } = event {
             (seen.role, seen.term) = (*role, *term);
         }
+        if let CoreEvent::Committed { last } = event {
+            seen.unapplied.push_back((last.index, context.time.now_ns()));
+        }
         drop(seen);
         context.record(Source::Node(self.node), &Event::Core { event });
         context.network.faults().core_event(self.node, event);
@@ -343,6 +348,12 @@ impl Observer for NodeObserver {
             return;
         }
         seen.applied_ns = Some(context.time.now_ns());
+        if let Some(&(_, since_ns)) = seen.unapplied.front()
+            && context.time.now_ns() - since_ns >= context.scenario.raft.election_timeout_ns()
+        {
+            context.network.faults().add_since(Condition::Behind(self.node), since_ns);
+        }
+        while seen.unapplied.pop_front_if(|(index, _)| *index <= last.index).is_some() {}
         let state = seen.view.as_ref().map(|view| view.state_hash());
         drop(seen);
         let mut transfers = self.watch.transfers.lock();

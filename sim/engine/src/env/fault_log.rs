@@ -26,6 +26,8 @@ pub(crate) enum Condition {
     FullDisk(u8),
     /// From a start or a snapshot until the node next applies something.
     Loading(u8),
+    /// From a commit until the node has applied it, if that took an election timeout or more.
+    Behind(u8),
     /// Its own newest configuration does not have it as a voter.
     NoVoter(u8),
     /// It begins a transfer of the leadership.
@@ -74,6 +76,11 @@ impl FaultLog {
     pub(crate) fn add(&self, condition: Condition, for_ns: u64) {
         let now_ns = self.time.now_ns();
         self.state.lock().ended.push((condition, now_ns..=now_ns.saturating_add(for_ns)));
+    }
+
+    /// Adds a condition that ends now.
+    pub(crate) fn add_since(&self, condition: Condition, since_ns: u64) {
+        self.state.lock().ended.push((condition, since_ns..=self.time.now_ns()));
     }
 
     pub(crate) fn holds(&self, condition: Condition) -> bool {

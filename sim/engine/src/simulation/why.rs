@@ -138,7 +138,7 @@ fn is_right(cause: &Cause, active: &[Condition]) -> bool {
         Cause::SlowDisk { member } => held(Condition::SlowDisk, member),
         Cause::FullDisk { member } => held(Condition::FullDisk, member),
         Cause::DiskFailure { member } => held(Condition::DiskFailed, member),
-        Cause::CatchingUp { member } => held(Condition::Loading, member),
+        Cause::CatchingUp { member } => held(Condition::Loading, member) || held(Condition::Behind, member),
         Cause::Membership { member } => held(Condition::NoVoter, member),
         Cause::Link { leader, member, direction } => match direction {
             Direction::FromLeader => failed(leader, member),
