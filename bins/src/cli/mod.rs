@@ -400,7 +400,7 @@ impl ServeArgs {
             backups: self.backups,
             start: self.start,
             client_threads: self.client_threads.or(args.client_threads),
-memory_bytes: self.memory_bytes.or(args.memory_bytes),
+            memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..*args
         };
         Ok((args, cli.global.log_format))
@@ -454,7 +454,9 @@ memory_bytes: self.memory_bytes.or(args.memory_bytes),
             join: self.join,
             self_healing: self.self_healing,
             backups: self.backups.clone(),
-            client_threads: self.client_threads, memory_bytes: self.memory_bytes, log_format,
+            client_threads: self.client_threads,
+            memory_bytes: self.memory_bytes,
+            log_format,
             ..Overrides::default()
         };
         self.etcd.add_to(overrides, self.names_members(), member)

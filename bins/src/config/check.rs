@@ -87,7 +87,9 @@ impl NodeConfig {
         }
         if self.memory.bytes < MEMORY_BYTES_MIN {
             let bytes = self.memory.bytes;
-            return wrong(format!("limits.memory_bytes or --memory-bytes is {bytes}; it must be at least 64MiB"));
+            return wrong(format!(
+                "limits.memory_bytes or --memory-bytes is {bytes}; it must be at least 64MiB"
+            ));
         }
         if segment_bytes < 2 * request_bytes || segment_bytes > 1 << 30 {
             return wrong(format!(

@@ -79,7 +79,7 @@ pub(crate) struct Limits {
     pub(crate) txn_operations: usize,
     /// Client connections. By default one for each 64 KiB of memory. The limit on open files lowers it.
     #[serde(deserialize_with = "count")]
-    pub(crate) connections: Option<usize>,
+    pub(crate) connections: Option<u64>,
     /// Threads that serve the connections of clients, at most 256. With 0, they share the thread of consensus. By default 0 on up
     /// to two cores, and otherwise one less than the cores, up to 8.
     #[serde(deserialize_with = "count")]
@@ -155,7 +155,7 @@ impl Default for Limits {
         const MIB: u64 = 1 << 20;
         Self {
             memory_bytes: None,
-request_bytes: 3 * MIB / 2,
+            request_bytes: 3 * MIB / 2,
             txn_operations: 128,
             connections: None,
             client_threads: None,

@@ -43,7 +43,7 @@ impl MemoryLimits {
         let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         Self {
             bytes,
-            connections: limits.connections.unwrap_or(size(bytes / CONNECTION_BYTES)),
+            connections: size(limits.connections.unwrap_or(bytes / CONNECTION_BYTES)),
             proposal_bytes: limits.proposal_bytes.unwrap_or(queue),
             uncommitted_bytes: limits.uncommitted_bytes.unwrap_or(queue),
             unapplied_bytes: limits.unapplied_bytes.unwrap_or(queue),
@@ -64,7 +64,9 @@ pub(super) fn available_bytes() -> u64 {
 fn limits_below(root: &Path) -> Vec<u64> {
     let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let machine = read(Path::new("proc/meminfo"));
-    let kib = machine.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse().ok());
+    let kib = machine
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse().ok());
     let mut limits = Vec::from_iter(kib.map(|kib: u64| kib << 10));
     // Each line is `NUMBER:CONTROLLERS:PATH`. Version 2 names no controllers. See cgroups(7).
     for line in read(Path::new("proc/self/cgroup")).lines() {
@@ -75,7 +77,8 @@ fn limits_below(root: &Path) -> Vec<u64> {
         };
         // A container sees its own group at the root of the mount.
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            let limit = |file: &&str| read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
+            let limit =
+                |file: &&str| read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(limit));
         }
     }
@@ -101,7 +104,9 @@ mod tests {
     fn the_limits_of_all_enclosing_cgroups_count() {
         let found = |files: &[(&str, &str)]| {
             let root = tempfile::tempdir().unwrap();
-            for (path, text) in [("proc/meminfo", "MemTotal:        8000 kB\nMemFree: 1 kB\n")].iter().chain(files) {
+            for (path, text) in
+                [("proc/meminfo", "MemTotal:        8000 kB\nMemFree: 1 kB\n")].iter().chain(files)
+            {
                 std::fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
                 std::fs::write(root.path().join(path), text).unwrap();
             }
@@ -114,8 +119,14 @@ mod tests {
             ("sys/fs/cgroup/system.slice/memory.max", "5000\n"),
         ];
         assert_eq!(found(&unit), Some(5_000));
-        assert_eq!(found(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "6000\n")]), Some(6_000));
-        let old = [("proc/self/cgroup", "4:memory:/docker/abc\n"), ("sys/fs/cgroup/memory/memory.limit_in_bytes", "7000\n")];
+        assert_eq!(
+            found(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "6000\n")]),
+            Some(6_000)
+        );
+        let old = [
+            ("proc/self/cgroup", "4:memory:/docker/abc\n"),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "7000\n"),
+        ];
         assert_eq!(found(&old), Some(7_000));
     }
 }

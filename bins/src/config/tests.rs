@@ -114,7 +114,10 @@ fn each_mistake_has_a_one_line_error() {
         ),
         (&format!("{GOOD}[limits]\nuncommitted_bytes = 9\n"), "limits.uncommitted_bytes is 9"),
         (&format!("{GOOD}[limits]\nunapplied_bytes = 9\n"), "limits.unapplied_bytes is 9"),
-(&format!("{GOOD}[limits]\nmemory_bytes = 512\n"), "--memory-bytes is 512; it must be at least 64MiB"),
+        (
+            &format!("{GOOD}[limits]\nmemory_bytes = 512\n"),
+            "--memory-bytes is 512; it must be at least 64MiB",
+        ),
         (&format!("{GOOD}[limits]\ncheckpoint_bytes = 9\n"), "limits.checkpoint_bytes is 9"),
         (&format!("{GOOD}[timeouts]\nfailover_ms = 601\n"), "timeouts.failover_ms (601) must not be more"),
         (

@@ -84,8 +84,9 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
     // A list of names describes the first start. `etcdctl member update` may have changed an address since.
     raft.overrides = config.name.is_none();
     raft.peer.snapshot_bytes_per_second = limits.snapshot_bytes_per_second;
-    (raft.peer.queue_bytes_max, raft.peer.incoming_bytes_max) = (config.memory.peer_bytes, config.memory.peer_bytes);
-raft.scrub_bytes_per_second = limits.scrub_bytes_per_second;
+    (raft.peer.queue_bytes_max, raft.peer.incoming_bytes_max) =
+        (config.memory.peer_bytes, config.memory.peer_bytes);
+    raft.scrub_bytes_per_second = limits.scrub_bytes_per_second;
     raft.retain_log_bytes = limits.retain_log_bytes;
     raft.checkpoint_bytes = disk.checkpoint_bytes;
     raft.snapshot_log_bytes = disk.snapshot_log_bytes;
@@ -128,7 +129,7 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
         proposals_max: limits.proposals,
         proposal_bytes_max: config.memory.proposal_bytes,
         reads_max: limits.reads,
-watch_bytes_max: config.memory.watch_bytes,
+        watch_bytes_max: config.memory.watch_bytes,
     };
     server.shutdown_timeout = std::time::Duration::from_millis(config.timeouts.shutdown_ms);
     server.pages_listen = config.metrics_listen.clone();
@@ -144,7 +145,7 @@ watch_bytes_max: config.memory.watch_bytes,
     server.front_end = Some(Arc::new(move |api| {
         api.set_auth_settings(auth);
         api.set_slow_thresholds(slow);
-api.account().memory().set_bytes(memory_bytes);
+        api.account().memory().set_bytes(memory_bytes);
         front_end(api)
     }));
     let data_dir = config.data_dir.clone();
@@ -314,15 +315,15 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let environment = Environment { net: nets.peers, ..Environment::real() };
     let starter = Starter::new((&args, &config), founding, setup, environment)?;
     tracing::info!(
-        id = config.id.0,
-        clients = %config.client_listen,
-        peers = %config.peer_listen,
-        data_dir = %config.data_dir.display(),
-        memory_mib = config.memory.bytes / MIB,
-version = env!("CARGO_PKG_VERSION"),
-        commit = crate::version::COMMIT,
-        "starting"
-    );
+            id = config.id.0,
+            clients = %config.client_listen,
+            peers = %config.peer_listen,
+            data_dir = %config.data_dir.display(),
+            memory_mib = config.memory.bytes / MIB,
+    version = env!("CARGO_PKG_VERSION"),
+            commit = crate::version::COMMIT,
+            "starting"
+        );
     loop {
         if let Some(code) =
             Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await?

@@ -148,8 +148,11 @@ impl<R: Read> Versions<R> {
     }
 
     fn begin(&mut self, block: Block) {
-        
-        let row = |row: RowRef<'_>| Row { key: block.bytes.slice_ref(row.key), stamp: row.stamp, value: block.bytes.slice_ref(row.value) };
+        let row = |row: RowRef<'_>| Row {
+            key: block.bytes.slice_ref(row.key),
+            stamp: row.stamp,
+            value: block.bytes.slice_ref(row.value),
+        };
         let rows: Vec<_> = block.rows().unwrap_or_default().into_iter().map(row).collect();
         self.block = Some((block, rows.into_iter()));
     }
@@ -163,7 +166,13 @@ impl<R: Read> Versions<R> {
         match &mut self.losses {
             Some(losses) => losses.add(row, value.is_some()),
             None if value.is_some() => {}
-            None => return Some(Err(is_lost(&DamagedVersion { key, revision: stamp.revision, is_current: true }))),
+            None => {
+                return Some(Err(is_lost(&DamagedVersion {
+                    key,
+                    revision: stamp.revision,
+                    is_current: true,
+                })));
+            }
         }
         let stamp = if value.is_some() { stamp } else { Stamp::deletion(stamp.position()) };
         let kv = KeyValue {

@@ -68,8 +68,8 @@ pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
     Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
-    MemberState, RangePages, RangeParts, RequestPermit, SavedState, UpgradeError,
-    ValueDamage, WatchPermit, with_member_names,
+    MemberState, RangePages, RangeParts, RequestPermit, SavedState, UpgradeError, ValueDamage, WatchPermit,
+    with_member_names,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

@@ -33,8 +33,8 @@ use crate::services::grpc::deadline::{self, Deadline};
 use crate::services::grpc::requests::{self, RequestBody};
 use crate::services::grpc::responses;
 use crate::services::grpc::unary::PREFIX_BYTES;
-use crate::services::range::Whole;
 use crate::services::pool::Pool;
+use crate::services::range::Whole;
 use etcd_proto::DESCRIPTORS;
 pub(crate) use from_json::from_json;
 pub(crate) use to_json::to_json;
@@ -182,7 +182,11 @@ impl Gateway {
     }
 
     /// Answers a request with the services of its connection, or returns it if its path is not one of the API.
-    pub(crate) async fn answer(&self, router: &Router, request: Request<Incoming>) -> Result<Response<Body>, Request<Incoming>> {
+    pub(crate) async fn answer(
+        &self,
+        router: &Router,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Request<Incoming>> {
         let path = request.uri().path();
         let Some(path) = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix)) else {
             return Err(request);
@@ -191,7 +195,7 @@ impl Gateway {
             return Ok(text(StatusCode::NOT_FOUND, "Not Found\n"));
         };
         let services = CountedServices { router: router.clone(), metrics: Arc::clone(&self.metrics) };
-Ok(match *request.method() {
+        Ok(match *request.method() {
             Method::GET if method.is_server_streaming() && websocket::is_wanted(request.headers()) => {
                 services.stream(method, request).unwrap_or_else(|status| refused(&status))
             }
@@ -200,12 +204,12 @@ Ok(match *request.method() {
             _ => text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
         })
     }
-
-    }
+}
 
 impl CountedServices {
     /// Answers a request for a stream over WebSocket.
-    fn stream(self,
+    fn stream(
+        self,
         method: &MethodDescriptor,
         mut request: Request<Incoming>,
     ) -> Result<Response<Body>, Status> {
@@ -230,7 +234,9 @@ impl CountedServices {
         Ok(upgrade.accept(move |json| encode(input.clone(), json), call))
     }
 
-    async fn post(&self, method: &MethodDescriptor,
+    async fn post(
+        &self,
+        method: &MethodDescriptor,
         request: Request<Incoming>,
     ) -> Result<Response<Body>, Status> {
         let mut deadline = deadline::start(self.router.api(), request.headers())?;
@@ -255,7 +261,7 @@ impl CountedServices {
         Ok(response)
     }
 
-    /// Translates a request and passes it to its service. 
+    /// Translates a request and passes it to its service.
     async fn forward(
         &self,
         method: &MethodDescriptor,
@@ -338,19 +344,26 @@ fn check(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 /// Streams messages, each as a line `{"result": …}`. An error is the last line.
-fn lines(kind: MessageDescriptor, response: Response<Body>, deadline: Deadline, account: Account) -> Response<Body> {
+fn lines(
+    kind: MessageDescriptor,
+    response: Response<Body>,
+    deadline: Deadline,
+    account: Account,
+) -> Response<Body> {
     let pool = response.extensions().get().copied().unwrap_or(MemoryPool::Events);
     let body = response.into_body();
     let state = Some((body, BytesMut::new(), deadline));
     let lines = stream::unfold(state, move |state| {
         let (kind, account) = (kind.clone(), account.clone());
-async move {
+        async move {
             let (mut body, mut received, mut deadline) = state?;
             loop {
                 if let Some(message) = next_message(&mut received) {
-    let _held = account.charge(pool, message.len());
-    // The rest would keep the whole buffer.
-    if message.len() > LARGE_BYTES { received = BytesMut::from(&received[..]); }
+                    let _held = account.charge(pool, message.len());
+                    // The rest would keep the whole buffer.
+                    if message.len() > LARGE_BYTES {
+                        received = BytesMut::from(&received[..]);
+                    }
                     let line = match decode(kind.clone(), message, ["{\"result\":", "}\n"]).await {
                         Ok(line) => line,
                         Err(status) => return Some((last_line(&status), None)),
@@ -378,8 +391,9 @@ async move {
     });
     let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
     let mut response = answer(StatusCode::OK, Body::new(StreamBody::new(frames)));
-response.extensions_mut().insert(pool);
-response }
+    response.extensions_mut().insert(pool);
+    response
+}
 
 fn last_line(status: &Status) -> Vec<u8> {
     let http = http_status(status.code());

@@ -25,8 +25,6 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tonic::Status;
 use tonic::body::Body;
 
-
-
 /// The maximum size of a client's message. The largest valid one holds two keys.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 

@@ -123,12 +123,14 @@ impl Shared {
         response.map(move |response| responses::send(&account, response)).boxed().right_future()
     }
 
-    async fn answer_http(
-        self: Arc<Self>,
-        request: Request<Incoming>, client: Client) -> Response<Body> {
+    async fn answer_http(self: Arc<Self>, request: Request<Incoming>, client: Client) -> Response<Body> {
         let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
         let (account, bytes) = (router.api().account(), call_bytes(&request));
-        let _held = match if is_probe { account.take_for_probe(bytes) } else { account.take(Pool::Requests, bytes) } {
+        let _held = match if is_probe {
+            account.take_for_probe(bytes)
+        } else {
+            account.take(Pool::Requests, bytes)
+        } {
             Ok(held) => held,
             Err(reason) => return refused(&no_room(reason)),
         };
@@ -143,7 +145,8 @@ impl Shared {
             return text(StatusCode::MISDIRECTED_REQUEST, reason);
         }
         let origin = request.headers().get(header::ORIGIN).cloned();
-        let answer = if client.may_use_gateway { self.gateway.answer(router, request).await } else { Err(request) };
+        let answer =
+            if client.may_use_gateway { self.gateway.answer(router, request).await } else { Err(request) };
         let mut response = match answer {
             Ok(response) => response,
             Err(request) if is_probe => self.probes.answer(&request.map(drop), false).await,

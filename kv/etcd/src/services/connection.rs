@@ -24,7 +24,7 @@ pub struct Services {
 /// The calls of one client's connection, which share its limits. Cheap to clone.
 #[derive(Clone)]
 pub struct Connection {
- pub(crate) router: Router,
+    pub(crate) router: Router,
 }
 
 impl Services {
@@ -68,6 +68,6 @@ impl Connection {
     /// Completes when the client reads its responses too slowly. The transport must then close the connection.
     pub async fn until_stuck(&self) {
         let api = self.router.api();
-api.account().until_stuck(|pause| api.sleep(pause)).await;
+        api.account().until_stuck(|pause| api.sleep(pause)).await;
     }
 }

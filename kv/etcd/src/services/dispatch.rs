@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future};
-use http_body_util::Full;
-use kv::server::memory::{Charge, Pool};
 use http::{Request, Response};
+use http_body_util::Full;
 use kv::command::Caller;
+use kv::server::memory::{Charge, Pool};
 use kv::server::{Api, ConnectionQuota};
 use tonic::Status;
 use tonic::body::Body;
@@ -21,8 +21,8 @@ use super::election::Election;
 use super::grpc::requests::{self, Received, RequestBody};
 use super::grpc::responses::{self, REPORT_BYTES};
 use super::grpc::traffic::Traffic;
-use super::grpc::{deadline, stream, txn_size};
 use super::grpc::unary::{self, Answering, Call};
+use super::grpc::{deadline, stream, txn_size};
 use super::health::Health;
 use super::history::History;
 use super::journal::Journal;
@@ -76,7 +76,10 @@ impl Router {
 
     /// Answers a request. Its path names the service and the method. Whatever that is, the call is charged to its connection,
     /// and does no work while that has no room for answers.
-    pub(crate) fn call<B: RequestBody>(&self, request: Request<B>) -> impl Future<Output = Response<Body>> + use<B> {
+    pub(crate) fn call<B: RequestBody>(
+        &self,
+        request: Request<B>,
+    ) -> impl Future<Output = Response<Body>> + use<B> {
         let (traffic, account) = (Traffic::of(request.uri().path()), self.api.account());
         let bytes = requests::call_bytes(&request);
         let held = match traffic {
@@ -178,15 +181,20 @@ fn dispatch_others(call: Call<impl RequestBody>) -> Answering {
             let (request, _held) = requests::only(&call.api, call.request).await?.decode()?;
             Election(call.api).observe(&request)
         }),
-        "/grpc.health.v1.Health/List" => call.unary(|api, it| Health(api.for_caller(Caller::Cluster)).list(it)),
+        "/grpc.health.v1.Health/List" => {
+            call.unary(|api, it| Health(api.for_caller(Caller::Cluster)).list(it))
+        }
         _ => Box::pin(dispatch_generated(call)),
     }
 }
 
 /// Passes a request to a server that the gRPC library has generated. It gets the whole message, inflated.
-async fn dispatch_generated(Call { api, resources, request }: Call<impl RequestBody>) -> Result<Response<Body>, Status> {
+async fn dispatch_generated(
+    Call { api, resources, request }: Call<impl RequestBody>,
+) -> Result<Response<Body>, Status> {
     let (mut parts, body) = request.into_parts();
-    let Received { bytes, held: _held } = requests::only(&api, Request::from_parts(parts.clone(), body)).await?;
+    let Received { bytes, held: _held } =
+        requests::only(&api, Request::from_parts(parts.clone(), body)).await?;
     parts.headers.remove("grpc-encoding");
     let framed = Bytes::from([&unary::prefix(bytes.len())?[..], &bytes].concat());
     drop(bytes);

@@ -6,8 +6,8 @@ use kv::command::{
     Compare, CompareTarget, DeleteRange, KeyRange, KeyValue, OperationResult, Put, Relation, Revision, Txn,
     TxnOperation,
 };
-use kv::server::{Api, WatchPermit};
 use kv::server::memory::Pool;
+use kv::server::{Api, WatchPermit};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -71,7 +71,7 @@ impl Observer {
         loop {
             if let Some((leader, revision)) = self.reported.take() {
                 let key = KeyRange::Key(leader);
-if let Some(pair) = wait_queue::next_change(&self.api, key, revision, false).await?
+                if let Some(pair) = wait_queue::next_change(&self.api, key, revision, false).await?
                     && pair.version > 0
                 {
                     // Many observers share this pair. Each gets a copy when there is room for it.
@@ -127,9 +127,12 @@ impl Election {
             pool::detach(async move {
                 let (leader, revision) = observer.next().await?;
                 observer.reported = Some((Bytes::copy_from_slice(&leader.key), revision));
-                
+
                 let header = Some(header::at(&observer.api, revision));
-                let message = stream::frame(&observer.api, &LeaderResponse { header, kv: Some(convert::pair(leader)) })?;
+                let message = stream::frame(
+                    &observer.api,
+                    &LeaderResponse { header, kv: Some(convert::pair(leader)) },
+                )?;
                 Ok(Some((message, observer)))
             })
         });

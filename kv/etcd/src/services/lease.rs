@@ -1,11 +1,11 @@
 //! The Lease service.
 
-use http::Response;
-use prost::Message;
 use futures_util::{Stream, StreamExt};
+use http::Response;
 use kv::command::{LeaseId, Operation, OperationResult};
 use kv::server::Api;
 use kv::wire::LeaseReport;
+use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -61,7 +61,9 @@ where
 }
 
 /// Answers the stream of renewals.
-pub(super) fn keep_alive(Call { api, request, .. }: Call<impl RequestBody>) -> Result<Response<Body>, Status> {
+pub(super) fn keep_alive(
+    Call { api, request, .. }: Call<impl RequestBody>,
+) -> Result<Response<Body>, Status> {
     let (needs_leader, renewing) = (stream::needs_leader(request.headers()), api.clone());
     let permitted = requests::each::<pb::LeaseKeepAliveRequest>(&api, request)?.then(move |request| {
         let api = renewing.clone();
@@ -76,7 +78,10 @@ pub(super) fn keep_alive(Call { api, request, .. }: Call<impl RequestBody>) -> R
 }
 
 impl Lease {
-    pub(super) async fn lease_grant(self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
+    pub(super) async fn lease_grant(
+        self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
         let pb::LeaseGrantRequest { ttl, id } = request;
         if ttl > TTL_MAX {
             return Err(Error::TTL_TOO_LARGE.into());
@@ -91,13 +96,19 @@ impl Lease {
         Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
     }
 
-    pub(super) async fn lease_revoke(self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
+    pub(super) async fn lease_revoke(
+        self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Status> {
         let lease = convert::lease(request.id).ok_or(Error::LEASE_NOT_FOUND)?;
         let done = self.0.operate(Operation::RevokeLease { lease }).await.map_err(|error| status(&error))?;
         Ok(pb::LeaseRevokeResponse { header: Some(header::at(&self.0, done.revision)) })
     }
 
-    pub(super) async fn lease_time_to_live(self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+    pub(super) async fn lease_time_to_live(
+        self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request;
         let report = report(&self.0, id, keys).await?;
         let header = Some(header::now(&self.0));
@@ -113,7 +124,10 @@ impl Lease {
         })
     }
 
-    pub(super) async fn lease_leases(self, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
+    pub(super) async fn lease_leases(
+        self,
+        _: pb::LeaseLeasesRequest,
+    ) -> Result<pb::LeaseLeasesResponse, Status> {
         let leases = self.0.leases().await.map_err(|error| status(&error))?;
         let id = |lease: LeaseId| pb::LeaseStatus { id: convert::lease_number(Some(lease)) };
         let leases = leases.into_iter().map(id).collect();

@@ -3,8 +3,6 @@
 //! A gRPC message begins with its length, which the index can tell without reading values. Encoded protobuf messages can be
 //! concatenated, so each part of the pairs is encoded as a response of its own.
 
-
-
 use bytes::Bytes;
 use futures_util::{StreamExt, future, stream};
 use http::Response;
@@ -16,8 +14,8 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::grpc::unary;
 use super::grpc::stream::body_of;
+use super::grpc::unary;
 use super::resources::Resources;
 use crate::messages::error::status;
 use crate::messages::{convert, header};
@@ -29,7 +27,9 @@ pub(crate) struct Whole;
 
 pub(super) async fn answer(
     api: &Api,
-    request: pb::RangeRequest, whole: Option<Whole>, resources: &Resources,
+    request: pb::RangeRequest,
+    whole: Option<Whole>,
+    resources: &Resources,
 ) -> Result<Response<Body>, Status> {
     let consistency = convert::consistency(request.serializable);
     let range = convert::range(request)?;

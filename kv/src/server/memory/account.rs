@@ -228,7 +228,8 @@ impl Gate {
             return Poll::Ready(());
         }
         let (account, pool) = (self.account.clone(), self.pool);
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(async move { drop(account.wait(pool, 0).await) }));
+        let waiting =
+            self.waiting.get_or_insert_with(|| Box::pin(async move { drop(account.wait(pool, 0).await) }));
         ready!(waiting.as_mut().poll(cx));
         self.waiting = None;
         Poll::Ready(())

@@ -23,8 +23,8 @@ use raft::net::BoxStream;
 use tokio::sync::watch;
 
 use crate::wire::{
-    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, REQUEST_OVERHEAD_BYTES,
-    Request, RequestBody, ServerHello, ServerReason, WireError,
+    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, REQUEST_OVERHEAD_BYTES, Request,
+    RequestBody, ServerHello, ServerReason, WireError,
 };
 
 use crate::server::Phase;
@@ -65,7 +65,7 @@ pub(crate) async fn serve(
         }
     }
     let dispatcher = Dispatcher::new(&service, origin);
-let mut connection = Connection {
+    let mut connection = Connection {
         next_phase: next_phase(phase, Phase::Serving),
         phase: Phase::Serving,
         idle: idle(&service),
@@ -76,7 +76,8 @@ let mut connection = Connection {
         answered: VecDeque::new(),
         events: Gate::new(dispatcher.account().clone(), Pool::Events),
         input: None,
-        output: None, has_events: false,
+        output: None,
+        has_events: false,
         stuck: None,
         dispatcher,
         service,
@@ -138,8 +139,8 @@ struct Connection {
     /// A large request that has arrived in part, and the output that the client has not taken.
     input: Option<Charge>,
     output: Option<[Charge; 2]>,
-/// Whether the output has events.
-has_events: bool,
+    /// Whether the output has events.
+    has_events: bool,
     /// Completes if the client keeps that output for too long.
     stuck: Option<BoxFuture<'static, ()>>,
     dispatcher: Dispatcher,
@@ -182,7 +183,7 @@ impl Connection {
                 continue;
             }
             if self.is_full() || !self.has_room_for_input()? {
-// The next answer makes room for a request.
+                // The next answer makes room for a request.
                 return Poll::Pending;
             }
             match self.frames.poll_receive(cx)? {
@@ -245,7 +246,9 @@ impl Connection {
     /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
     fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
         let has_space = |frames: &FrameStream| frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX);
-        while has_space(&self.frames) && let Some((answered, _charge)) = self.answered.pop_front() {
+        while has_space(&self.frames)
+            && let Some((answered, _charge)) = self.answered.pop_front()
+        {
             self.answer(answered)?;
         }
         while let Some(answered) = next_answer(&mut self.pending, cx) {
@@ -264,7 +267,7 @@ impl Connection {
                 return Ok(false);
             };
             self.answer(answered)?;
-self.has_events = true;
+            self.has_events = true;
         }
         self.events.leave();
         Ok(true)

@@ -32,7 +32,7 @@ pub(super) struct Pending {
     reader: Option<(Arc<Service>, Caller)>,
     /// Empty if the work has taken it.
     meter: Meter,
-memory: Option<Charge>,
+    memory: Option<Charge>,
 }
 
 /// Ends the measurement of a command or of a request about leases.
@@ -83,7 +83,7 @@ pub(super) struct Dispatcher {
     origin: Origin,
     /// Only a client has one. What a member forwards was counted there.
     source: Option<Arc<Source>>,
-    }
+}
 
 impl Dispatcher {
     pub(super) fn new(service: &Arc<Service>, origin: Origin) -> Self {
@@ -118,7 +118,7 @@ impl Dispatcher {
     }
 
     /// Starts a request whose frame had `bytes`.
-pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
+    pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
         let Request { id, timeout_ms, token, mut body } = request;
         let service = &self.api.service;
         let mut meter = Meter::default();
@@ -168,7 +168,9 @@ pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
                 Duration::from_millis(wait_ms.into()),
             )?,
             RequestBody::Propose(_) => return self.propose(body, timeout, meter),
-            RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => lead(service, is_in_process, body, timeout)?,
+            RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => {
+                lead(service, is_in_process, body, timeout)?
+            }
             RequestBody::Lease(request) => {
                 let api = self.api.clone();
                 Running::new(async move {
@@ -179,16 +181,17 @@ pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
             // The size of the other answers is not known before. Only a frame of a backup is large.
             _ => {
                 let (api, is_frame) = (self.api.clone(), matches!(body, RequestBody::BackupRead { .. }));
-                let (pool, bytes) = if is_frame { (Pool::Small, SMALL_BYTES) } else { (Pool::Tiny, TINY_BYTES) };
+                let (pool, bytes) =
+                    if is_frame { (Pool::Small, SMALL_BYTES) } else { (Pool::Tiny, TINY_BYTES) };
                 Running::new(async move {
                     let _room = api.account().reserve(pool, bytes).await;
                     let service = &api.service;
                     match body {
                         RequestBody::Members => Ok(Reply::Members(service.members())),
                         RequestBody::Status => Ok(Reply::Status(Box::new(service.report().await))),
-                        RequestBody::BackupBegin | RequestBody::BackupRead { .. } | RequestBody::BackupEnd { .. } => {
-                            back_up(service, body).await
-                        }
+                        RequestBody::BackupBegin
+                        | RequestBody::BackupRead { .. }
+                        | RequestBody::BackupEnd { .. } => back_up(service, body).await,
                         _ => lead(service, is_in_process, body, timeout)?.await,
                     }
                 })
@@ -210,7 +213,10 @@ pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
         let waiting = match self.api.admit_write(operation, matches!(self.origin, Origin::Member))? {
             Admission::Now(admitted) => {
                 meter.enter(Stage::Consensus);
-                return Ok(Work { running: lead(service, is_in_process, body, timeout)?, _admitted: Some(admitted) });
+                return Ok(Work {
+                    running: lead(service, is_in_process, body, timeout)?,
+                    _admitted: Some(admitted),
+                });
             }
             Admission::Later(waiting) => waiting,
         };
@@ -230,10 +236,11 @@ pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
         after: Option<Bytes>,
         mode: ReadMode,
         timeout: Duration,
-        meter: Meter,) -> Result<Running, ServerReason> {
+        meter: Meter,
+    ) -> Result<Running, ServerReason> {
         let api = self.api.clone();
         api.service.local.ready()?;
-        
+
         let consistency = match mode {
             ReadMode::Leader => api.service.local.leading().map(|_| Consistency::Linearizable)?,
             ReadMode::Any => Consistency::Linearizable,
@@ -251,8 +258,17 @@ pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
 }
 
 /// Starts a request that only the leader can do. One from this process is forwarded to it.
-fn lead(service: &Arc<Service>, is_in_process: bool, body: RequestBody, timeout: Duration) -> Result<Running, ServerReason> {
-    if is_in_process { Ok(Running::new(Arc::clone(service).relay(body))) } else { service.lead(&body, timeout) }
+fn lead(
+    service: &Arc<Service>,
+    is_in_process: bool,
+    body: RequestBody,
+    timeout: Duration,
+) -> Result<Running, ServerReason> {
+    if is_in_process {
+        Ok(Running::new(Arc::clone(service).relay(body)))
+    } else {
+        service.lead(&body, timeout)
+    }
 }
 
 async fn back_up(service: &Arc<Service>, body: RequestBody) -> Outcome {

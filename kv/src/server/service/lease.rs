@@ -29,10 +29,7 @@ const ITEM_BYTES: usize = 64;
 
 impl Service {
     /// Starts a request about leases on this member, which must lead.
-    pub(super) fn lead_lease_request(
-        self: &Arc<Self>,
-        request: LeaseRequest, timeout: Duration) -> Running {
-        
+    pub(super) fn lead_lease_request(self: &Arc<Self>, request: LeaseRequest, timeout: Duration) -> Running {
         let service = Arc::clone(self);
         Running::new(async move {
             let _permit = service.permit_for_read(timeout).await?;
@@ -153,9 +150,11 @@ impl Api {
     pub(crate) async fn room_for_list(&self, request: LeaseRequest) -> impl Send + use<> {
         let bytes = self.service.local.node().map_or(0, |node| match request {
             LeaseRequest::List => node.reader.leases().len() * ITEM_BYTES,
-            LeaseRequest::Show { lease, with_keys: true } => {
-                node.reader.leases().get(lease).map_or(0, |(_, keys)| keys.map(|key| key.len() + ITEM_BYTES).sum())
-            }
+            LeaseRequest::Show { lease, with_keys: true } => node
+                .reader
+                .leases()
+                .get(lease)
+                .map_or(0, |(_, keys)| keys.map(|key| key.len() + ITEM_BYTES).sum()),
             _ => 0,
         });
         Room::of(self, bytes).await

@@ -4,7 +4,6 @@
 //! arrived. A [`Budget`] enforces a limit that the operator has set: a request that exceeds it is answered as `Overloaded`, and
 //! was not done. [`memory`](crate::server::memory) bounds what clients can make a node hold.
 
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
- fn a_budget_refuses_more_than_its_limit_and_is_returned() {
+    fn a_budget_refuses_more_than_its_limit_and_is_returned() {
         let budget = Budget::new("things", 10);
         let all = budget.take(10).unwrap();
         assert!(matches!(budget.take(1), Err(ServerReason::Overloaded { .. })));

@@ -40,7 +40,7 @@ use raft::clock::BoxFuture;
 use raft::core::{Reason, RequestError};
 
 use crate::client::{Client, ClientError, ClientReason};
-use crate::command::{Caller, CommandBody};
+use crate::command::Caller;
 use crate::state_machine::RESULT_DAMAGED;
 use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
@@ -72,8 +72,6 @@ pub use status::{Counts, MemberState};
 pub use upgrade::UpgradeError;
 pub use why::with_member_names;
 pub(crate) use write::{Admission, Admitted};
-
-
 
 /// The state that all connections of a server share.
 pub(crate) struct Service {
@@ -156,7 +154,7 @@ impl Service {
 
     pub(crate) fn new(local: Arc<Local>) -> Arc<Self> {
         let limits = local.options.limits;
-let memory = Memory::new(limits.proposal_bytes_max);
+        let memory = Memory::new(limits.proposal_bytes_max);
         Arc::new_cyclic(|service: &Weak<Self>| {
             let (service, own) = (service.clone(), Arc::clone(&local));
             let attempt = move |body: &RequestBody, timeout: Duration| -> Attempt {
@@ -205,7 +203,6 @@ let memory = Memory::new(limits.proposal_bytes_max);
 
     /// Forwards a request of [`Api::client`] as it is. A command must have been admitted.
     pub(crate) async fn relay(self: Arc<Self>, body: RequestBody) -> Outcome {
-        
         self.forwarder.call(body).await.map_err(|error| error.map(server_reason))
     }
 }

@@ -38,7 +38,7 @@ pub struct ConnectionQuota(Arc<Shares>);
 
 struct Shares {
     account: Account,
- watches: Arc<Budget>,
+    watches: Arc<Budget>,
     past_reads: PastReads,
     renewals: Limiter,
     logins: Limiter,
@@ -48,7 +48,7 @@ struct Shares {
 /// Counts a watch toward the limits until it is dropped.
 pub struct WatchPermit {
     _count: Option<Reservation>,
- _memory: Charge,
+    _memory: Charge,
 }
 
 /// Counts a request among the running ones of its connection until it is dropped.
@@ -77,7 +77,10 @@ impl Api {
     fn quota(&self, memory: &Arc<Memory>, source: Option<Arc<Source>>) -> ConnectionQuota {
         ConnectionQuota(Arc::new(Shares {
             account: Account::new(memory),
-            watches: Budget::new("watches on this connection", watches_max(&self.service.local.options.limits)),
+            watches: Budget::new(
+                "watches on this connection",
+                watches_max(&self.service.local.options.limits),
+            ),
             past_reads: PastReads::default(),
             renewals: Limiter::new(RENEWALS_MAX),
             logins: Limiter::new(LOGINS_MAX),
@@ -139,4 +142,3 @@ async fn acquire(limiter: Option<&Limiter>) -> RequestPermit {
         None => RequestPermit { _permit: None },
     }
 }
-

@@ -14,7 +14,6 @@ pub struct RangePages {
     /// With the revision of the first page, and what is left of the limit.
     range: Range,
     page: Page,
-    
 }
 
 impl Api {

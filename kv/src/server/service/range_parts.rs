@@ -50,7 +50,7 @@ pub struct RangeParts {
 
 impl Api {
     /// Like [`range`](Self::range). But a range in key order that is larger than `part_bytes` has no pairs in its result: they
-    /// follow in parts of about that size, unless they are very many small ones. 
+    /// follow in parts of about that size, unless they are very many small ones.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -72,7 +72,8 @@ impl Api {
             let mut room = Room::for_range(self).await;
             loop {
                 meter.enter(Stage::Reading);
-                let whole = self.scan_up_to(&reader, (range.clone(), Page::default()), part_bytes.min(room.bytes()));
+                let whole =
+                    self.scan_up_to(&reader, (range.clone(), Page::default()), part_bytes.min(room.bytes()));
                 if let Some(whole) = whole.await.map_err(|failure| self.read_error(failure))? {
                     meter.found(&whole);
                     return Ok((whole, None));

@@ -88,7 +88,7 @@ impl Service {
     }
 
     /// Waits until this member may answer a client's read. It fails if the leadership is in doubt.
-    async fn confirm(
+    pub(crate) async fn confirm(
         &self,
         consistency: Consistency,
         timeout: Duration,
@@ -119,14 +119,23 @@ impl Api {
     pub async fn range(&self, range: Range, consistency: Consistency) -> Result<RangeResult, ClientError> {
         let mut meter = Meter::of_range(self.sender(), &range.range);
         let reader = self.admit_read(&range.range, consistency).await?;
- self.read(reader, range, Page::default(), &mut meter)
+        self.read(reader, range, Page::default(), &mut meter)
             .await
             .map_err(|failure| self.read_error(failure))
     }
 
     /// Checks a read against the limits, and waits until this member may answer it.
-    pub(super) async fn admit_read(&self, keys: &KeyRange, consistency: Consistency) -> Result<&KvReader, ClientError> {
-        self.service.local.options.requests.check_read(keys).map_err(|limit| self.local_error(limit.into()))?;
+    pub(super) async fn admit_read(
+        &self,
+        keys: &KeyRange,
+        consistency: Consistency,
+    ) -> Result<&KvReader, ClientError> {
+        self.service
+            .local
+            .options
+            .requests
+            .check_read(keys)
+            .map_err(|limit| self.local_error(limit.into()))?;
         Ok(&self.up_to_date(consistency).await?.reader)
     }
 
@@ -242,23 +251,24 @@ impl Api {
         let service = &self.service;
         let local_error = |reason| self.local_error(reason);
         service.local.options.requests.check(&operation).map_err(|limit| local_error(limit.into()))?;
-        
+
         let reader = self.up_to_date(consistency).await?.reader.clone();
         let operation = Arc::new(operation);
         meter.enter(Stage::Queue);
         let mut room = Room::for_range(self).await;
         loop {
             meter.enter(Stage::Reading);
-            let (bytes_max, is_small) = (TXN_RANGES_BYTES_MAX.min(room.bytes() as u64), room.bytes() <= SMALL_BYTES);
+            let (bytes_max, is_small) =
+                (TXN_RANGES_BYTES_MAX.min(room.bytes() as u64), room.bytes() <= SMALL_BYTES);
             let read = || {
                 let (reader, caller, operation) =
                     (reader.clone(), self.caller.clone(), Arc::clone(&operation));
                 let read = move || reader.execute(&caller, &operation, bytes_max);
                 async move {
                     match is_small {
-  true => run_on(&service.local.worker, read).await,
-  false => service.local.range_workers.run(read).await,
-}
+                        true => run_on(&service.local.worker, read).await,
+                        false => service.local.range_workers.run(read).await,
+                    }
                 }
             };
             let done = service.after_repairs(read).await.map_err(local_error)?;
@@ -270,7 +280,7 @@ impl Api {
                 return Err(ClientReason::Refused(Refusal::AnswerTooLarge).into());
             }
             meter.enter(Stage::Queue);
-room = room.grow(self).await.map_err(local_error)?;
+            room = room.grow(self).await.map_err(local_error)?;
         }
     }
 

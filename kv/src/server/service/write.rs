@@ -119,7 +119,11 @@ impl Api {
 
     /// Checks a command against the limits. Commands about sessions have no operation. One that `has_waited` on the member that
     /// forwards it does not wait again.
-    pub(crate) fn admit_write(&self, operation: Option<&Operation>, has_waited: bool) -> Result<Admission, ServerReason> {
+    pub(crate) fn admit_write(
+        &self,
+        operation: Option<&Operation>,
+        has_waited: bool,
+    ) -> Result<Admission, ServerReason> {
         let (service, mut cost) = (&self.service, Cost::default());
         if let Some(operation) = operation {
             if operation.is_too_deep() {
@@ -153,10 +157,11 @@ impl Api {
     async fn write(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
         let mut meter = Meter::of_operation(self.sender(), &operation, true);
         self.check(|_| Ok(())).await?;
-        let waiting = match self.admit_write(Some(&operation), false).map_err(|reason| self.local_error(reason))? {
-            Admission::Now(_admitted) => return self.forward(operation, until_known, &mut meter).await,
-            Admission::Later(waiting) => waiting,
-        };
+        let waiting =
+            match self.admit_write(Some(&operation), false).map_err(|reason| self.local_error(reason))? {
+                Admission::Now(_admitted) => return self.forward(operation, until_known, &mut meter).await,
+                Admission::Later(waiting) => waiting,
+            };
         // Few commands need this, so the others need no space for it.
         Box::pin(async move {
             let permits = waiting.await.map_err(|reason| self.local_error(reason))?;

@@ -38,11 +38,15 @@ pub(crate) trait RequestBody:
 {
 }
 
-impl<B> RequestBody for B where B: http_body::Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static {}
+impl<B> RequestBody for B where
+    B: http_body::Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static
+{
+}
 
 /// The memory that a request takes before its first message.
 pub(crate) fn call_bytes<B>(request: &Request<B>) -> usize {
-    let headers = request.headers().iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+    let headers =
+        request.headers().iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
     CALL_BYTES + request.uri().path_and_query().map_or(0, |path| path.as_str().len()) + headers.sum::<usize>()
 }
 
@@ -79,7 +83,8 @@ impl<B: RequestBody> Input<B> {
         while self.rest.is_empty() {
             self.rest = Bytes::new();
             let Some(frame) = self.body.frame().await else { return Ok(false) };
-            self.rest = frame.map_err(|error| Status::from_error(error.into()))?.into_data().unwrap_or_default();
+            self.rest =
+                frame.map_err(|error| Status::from_error(error.into()))?.into_data().unwrap_or_default();
         }
         Ok(true)
     }
@@ -117,7 +122,11 @@ impl<B: RequestBody> Input<B> {
                 message.bytes = inflate(&message.bytes, bytes_max)?;
                 cover(&mut message.held, message.bytes.len())?;
             }
-            _ => return Err(Status::internal("the message's compression does not match the header grpc-encoding")),
+            _ => {
+                return Err(Status::internal(
+                    "the message's compression does not match the header grpc-encoding",
+                ));
+            }
         }
         Ok(message)
     }

@@ -30,7 +30,12 @@ pub(crate) fn send(account: &Account, response: Response<Body>) -> Response<Body
 }
 
 /// Makes a stream take its next message only while its connection has room in `pool`. It holds `call` until it ends.
-pub(crate) fn pace(account: &Account, pool: Pool, call: Charge, mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn pace(
+    account: &Account,
+    pool: Pool,
+    call: Charge,
+    mut response: Response<Body>,
+) -> Response<Body> {
     response.extensions_mut().insert(pool);
     response.map(|body| Body::new(Paced { body, gate: Gate::new(account.clone(), pool), _call: call }))
 }
@@ -85,7 +90,9 @@ impl http_body::Body for Sending {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         if self.rest.is_empty() {
-            let data = match ready!(Pin::new(&mut self.body).poll_frame(cx)).map(|frame| frame.map(Frame::into_data)) {
+            let data = match ready!(Pin::new(&mut self.body).poll_frame(cx))
+                .map(|frame| frame.map(Frame::into_data))
+            {
                 Some(Ok(Ok(data))) => data,
                 Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),

@@ -2,24 +2,24 @@
 
 use std::task::Poll;
 
-use futures_util::stream::{self, BoxStream};
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
 use futures_util::{Future, Stream, StreamExt, TryStreamExt, future};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use kv::server::Api;
 use kv::server::memory::Pool;
 use prost::Message;
-use tonic::body::Body;
-use kv::server::Api;
 use tonic::Status;
-
+use tonic::body::Body;
 
 use super::{responses, unary};
 use crate::messages::error::Error;
 
 /// Whether the client wants an error if this member knows no leader, instead of waiting for one.
-pub(crate) fn needs_leader(headers: &HeaderMap) -> bool { headers.get("hasleader").is_some_and(|value| value == "true")
+pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 /// Ends `responses` with an error when the server stops, and with `needs_leader` also when this member is cut off from
@@ -75,4 +75,3 @@ pub(crate) fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + '
     });
     Body::new(StreamBody::new(frames))
 }
-

@@ -34,7 +34,10 @@ pub(in crate::services) struct Call<B> {
 
 impl<B: RequestBody> Call<B> {
     /// Answers with the result of `method`.
-    pub(in crate::services) fn unary<In, Out, F>(self, method: impl FnOnce(Api, In) -> F + Send + 'static) -> Answering
+    pub(in crate::services) fn unary<In, Out, F>(
+        self,
+        method: impl FnOnce(Api, In) -> F + Send + 'static,
+    ) -> Answering
     where
         In: Message + Default,
         Out: Message + 'static,
@@ -142,4 +145,3 @@ impl http_body::Body for Answer {
         matches!(self, Self::End)
     }
 }
-

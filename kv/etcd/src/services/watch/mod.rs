@@ -17,7 +17,9 @@ use message::Responses;
 use watches::Watches;
 
 /// Answers the service's only method.
-pub(super) fn call(Call { api, resources, request }: Call<impl RequestBody>) -> Result<Response<Body>, Status> {
+pub(super) fn call(
+    Call { api, resources, request }: Call<impl RequestBody>,
+) -> Result<Response<Body>, Status> {
     let needs_leader = stream::needs_leader(request.headers());
     let watches = Watches::new(api.clone(), requests::each(&api, request)?, resources);
     Ok(unary::response(Body::new(Responses::new(stream::guard(watches, &api, needs_leader)))))
