@@ -20,6 +20,8 @@ pub mod client;
 pub mod command;
 pub mod dry_run;
 pub mod limits;
+#[doc(hidden)]
+pub mod quorum_check;
 mod renamed;
 pub mod undo;
 pub mod watch;

@@ -27,8 +27,7 @@ use super::worker_pool::WorkerPool;
 /// How long a request of a front end may take, including retries after a change of leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// A command that changes nothing but the cluster time: no session has this id.
-pub(crate) const NO_OP: CommandBody = CommandBody::KeepAlive { session: SessionId(0) };
+
 
 /// Receives the response to a proposed command.
 pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;

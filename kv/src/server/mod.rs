@@ -66,7 +66,7 @@ pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
-pub use service::{
+pub use service::{Proof, Watch, WatchEnd, 
     Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
     MemberState, RangePages, RangeParts, RequestPermit, SavedState, UpgradeError, ValueDamage, WatchPermit,
     with_member_names,

@@ -8,21 +8,20 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use kv::client::{Client, ClientError};
 use kv::dry_run::{Danger, DryRun};
-use kv::wire::{Membership, PeerReport};
+use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
 
 use super::view::{View, dry_run_json, dry_run_text};
 use crate::cli::{ChangeArgs, GlobalArgs};
 use crate::commands::{client, process_seed};
-use crate::config::TICK;
+
 use crate::failure::Failure;
 use crate::output::{print, print_json};
 
 /// How often to ask for the membership while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The same for the answers of the voters.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A learner has caught up when a round takes at most this long (§4.2.1).
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
@@ -101,37 +100,6 @@ impl Changing {
         }
     }
 
-    /// Checks again before the change: other members may have failed while the new one caught up.
-    pub(super) fn check(&self, view: &View, changes: &[Change]) -> Result<(), Failure> {
-        let dry_run = DryRun::new(&view.membership.configuration, changes, &view.answering());
-        match dry_run.danger() {
-            Some(danger) if !self.force => Err(refused(&danger)),
-            _ => Ok(()),
-        }
-    }
-
-    /// Waits until enough voters have answered the leader since this call. A view counts one that died a moment ago.
-    async fn confirm_quorum(&self, view: &View, changes: &[Change]) -> Result<(), Failure> {
-        let begun = RealClock.now();
-        loop {
-            clock::sleep(&RealClock, CONFIRM_INTERVAL).await;
-            let waited = RealClock.now().since(begun);
-            let leader = self.client.leader_status().await?;
-            let danger = |counts: &dyn Fn(&PeerReport) -> bool| {
-                let peers =
-                    leader.peers.iter().filter(|peer| peer.answers && counts(peer)).map(|peer| peer.id);
-                let answering = peers.chain([leader.id]).map(NodeId).collect();
-                DryRun::new(&view.membership.configuration, changes, &answering).danger()
-            };
-            let Some(found) = danger(&|peer| TICK * peer.silent_ticks.saturating_add(1) <= waited) else {
-                return Ok(());
-            };
-            if waited >= self.global.timeout || danger(&|_| true).is_some() {
-                return Err(refused(&found));
-            }
-        }
-    }
-
     /// Makes the change, based on `view`. If its outcome is unknown, reads the membership until `made` holds.
     pub(super) async fn make(
         &self,
@@ -139,8 +107,11 @@ impl Changing {
         changes: Vec<Change>,
         made: impl Fn(&View) -> bool,
     ) -> Result<(), Failure> {
-        if !self.force {
-            self.confirm_quorum(view, &changes).await?;
+        // Other members may have failed since the plan, or just before it.
+        if !self.force
+            && let Some(danger) = self.client.danger_of(&view.membership.configuration, &changes).await?
+        {
+            return Err(refused(&danger));
         }
         let result = self.client.change_members(changes, Some(view.membership.index)).await;
         self.made(result, made).await

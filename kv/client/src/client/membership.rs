@@ -7,8 +7,10 @@
 //! [`AlreadyMember`]: raft::core::Reason::AlreadyMember
 //! [`NothingToChange`]: raft::core::Reason::NothingToChange
 
-use raft::core::{Change, Lease, NodeId};
+use raft::core::{Change, Configuration, Lease, NodeId};
 
+use crate::dry_run::Danger;
+use crate::quorum_check::{self, NO_OP};
 use crate::wire::{Membership, NodeReport, Reply, RequestBody};
 
 use super::call::{Called, Kind};
@@ -41,7 +43,7 @@ impl Client {
     /// `expected`, does so only if the current configuration has this [index](Membership::index).
     ///
     /// Without `expected`, the leader refuses a change after which too few voters would answer. With it, the change is forced:
-    /// check it with [`dry_run`](crate::dry_run) first. Use [`add_member`](Self::add_member) for new members.
+    /// check it with [`danger_of`](Self::danger_of) first. Use [`add_member`](Self::add_member) for new members.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -51,6 +53,19 @@ impl Client {
         expected: Option<u64>,
     ) -> Result<Membership, ClientError> {
         membership_of(self.inner.call(RequestBody::ChangeMembers { changes, expected }, Kind::Write).await?)
+    }
+
+    /// Returns why `changes` would stop the cluster now, if they would. A voter that has just failed does not count.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn danger_of(
+        &self,
+        configuration: &Configuration,
+        changes: &[Change],
+    ) -> Result<Option<Danger>, ClientError> {
+        let mark = self.inner.call(RequestBody::Propose(NO_OP), Kind::IdempotentWrite);
+        quorum_check::danger(configuration, changes, &*self.inner.clock, mark, || self.leader_status()).await
     }
 
     /// Adds a node as a learner, after checking that it answers at its address. Returns the new configuration.

@@ -1,4 +1,4 @@
-//! Finds the user that sent a request, and checks whether the method allows that user.
+//! Takes the method and the credentials from a request, for the service to judge.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,12 +6,11 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, header};
 use kv::auth::Rule;
-use kv::command::{AuthError, Caller};
-use kv::server::Api;
+use kv::server::{Api, Proof};
 use tonic::Status;
 
 use crate::CertificateName;
-use crate::messages::error::{Error, status};
+use crate::messages::error::status;
 
 /// The name of a token in gRPC's metadata. JSON requests have it in the header `Authorization`.
 const TOKEN: &str = "token";
@@ -31,40 +30,18 @@ pub(crate) fn needs_no_check<B>(request: &Request<B>) -> bool {
         && rule(request.uri().path()) == Some(Rule::Keys)
 }
 
-/// Finds the user that sent a request, and applies the [`Rule`] of its method. Returns the store as that user sees it. This is
-/// the only place that decides it.
-///
-/// A client without a token is the user whose name is in its certificate.
+/// Returns the store as the sender of a request sees it, if the method admits that caller.
 pub(crate) async fn admit(api: &Api, request: &Parts) -> Result<Api, Status> {
     let rule = rule(request.uri.path()).ok_or_else(|| Status::unimplemented("unknown service or method"))?;
-    let caller = match (token(&request.headers), request.extensions.get::<CertificateName>()) {
-        // These must work whatever the client has sent, and while the member cannot judge it.
-        _ if rule == Rule::Anyone => Caller::Anonymous,
-        (Some(token), _) => {
-            // Some programs send it as most HTTP services want it.
-            let token = token.as_bytes();
-            let token = bytes(token.strip_prefix(b"Bearer ").unwrap_or(token));
-            api.identify_for(rule, &token).await.map_err(|error| status(&error))?
-        }
-        (None, Some(CertificateName(name))) => certified(api, name).await?,
-        (None, None) => Caller::Anonymous,
+    // Some programs send it as most HTTP services want it.
+    let token = token(&request.headers).map(HeaderValue::as_bytes);
+    let token = token.map(|token| bytes(token.strip_prefix(b"Bearer ").unwrap_or(token)));
+    let proof = match (&token, request.extensions.get::<CertificateName>()) {
+        (Some(token), _) => Proof::Token(token),
+        (None, Some(CertificateName(name))) => Proof::Certificate(name),
+        (None, None) => Proof::None,
     };
-    let api = api.for_caller(caller);
-    api.admit(rule).await.map_err(|error| status(&error))?;
-    Ok(api)
-}
-
-/// The user with the name in a certificate. As in etcd, a name without a user is denied: a new token would not help.
-async fn certified(api: &Api, name: &str) -> Result<Caller, Status> {
-    match api.user(name).await {
-        // This member may not know the newest users yet.
-        Caller::Unknown => {
-            let users = api.auth_of_member().await.map_err(|error| status(&error))?;
-            let caller = if users.is_enabled() { users.caller(name) } else { Some(Caller::Anonymous) };
-            caller.ok_or_else(|| Error::of_auth(AuthError::PermissionDenied).into())
-        }
-        caller => Ok(caller),
-    }
+    api.enter(rule, proof).await.map_err(|error| status(&error))
 }
 
 /// The token with this text. A JSON web token stays as it is. No valid token is empty, so that is the result for other texts.

@@ -12,7 +12,7 @@ use kv::command::{
     Compare, CompareTarget, DeleteRange, Direction, Filter, KeyRange, KeyValue, LeaseId, Operation,
     OperationResult, Order, OrderBy, Put, Range, Relation, Revision, Txn, TxnOperation, TxnResult,
 };
-use kv::server::{Api, WatchPermit};
+use kv::server::{Api, WatchEnd, WatchPermit};
 use kv::watch::{WatchError, WatchRequest};
 use tonic::Status;
 
@@ -81,20 +81,13 @@ pub(crate) async fn next_change(
     after: Revision,
     no_put: bool,
 ) -> Result<Option<KeyValue>, Status> {
-    let hub = api.watches().ok_or(Error::NO_LEADER)?;
+    
     let request = WatchRequest { from: Some(after + 1), no_put, ..WatchRequest::new(range) };
-    let mut watcher = hub.watch(&request).sharing(&api.past_reads());
-    let next = tokio::select! {
-        biased;
-        next = watcher.next() => next,
-        error = api.until_refused(|rights| rights.read(&request.range)) => return Err(Error::of_auth(error).into()),
-    };
-    // The users that this member knows now are at least as new as the change.
-    api.check_here(|rights| rights.read(&request.range)).map_err(Error::of_auth)?;
-    match next {
+    match async { api.watch(&request)?.sharing(&api.past_reads()).next().await }.await {
         Ok(batch) => Ok(batch.events().next().map(|event| event.kv.clone())),
-        Err(WatchError::Compacted { .. }) => Ok(None),
-        Err(WatchError::Stopped) => Err(Error::STOPPED.into()),
+        Err(WatchEnd::Refused(error)) => Err(Error::of_auth(error).into()),
+        Err(WatchEnd::Failed(WatchError::Compacted { .. })) => Ok(None),
+        Err(WatchEnd::Failed(WatchError::Stopped)) => Err(Error::STOPPED.into()),
     }
 }
 

@@ -4,10 +4,9 @@
 //! names the user that it asks for; [`apply`](crate::state_machine) checks what that user may do. A user sends a token, or is
 //! the one whose name is in its certificate. Everyone may read reports about nodes.
 
-use crate::auth::{Auth, Rule};
+use crate::auth::Rule;
 use crate::command::{AuthError, Caller, CommandBody};
-use crate::server::local::Attached;
-use crate::server::service::Service;
+use crate::server::service::{Proof, Service};
 use crate::wire::{RequestBody, ServerReason};
 
 use super::Origin;
@@ -49,7 +48,14 @@ impl Service {
         // Without a node, `ready` says why there is none.
         let node = self.local.node().map_or_else(|| self.local.ready(), Ok)?;
         let auth = node.reader.auth_for_callers().map_err(|_| node.behind())?;
-        let sender = self.sender(node, &auth, origin, token).map_err(ServerReason::Auth)?;
+        let proof = match origin {
+            Origin::Client(from) if token.is_empty() => from.name().map_or(Proof::None, Proof::Certificate),
+            Origin::Client(_) => Proof::Token(token),
+            _ if token.is_empty() => Proof::None,
+            _ => Proof::MemberToken(token),
+        };
+        let sender = node.identify(&self.tokens, &auth, Rule::Keys, proof).map_err(ServerReason::Auth)?;
+        auth.rights(&sender).and_then(|rights| rights.root()).map_err(ServerReason::Auth)?;
         if sender == Caller::Cluster {
             return Ok(None);
         }
@@ -71,30 +77,7 @@ impl Service {
         })
     }
 
-    /// Finds the sender of a request, and refuses it unless it may do everything.
-    fn sender(
-        &self,
-        node: &Attached,
-        auth: &Auth,
-        origin: &Origin,
-        token: &[u8],
-    ) -> Result<Caller, AuthError> {
-        let sender = match origin {
-            _ if !token.is_empty() => match node.identify(&self.tokens, auth, token) {
-                Err(AuthError::NotEnabled) => Caller::Anonymous,
-                // The token of a member does not expire, so it must be of no use where clients connect.
-                Ok(Caller::Cluster) if matches!(origin, Origin::Client(_)) => Caller::Unknown,
-                checked => checked?,
-            },
-            Origin::Client(from) if auth.is_enabled() => match from.name() {
-                Some(name) => auth.caller(name).ok_or(AuthError::PermissionDenied)?,
-                None => Caller::Anonymous,
-            },
-            _ => Caller::Anonymous,
-        };
-        auth.rights(&sender)?.root()?;
-        Ok(sender)
-    }
+    
 
     /// Refuses the answer to a read if `sender` has lost its rights when the read has ended. A watch can wait for long, and a
     /// member that has just started learns only while the read waits that authentication is enabled.

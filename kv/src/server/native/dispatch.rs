@@ -126,9 +126,8 @@ impl Dispatcher {
         let taken = self.account().take(Pool::Requests, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
         let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
-                let caller = reader.as_ref().unwrap_or(&Caller::Anonymous);
-                meter = self.meter(&body, caller);
-                (self.dispatch(body, Duration::from_millis(timeout_ms.into()), caller, &mut meter), reader)
+                meter = self.meter(&body, reader.as_ref().unwrap_or(&Caller::Anonymous));
+                (self.dispatch(body, Duration::from_millis(timeout_ms.into()), reader.as_ref(), &mut meter), reader)
             }
             Err(reason) => (Err(reason), None),
         };
@@ -151,8 +150,7 @@ impl Dispatcher {
         &self,
         body: RequestBody,
         timeout: Duration,
-        reader: &Caller,
-        meter: &mut Meter,
+        reader: Option<&Caller>, meter: &mut Meter,
     ) -> Result<Work, ServerReason> {
         let service = &self.api.service;
         let is_in_process = matches!(self.origin, Origin::InProcess);
@@ -161,12 +159,9 @@ impl Dispatcher {
                 let mode = if is_in_process && mode == ReadMode::Leader { ReadMode::Any } else { mode };
                 self.range(range, after, mode, timeout, std::mem::take(meter))?
             }
-            RequestBody::Watch { request, wait_ms } => watch::start(
-                &self.api,
-                (self.source.as_ref(), reader),
-                &request,
-                Duration::from_millis(wait_ms.into()),
-            )?,
+            RequestBody::Watch { request, wait_ms } => {
+ let api = reader.map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader.clone()));
+ watch::start(&api, &request, Duration::from_millis(wait_ms.into()))? }
             RequestBody::Propose(_) => return self.propose(body, timeout, meter),
             RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => {
                 lead(service, is_in_process, body, timeout)?

@@ -11,26 +11,25 @@ use raft::core::Reason;
 
 use crate::command::Refusal;
 use crate::server::local::Local;
-use crate::server::service::{Api, Running};
-use crate::server::usage::{Sender, WatchMeter};
-use crate::watch::{WatchError, WatchRequest, Watcher};
+use crate::server::service::{Api, Running, Watch, WatchEnd};
+use crate::watch::{WatchError, WatchRequest};
 use crate::wire::{Outcome, Reply, ServerReason};
 
 /// Starts to wait for the next events of a watch, but for at most `wait`.
 pub(super) fn start(
     api: &Api,
-    sender: Sender<'_>,
+    
     request: &WatchRequest,
     wait: Duration,
 ) -> Result<Running, ServerReason> {
     let permit = api.watch_permit(&request.range, 0)?;
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
-    let watcher = local.ready()?.watches.watch(request);
-    let meter = WatchMeter::new(sender, &request.range);
+    let watch = api.watch(request).map_err(reason)?;
+    let meter = api.watch_meter(&request.range);
     Ok(Running::new(async move {
         let _permit = permit;
-        let outcome = next_events(&local, watcher, wait).await;
+        let outcome = next_events(&local, watch, wait).await;
         if let Ok(Reply::Events { events, .. }) = &outcome {
             let pairs = events.iter().flat_map(|event| event.prev_kv.iter().chain([&event.kv]));
             meter.sent(events.len(), pairs.map(|pair| pair.key.len() + pair.value.len()).sum());
@@ -49,19 +48,26 @@ fn check_connected(local: &Local) -> Result<(), ServerReason> {
     node.check_stale_reads()
 }
 
-async fn next_events(local: &Local, mut watcher: Watcher, wait: Duration) -> Outcome {
-    let from = watcher.position().saturating_add(1);
-    match clock::timeout(&*local.clock, wait, watcher.next()).await {
+async fn next_events(local: &Local, mut watch: Watch, wait: Duration) -> Outcome {
+    let from = watch.watcher().position().saturating_add(1);
+    match clock::timeout(&*local.clock, wait, watch.next()).await {
         Ok(Ok(batch)) => {
             Ok(Reply::Events { events: batch.events().cloned().collect(), through: batch.through })
         }
-        Ok(Err(WatchError::Compacted { compacted })) => {
+        Ok(Err(WatchEnd::Failed(WatchError::Compacted { compacted }))) => {
             Ok(Reply::RangeRefused(Refusal::RevisionCompacted { requested: from, oldest: compacted }))
         }
-        Ok(Err(WatchError::Stopped)) => Err(ServerReason::from(Reason::Stopped).into()),
+        Ok(Err(end)) => Err(reason(end).into()),
         Err(clock::Elapsed) => {
             check_connected(local)?;
-            Ok(Reply::Events { events: Vec::new(), through: watcher.position() })
+            Ok(Reply::Events { events: Vec::new(), through: watch.watcher().position() })
         }
+    }
+}
+
+fn reason(end: WatchEnd) -> ServerReason {
+    match end {
+        WatchEnd::Refused(error) => ServerReason::Auth(error),
+        WatchEnd::Failed(_) => Reason::Stopped.into(),
     }
 }

@@ -27,6 +27,7 @@ pub(super) mod tokens;
 mod top;
 pub(super) mod upgrade;
 mod users;
+mod watch;
 mod why;
 mod write;
 
@@ -70,6 +71,8 @@ pub use range_parts::RangeParts;
 pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
 pub use upgrade::UpgradeError;
+pub use tokens::Proof;
+pub use watch::{Watch, WatchEnd};
 pub use why::with_member_names;
 pub(crate) use write::{Admission, Admitted};
 

@@ -1,24 +1,12 @@
-//! Refuses a membership change that would stop the cluster.
-//!
-//! [`DryRun`] has the rule: a majority of the new voters must answer. Heartbeats do not show who does, because a member that
-//! has just crashed still counts for an election timeout. So the check commits an empty entry, and counts the members that
-//! replicate it.
+//! Makes a membership change, unless it would stop the cluster.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use raft::clock;
-use raft::core::{Change, NodeId};
+use raft::core::Change;
+use kv_client::quorum_check::{self, NO_OP};
 
 use super::{Api, Service};
 use crate::client::{ClientError, ClientReason};
-use crate::dry_run::{Danger, DryRun};
-use crate::server::local::NO_OP;
+use crate::dry_run::Danger;
 use crate::wire::{Membership, RequestBody, ServerReason};
-
-/// How long members may take to replicate the entry, and the pause between two looks.
-const WAIT_MAX: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(20);
 
 /// How often a change is checked again, because another one came between the check and the change.
 const CONFLICTS_MAX: u32 = 3;
@@ -43,32 +31,9 @@ impl Service {
             return Ok(None);
         }
         let Membership { index, configuration, .. } = self.ask_about_members(RequestBody::Membership).await?;
-        let without_answers = DryRun::new(&configuration, changes, &BTreeSet::new());
-        // The core refuses a change that leaves no voter, or promotes a stranger.
-        if !without_answers.changes_voters() || without_answers.after.voters.is_empty() {
-            return Ok(Some(index));
-        }
-        let added = without_answers.after.voters.into_iter().filter(|id| !configuration.contains(*id));
-        let added: Vec<NodeId> = added.collect();
-        // Whatever becomes of this entry, the change is not made yet.
-        let marked = self.forwarder.call(RequestBody::Propose(NO_OP)).await;
-        marked.map_err(|error| ClientError::NotDone(error.reason().clone()))?;
-        let deadline = self.local.clock.now() + WAIT_MAX;
-        let mut leader = self.leader_status().await?;
-        let barrier = leader.commit;
-        loop {
-            let answering = leader.peers.iter().filter(|peer| peer.answers && peer.matched >= barrier);
-            let answering = answering.map(|peer| peer.id).chain([leader.id]).map(NodeId);
-            let answering = answering.chain(added.iter().copied()).collect();
-            match DryRun::new(&configuration, changes, &answering).danger() {
-                None => return Ok(Some(index)),
-                Some(danger) if self.local.clock.now() >= deadline => {
-                    return Err(MemberChangeError::Unhealthy(danger));
-                }
-                Some(_) => clock::sleep(&*self.local.clock, PAUSE).await,
-            }
-            leader = self.leader_status().await?;
-        }
+        let mark = self.forwarder.call(RequestBody::Propose(NO_OP));
+        let danger = quorum_check::danger(&configuration, changes, &*self.local.clock, mark, || self.leader_status());
+        danger.await?.map_or(Ok(Some(index)), |danger| Err(MemberChangeError::Unhealthy(danger)))
     }
 }
 

@@ -92,6 +92,20 @@ impl Tokens {
     }
 }
 
+/// What a request has that shows who sent it.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub enum Proof<'a> {
+    /// Nothing.
+    None,
+    /// A token from a client.
+    Token(&'a [u8]),
+    /// A token that has arrived where members connect.
+    MemberToken(&'a [u8]),
+    /// The name in the certificate of a client without a token.
+    Certificate(&'a str),
+}
+
 impl Attached {
     fn audience(&self) -> Audience {
         Audience { cluster: self.raft.cluster().unwrap_or_default(), version: self.reader.cluster_version() }
@@ -102,24 +116,33 @@ impl Attached {
         auth.sign(caller, self.reader.cluster_time_ms(), self.audience())
     }
 
-    /// Returns the caller that a token stands for, if it is valid now.
-    pub(crate) fn identify(&self, tokens: &Tokens, auth: &Auth, token: &[u8]) -> Result<Caller, AuthError> {
-        self.identify_for(Rule::Keys, tokens, auth, token)
-    }
-
-    /// The same for a request with this rule.
-    pub(super) fn identify_for(
+    /// Finds the caller of a request with this rule, by the users in `auth`.
+    pub(crate) fn identify(
         &self,
-        rule: Rule,
         tokens: &Tokens,
         auth: &Auth,
-        token: &[u8],
+        rule: Rule,
+        proof: Proof<'_>,
     ) -> Result<Caller, AuthError> {
-        match as_issued(token).zip(tokens.issuer.get()) {
+        let token = match proof {
+            Proof::Token(token) | Proof::MemberToken(token) => token,
+            // As in etcd, a name without a user is denied: a new token would not help.
+            Proof::Certificate(name) if auth.is_enabled() => {
+                return auth.caller(name).ok_or(AuthError::PermissionDenied);
+            }
+            Proof::Certificate(_) | Proof::None => return Ok(Caller::Anonymous),
+        };
+        let checked = match as_issued(token).zip(tokens.issuer.get()) {
             Some((token, issuer)) => {
-                auth.issued_caller(&issuer.verify(token).ok_or(auth.invalid_token())?, rule)
+                issuer.verify(token).ok_or(auth.invalid_token()).and_then(|it| auth.issued_caller(&it, rule))
             }
             None => tokens.check(auth, token, self.reader.cluster_time_ms(), self.audience()),
+        };
+        match (checked, proof) {
+            (Err(AuthError::NotEnabled), _) => Ok(Caller::Anonymous),
+            // The token of a member does not expire, so it must be of no use where clients connect.
+            (Ok(Caller::Cluster), Proof::Token(_)) => Ok(Caller::Unknown),
+            (checked, _) => checked,
         }
     }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raft::clock;
 
 use super::Api;
+use super::tokens::Proof;
 use crate::auth::{Auth, AuthSettings, Rights, Rule, TokenIssuer};
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{AuthError, Caller};
@@ -36,44 +37,43 @@ impl Api {
         let _ = self.service.tokens.issuer.set(issuer);
     }
 
-    /// Finds the user that a token belongs to.
+    /// Finds the caller of a request, and applies the rule of its method. Returns the store as that caller sees it.
     ///
     /// # Errors
-    /// This member cannot judge the token yet, and cannot reach the cluster.
-    pub async fn identify(&self, token: &[u8]) -> Result<Caller, ClientError> {
-        self.identify_for(Rule::Keys, token).await
+    /// The caller is refused, or this member cannot judge it yet and cannot reach the cluster.
+    pub async fn enter(&self, rule: Rule, proof: Proof<'_>) -> Result<Api, ClientError> {
+        // These must work whatever the client has sent, and while the member cannot judge it.
+        let caller = if rule == Rule::Anyone { Caller::Anonymous } else { self.caller_of(rule, proof).await? };
+        let api = self.for_caller(caller);
+        api.admit(rule).await?;
+        Ok(api)
     }
 
-    /// The same for a request with this rule. An old token of an outside issuer is still valid where no keys are involved.
-    ///
-    /// # Errors
-    /// As for [`identify`](Self::identify).
-    pub async fn identify_for(&self, rule: Rule, token: &[u8]) -> Result<Caller, ClientError> {
+    pub(super) async fn caller_of(&self, rule: Rule, proof: Proof<'_>) -> Result<Caller, ClientError> {
         let check = || {
             let node = self.service.local.node().ok_or(AuthError::Behind)?;
-            node.identify_for(rule, &self.service.tokens, &*node.reader.auth_for_callers()?, token)
+            node.identify(&self.service.tokens, &*node.reader.auth_for_callers()?, rule, proof)
         };
-        let mut checked = check();
-        if checked == Err(AuthError::Behind) {
-            self.up_to_date(Consistency::Linearizable).await?;
-            checked = check();
-        }
-        Ok(match checked {
-            Ok(caller @ Caller::User { .. }) => caller,
-            Err(AuthError::NotEnabled) => Caller::Anonymous,
-            // The tokens of members are only for their own protocol.
-            Ok(_) | Err(_) => Caller::Unknown,
-        })
-    }
-
-    /// The user with this name, which the caller has proved by a certificate.
-    pub async fn user(&self, name: &str) -> Caller {
-        // If this fails, every request that depends on the user fails, too.
-        let _ = self.know_users().await;
-        match self.known_auth() {
-            Ok(auth) if auth.is_enabled() => auth.caller(name).unwrap_or(Caller::Unknown),
-            Ok(_) => Caller::Anonymous,
-            Err(_) => Caller::Unknown,
+        match proof {
+            Proof::None => Ok(Caller::Anonymous),
+            Proof::Certificate(_) => {
+                // If this fails, every request that depends on the user fails, too.
+                let _ = self.know_users().await;
+                if let Ok(caller) = check() {
+                    return Ok(caller);
+                }
+                // This member may not know the newest users yet.
+                self.auth_of_member().await?;
+                check().map_err(refused)
+            }
+            Proof::Token(_) | Proof::MemberToken(_) => {
+                let mut checked = check();
+                if checked == Err(AuthError::Behind) {
+                    self.up_to_date(Consistency::Linearizable).await?;
+                    checked = check();
+                }
+                Ok(checked.unwrap_or(Caller::Unknown))
+            }
         }
     }
 

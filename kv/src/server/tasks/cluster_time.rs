@@ -8,7 +8,8 @@ use raft::clock;
 use raft::node::Leadership;
 use tokio::sync::watch;
 
-use crate::server::local::{Local, NO_OP};
+use crate::server::local::Local;
+use kv_client::quorum_check::NO_OP;
 use crate::server::service::Service;
 use crate::server::service::tokens::precision_ms;
 

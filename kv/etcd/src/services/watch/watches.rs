@@ -13,8 +13,8 @@ use futures_util::future::{AbortHandle, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use kv::command::{AuthError, KeyRange, Revision};
 use kv::server::usage::WatchMeter;
-use kv::server::{Api, WatchPermit};
-use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
+use kv::server::{Api, WatchEnd, WatchPermit};
+use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest};
 use tonic::Status;
 
 use super::message::{Outgoing, encoded_bytes, event};
@@ -32,12 +32,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A watch, and what it has reported.
-type Reported = (i64, Watcher, Result<WatchBatch, WatchError>);
+type Reported = (i64, kv::server::Watch, Result<WatchBatch, WatchEnd>);
 
 /// The client's options for a watch.
 struct Watch {
     meter: WatchMeter,
-    range: KeyRange,
     _permit: WatchPermit,
     reports_progress: bool,
     allows_fragments: bool,
@@ -89,17 +88,12 @@ pub(super) struct Watches {
     due: BoxFuture<'static, ()>,
     resources: Arc<Resources>,
     past_reads: PastReads,
-    /// The revision of the users and roles that allow all watches, and the wait for the next one.
-    users_revision: u64,
-    users_change: BoxFuture<'static, ()>,
+    
     /// Ends the stream after the responses that are ready.
     refusal: Option<Status>,
 }
 
-fn users_change(api: &Api, revision: u64) -> BoxFuture<'static, ()> {
-    let api = api.clone();
-    Box::pin(async move { api.users_change(revision).await })
-}
+
 
 /// Why a caller may not watch. Clients compare the whole text, as Go prints such an error.
 fn denial(error: AuthError) -> String {
@@ -124,7 +118,7 @@ fn watched(key: &[u8], end: &[u8]) -> Result<KeyRange, String> {
 
 impl Watches {
     pub(super) fn new(api: Api, requests: Messages<pb::WatchRequest>, resources: Arc<Resources>) -> Self {
-        let users_revision = api.users_revision();
+        
         Self {
             requests: Some(requests),
             watches: BTreeMap::new(),
@@ -136,8 +130,7 @@ impl Watches {
             due: api.sleep(resources.options.progress_interval),
             resources,
             past_reads: api.past_reads(),
-            users_revision,
-            users_change: users_change(&api, users_revision),
+            
             refusal: None,
             api,
         }
@@ -184,33 +177,39 @@ impl Watches {
         }
     }
 
-    /// Cancels the watches that the newest users and roles do not allow. If the caller is no user any more, the stream ends too,
-    /// so that the client opens another one with new credentials.
-    fn check_rights(&mut self) {
-        let revision = self.api.users_revision();
-        if std::mem::replace(&mut self.users_revision, revision) == revision || raft::mutant!("watch-revoked")
-        {
-            return;
-        }
-        let refusal = |watch: &Watch| self.api.check_here(|rights| rights.read(&watch.range)).err();
-        let refused: Vec<_> =
-            self.watches.iter().filter_map(|(id, watch)| Some((*id, refusal(watch)?))).collect();
-        for (id, error) in refused {
-            self.cancel(id, denial(error));
-            if error != AuthError::PermissionDenied {
-                self.refusal = Some(Error::of_auth(error).into());
+    /// Cancels a watch that is no longer allowed. If the caller is no user any more, the whole stream ends, so that the client
+    /// opens another one with new credentials.
+    fn refuse(&mut self, id: i64, error: AuthError) {
+        self.cancel(id, denial(error));
+        if error != AuthError::PermissionDenied {
+            while let Some(other) = self.watches.keys().next().copied() {
+                self.cancel(other, denial(error));
             }
+            self.refusal = Some(Error::of_auth(error).into());
         }
     }
 
     /// Starts a watch, or returns why not.
     fn create(&mut self, request: &pb::WatchCreateRequest) -> Result<(), String> {
-        let hub = self.api.watches().cloned().ok_or_else(|| text(Error::NO_LEADER))?;
+        
         if request.start_revision < 0 {
             return Err(text(Error::COMPACTED));
         }
         let range = watched(&request.key, &request.range_end)?;
-        self.api.check_here(|rights| rights.read(&range)).map_err(denial)?;
+        let filters = |kind: FilterType| request.filters.contains(&kind.into());
+        let from = Some(crate::messages::convert::number(request.start_revision)).filter(|from| *from > 0);
+        let watch = self.api.watch(&WatchRequest {
+            range: range.clone(),
+            from,
+            prev_kv: request.prev_kv,
+            no_put: filters(FilterType::Noput),
+            no_delete: filters(FilterType::Nodelete),
+        });
+        let watch = match watch {
+            Ok(watch) => watch.sharing(&self.past_reads),
+            Err(WatchEnd::Refused(error)) => return Err(denial(error)),
+            Err(WatchEnd::Failed(_)) => return Err(text(Error::NO_LEADER)),
+        };
         request
             .filters
             .iter()
@@ -230,25 +229,15 @@ impl Watches {
             }
             id => id,
         };
-        let filters = |kind: FilterType| request.filters.contains(&kind.into());
-        let from = Some(crate::messages::convert::number(request.start_revision)).filter(|from| *from > 0);
-        let watcher = hub.watch(&WatchRequest {
-            range: range.clone(),
-            from,
-            prev_kv: request.prev_kv,
-            no_put: filters(FilterType::Noput),
-            no_delete: filters(FilterType::Nodelete),
-        });
-        let watcher = watcher.sharing(&self.past_reads);
+        
         // A watch from now on reports what comes after the revision in this header.
         let created = pb::WatchResponse { watch_id: id, created: true, ..Default::default() };
-        self.respond(watcher.started_at(), created);
-        let (progress, next) = (watcher.progress_handle(), self.wait(id, watcher));
+        self.respond(watch.watcher().started_at(), created);
+        let (progress, next) = (watch.watcher().progress_handle(), self.wait(id, watch));
         self.watches.insert(
             id,
             Watch {
                 meter: self.api.watch_meter(&range),
-                range,
                 _permit,
                 reports_progress: request.progress_notify,
                 allows_fragments: request.fragment,
@@ -262,7 +251,7 @@ impl Watches {
     }
 
     /// Waits for the next events of a watch.
-    fn wait(&self, id: i64, mut watcher: Watcher) -> Next {
+    fn wait(&self, id: i64, mut watcher: kv::server::Watch) -> Next {
         let is_encoding = Arc::new(AtomicBool::new(false));
         let (encoding, resources) = (Arc::clone(&is_encoding), Arc::clone(&self.resources));
         let next = async move {
@@ -283,8 +272,7 @@ impl Watches {
     }
 
     fn report(&mut self, (id, watcher, reported): Reported) -> Result<(), Status> {
-        // The users that this member knows now are at least as new as the events.
-        self.check_rights();
+        
         match reported {
             _ if !self.watches.contains_key(&id) => {}
             Ok(WatchBatch { parts, through }) => {
@@ -307,7 +295,8 @@ impl Watches {
                     self.ready.push_back(Outgoing { response, shared: parts });
                 }
             }
-            Err(WatchError::Compacted { compacted }) => {
+            Err(WatchEnd::Refused(error)) => self.refuse(id, error),
+Err(WatchEnd::Failed(WatchError::Compacted { compacted })) => {
                 self.watches.remove(&id);
                 self.respond(
                     self.api.member_state().revision,
@@ -319,7 +308,7 @@ impl Watches {
                     },
                 );
             }
-            Err(WatchError::Stopped) => return Err(Error::STOPPED.into()),
+            Err(WatchEnd::Failed(WatchError::Stopped)) => return Err(Error::STOPPED.into()),
         }
         Ok(())
     }
@@ -420,11 +409,7 @@ impl Stream for Watches {
                 Poll::Ready(Some(Err(Aborted))) => continue,
                 Poll::Ready(None) | Poll::Pending => {}
             }
-            if this.users_change.as_mut().poll(cx).is_ready() {
-                this.check_rights();
-                this.users_change = users_change(&this.api, this.users_revision);
-                continue;
-            }
+            
             this.answer_progress_request(cx);
             if this.due.as_mut().poll(cx).is_ready() {
                 this.due = this.api.sleep(this.resources.options.progress_interval);

@@ -1,0 +1,83 @@
+//! Watches for a caller, who gets events only for as long as it may read their keys.
+
+use std::pin::pin;
+
+use super::Api;
+use crate::command::{AuthError, Caller, KeyRange};
+use crate::watch::{PastReads, WatchBatch, WatchError, WatchRequest, Watcher};
+
+/// Why a watch has ended, or has not begun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WatchEnd {
+    /// The caller may not read the keys.
+    #[error(transparent)]
+    Refused(#[from] AuthError),
+    /// The events are not available.
+    #[error(transparent)]
+    Failed(#[from] WatchError),
+}
+
+/// A watch of one caller. Dropping it ends the watch.
+pub struct Watch {
+    api: Api,
+    range: KeyRange,
+    watcher: Watcher,
+    /// The revision of the users and roles that allow it.
+    users_revision: u64,
+}
+
+impl Api {
+    /// Begins a watch, if the users that this member knows allow it.
+    ///
+    /// # Errors
+    /// See [`WatchEnd`].
+    pub fn watch(&self, request: &WatchRequest) -> Result<Watch, WatchEnd> {
+        let hub = self.watches().ok_or(WatchError::Stopped)?;
+        let users_revision = self.users_revision();
+        self.may_watch(&request.range)?;
+        Ok(Watch { api: self.clone(), range: request.range.clone(), watcher: hub.watch(request), users_revision })
+    }
+
+    fn may_watch(&self, range: &KeyRange) -> Result<(), AuthError> {
+        if self.caller == Caller::Cluster { Ok(()) } else { self.check_here(|rights| rights.read(range)) }
+    }
+}
+
+impl Watch {
+    /// Takes turns with other watches when it reads the history.
+    #[must_use]
+    pub fn sharing(self, reads: &PastReads) -> Self {
+        Self { watcher: self.watcher.sharing(reads), ..self }
+    }
+
+    /// Where the watch stands.
+    #[must_use]
+    pub const fn watcher(&self) -> &Watcher {
+        &self.watcher
+    }
+
+    /// Like [`Watcher::next`]. It also ends as soon as this member knows that the caller has lost its right.
+    ///
+    /// # Errors
+    /// See [`WatchEnd`].
+    pub async fn next(&mut self) -> Result<WatchBatch, WatchEnd> {
+        let Self { api, range, watcher, users_revision } = self;
+        let mut next = pin!(watcher.next());
+        loop {
+            let batch = tokio::select! {
+                biased;
+                batch = &mut next => Some(batch),
+                () = api.users_change(*users_revision) => None,
+            };
+            // The users that this member knows now are at least as new as the events.
+            let known = api.users_revision();
+            if known != *users_revision && !raft::mutant!("watch-revoked") {
+                api.may_watch(range)?;
+            }
+            *users_revision = known;
+            if let Some(batch) = batch {
+                return Ok(batch?);
+            }
+        }
+    }
+}
