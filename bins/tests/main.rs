@@ -19,6 +19,7 @@ mod kill_leader;
 mod like_etcd;
 mod local;
 mod membership;
+mod memory;
 mod metrics;
 mod packed;
 mod recovery;

@@ -108,7 +108,7 @@ pub(super) fn issuer(options: &JwtOptions) -> Result<Option<Arc<dyn TokenIssuer>
 /// Makes the member accept the issuer's tokens before its front end serves.
 pub(super) fn accept(issuer: Arc<dyn TokenIssuer>, make: MakeFrontEnd) -> MakeFrontEnd {
     Arc::new(move |api| {
-        api.set_token_issuer(Arc::clone(&issuer));
+        api.access().set_token_issuer(Arc::clone(&issuer));
         make(api)
     })
 }

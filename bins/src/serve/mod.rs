@@ -143,9 +143,9 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
     let (front_end, auth) = (etcd::restricted_front_end(options, config.http.clone(), metrics), config.auth);
     let (slow, memory_bytes) = (config.timeouts.slow_thresholds(), config.memory.bytes);
     server.front_end = Some(Arc::new(move |api| {
-        api.set_auth_settings(auth);
-        api.set_slow_thresholds(slow);
-        api.account().memory().set_bytes(memory_bytes);
+        api.access().set_auth_settings(auth);
+        api.monitor().set_slow_thresholds(slow);
+        api.quotas().memory().set_bytes(memory_bytes);
         front_end(api)
     }));
     let data_dir = config.data_dir.clone();

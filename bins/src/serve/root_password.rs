@@ -64,11 +64,12 @@ impl RootPassword {
 
     /// Does nothing if authentication is enabled. Any step may have been done before.
     async fn enable(&self, api: &Api) -> Result<(), Failure> {
-        let auth = api.auth().await?;
+        let auth = api.access().auth().await?;
         if auth.is_enabled() {
             return Ok(());
         }
-        let (password, cost, salt) = (self.password.clone(), api.auth_settings().bcrypt_cost(), random()?);
+        let (password, cost, salt) =
+            (self.password.clone(), api.access().auth_settings().bcrypt_cost(), random()?);
         let worker = RealBlocking.worker("password");
         let Some(Ok(hash)) = run_on(&*worker, move || bcrypt::hash_with_salt(password, cost, salt)).await
         else {
@@ -81,7 +82,7 @@ impl RootPassword {
         };
         let role = AuthChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
         for change in [user, role, AuthChange::Enable { secret: Bytes::copy_from_slice(&random::<32>()?) }] {
-            api.operate(Operation::Auth(change)).await?;
+            api.data().operate(Operation::Auth(change)).await?;
         }
         tracing::info!("enabled authentication, with the password of --root-password-file for root");
         Ok(())

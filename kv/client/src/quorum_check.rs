@@ -52,7 +52,8 @@ pub async fn danger<T, Status: Future<Output = Result<NodeReport, ClientError>>>
     loop {
         let answering = leader.peers.iter().filter(|peer| peer.answers && peer.matched >= barrier);
         let answering = answering.map(|peer| peer.id).chain([leader.id]).map(NodeId);
-        let danger = DryRun::new(configuration, changes, &answering.chain(added.iter().copied()).collect()).danger();
+        let danger =
+            DryRun::new(configuration, changes, &answering.chain(added.iter().copied()).collect()).danger();
         if danger.is_none() || clock.now() >= deadline {
             return Ok(danger);
         }

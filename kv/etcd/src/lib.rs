@@ -40,6 +40,9 @@ use bytes::Bytes;
 
 #[cfg(not(madsim))]
 pub use self::http::{HttpOptions, front_end, restricted_front_end};
+#[cfg(not(madsim))]
+#[doc(hidden)]
+pub use gateway::json_routes;
 pub use messages::header::{cluster_id, member_id_in};
 #[cfg(not(madsim))]
 pub use monitoring::metrics::Metrics;

@@ -6,7 +6,7 @@
 use super::{Auth, Rule};
 use crate::command::{AuthError, Caller};
 
-/// Verifies the tokens of an outside issuer. See [`Api::set_token_issuer`](crate::server::Api::set_token_issuer).
+/// Verifies the tokens of an outside issuer. See [`Access::set_token_issuer`](crate::server::Access::set_token_issuer).
 pub trait TokenIssuer: Send + Sync {
     /// Returns what a token states, if the issuer has signed it and it has not expired. This runs for each request, and must
     /// not block.

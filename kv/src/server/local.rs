@@ -14,7 +14,7 @@ use raft::node::{ClusterTime, Environment, Leadership, Membership, RaftHandle};
 use tokio::sync::{oneshot, watch};
 
 use crate::client::{ClientError, ClientReason};
-use crate::command::{Command, CommandBody, Response, SessionId};
+use crate::command::{Command, CommandBody, Response};
 use crate::state_machine::KvReader;
 use crate::store::StoreError;
 use crate::store::values::Outlook;
@@ -26,8 +26,6 @@ use super::worker_pool::WorkerPool;
 
 /// How long a request of a front end may take, including retries after a change of leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
-
 
 /// Receives the response to a proposed command.
 pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;

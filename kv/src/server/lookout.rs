@@ -27,7 +27,7 @@ use crate::wire::Contact;
 /// The time between two looks.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps the [concerns](super::Api::concerns) of a node up to date.
+/// Keeps the [concerns](super::Monitor::concerns) of a node up to date.
 pub struct Lookout {
     list: Option<ReadMemberList>,
     also: Vec<String>,

@@ -66,10 +66,10 @@ pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
-pub use service::{Proof, Watch, WatchEnd, 
-    Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
-    MemberState, RangePages, RangeParts, RequestPermit, SavedState, UpgradeError, ValueDamage, WatchPermit,
-    with_member_names,
+pub use service::{
+    Access, Api, BackupState, Cluster, Concern, ConcernKind, ConnectionQuota, Counts, Data,
+    MemberChangeError, MemberHealth, MemberState, Monitor, Proof, Quotas, RangePages, RangeParts,
+    RequestPermit, SavedState, UpgradeError, ValueDamage, Watch, WatchEnd, WatchPermit, with_member_names,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

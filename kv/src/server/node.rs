@@ -165,7 +165,7 @@ impl Node {
         async move { service.finish_upgrade().await }
     }
 
-    /// Tells the node about the backups that its program saves, for [`Api::overview`](super::Api::overview). Only the first call
+    /// Tells the node about the backups that its program saves, for [`Monitor::overview`](super::Monitor::overview). Only the first call
     /// counts.
     pub fn set_backup_state(&self, read: impl Fn() -> super::BackupState + Send + Sync + 'static) {
         let _ = self.server.service.backup_state.set(Box::new(read));
@@ -182,13 +182,13 @@ impl Node {
 
     /// Completes when this member votes, no change of the voters is under way, and it has applied all that its cluster had committed a moment ago.
     pub async fn ready(&self) {
-        self.caught_up(|api| api.role_obstacle().is_none()).await;
+        self.caught_up(|api| api.monitor().role_obstacle().is_none()).await;
     }
 
     /// Like [`ready`](Self::ready), but a learner that waits for an operator's promotion need not vote. The operator may be waiting
     /// for this start.
     pub async fn started(&self) {
-        self.caught_up(|api| api.role_obstacle().is_none() || api.awaits_promotion()).await;
+        self.caught_up(|api| api.monitor().role_obstacle().is_none() || api.awaits_promotion()).await;
     }
 
     async fn caught_up(&self, has_role: fn(&Api) -> bool) {

@@ -164,7 +164,6 @@ async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
             Some(later) => view = later,
             None => return Err(still_behind(id, "run the command again later")),
         }
-        
     }
     if view.role(id) != Some(MemberRole::Voter) {
         let made = |view: &View| view.role(id) == Some(MemberRole::Voter);
@@ -248,7 +247,7 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         },
     };
     let changes = steps(&view, old, new);
-    
+
     let made = |view: &View| view.role(old).is_none() && view.role(new).is_some();
     changing.make(&view, changes, made).await?;
     changing.print_done(&done).await?;

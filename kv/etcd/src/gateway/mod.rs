@@ -143,6 +143,22 @@ pub(crate) fn descriptors() -> DescriptorPool {
     }
 }
 
+/// The methods of the JSON gateway, by their paths without the version.
+#[must_use]
+pub fn json_routes() -> BTreeMap<&'static str, MethodDescriptor> {
+    let pool = descriptors();
+    let methods = ROUTES.iter().flat_map(|(service, paths)| {
+        let Some(service) = pool.get_service_by_name(service) else {
+            panic!("there is no service {service}")
+        };
+        paths.iter().map(move |(path, name)| match service.methods().find(|method| method.name() == *name) {
+            Some(method) => (*path, method),
+            None => panic!("{} has no method {name}", service.full_name()),
+        })
+    });
+    methods.collect()
+}
+
 /// Calls the services, and counts each call as one over gRPC.
 #[derive(Clone)]
 struct CountedServices {
@@ -166,19 +182,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub(crate) fn new(metrics: Metrics) -> Self {
-        let pool = descriptors();
-        let methods = ROUTES.iter().flat_map(|(service, paths)| {
-            let Some(service) = pool.get_service_by_name(service) else {
-                panic!("there is no service {service}")
-            };
-            paths.iter().map(move |(path, name)| {
-                match service.methods().find(|method| method.name() == *name) {
-                    Some(method) => (*path, method),
-                    None => panic!("{} has no method {name}", service.full_name()),
-                }
-            })
-        });
-        Self { metrics: Arc::new(metrics), methods: methods.collect() }
+        Self { metrics: Arc::new(metrics), methods: json_routes() }
     }
 
     /// Answers a request with the services of its connection, or returns it if its path is not one of the API.

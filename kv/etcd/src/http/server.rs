@@ -126,14 +126,11 @@ impl Shared {
     async fn answer_http(self: Arc<Self>, request: Request<Incoming>, client: Client) -> Response<Body> {
         let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
         let (account, bytes) = (router.api().account(), call_bytes(&request));
-        let _held = match if is_probe {
-            account.take_for_probe(bytes)
-        } else {
-            account.take(Pool::Requests, bytes)
-        } {
-            Ok(held) => held,
-            Err(reason) => return refused(&no_room(reason)),
-        };
+        let _held =
+            match if is_probe { account.take_vital(bytes) } else { account.take(Pool::Requests, bytes) } {
+                Ok(held) => held,
+                Err(reason) => return refused(&no_room(reason)),
+            };
         if grpc_suffix(&request).is_some() {
             let reason =
                 "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";

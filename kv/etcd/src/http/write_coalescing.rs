@@ -3,11 +3,13 @@
 //! The HTTP library copies small frames into one buffer, and writes and flushes each larger one separately. The limit is
 //! 256 bytes if the stream can write from several buffers at once, and 1 KiB if not. So this stream does not say that it
 //! can. It also holds back writes until the library has nothing more to send for now.
+//!
+//! The library would read requests without end while it cannot send their refusals. So reads pause while writes are blocked.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -15,6 +17,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const HELD_BYTES_MAX: usize = 112 << 10;
 /// A larger buffer is freed when it is empty, because most connections are idle.
 const IDLE_BYTES_MAX: usize = 16 << 10;
+
+/// How much is read before the answers get their turn. While writes are blocked, eight sent bytes allow another one.
+const READ_BYTES_MAX: usize = 32 << 10;
+const SENT_PER_READ: usize = 8;
 
 /// A stream that joins writes. Clones are the same stream.
 pub(crate) struct CoalescedWrites<S>(Arc<Mutex<State<S>>>);
@@ -25,6 +31,10 @@ struct State<S> {
     held: Vec<u8>,
     /// Whether flushes wait for the end of [`CoalescedWrites::poll_coalescing`].
     is_joining: bool,
+    /// Whether the stream has not taken the last write.
+    is_blocked: bool,
+    read_bytes: usize,
+    paused_reader: Option<Waker>,
 }
 
 impl<S> Clone for CoalescedWrites<S> {
@@ -35,7 +45,14 @@ impl<S> Clone for CoalescedWrites<S> {
 
 impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
     pub(crate) fn new(stream: S) -> Self {
-        Self(Arc::new(Mutex::new(State { stream, held: Vec::new(), is_joining: false })))
+        Self(Arc::new(Mutex::new(State {
+            stream,
+            held: Vec::new(),
+            is_joining: false,
+            is_blocked: false,
+            read_bytes: 0,
+            paused_reader: None,
+        })))
     }
 
     /// Polls a future that writes to this stream. Its flushes become a single one at the end.
@@ -65,7 +82,8 @@ impl<S: AsyncWrite + Unpin> State<S> {
     fn poll_send(&mut self, cx: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
         while !self.held.is_empty() {
             let parts = [IoSlice::new(&self.held), IoSlice::new(more)];
-            let sent = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &parts))?;
+            let sent = Pin::new(&mut self.stream).poll_write_vectored(cx, &parts);
+            let sent = ready!(self.note(sent))?;
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -75,7 +93,21 @@ impl<S: AsyncWrite + Unpin> State<S> {
                 return Poll::Ready(Ok(sent - of_held));
             }
         }
-        if more.is_empty() { Poll::Ready(Ok(0)) } else { Pin::new(&mut self.stream).poll_write(cx, more) }
+        if more.is_empty() {
+            return Poll::Ready(Ok(0));
+        }
+        let sent = Pin::new(&mut self.stream).poll_write(cx, more);
+        self.note(sent)
+    }
+
+    fn note(&mut self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.is_blocked = sent.is_pending();
+        if let Poll::Ready(sent) = &sent {
+            self.read_bytes =
+                self.read_bytes.saturating_sub(sent.as_ref().map_or(0, |sent| sent / SENT_PER_READ));
+            self.paused_reader.take().into_iter().for_each(Waker::wake);
+        }
+        sent
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -121,16 +153,45 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescedWrites<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().stream).poll_read(cx, buffer)
+        let mut state = self.lock();
+        if state.read_bytes >= READ_BYTES_MAX {
+            if state.is_blocked {
+                state.paused_reader = Some(cx.waker().clone());
+            } else {
+                state.read_bytes = 0;
+                cx.waker().wake_by_ref();
+            }
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut state.stream).poll_read(cx, buffer);
+        state.read_bytes += buffer.filled().len() - before;
+        read
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[test]
+    fn reads_pause_while_the_client_takes_nothing() {
+        let (mut client, server) = tokio::io::duplex(4 * READ_BYTES_MAX);
+        let (mut server, mut bytes) = (CoalescedWrites::new(server), vec![0; READ_BYTES_MAX]);
+        client.write_all(&[1; 3 * READ_BYTES_MAX]).now_or_never().unwrap().unwrap();
+        assert!(server.write_all(&vec![2; 10 * READ_BYTES_MAX]).now_or_never().is_none());
+        let mut reads = |server: &mut CoalescedWrites<_>| {
+            (0..2).any(|_| server.read(&mut bytes).now_or_never().is_some())
+        };
+        assert!(reads(&mut server));
+        assert!(!reads(&mut server));
+        client.read_exact(&mut vec![0; READ_BYTES_MAX]).now_or_never().unwrap().unwrap();
+        assert!(server.write_all(&vec![2; 10 * READ_BYTES_MAX]).now_or_never().is_none());
+        assert!(reads(&mut server));
+    }
 
     /// Records each call that sends something. A call sends at most `bytes_max`.
     struct Recorder {

@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 
 /// The header of a response that was made at `revision`.
 pub(crate) fn at(api: &Api, revision: Revision) -> ResponseHeader {
-    let MemberState { cluster, member, term, .. } = api.member_state();
+    let MemberState { cluster, member, term, .. } = api.monitor().member_state();
     ResponseHeader {
         cluster_id: cluster_id(cluster),
         member_id: member_id(cluster, member),
@@ -18,7 +18,7 @@ pub(crate) fn at(api: &Api, revision: Revision) -> ResponseHeader {
 
 /// The header of a response that does not depend on a revision.
 pub(crate) fn now(api: &Api) -> ResponseHeader {
-    at(api, api.member_state().revision)
+    at(api, api.monitor().member_state().revision)
 }
 
 /// Numbers are signed in etcd's API.

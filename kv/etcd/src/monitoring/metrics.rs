@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
+use kv::server::memory::Memory;
 use kv::server::usage::Totals;
 use kv::server::{Api, Concern, ConcernKind, Counts, ValueDamage};
 use kv::version::ClusterVersion;
@@ -168,19 +169,41 @@ fn of_damage(damage: ValueDamage) -> [MetricFamily; 3] {
     .map(|(name, help, value)| family(name, help, MetricType::GAUGE, value as f64))
 }
 
-fn of_concerns(concerns: &[Concern]) -> MetricFamily {
-    let help =
-        "What needs a person: second_cluster, empty_member, list_differs, data_set_aside, backups_failing.";
-    let of_kind = |kind: &ConcernKind| {
-        let mut metrics = label("raftkv_concerns", help, "kind", kind.name()).take_metric();
+/// A gauge with one value for each value of a label.
+fn gauges<'a>(
+    name: &str,
+    help: &str,
+    by: &str,
+    values: impl Iterator<Item = (&'a str, u64)>,
+) -> MetricFamily {
+    let one = |(kind, value): (&str, u64)| {
+        let mut metrics = label(name, help, by, kind).take_metric();
         let mut gauge = Gauge::default();
-        gauge.set_value(concerns.iter().filter(|concern| concern.kind == *kind).count() as f64);
+        gauge.set_value(value as f64);
         metrics.iter_mut().for_each(|metric| metric.set_gauge(gauge.clone()));
         metrics
     };
-    let mut all = family("raftkv_concerns", help, MetricType::GAUGE, 0.0);
-    all.set_metric(ConcernKind::ALL.iter().flat_map(of_kind).collect());
+    let mut all = family(name, help, MetricType::GAUGE, 0.0);
+    all.set_metric(values.flat_map(one).collect());
     all
+}
+
+fn of_concerns(concerns: &[Concern]) -> MetricFamily {
+    let help =
+        "What needs a person: second_cluster, empty_member, list_differs, data_set_aside, backups_failing.";
+    let count = |kind: &ConcernKind| concerns.iter().filter(|concern| concern.kind == *kind).count() as u64;
+    gauges("raftkv_concerns", help, "kind", ConcernKind::ALL.iter().map(|kind| (kind.name(), count(kind))))
+}
+
+fn of_memory(memory: &Memory) -> [MetricFamily; 3] {
+    let used = memory.pools().map(|(pool, used, _)| (pool.name(), used));
+    let sizes = memory.pools().map(|(pool, _, size)| (pool.name(), size));
+    let waiting = "The number of answers that wait for memory.";
+    [
+        gauges("raftkv_memory_used_bytes", "The memory that clients hold in each pool.", "pool", used),
+        gauges("raftkv_memory_pool_bytes", "The size of each pool.", "pool", sizes),
+        family("raftkv_memory_waiting", waiting, MetricType::GAUGE, memory.waiting() as f64),
+    ]
 }
 
 /// The metrics about keys, watches and slow requests.
@@ -319,9 +342,9 @@ impl Metrics {
 
     /// All metrics as text.
     pub(crate) async fn text(&self, api: &Api) -> Vec<u8> {
-        let report = api.status().await;
+        let report = api.monitor().status().await;
         let mut families = self.registry.gather();
-        let cluster = api.member_state().cluster;
+        let cluster = api.monitor().member_state().cluster;
         show_ids(&mut families, cluster);
         if let Some(cpu_us) = report.cpu_us {
             // The library counts only whole seconds.
@@ -330,8 +353,10 @@ impl Metrics {
             families.retain(|family| family.name() != name);
             families.push(family(name, help, MetricType::COUNTER, cpu_us as f64 / 1e6));
         }
-        families.extend(of_totals(&api.totals().await).chain(of_damage(api.value_damage())));
-        families.push(of_concerns(&api.concerns()));
+        families
+            .extend(of_totals(&api.monitor().totals().await).chain(of_damage(api.monitor().value_damage())));
+        families.push(of_concerns(&api.monitor().concerns()));
+        families.extend(of_memory(api.quotas().memory()));
         // The id depends on the cluster.
         if cluster != 0 {
             let id = format!("{:x}", member_id(cluster, report.id));
@@ -340,7 +365,7 @@ impl Metrics {
         let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
         let help = "The cluster version of etcd that the API corresponds to.";
         families.push(label("etcd_cluster_version", help, "cluster_version", minor));
-        families.extend(of_node(&report, api.counts(), api.quota_bytes(&report)));
+        families.extend(of_node(&report, api.monitor().counts(), api.monitor().quota_bytes(&report)));
         let version = "The version of etcd that the API corresponds to.";
         families.push(label("etcd_server_version", version, "server_version", ETCD_VERSION));
         families.push(label("raftkv_version", "The version of raftkv.", "version", &report.version));
@@ -350,7 +375,9 @@ impl Metrics {
         let help = "The newest cluster version that this member supports.";
         families.push(gauge("raftkv_cluster_version_max", help, ClusterVersion::NEWEST));
         let help = "The cluster version that this member has applied.";
-        families.extend(api.cluster_version().map(|version| gauge("raftkv_cluster_version", help, version)));
+        families.extend(
+            api.cluster().cluster_version().map(|version| gauge("raftkv_cluster_version", help, version)),
+        );
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
             tracing::warn!(%error, "the metrics are incomplete");

@@ -2,7 +2,7 @@
 
 use http::{Method, Request, Response, StatusCode};
 use kv::client::Consistency;
-use kv::command::{Caller, KeyRange, Range};
+use kv::command::{KeyRange, Range};
 use kv::server::Api;
 use serde_json::json;
 use tonic::body::Body;
@@ -11,7 +11,7 @@ use super::metrics::{self, Metrics};
 use super::ui::Ui;
 use crate::ETCD_VERSION;
 use crate::gateway::text;
-use crate::services::maintenance;
+use crate::services::{health, maintenance};
 
 /// What `/livez` and `/readyz` check. Each check also has a page of its own, such as `/readyz/linearizable_read`.
 const LIVE: &[&str] = &["serializable_read"];
@@ -26,8 +26,7 @@ pub(crate) struct Probes {
 
 impl Probes {
     pub(crate) fn new(api: Api, metrics: Metrics, client_scheme: &'static str) -> Self {
-        // Health checks need no user.
-        Self { api: api.for_caller(Caller::Cluster), metrics, ui: Ui::new(api, client_scheme) }
+        Self { api: health::for_checks(&api), metrics, ui: Ui::new(api, client_scheme) }
     }
 
     /// Whether the page is a health check. Those wait for no client.
@@ -78,7 +77,7 @@ impl Probes {
 
     /// Whether this member still opens its data or waits for a cluster. That can take any time, and a restart would not help.
     fn is_starting(&self) -> bool {
-        self.api.member_state().cluster == 0
+        self.api.monitor().member_state().cluster == 0
     }
 
     /// Whether this member can answer a read.
@@ -88,14 +87,14 @@ impl Probes {
             return Err("this member opens its data, or waits for a cluster".to_owned());
         }
         let range = Range { count_only: true, ..Range::of(KeyRange::Key("health".into())) };
-        self.api.range(range, consistency).await.map(|_| ()).map_err(|error| error.to_string())
+        self.api.data().range(range, consistency).await.map(|_| ()).map_err(|error| error.to_string())
     }
 
     /// Whether this member can answer a read and no member has an alarm.
     async fn reads_without_alarm(&self, consistency: Consistency) -> Result<(), String> {
         let has_alarm = if consistency == Consistency::Serializable {
             self.reads(consistency).await?;
-            !maintenance::known_alarms(&self.api, &self.api.status().await).is_empty()
+            !maintenance::known_alarms(&self.api, &self.api.monitor().status().await).is_empty()
         } else {
             // This is a read too.
             !maintenance::alarmed(&self.api).await.map_err(|error| error.message().to_owned())?.is_empty()
@@ -104,21 +103,21 @@ impl Probes {
     }
 
     fn damage(&self) -> Option<String> {
-        self.api.value_damage().describe().map(|damage| format!("this member {damage}"))
+        self.api.monitor().value_damage().describe().map(|damage| format!("this member {damage}"))
     }
 
     async fn health(&self, query: &str) -> Response<Body> {
         let serializable = query.contains("serializable=true");
         let consistency = crate::messages::convert::consistency(serializable);
-        let damage = self.api.value_damage();
+        let damage = self.api.monitor().value_damage();
         let reason = if damage.is_blocked {
             // The serializable check is a liveness probe, and a restart would not help.
             self.damage().filter(|_| !serializable)
         } else if serializable && self.is_starting() {
             None
-        } else if self.api.member_state().leader.is_none() && !serializable {
+        } else if self.api.monitor().member_state().leader.is_none() && !serializable {
             Some("RAFT NO LEADER".to_owned())
-        } else if let Some(why) = self.api.health_obstacle().filter(|_| !serializable) {
+        } else if let Some(why) = self.api.monitor().health_obstacle().filter(|_| !serializable) {
             Some(why.to_owned())
         } else if query.contains("exclude=NOSPACE") {
             self.reads(consistency).await.err()
@@ -142,18 +141,19 @@ impl Probes {
             let checked = match *check {
                 // A restart would only begin the repair or the catching up again.
                 "serializable_read"
-                    if path.starts_with("/livez") && (self.is_starting() || self.api.is_behind()) =>
+                    if path.starts_with("/livez")
+                        && (self.is_starting() || self.api.monitor().is_behind()) =>
                 {
                     Ok(())
                 }
                 "linearizable_read" | "serializable_read" | "data_corruption"
-                    if self.api.value_damage().is_blocked =>
+                    if self.api.monitor().value_damage().is_blocked =>
                 {
                     self.damage().map_or(Ok(()), Err)
                 }
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
-                "non_learner" => self.api.role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),
+                "non_learner" => self.api.monitor().role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),
                 _ => Ok(()),
             };
             match checked {

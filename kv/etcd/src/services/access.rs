@@ -41,7 +41,7 @@ pub(crate) async fn admit(api: &Api, request: &Parts) -> Result<Api, Status> {
         (None, Some(CertificateName(name))) => Proof::Certificate(name),
         (None, None) => Proof::None,
     };
-    api.enter(rule, proof).await.map_err(|error| status(&error))
+    api.access().enter(rule, proof).await.map_err(|error| status(&error))
 }
 
 /// The token with this text. A JSON web token stays as it is. No valid token is empty, so that is the result for other texts.

@@ -26,13 +26,13 @@ type Answer<T> = Result<Response<T>, Status>;
 impl Auth {
     /// Makes a change. The store checks whether the caller may.
     async fn change(&self, change: AuthChange) -> Result<Option<pb::ResponseHeader>, Status> {
-        let done = self.0.operate(Operation::Auth(change)).await.map_err(|error| status(&error))?;
+        let done = self.0.data().operate(Operation::Auth(change)).await.map_err(|error| status(&error))?;
         Ok(Some(header::at(&self.0, done.revision)))
     }
 
     /// The users and roles, if the caller may see them: with the role `root`, or if `is_own` is true.
     async fn users(&self, is_own: impl Fn(&Users, &str) -> bool) -> Result<Arc<Users>, Status> {
-        let users = self.0.auth().await.map_err(|error| status(&error))?;
+        let users = self.0.access().auth().await.map_err(|error| status(&error))?;
         let caller = self.0.caller();
         let rights = users.rights(caller).map_err(Error::of_auth)?;
         match caller {
@@ -47,7 +47,7 @@ impl Auth {
         if password.is_empty() && !hashed_password.is_empty() {
             return passwords::decode_hash(hashed_password);
         }
-        passwords::hash(&self.1, password, self.0.auth_settings().bcrypt_cost()).await
+        passwords::hash(&self.1, password, self.0.access().auth_settings().bcrypt_cost()).await
     }
 
     fn header(&self) -> Option<pb::ResponseHeader> {
@@ -69,7 +69,7 @@ impl auth_server::Auth for Auth {
     }
 
     async fn auth_status(&self, _: Request<pb::AuthStatusRequest>) -> Answer<pb::AuthStatusResponse> {
-        let users = self.0.auth().await.map_err(|error| status(&error))?;
+        let users = self.0.access().auth().await.map_err(|error| status(&error))?;
         let (enabled, auth_revision) = (users.is_enabled(), users.reported_revision());
         Ok(Response::new(pb::AuthStatusResponse { header: self.header(), enabled, auth_revision }))
     }
@@ -79,17 +79,17 @@ impl auth_server::Auth for Auth {
         request: Request<pb::AuthenticateRequest>,
     ) -> Answer<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let _permit = self.0.login_permit().await;
-        let users = self.0.auth().await.map_err(|error| status(&error))?;
+        let _permit = self.0.quotas().login_permit().await;
+        let users = self.0.access().auth().await.map_err(|error| status(&error))?;
         if !users.is_enabled() {
             return Err(Error::of_auth(AuthError::NotEnabled).into());
         }
         let hash = users.users().get(&name).and_then(|user| user.password()).map(str::to_owned);
         let is_right =
-            passwords::verify(&self.1, password, hash, self.0.auth_settings().bcrypt_cost()).await?;
+            passwords::verify(&self.1, password, hash, self.0.access().auth_settings().bcrypt_cost()).await?;
         let caller = users.caller(&name).filter(|_| is_right);
         let caller = caller.ok_or(Error::of_auth(AuthError::WrongPassword))?;
-        let token = self.0.token(caller).await.map_err(|error| status(&error))?;
+        let token = self.0.access().token(caller).await.map_err(|error| status(&error))?;
         Ok(Response::new(pb::AuthenticateResponse { header: self.header(), token: access::text(&token) }))
     }
 

@@ -28,8 +28,8 @@ pub(super) async fn stream(
     resources: &Arc<Resources>,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
     let permit = Arc::clone(&resources.open_backups).acquire_owned().await;
-    let saved_at_ms = api.unix_ms();
-    let state = api.save().await.map_err(|error| match error.reason() {
+    let saved_at_ms = api.monitor().unix_ms();
+    let state = api.data().save().await.map_err(|error| match error.reason() {
         ClientReason::Server { reason: ServerReason::BackupUnreadable(why), .. } => {
             Status::failed_precondition(format!("etcdserver: {why}"))
         }
@@ -58,7 +58,7 @@ pub(super) async fn stream(
         });
     let api = api.clone();
     let while_root = move |part: Result<SnapshotResponse, Status>| {
-        api.check_here(|rights| rights.root()).map_err(Error::of_auth)?;
+        api.access().check_here(|rights| rights.root()).map_err(Error::of_auth)?;
         part
     };
     Ok(parts.map(while_root).boxed())

@@ -22,12 +22,12 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     async fn members(&self, consistency: Consistency) -> Result<Vec<Member>, Status> {
-        self.api.members(consistency).await.map_err(|error| status(&error))
+        self.api.cluster().members(consistency).await.map_err(|error| status(&error))
     }
 
     /// Finds a member by its id in etcd's API.
     async fn find(&self, id: u64) -> Result<Member, Status> {
-        let cluster = self.api.member_state().cluster;
+        let cluster = self.api.monitor().member_state().cluster;
         let members = self.members(Consistency::Linearizable).await?;
         let found = members.into_iter().find(|member| member_id(cluster, member.id.0) == id);
         found.ok_or_else(|| Error::MEMBER_NOT_FOUND.into())
@@ -35,7 +35,7 @@ impl Cluster {
 
     /// Makes a change, and returns the members after it.
     async fn change(&self, change: Change) -> Result<Vec<pb::Member>, Status> {
-        match self.api.change_members(vec![change]).await {
+        match self.api.cluster().change_members(vec![change]).await {
             Ok(_) => {}
             Err(MemberChangeError::Failed(error))
                 if error.reason().raft() == Some(&Reason::NothingToChange) => {}
@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     async fn listed(&self, consistency: Consistency) -> Result<Vec<pb::Member>, Status> {
-        let cluster = self.api.member_state().cluster;
+        let cluster = self.api.monitor().member_state().cluster;
         let members = self.members(consistency).await?;
         Ok(members.into_iter().map(|member| self.describe(cluster, member)).collect())
     }
@@ -61,7 +61,7 @@ impl Cluster {
 
     fn describe(&self, cluster: u128, member: Member) -> pb::Member {
         let Member { id, name, peer, role, .. } = member;
-        let client = self.api.client_urls(id);
+        let client = self.api.cluster().client_urls(id);
         let url =
             |scheme: &str, list: String| address::split(&list).map(|it| address::url(it, scheme)).collect();
         // As in etcd, a member has no name before it has started.
@@ -83,7 +83,7 @@ impl Cluster {
         if members.iter().any(|member| Some(member.id) != owner && address::overlap(&member.peer, urls)) {
             return Err(Error::PEER_URL_EXISTS.into());
         }
-        let stored = self.api.peer_address(urls, self.options.peer_scheme == "https").await;
+        let stored = self.api.cluster().peer_address(urls, self.options.peer_scheme == "https").await;
         stored.map_err(|error| Status::failed_precondition(error.to_string()))
     }
 }
@@ -110,10 +110,10 @@ impl cluster_server::Cluster for Cluster {
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer = self.free_address(&peer_urls(&peer_ur_ls)?, None).await?;
-        let added = self.api.expect_member(peer.clone(), !is_learner).await;
+        let added = self.api.cluster().expect_member(peer.clone(), !is_learner).await;
         let nodes = added.map_err(|error| status(&error))?.configuration.nodes;
         let id = nodes.into_iter().find(|(_, member)| member.address == peer).map(|(id, _)| id);
-        let id = id.map(|id| member_id(self.api.member_state().cluster, id.0));
+        let id = id.map(|id| member_id(self.api.monitor().member_state().cluster, id.0));
         let members = self.listed(Consistency::Linearizable).await?;
         let member = members.iter().find(|member| Some(member.id) == id).cloned();
         Ok(Response::new(pb::MemberAddResponse { header: self.header(), member, members }))
@@ -136,7 +136,7 @@ impl cluster_server::Cluster for Cluster {
         let urls = peer_urls(&peer_ur_ls)?;
         let Member { id, .. } = self.find(id).await?;
         let peer = self.free_address(&urls, Some(id)).await?;
-        self.api.move_member(id, &peer).await.map_err(|error| status(&error))?;
+        self.api.cluster().move_member(id, &peer).await.map_err(|error| status(&error))?;
         let members = self.listed(Consistency::Linearizable).await?;
         Ok(Response::new(pb::MemberUpdateResponse { header: self.header(), members }))
     }
@@ -168,7 +168,7 @@ impl cluster_server::Cluster for Cluster {
 impl Cluster {
     /// Whether a learner has nine tenths of the log, which is what etcd requires to promote it.
     async fn is_in_sync(&self, id: NodeId) -> Result<bool, Status> {
-        let leader = self.api.leader_status().await.map_err(|error| status(&error))?;
+        let leader = self.api.monitor().leader_status().await.map_err(|error| status(&error))?;
         let peer = leader.peers.iter().find(|peer| peer.id == id.0);
         // Rounded up, or one that has never started would be in sync with a short log.
         let enough = leader.last - leader.last / 10;

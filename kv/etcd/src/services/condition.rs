@@ -11,21 +11,21 @@ pub(crate) struct Condition(pub(crate) Api);
 #[tonic::async_trait]
 impl condition_server::Condition for Condition {
     async fn report(&self, _: Request<ConditionRequest>) -> Result<Response<ConditionResponse>, Status> {
-        let values = self.0.value_damage();
-        let concerns = self.0.concerns().into_iter().map(|it| Concern {
+        let values = self.0.monitor().value_damage();
+        let concerns = self.0.monitor().concerns().into_iter().map(|it| Concern {
             kind: it.kind.name().to_owned(),
             member: it.member.unwrap_or(0),
             text: it.text,
         });
-        let cluster = Some(self.0.member_state().cluster).filter(|id| *id != 0);
+        let cluster = Some(self.0.monitor().member_state().cluster).filter(|id| *id != 0);
         Ok(Response::new(ConditionResponse {
             cluster: cluster.map(|id| ClusterId(id).to_string()).unwrap_or_default(),
             concerns: concerns.collect(),
             damaged_values: values.damaged,
             lost_values: values.lost,
             blocked: values.is_blocked,
-            behind: self.0.is_behind(),
-            backups_failing: self.0.backup_state().is_some_and(|backups| backups.is_failing),
+            behind: self.0.monitor().is_behind(),
+            backups_failing: self.0.monitor().backup_state().is_some_and(|backups| backups.is_failing),
         }))
     }
 }

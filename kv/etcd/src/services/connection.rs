@@ -38,13 +38,13 @@ impl Services {
     /// Begins a client's connection.
     #[must_use]
     pub fn connect(&self) -> Connection {
-        self.connection(self.api.connection_quota())
+        self.connection(self.api.quotas().connection_quota())
     }
 
     /// Begins the connection of a known client. Its requests count for `raftkv top` and the slow log.
     #[must_use]
     pub fn connect_from(&self, client: &Remote) -> Connection {
-        self.connection(self.api.connection_quota_of(client))
+        self.connection(self.api.quotas().connection_quota_of(client))
     }
 
     fn connection(&self, quota: ConnectionQuota) -> Connection {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future};
+use http::request::Parts;
 use http::{Request, Response};
 use http_body_util::Full;
 use kv::command::Caller;
@@ -18,12 +19,12 @@ use super::auth::Auth;
 use super::cluster::Cluster;
 use super::condition::Condition;
 use super::election::Election;
-use super::grpc::requests::{self, Received, RequestBody};
+use super::grpc::requests::{self, Early, Received, RequestBody};
 use super::grpc::responses::{self, REPORT_BYTES};
 use super::grpc::traffic::Traffic;
 use super::grpc::unary::{self, Answering, Call};
 use super::grpc::{deadline, stream, txn_size};
-use super::health::Health;
+use super::health::{self, Health};
 use super::history::History;
 use super::journal::Journal;
 use super::kv::Kv;
@@ -83,14 +84,14 @@ impl Router {
         let (traffic, account) = (Traffic::of(request.uri().path()), self.api.account());
         let bytes = requests::call_bytes(&request);
         let held = match traffic {
-            Traffic::Probe => account.take_for_probe(bytes),
+            Traffic::Probe => account.take_vital(bytes),
             Traffic::Waiting | Traffic::Stream(_) => account.take(Pool::Watches, bytes + STREAM_BYTES),
             Traffic::Sized | Traffic::Report => account.take(Pool::Requests, bytes),
         };
         let needs_leader = stream::needs_leader(request.headers());
         let is_plain = traffic == Traffic::Sized
             && access::needs_no_check(&request)
-            && !(needs_leader && self.api.member_state().leader.is_none())
+            && !(needs_leader && self.api.monitor().member_state().leader.is_none())
             && account.try_reserve(Pool::Tiny, 0).is_some();
         let call = Call { api: self.api.clone(), resources: Arc::clone(&self.resources), request };
         let (answer, held): (Answering, _) = match held {
@@ -110,21 +111,12 @@ async fn admit_and_dispatch(
     traffic: Traffic,
     held: Charge,
 ) -> Result<Response<Body>, Status> {
-    let needs_leader = stream::needs_leader(request.headers());
-    if needs_leader && api.member_state().leader.is_none() && !api.has_leader().await {
-        return Err(Error::NO_LEADER.into());
-    }
     let (parts, body) = request.into_parts();
-    let api = tokio::select! {
+    let (account, mut body) = (api.account().clone(), Early::new(body));
+    let (api, _room) = tokio::select! {
         biased;
-        allowed = access::admit(&api, &parts) => allowed?,
-        () = api.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
-    };
-    let account = api.account().clone();
-    let _room = match traffic {
-        Traffic::Probe => None,
-        Traffic::Report => Some(account.reserve(Pool::Reports, REPORT_BYTES).await),
-        _ => Some(account.reserve(Pool::Tiny, 0).await),
+        admitted = admit(&api, &parts, traffic) => admitted?,
+        status = body.receive(&account) => return Err(status),
     };
     let mut response = dispatch(Call { api, resources, request: Request::from_parts(parts, body) }).await?;
     match traffic {
@@ -133,6 +125,25 @@ async fn admit_and_dispatch(
         _ => {}
     }
     Ok(response)
+}
+
+/// Waits until a call may begin. Returns the store as its caller sees it, and the room for its answer.
+async fn admit(api: &Api, request: &Parts, traffic: Traffic) -> Result<(Api, Option<Charge>), Status> {
+    let (needs_leader, monitor) = (stream::needs_leader(&request.headers), api.monitor());
+    if needs_leader && monitor.member_state().leader.is_none() && !monitor.has_leader().await {
+        return Err(Error::NO_LEADER.into());
+    }
+    let api = tokio::select! {
+        biased;
+        allowed = access::admit(api, request) => allowed?,
+        () = monitor.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
+    };
+    let room = match traffic {
+        Traffic::Probe => None,
+        Traffic::Report => Some(api.account().reserve(Pool::Reports, REPORT_BYTES).await),
+        _ => Some(api.account().reserve(Pool::Tiny, 0).await),
+    };
+    Ok((api, room))
 }
 
 /// Passes a request to its service, which acts for the caller of its `api`.
@@ -150,7 +161,7 @@ fn dispatch(call: Call<impl RequestBody>) -> Answering {
         Some("Put") => call.unary(|api, put| Kv(api).put(put)),
         Some("DeleteRange") => call.unary(|api, delete| Kv(api).delete_range(delete)),
         Some("Txn") => {
-            let operations_max = call.api.txn_operations_max();
+            let operations_max = call.api.quotas().txn_operations_max();
             call.unary_checked(move |txn| txn_size::check(txn, operations_max), |api, txn| Kv(api).txn(txn))
         }
         Some("Compact") => call.unary(|api, compact| Kv(api).compact(compact)),
@@ -181,9 +192,7 @@ fn dispatch_others(call: Call<impl RequestBody>) -> Answering {
             let (request, _held) = requests::only(&call.api, call.request).await?.decode()?;
             Election(call.api).observe(&request)
         }),
-        "/grpc.health.v1.Health/List" => {
-            call.unary(|api, it| Health(api.for_caller(Caller::Cluster)).list(it))
-        }
+        "/grpc.health.v1.Health/List" => call.unary(|api, it| Health(health::for_checks(&api)).list(it)),
         _ => Box::pin(dispatch_generated(call)),
     }
 }
@@ -216,7 +225,7 @@ async fn dispatch_generated(
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("raftkvpb.Usage") => call!(UsageServer::new(Usage(api))),
-        Some("grpc.health.v1.Health") => call!(HealthServer::new(Health(api.for_caller(Caller::Cluster)))),
+        Some("grpc.health.v1.Health") => call!(HealthServer::new(Health(health::for_checks(&api)))),
         _ => return Err(Status::unimplemented("unknown service or method")),
     })
 }

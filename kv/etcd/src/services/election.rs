@@ -41,7 +41,7 @@ impl Election {
         let created = CompareTarget::CreateRevision(leader.rev.cast_unsigned());
         let leads = Compare::of(leader.key.clone(), Relation::Equal, created);
         let compares = if raft::mutant!("proclaim-unchecked") { vec![] } else { vec![leads] };
-        let done = self.0.txn(Txn { compares, success: vec![step], failure: vec![] }).await;
+        let done = self.0.data().txn(Txn { compares, success: vec![step], failure: vec![] }).await;
         let done = done.map_err(|error| status(&error))?;
         let leads = matches!(done.result, OperationResult::Txn { succeeded: true, .. });
         Ok((leads, header::at(&self.0, done.revision)))

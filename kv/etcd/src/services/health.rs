@@ -29,7 +29,7 @@ pub(crate) struct Health(pub(crate) Api);
 /// that, it would only need more time.
 async fn status(api: &Api) -> ServingStatus {
     let range = Range { count_only: true, ..Range::of(KeyRange::Key(KEY.into())) };
-    match api.range(range, Consistency::Serializable).await {
+    match api.data().range(range, Consistency::Serializable).await {
         Ok(_) => ServingStatus::Serving,
         Err(_) => ServingStatus::NotServing,
     }
@@ -37,6 +37,11 @@ async fn status(api: &Api) -> ServingStatus {
 
 const fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }
+}
+
+/// The store for health checks. They need no user, and no memory that clients can take.
+pub(crate) fn for_checks(api: &Api) -> Api {
+    api.for_caller(kv::command::Caller::Cluster).on_connection(api.quotas().reserved_quota())
 }
 
 impl Health {
@@ -70,8 +75,11 @@ impl health_server::Health for Health {
             let unknown = stream::iter([Ok(response(ServingStatus::ServiceUnknown))]);
             return Ok(Response::new(unknown.chain(stream::pending()).boxed()));
         }
-        let permit =
-            self.0.watch_permit(&KeyRange::Key(KEY.into()), 0).map_err(|reason| over_limit(&reason))?;
+        let permit = self
+            .0
+            .quotas()
+            .watch_permit(&KeyRange::Key(KEY.into()), 0)
+            .map_err(|reason| over_limit(&reason))?;
         let changes = stream::unfold((self.0.clone(), None, permit), async |(api, last, permit)| {
             loop {
                 let now = status(&api).await;

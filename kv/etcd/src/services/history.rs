@@ -15,8 +15,8 @@ impl history_server::History for History {
         &self,
         request: Request<RevisionAtRequest>,
     ) -> Result<Response<RevisionAtResponse>, Status> {
-        let timeline = self.0.timeline().await.map_err(|error| status(&error))?;
-        let version = self.0.cluster_version().unwrap_or_default();
+        let timeline = self.0.monitor().timeline().await.map_err(|error| status(&error))?;
+        let version = self.0.cluster().cluster_version().unwrap_or_default();
         let allowed = version.require(ClusterVersion::V3, "the time of a revision");
         allowed.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let found = timeline.at(request.get_ref().unix_ms);

@@ -11,8 +11,8 @@ pub(crate) struct Journal(pub(crate) Api);
 impl journal_server::Journal for Journal {
     async fn records(&self, request: Request<RecordsRequest>) -> Result<Response<RecordsResponse>, Status> {
         let records = match request.get_ref().all_members {
-            true => self.0.journals().await,
-            false => Vec::from_iter(self.0.journal()),
+            true => self.0.monitor().journals().await,
+            false => Vec::from_iter(self.0.monitor().journal()),
         };
         let records = records.iter().map(|record| record.encode().into()).collect();
         Ok(Response::new(RecordsResponse { records }))

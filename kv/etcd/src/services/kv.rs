@@ -20,7 +20,7 @@ pub(crate) fn unexpected() -> Status {
 
 impl Kv {
     async fn operate(&self, operation: Operation) -> Result<Done, Status> {
-        self.0.operate(operation).await.map_err(|error: ClientError| status(&error))
+        self.0.data().operate(operation).await.map_err(|error: ClientError| status(&error))
     }
 
     pub(crate) async fn put(self, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
@@ -48,7 +48,7 @@ impl Kv {
         let consistency = convert::txn_consistency(&request);
         let txn = convert::txn(request)?;
         let Done { revision, result } =
-            self.0.txn_with(txn, consistency).await.map_err(|error| status(&error))?;
+            self.0.data().txn_with(txn, consistency).await.map_err(|error| status(&error))?;
         let OperationResult::Txn { succeeded, results } = result else { return Err(unexpected()) };
         let header = Some(header::at(&self.0, revision));
         let responses = convert::txn_responses(revision, results);

@@ -38,14 +38,14 @@ fn seconds(ms: u64) -> i64 {
 
 async fn report(api: &Api, id: i64, keys: bool) -> Result<Option<LeaseReport>, Status> {
     let Some(lease) = convert::lease(id) else { return Ok(None) };
-    api.lease(lease, keys).await.map_err(|error| status(&error))
+    api.data().lease(lease, keys).await.map_err(|error| status(&error))
 }
 
 async fn renew(api: Api, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
     // The header comes first: the lease may end after it was renewed, and clients may compare the revisions.
     let header = Some(header::now(&api));
     let report = match convert::lease(id) {
-        Some(lease) => api.keep_lease_alive(lease).await.map_err(|error| status(&error))?,
+        Some(lease) => api.data().keep_lease_alive(lease).await.map_err(|error| status(&error))?,
         None => None,
     };
     Ok(pb::LeaseKeepAliveResponse { header, id, ttl: report.map_or(0, |report| seconds(report.ttl_ms)) })
@@ -67,7 +67,7 @@ pub(super) fn keep_alive(
     let (needs_leader, renewing) = (stream::needs_leader(request.headers()), api.clone());
     let permitted = requests::each::<pb::LeaseKeepAliveRequest>(&api, request)?.then(move |request| {
         let api = renewing.clone();
-        async move { (api.renewal_permit().await, api, request) }
+        async move { (api.quotas().renewal_permit().await, api, request) }
     });
     let renewals = permitted.map(|(permit, api, request)| async move {
         let _permit = permit;
@@ -89,7 +89,7 @@ impl Lease {
         let ttl = ttl.max(TTL_MIN);
         let operation =
             Operation::GrantLease { lease: convert::lease(id), ttl_ms: convert::number(ttl) * 1_000 };
-        let done = self.0.operate(operation).await.map_err(|error| status(&error))?;
+        let done = self.0.data().operate(operation).await.map_err(|error| status(&error))?;
         let OperationResult::LeaseGranted { lease } = done.result else { return Err(unexpected()) };
         let header = Some(header::at(&self.0, done.revision));
         let id = convert::lease_number(Some(lease));
@@ -101,7 +101,8 @@ impl Lease {
         request: pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
         let lease = convert::lease(request.id).ok_or(Error::LEASE_NOT_FOUND)?;
-        let done = self.0.operate(Operation::RevokeLease { lease }).await.map_err(|error| status(&error))?;
+        let done =
+            self.0.data().operate(Operation::RevokeLease { lease }).await.map_err(|error| status(&error))?;
         Ok(pb::LeaseRevokeResponse { header: Some(header::at(&self.0, done.revision)) })
     }
 
@@ -128,7 +129,7 @@ impl Lease {
         self,
         _: pb::LeaseLeasesRequest,
     ) -> Result<pb::LeaseLeasesResponse, Status> {
-        let leases = self.0.leases().await.map_err(|error| status(&error))?;
+        let leases = self.0.data().leases().await.map_err(|error| status(&error))?;
         let id = |lease: LeaseId| pb::LeaseStatus { id: convert::lease_number(Some(lease)) };
         let leases = leases.into_iter().map(id).collect();
         Ok(pb::LeaseLeasesResponse { header: Some(header::now(&self.0)), leases })

@@ -25,7 +25,7 @@ impl Lock {
     pub(super) async fn unlock(self, request: UnlockRequest) -> Result<UnlockResponse, Status> {
         let range = KeyRange::Key(request.key);
         let delete = Operation::DeleteRange(DeleteRange { range, prev_kv: false });
-        let done = self.0.operate(delete).await.map_err(|error| status(&error))?;
+        let done = self.0.data().operate(delete).await.map_err(|error| status(&error))?;
         Ok(UnlockResponse { header: Some(header::at(&self.0, done.revision)) })
     }
 }

@@ -40,22 +40,23 @@ impl Maintenance {
         if is_on && member != 0 {
             self.member(member).await?.ok_or(Error::MEMBER_NOT_FOUND)?;
         }
-        let done = self.0.operate(Operation::SetAlarm { member, is_on }).await;
+        let done = self.0.data().operate(Operation::SetAlarm { member, is_on }).await;
         let done = done.map_err(|error| status(&error))?;
         Ok(done.result == OperationResult::AlarmSet { was_on: true })
     }
 
     /// The member with an id of etcd's API.
     async fn member(&self, id: u64) -> Result<Option<NodeId>, Status> {
-        let members = self.0.members(Consistency::Linearizable).await.map_err(|error| status(&error))?;
-        let cluster = self.0.member_state().cluster;
+        let members =
+            self.0.cluster().members(Consistency::Linearizable).await.map_err(|error| status(&error))?;
+        let cluster = self.0.monitor().member_state().cluster;
         Ok(members.into_iter().map(|member| member.id).find(|member| member_id(cluster, member.0) == id))
     }
 
     /// A hash of all keys and their history up to a revision, or up to the newest.
     async fn hash_at(&self, revision: i64) -> Result<pb::HashKvResponse, Status> {
         let revision = Some(convert::number(revision)).filter(|revision| *revision > 0);
-        let hash = self.0.hash(revision).await.map_err(|error| status(&error))?;
+        let hash = self.0.data().hash(revision).await.map_err(|error| status(&error))?;
         Ok(pb::HashKvResponse {
             header: self.header(),
             hash: u32::try_from(hash.hash & u64::from(u32::MAX)).unwrap_or_default(),
@@ -67,16 +68,16 @@ impl Maintenance {
 
 /// The members with an alarm, which a client has raised or a full disk.
 pub(crate) async fn alarmed(api: &Api) -> Result<Vec<u64>, Status> {
-    let mut members = api.alarms().await.map_err(|error| status(&error))?;
-    let leader = api.leader_status().await.map_err(|error| status(&error))?;
-    members.extend(full_members(api.member_state().cluster, &leader));
+    let mut members = api.monitor().alarms().await.map_err(|error| status(&error))?;
+    let leader = api.monitor().leader_status().await.map_err(|error| status(&error))?;
+    members.extend(full_members(api.monitor().member_state().cluster, &leader));
     Ok(members.into_iter().collect())
 }
 
 /// The same as far as this member knows, whose report is `own`. It asks no other member.
 pub(crate) fn known_alarms(api: &Api, own: &NodeReport) -> BTreeSet<u64> {
-    let mut members = api.known_alarms();
-    members.extend(full_members(api.member_state().cluster, own));
+    let mut members = api.monitor().known_alarms();
+    members.extend(full_members(api.monitor().member_state().cluster, own));
     members
 }
 
@@ -93,7 +94,7 @@ impl maintenance_server::Maintenance for Maintenance {
         let pb::AlarmRequest { action, member_id: member, alarm } = request.into_inner();
         let (action, alarm) = (known("action", action)?, known("alarm", alarm)?);
         if action != AlarmAction::Get {
-            self.0.admit(Rule::Root).await.map_err(|error| status(&error))?;
+            self.0.access().admit(Rule::Root).await.map_err(|error| status(&error))?;
         }
         let members = match (action, alarm) {
             (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => alarmed(&self.0).await?,
@@ -117,14 +118,14 @@ impl maintenance_server::Maintenance for Maintenance {
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
         // Only what this member knows, so that a member that is cut off answers at once.
-        let report = self.0.status().await;
+        let report = self.0.monitor().status().await;
         let mut errors = Vec::new();
         if report.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
         let alarmed = known_alarms(&self.0, &report).into_iter();
         errors.extend(alarmed.map(|member| format!("memberID:{member} alarm:NOSPACE ")));
-        let cluster = self.0.member_state().cluster;
+        let cluster = self.0.monitor().member_state().cluster;
         // Some clients divide by it.
         let bytes = signed(report.disk_bytes.unwrap_or_default().max(1));
         Ok(Response::new(pb::StatusResponse {
@@ -139,7 +140,7 @@ impl maintenance_server::Maintenance for Maintenance {
             db_size_in_use: bytes,
             is_learner: report.learners.contains(&report.id),
             storage_version: STORAGE_VERSION.to_owned(),
-            db_size_quota: signed(self.0.quota_bytes(&report)).max(bytes),
+            db_size_quota: signed(self.0.monitor().quota_bytes(&report)).max(bytes),
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
     }
@@ -178,14 +179,16 @@ impl maintenance_server::Maintenance for Maintenance {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        let here = self.0.member_state();
+        let here = self.0.monitor().member_state();
         if here.leader != Some(here.member) {
             return Err(Error::NOT_LEADER.into());
         }
         let target = self.member(request.into_inner().target_id).await?.ok_or(Error::BAD_TRANSFEREE)?;
         // As in etcd, the request can be repeated. Another member may win the election.
-        let leads = self.0.member_state().leader == Some(target.0);
-        if !leads && self.0.transfer_leader(Some(target)).await.map_err(|error| status(&error))? != target {
+        let leads = self.0.monitor().member_state().leader == Some(target.0);
+        if !leads
+            && self.0.cluster().transfer_leader(Some(target)).await.map_err(|error| status(&error))? != target
+        {
             return Err(Error::LEADER_CHANGED.into());
         }
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))

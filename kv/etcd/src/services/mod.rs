@@ -17,7 +17,7 @@ mod connection;
 pub(crate) mod dispatch;
 mod election;
 pub(crate) mod grpc;
-mod health;
+pub(crate) mod health;
 mod history;
 mod journal;
 mod kv;

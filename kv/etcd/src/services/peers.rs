@@ -11,7 +11,7 @@ pub(crate) struct Peers(pub(crate) Api);
 #[tonic::async_trait]
 impl peers_server::Peers for Peers {
     async fn list(&self, _: Request<PeersRequest>) -> Result<Response<PeersResponse>, Status> {
-        let peers = self.0.peer_states().await.into_iter().map(describe).collect();
+        let peers = self.0.cluster().peer_states().await.into_iter().map(describe).collect();
         Ok(Response::new(PeersResponse { peers }))
     }
 }

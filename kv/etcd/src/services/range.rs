@@ -35,8 +35,12 @@ pub(super) async fn answer(
     let range = convert::range(request)?;
     let is_old = range.revision.is_some();
     let found = match whole {
-        Some(Whole) => api.range(range, consistency).await.map(|found| (found, None)),
-        None => api.range_in_parts(range, consistency, resources.sizes.range_page_bytes, encoded_bytes).await,
+        Some(Whole) => api.data().range(range, consistency).await.map(|found| (found, None)),
+        None => {
+            api.data()
+                .range_in_parts(range, consistency, resources.sizes.range_page_bytes, encoded_bytes)
+                .await
+        }
     };
     let (found, parts) = found.map_err(|error| status(&error))?;
     // Clients read, and then watch from the revision in the header on. After a read of the newest state, it must be

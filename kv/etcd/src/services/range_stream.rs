@@ -34,7 +34,8 @@ pub(super) async fn answer(
         return Err(Status::unimplemented(format!("RangeStream does not support {what}")));
     }
     let is_old = range.revision.is_some();
-    let first = api.range_pages(range, consistency, page_bytes).await.map_err(|error| status(&error))?;
+    let first =
+        api.data().range_pages(range, consistency, page_bytes).await.map_err(|error| status(&error))?;
     let header = Some(if is_old { header::now(&api) } else { header::at(&api, first.0.revision) });
     let last = pb::RangeResponse { header, count: header::signed(first.0.count), ..Default::default() };
     let (first, rest) = encode(&api, first, &last)?;

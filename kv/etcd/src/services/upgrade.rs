@@ -30,17 +30,19 @@ impl upgrade_server::Upgrade for Upgrade {
         Ok(Response::new(ReleaseResponse {
             release: RELEASE.to_owned(),
             commit: commit().to_owned(),
-            cluster_version: self.0.cluster_version().map_or(0, ClusterVersion::get),
+            cluster_version: self.0.cluster().cluster_version().map_or(0, ClusterVersion::get),
             cluster_version_min: ClusterVersion::OLDEST.get(),
             cluster_version_max: ClusterVersion::NEWEST.get(),
-            cluster_id: Some(self.0.member_state().cluster).filter(|id| *id != 0).map_or(0, cluster_id),
+            cluster_id: Some(self.0.monitor().member_state().cluster)
+                .filter(|id| *id != 0)
+                .map_or(0, cluster_id),
         }))
     }
 
     async fn finish(&self, _: Request<FinishRequest>) -> Result<Response<FinishResponse>, Status> {
         let api = self.0.clone();
         // A task of its own, so that a client that goes away does not leave the members half marked.
-        match tokio::spawn(async move { api.finish_upgrade().await }).await {
+        match tokio::spawn(async move { api.cluster().finish_upgrade().await }).await {
             Ok(Ok(version)) => Ok(Response::new(FinishResponse { cluster_version: version.get() })),
             Ok(Err(error @ UpgradeError::Interrupted(_))) => Err(Status::aborted(error.to_string())),
             Ok(Err(error)) => Err(Status::failed_precondition(error.to_string())),

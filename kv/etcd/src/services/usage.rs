@@ -12,7 +12,7 @@ pub(crate) struct Usage(pub(crate) Api);
 #[tonic::async_trait]
 impl usage_server::Usage for Usage {
     async fn top(&self, request: Request<TopRequest>) -> Result<Response<TopResponse>, Status> {
-        let top = self.0.top(options(request.into_inner())?).await;
+        let top = self.0.monitor().top(options(request.into_inner())?).await;
         if top.members.is_empty() {
             return Err(Status::unavailable("this member is still starting"));
         }

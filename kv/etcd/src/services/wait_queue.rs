@@ -54,11 +54,13 @@ fn prefix(name: &[u8]) -> Bytes {
 
 /// Counts a request that waits in the queue of `name`, or observes it, as a watch.
 pub(crate) fn permit(api: &Api, name: &[u8], value_bytes: usize) -> Result<WatchPermit, Status> {
-    api.watch_permit(&KeyRange::Prefix(prefix(name)), value_bytes).map_err(|reason| over_limit(&reason))
+    api.quotas()
+        .watch_permit(&KeyRange::Prefix(prefix(name)), value_bytes)
+        .map_err(|reason| over_limit(&reason))
 }
 
 async fn granted(api: &Api) -> Result<LeaseId, Status> {
-    let granted = api.operate(Operation::GrantLease { lease: None, ttl_ms: TTL_MS }).await;
+    let granted = api.data().operate(Operation::GrantLease { lease: None, ttl_ms: TTL_MS }).await;
     match granted.map_err(|error| status(&error))?.result {
         OperationResult::LeaseGranted { lease } => Ok(lease),
         _ => Err(unexpected()),
@@ -69,7 +71,8 @@ async fn granted(api: &Api) -> Result<LeaseId, Status> {
 pub(crate) async fn first(api: &Api, name: &[u8]) -> Result<(Option<KeyValue>, Revision), Status> {
     let order = Order { by: OrderBy::CreateRevision, direction: Some(Direction::Ascending) };
     let range = Range { limit: 1, order, ..Range::of(KeyRange::Prefix(prefix(name))) };
-    let mut found = api.range(range, Consistency::Linearizable).await.map_err(|error| status(&error))?;
+    let mut found =
+        api.data().range(range, Consistency::Linearizable).await.map_err(|error| status(&error))?;
     Ok((found.kvs.pop(), found.revision))
 }
 
@@ -81,9 +84,8 @@ pub(crate) async fn next_change(
     after: Revision,
     no_put: bool,
 ) -> Result<Option<KeyValue>, Status> {
-    
     let request = WatchRequest { from: Some(after + 1), no_put, ..WatchRequest::new(range) };
-    match async { api.watch(&request)?.sharing(&api.past_reads()).next().await }.await {
+    match async { api.data().watch(&request)?.sharing(&api.quotas().past_reads()).next().await }.await {
         Ok(batch) => Ok(batch.events().next().map(|event| event.kv.clone())),
         Err(WatchEnd::Refused(error)) => Err(Error::of_auth(error).into()),
         Err(WatchEnd::Failed(WatchError::Compacted { .. })) => Ok(None),
@@ -132,7 +134,8 @@ impl Waiter {
             success: vec![TxnOperation::Put(put)],
             failure: vec![TxnOperation::Range(Range::of(KeyRange::Key(key.clone())))],
         };
-        let done = api.operate_until_known(Operation::Txn(txn)).await.map_err(|error| status(&error))?;
+        let done =
+            api.data().operate_until_known(Operation::Txn(txn)).await.map_err(|error| status(&error))?;
         let OperationResult::Txn { results, .. } = done.result else { return Err(unexpected()) };
         let (revision, is_new) = match results.first() {
             Some(TxnResult::Range(found)) => (found.kvs.first().map(|pair| pair.create_revision), false),
@@ -151,7 +154,7 @@ impl Waiter {
                 order: Order { by: OrderBy::CreateRevision, direction: Some(Direction::Descending) },
                 ..Range::of(KeyRange::Prefix(self.prefix.clone()))
             };
-            let found = self.api.range(older, Consistency::Linearizable).await;
+            let found = self.api.data().range(older, Consistency::Linearizable).await;
             let mut found = found.map_err(|error| status(&error))?;
             let Some(next) = found.kvs.pop() else { return Ok(()) };
             next_change(&self.api, KeyRange::Key(next.key), found.revision, true).await?;
@@ -172,7 +175,7 @@ impl Waiter {
             TxnOperation::Put(Put { key, value, prev_kv: false, lease: Some(self.lease) })
         };
         let txn = Txn { compares: vec![self.exists()], success: vec![step], failure: vec![] };
-        let done = self.api.txn(txn).await.map_err(|error| status(&error))?;
+        let done = self.api.data().txn(txn).await.map_err(|error| status(&error))?;
         let is_taken = matches!(done.result, OperationResult::Txn { succeeded: true, .. });
         Ok(is_taken.then_some(done.revision))
     }
@@ -214,7 +217,7 @@ impl Drop for Waiter {
 /// Tries until a place is given up. Until then, nobody behind it gets the lock. If the server stops or the caller may
 /// not do this any more, the key ends with its lease.
 async fn remove(api: Api, txn: Txn) {
-    while let Err(error) = api.txn(txn.clone()).await
+    while let Err(error) = api.data().txn(txn.clone()).await
         && !matches!(error, ClientError::NotDone(ClientReason::Refused(_)))
     {
         tokio::select! {

@@ -24,7 +24,7 @@ use super::cluster::{Cluster, run};
 fn set(setup: &mut NodeSetup, settings: AuthSettings) {
     let make = setup.server.front_end.take().unwrap();
     setup.server.front_end = Some(Arc::new(move |api| {
-        api.set_auth_settings(settings);
+        api.access().set_auth_settings(settings);
         make(api)
     }));
 }

@@ -127,9 +127,9 @@ fn whatever_has_a_large_answer_waits_while_earlier_ones_are_unread() {
                     _ => client.range(get("k")).await.map(drop),
                 }
             };
-            let unread = api.unread().count(256 << 20);
+            let unread = api.quotas().unread().count(256 << 20);
             let mut request = std::pin::pin!(request);
-            while !api.unread().is_awaited() {
+            while !api.quotas().unread().is_awaited() {
                 assert!(request.as_mut().now_or_never().is_none(), "request {kind} has not waited");
                 sleep(&RealClock, Duration::from_millis(1)).await;
             }
@@ -162,16 +162,16 @@ fn values_that_are_kept_count_toward_the_next_checkpoint() {
 fn a_connection_waits_for_its_own_logins_and_renewals() {
     run(async {
         let (_cluster, api) = with_api().await;
-        let [one, other] = [(); 2].map(|()| api.clone().on_connection(api.connection_quota()));
+        let [one, other] = [(); 2].map(|()| api.clone().on_connection(api.quotas().connection_quota()));
         let unconstrained = tokio::task::unconstrained(async {
             let logins: Vec<_> =
-                std::iter::from_fn(|| one.login_permit().now_or_never()).take(9_999).collect();
+                std::iter::from_fn(|| one.quotas().login_permit().now_or_never()).take(9_999).collect();
             let renewals: Vec<_> =
-                std::iter::from_fn(|| one.renewal_permit().now_or_never()).take(9_999).collect();
+                std::iter::from_fn(|| one.quotas().renewal_permit().now_or_never()).take(9_999).collect();
             assert_eq!((logins.len(), renewals.len()), (2, 1_024));
             assert!(
-                other.login_permit().now_or_never().is_some()
-                    && other.renewal_permit().now_or_never().is_some()
+                other.quotas().login_permit().now_or_never().is_some()
+                    && other.quotas().renewal_permit().now_or_never().is_some()
             );
         });
         unconstrained.await;
@@ -230,12 +230,12 @@ async fn until(condition: impl Fn() -> bool) {
 
 /// Makes a request while large answers are unread. Returns whether it has waited for them, and its answer.
 async fn behind_unread<T>(api: &Api, request: impl Future<Output = T>) -> (bool, T) {
-    let unread = api.unread().count(256 << 20);
+    let unread = api.quotas().unread().count(256 << 20);
     let mut request = std::pin::pin!(request);
     tokio::select! {
         biased;
         answer = &mut request => return (false, answer),
-        () = until(|| api.unread().is_awaited()) => drop(unread),
+        () = until(|| api.quotas().unread().is_awaited()) => drop(unread),
     }
     (true, request.await)
 }
@@ -377,7 +377,7 @@ fn the_waiting_reads_of_a_connection_leave_memory_for_those_of_others() {
         other.put(put("k")).await.unwrap();
         for read in [Read::Range, Read::Txn, Read::Json] {
             // Ranges wait for these answers. Reads of a single key do not.
-            let unread: Vec<_> = (0..16).map(|_| api.unread().count(4 << 20)).collect();
+            let unread: Vec<_> = (0..16).map(|_| api.quotas().unread().count(4 << 20)).collect();
             let mut reads: FuturesUnordered<_> = (0..100).map(|_| is_served(one.clone(), read)).collect();
             assert_eq!(reads.next().await, Some(false), "{read:?}");
             let answer = other.range(get("k")).await;

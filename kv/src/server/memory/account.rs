@@ -95,11 +95,11 @@ impl Account {
         charge.grow(bytes).map(|()| charge)
     }
 
-    /// Takes memory for a health check. Other connections cannot make this fail.
+    /// Takes memory for a health check, or for a short message of a stream. Other connections cannot make this fail.
     ///
     /// # Errors
     /// The connection has other requests, and no room.
-    pub fn take_for_probe(&self, bytes: usize) -> Result<Charge, ServerReason> {
+    pub fn take_vital(&self, bytes: usize) -> Result<Charge, ServerReason> {
         let is_light = self.0.own.against(Pool::Requests) < FLOOR_BYTES;
         if is_light { Ok(self.charge(Pool::Requests, bytes)) } else { self.take(Pool::Requests, bytes) }
     }

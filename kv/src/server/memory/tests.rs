@@ -70,8 +70,8 @@ fn a_probe_is_refused_only_for_what_its_own_connection_holds() {
     let memory = memory();
     let (full, new) = (Account::new(&memory), Account::new(&memory));
     let _all = full.take(Pool::Requests, 1 << 30).unwrap();
-    assert!(new.take(Pool::Requests, 1).is_err() && new.take_for_probe(4096).is_ok());
-    assert!(full.take_for_probe(4096).is_err());
+    assert!(new.take(Pool::Requests, 1).is_err() && new.take_vital(4096).is_ok());
+    assert!(full.take_vital(4096).is_err());
 }
 
 /// Whether the client counts as stuck after this many checks, if it reads this much before each.

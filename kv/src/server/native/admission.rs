@@ -77,8 +77,6 @@ impl Service {
         })
     }
 
-    
-
     /// Refuses the answer to a read if `sender` has lost its rights when the read has ended. A watch can wait for long, and a
     /// member that has just started learns only while the read waits that authentication is enabled.
     pub(super) fn admit_again(&self, sender: &Caller) -> Result<(), AuthError> {

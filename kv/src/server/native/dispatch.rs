@@ -89,8 +89,8 @@ impl Dispatcher {
     pub(super) fn new(service: &Arc<Service>, origin: Origin) -> Self {
         let api = Api::new(service).for_caller(Caller::Cluster);
         let quota = match &origin {
-            Origin::Client(from) => api.connection_quota_of(from),
-            Origin::Member | Origin::InProcess => api.member_quota(),
+            Origin::Client(from) => api.quotas().connection_quota_of(from),
+            Origin::Member | Origin::InProcess => api.quotas().reserved_quota(),
         };
         let api = api.on_connection(quota);
         Self { source: api.sender().0.cloned(), api, origin }
@@ -127,7 +127,15 @@ impl Dispatcher {
         let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
                 meter = self.meter(&body, reader.as_ref().unwrap_or(&Caller::Anonymous));
-                (self.dispatch(body, Duration::from_millis(timeout_ms.into()), reader.as_ref(), &mut meter), reader)
+                (
+                    self.dispatch(
+                        body,
+                        Duration::from_millis(timeout_ms.into()),
+                        reader.as_ref(),
+                        &mut meter,
+                    ),
+                    reader,
+                )
             }
             Err(reason) => (Err(reason), None),
         };
@@ -150,7 +158,8 @@ impl Dispatcher {
         &self,
         body: RequestBody,
         timeout: Duration,
-        reader: Option<&Caller>, meter: &mut Meter,
+        reader: Option<&Caller>,
+        meter: &mut Meter,
     ) -> Result<Work, ServerReason> {
         let service = &self.api.service;
         let is_in_process = matches!(self.origin, Origin::InProcess);
@@ -160,8 +169,10 @@ impl Dispatcher {
                 self.range(range, after, mode, timeout, std::mem::take(meter))?
             }
             RequestBody::Watch { request, wait_ms } => {
- let api = reader.map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader.clone()));
- watch::start(&api, &request, Duration::from_millis(wait_ms.into()))? }
+                let api =
+                    reader.map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader.clone()));
+                watch::start(&api, &request, Duration::from_millis(wait_ms.into()))?
+            }
             RequestBody::Propose(_) => return self.propose(body, timeout, meter),
             RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => {
                 lead(service, is_in_process, body, timeout)?

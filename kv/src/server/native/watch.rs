@@ -16,17 +16,12 @@ use crate::watch::{WatchError, WatchRequest};
 use crate::wire::{Outcome, Reply, ServerReason};
 
 /// Starts to wait for the next events of a watch, but for at most `wait`.
-pub(super) fn start(
-    api: &Api,
-    
-    request: &WatchRequest,
-    wait: Duration,
-) -> Result<Running, ServerReason> {
-    let permit = api.watch_permit(&request.range, 0)?;
+pub(super) fn start(api: &Api, request: &WatchRequest, wait: Duration) -> Result<Running, ServerReason> {
+    let permit = api.quotas().watch_permit(&request.range, 0)?;
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
-    let watch = api.watch(request).map_err(reason)?;
-    let meter = api.watch_meter(&request.range);
+    let watch = api.data().watch(request).map_err(reason)?;
+    let meter = api.monitor().watch_meter(&request.range);
     Ok(Running::new(async move {
         let _permit = permit;
         let outcome = next_events(&local, watch, wait).await;

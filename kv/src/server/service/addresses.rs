@@ -10,6 +10,7 @@ use raft::transport::{PeerOptions, PeerState, founder_states};
 use raft::{address, clock};
 
 use super::Api;
+use super::parts::Cluster;
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::version::{ClusterVersion, VersionTooLow};
 use crate::wire::{RequestBody, ServerReason};
@@ -23,10 +24,10 @@ const FOUNDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a change is repeated, because another one came in between.
 const CONFLICTS_MAX: u32 = 16;
 
-impl Api {
+impl Cluster<'_> {
     /// All addresses at which member `id` serves clients; empty if they are unknown.
     #[must_use]
-    pub fn client_urls(&self, id: NodeId) -> String {
+    pub fn client_urls(self, id: NodeId) -> String {
         self.service.client_urls_of(id).unwrap_or_default()
     }
 
@@ -34,7 +35,7 @@ impl Api {
     ///
     /// # Errors
     /// The cluster version is too low, and a single `HOST:PORT` would not mean the same.
-    pub async fn peer_address(&self, urls: &str, uses_tls: bool) -> Result<String, VersionTooLow> {
+    pub async fn peer_address(self, urls: &str, uses_tls: bool) -> Result<String, VersionTooLow> {
         let version = || self.cluster_version().unwrap_or_default();
         if version() < ClusterVersion::V3 {
             let feature = match address::split(urls).count() {
@@ -55,7 +56,7 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn move_member(&self, id: NodeId, address: &str) -> Result<(), ClientError> {
+    pub async fn move_member(self, id: NodeId, address: &str) -> Result<(), ClientError> {
         let mut conflicts = 0;
         loop {
             let membership = self.membership().await?;
@@ -76,20 +77,9 @@ impl Api {
         }
     }
 
-    /// Replaces what the configuration at `index` says about member `id`. Fails if a newer one is in force.
-    pub(crate) async fn update_member(
-        &self,
-        id: NodeId,
-        member: Member,
-        index: u64,
-    ) -> Result<(), ClientError> {
-        let (changes, expected) = (vec![Change::Update { id, member }], Some(index));
-        self.service.ask_about_members(RequestBody::ChangeMembers { changes, expected }).await.map(drop)
-    }
-
     /// Whether this member reaches each other one, and why not. Until its node runs, this asks the members in its options
     /// whether they can form a cluster with it.
-    pub async fn peer_states(&self) -> Vec<PeerState> {
+    pub async fn peer_states(self) -> Vec<PeerState> {
         let local = &self.service.local;
         if let Some(node) = local.node() {
             let mut states = node.raft.peer_states();
@@ -102,6 +92,19 @@ impl Api {
         let (connect_timeout, handshake_timeout) = (FOUNDER_TIMEOUT, FOUNDER_TIMEOUT);
         let options = PeerOptions { connect_timeout, handshake_timeout, ..PeerOptions::default() };
         founder_states(&local.clock, &local.net, &options, local.options.id, listed).await
+    }
+}
+
+impl Api {
+    /// Replaces what the configuration at `index` says about member `id`. Fails if a newer one is in force.
+    pub(crate) async fn update_member(
+        &self,
+        id: NodeId,
+        member: Member,
+        index: u64,
+    ) -> Result<(), ClientError> {
+        let (changes, expected) = (vec![Change::Update { id, member }], Some(index));
+        self.service.ask_about_members(RequestBody::ChangeMembers { changes, expected }).await.map(drop)
     }
 }
 

@@ -17,8 +17,9 @@ use crate::command::{Command, CommandBody, Response};
 use crate::store::StoreError;
 use crate::wire::{BackupBegun, ServerReason};
 
+use super::Service;
 use super::open_backups::{BACKUPS_MAX, IDLE_MAX};
-use super::{Api, Service};
+use super::parts::Data;
 use crate::client::ClientError;
 use crate::server::local::{Attached, run_on};
 
@@ -97,13 +98,13 @@ impl Service {
     }
 }
 
-impl Api {
+impl Data<'_> {
     /// Saves this member's state, with everything that was acknowledged before the call. Without a majority, it may lack the
     /// newest changes, but none that this member's log has.
     ///
     /// # Errors
     /// See [`ClientError`]. [`ServerReason::BackupUnreadable`] if the log has writes that cannot be applied without a majority.
-    pub async fn save(&self) -> Result<SavedState, ClientError> {
+    pub async fn save(self) -> Result<SavedState, ClientError> {
         let Attached { raft, reader, leadership, .. } = self.newest().await?;
         let (applied, has_leader) = (reader.applied().index, leadership.borrow().leader.is_some());
         if !has_leader {

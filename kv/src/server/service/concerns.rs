@@ -4,7 +4,8 @@ use std::sync::PoisonError;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Api, Service};
+use super::Service;
+use super::parts::Monitor;
 
 /// The kind of a [`Concern`]. Members exchange these by their position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,10 +58,10 @@ pub struct Concern {
     pub text: String,
 }
 
-impl Api {
+impl Monitor<'_> {
     /// What this member has noticed. Except for backups, that needs a [`Lookout`](crate::server::Lookout).
     #[must_use]
-    pub fn concerns(&self) -> Vec<Concern> {
+    pub fn concerns(self) -> Vec<Concern> {
         self.service.concerns()
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use raft::clock;
 use serde::{Deserialize, Serialize};
 
-use super::{Api, Service};
+use super::Service;
+use super::parts::Monitor;
 use crate::command::CommandBody;
 use crate::limits::operation_bytes;
 use crate::state_machine::ReadError;
@@ -50,16 +51,16 @@ impl ValueDamage {
     }
 }
 
-impl Api {
+impl Monitor<'_> {
     /// The known damage in this member's values. It asks no other member.
     #[must_use]
-    pub fn value_damage(&self) -> ValueDamage {
+    pub fn value_damage(self) -> ValueDamage {
         self.service.value_damage()
     }
 
     /// Whether this member runs, but serves no clients until it has repaired its state or caught up. A restart would not help.
     #[must_use]
-    pub fn is_behind(&self) -> bool {
+    pub fn is_behind(self) -> bool {
         self.service.local.node().is_some_and(|node| node.leadership.borrow().state_behind)
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use raft::core::{Reason, RoleName};
 
+use super::parts::Data;
 use super::read::Room;
 use super::users::refused;
 use super::{Api, Running, Service};
@@ -93,12 +94,12 @@ impl Service {
     }
 }
 
-impl Api {
+impl Data<'_> {
     /// Renews a lease. Returns `None` if it has ended.
     ///
     /// # Errors
     /// The caller may not write all its keys, or see [`ClientError`].
-    pub async fn keep_lease_alive(&self, lease: LeaseId) -> Result<Option<LeaseReport>, ClientError> {
+    pub async fn keep_lease_alive(self, lease: LeaseId) -> Result<Option<LeaseReport>, ClientError> {
         let reader = &self.with_newest_users().await?.reader;
         let auth = reader.auth_for_callers().map_err(refused)?;
         let rights = auth.rights(&self.caller).map_err(refused)?;
@@ -110,7 +111,7 @@ impl Api {
     ///
     /// # Errors
     /// The caller may not read all keys that it asks for, or see [`ClientError`].
-    pub async fn lease(&self, lease: LeaseId, with_keys: bool) -> Result<Option<LeaseReport>, ClientError> {
+    pub async fn lease(self, lease: LeaseId, with_keys: bool) -> Result<Option<LeaseReport>, ClientError> {
         let _room = self.room_for_list(LeaseRequest::Show { lease, with_keys }).await;
         let report = self.report_on(LeaseRequest::Show { lease, with_keys }).await?;
         let keys = report.as_ref().map_or(&[][..], |report| &report.keys);
@@ -124,7 +125,7 @@ impl Api {
     ///
     /// # Errors
     /// The caller may not read the keys of all, or see [`ClientError`].
-    pub async fn leases(&self) -> Result<Vec<LeaseId>, ClientError> {
+    pub async fn leases(self) -> Result<Vec<LeaseId>, ClientError> {
         let _room = self.room_for_list(LeaseRequest::List).await;
         let listed = self.service.forwarder.call(RequestBody::Lease(LeaseRequest::List)).await?;
         let Reply::Leases(leases) = listed else { return Err(wrong_answer()) };
@@ -137,7 +138,9 @@ impl Api {
         });
         checked.await.map_err(|reason| self.local_error(reason))?.map_err(refused)
     }
+}
 
+impl Api {
     async fn report_on(&self, request: LeaseRequest) -> Result<Option<LeaseReport>, ClientError> {
         let mut meter = Meter::of_lease(self.sender());
         match self.service.forwarder.call(RequestBody::Lease(request)).await.inspect(|_| meter.done())? {
@@ -162,7 +165,7 @@ impl Api {
 
     /// While authentication is enabled, waits until this member has the newest permissions and the newest keys of leases.
     async fn with_newest_users(&self) -> Result<&Attached, ClientError> {
-        self.know_users().await?;
+        self.access().know_users().await?;
         match self.service.local.node().filter(|node| !node.reader.auth().is_enabled()) {
             Some(node) => Ok(node),
             None => self.up_to_date(Consistency::Linearizable).await,

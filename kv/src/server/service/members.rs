@@ -20,8 +20,9 @@ use crate::wire::{
     Addresses, Contact, Member, MemberRole, Membership, Outcome, Reply, RequestBody, ServerReason,
 };
 
+use super::parts::Cluster;
 use super::quorum_check::MemberChangeError;
-use super::{Api, Running, Service, server_reason};
+use super::{Running, Service, server_reason};
 use crate::client::{ClientError, Consistency, NewMember};
 use crate::server::forward::wrong_answer;
 use crate::server::local::Attached;
@@ -219,12 +220,12 @@ impl Service {
     }
 }
 
-impl Api {
+impl Cluster<'_> {
     /// Lists the members.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn members(&self, consistency: Consistency) -> Result<Vec<Member>, ClientError> {
+    pub async fn members(self, consistency: Consistency) -> Result<Vec<Member>, ClientError> {
         self.up_to_date(consistency).await?;
         Ok(self.service.members())
     }
@@ -233,7 +234,7 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn membership(&self) -> Result<Membership, ClientError> {
+    pub async fn membership(self) -> Result<Membership, ClientError> {
         self.service.ask_about_members(RequestBody::Membership).await
     }
 
@@ -241,7 +242,7 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn expect_member(&self, peer: String, joining: bool) -> Result<Membership, ClientError> {
+    pub async fn expect_member(self, peer: String, joining: bool) -> Result<Membership, ClientError> {
         self.service.ask_about_members(RequestBody::ExpectMember { peer, joining }).await
     }
 
@@ -249,7 +250,7 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`]. If the outcome is unknown, the member may still take over.
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
+    pub async fn transfer_leader(self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         self.service.note_transfer_request(self.caller(), "of etcd's API");
         match self.service.forwarder.call(RequestBody::TransferLeader { to }).await? {
             Reply::Leader(leader) => Ok(leader),

@@ -16,11 +16,13 @@ mod limits;
 mod members;
 mod open_backups;
 mod overview;
+mod parts;
 mod quorum_check;
 mod quotas;
 mod range_pages;
 mod range_parts;
 mod read;
+mod released;
 mod status;
 mod survey;
 pub(super) mod tokens;
@@ -63,6 +65,7 @@ pub use damage::ValueDamage;
 pub(crate) use limits::{InFlight, Limiter, Permit};
 pub(crate) use members::{check_changes, next_id};
 pub use overview::{BackupState, MemberHealth};
+pub use parts::{Access, Cluster, Data, Monitor, Quotas};
 pub use quorum_check::MemberChangeError;
 pub(crate) use quotas::WATCHES_PER_REQUEST;
 pub use quotas::{ConnectionQuota, RequestPermit, WatchPermit};
@@ -70,8 +73,8 @@ pub use range_pages::RangePages;
 pub use range_parts::RangeParts;
 pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
-pub use upgrade::UpgradeError;
 pub use tokens::Proof;
+pub use upgrade::UpgradeError;
 pub use watch::{Watch, WatchEnd};
 pub use why::with_member_names;
 pub(crate) use write::{Admission, Admitted};
@@ -243,38 +246,6 @@ impl Api {
         &self.caller
     }
 
-    /// The maximum size of the keys and values in one request, in bytes.
-    #[must_use]
-    pub fn request_bytes_max(&self) -> usize {
-        self.service.local.options.requests.request_bytes_max
-    }
-
-    /// The maximum number of operations in each branch of a transaction, and of its comparisons.
-    #[must_use]
-    pub fn txn_operations_max(&self) -> usize {
-        self.service.local.options.requests.txn_operations_max
-    }
-
-    /// The cluster version that this member has applied, once it is running.
-    #[must_use]
-    pub fn cluster_version(&self) -> Option<ClusterVersion> {
-        self.service.local.node().map(|node| node.reader.cluster_version())
-    }
-
-    /// See [`Node::finish_upgrade`](super::Node::finish_upgrade).
-    ///
-    /// # Errors
-    /// See [`UpgradeError`].
-    pub async fn finish_upgrade(&self) -> Result<ClusterVersion, UpgradeError> {
-        self.service.finish_upgrade().await
-    }
-
-    /// The watches on this member, once it is running.
-    #[must_use]
-    pub fn watches(&self) -> Option<&WatchHub> {
-        self.service.local.node().map(|node| &node.watches)
-    }
-
     /// Completes after a while, by the server's clock.
     #[must_use]
     pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -291,5 +262,43 @@ impl Api {
     /// The error of a request that this member did not do.
     fn local_error(&self, reason: ServerReason) -> ClientError {
         self.service.local.error(reason)
+    }
+}
+
+impl Quotas<'_> {
+    /// The maximum size of the keys and values in one request, in bytes.
+    #[must_use]
+    pub fn request_bytes_max(self) -> usize {
+        self.service.local.options.requests.request_bytes_max
+    }
+
+    /// The maximum number of operations in each branch of a transaction, and of its comparisons.
+    #[must_use]
+    pub fn txn_operations_max(self) -> usize {
+        self.service.local.options.requests.txn_operations_max
+    }
+}
+
+impl Cluster<'_> {
+    /// The cluster version that this member has applied, once it is running.
+    #[must_use]
+    pub fn cluster_version(self) -> Option<ClusterVersion> {
+        self.service.local.node().map(|node| node.reader.cluster_version())
+    }
+
+    /// See [`Node::finish_upgrade`](super::Node::finish_upgrade).
+    ///
+    /// # Errors
+    /// See [`UpgradeError`].
+    pub async fn finish_upgrade(self) -> Result<ClusterVersion, UpgradeError> {
+        self.service.finish_upgrade().await
+    }
+}
+
+impl<'a> Data<'a> {
+    /// The watches on this member, once it is running.
+    #[must_use]
+    pub fn watches(self) -> Option<&'a WatchHub> {
+        self.0.service.local.node().map(|node| &node.watches)
     }
 }

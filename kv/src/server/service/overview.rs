@@ -6,7 +6,8 @@ use bytes::Bytes;
 use raft::clock;
 use serde::{Deserialize, Serialize};
 
-use super::{Api, Concern, Service, ValueDamage};
+use super::parts::Monitor;
+use super::{Concern, Service, ValueDamage};
 use crate::version::ClusterVersion;
 use crate::wire::{Member, NodeReport};
 
@@ -65,22 +66,22 @@ impl MemberHealth {
     }
 }
 
-impl Api {
+impl Monitor<'_> {
     /// The state of this member's scheduled backups, if it has a schedule.
     #[must_use]
-    pub fn backup_state(&self) -> Option<BackupState> {
+    pub fn backup_state(self) -> Option<BackupState> {
         self.service.backup_state.get().map(|read| read())
     }
 
     /// The members in this member's newest configuration. It asks no other member.
     #[must_use]
-    pub fn known_members(&self) -> Vec<Member> {
+    pub fn known_members(self) -> Vec<Member> {
         self.service.members()
     }
 
     /// The members in this member's newest configuration, each with its health or the reason why that is unknown. Needs no
     /// leader, checks no rights, and takes at most 2 s.
-    pub async fn overview(&self) -> Vec<(Member, Result<MemberHealth, String>)> {
+    pub async fn overview(self) -> Vec<(Member, Result<MemberHealth, String>)> {
         let service = &self.service;
         let answers = service.survey(QUESTION).await;
         let mut overview = Vec::new();
@@ -93,7 +94,8 @@ impl Api {
                 None => Err("it was not asked".to_owned()),
             };
             // A leader of 0.1.0 answers no survey, but only it knows the progress of the others.
-            if member.leader && health.is_err() && self.cluster_version() < Some(ClusterVersion::V3) {
+            if member.leader && health.is_err() && self.cluster().cluster_version() < Some(ClusterVersion::V3)
+            {
                 let status = clock::timeout(&*service.local.clock, STATUS_TIMEOUT, service.leader_status());
                 if let Ok(Ok(report)) = status.await
                     && report.id == member.id.0

@@ -1,9 +1,10 @@
 //! Makes a membership change, unless it would stop the cluster.
 
-use raft::core::Change;
 use kv_client::quorum_check::{self, NO_OP};
+use raft::core::Change;
 
-use super::{Api, Service};
+use super::Service;
+use super::parts::Cluster;
 use crate::client::{ClientError, ClientReason};
 use crate::dry_run::Danger;
 use crate::wire::{Membership, RequestBody, ServerReason};
@@ -32,18 +33,19 @@ impl Service {
         }
         let Membership { index, configuration, .. } = self.ask_about_members(RequestBody::Membership).await?;
         let mark = self.forwarder.call(RequestBody::Propose(NO_OP));
-        let danger = quorum_check::danger(&configuration, changes, &*self.local.clock, mark, || self.leader_status());
+        let danger =
+            quorum_check::danger(&configuration, changes, &*self.local.clock, mark, || self.leader_status());
         danger.await?.map_or(Ok(Some(index)), |danger| Err(MemberChangeError::Unhealthy(danger)))
     }
 }
 
-impl Api {
+impl Cluster<'_> {
     /// Makes all `changes` in one step, unless too few voters would answer afterwards. Returns the new configuration once it is
     /// committed and no longer joint.
     ///
     /// # Errors
     /// See [`MemberChangeError`].
-    pub async fn change_members(&self, changes: Vec<Change>) -> Result<Membership, MemberChangeError> {
+    pub async fn change_members(self, changes: Vec<Change>) -> Result<Membership, MemberChangeError> {
         let mut conflicts = 0;
         loop {
             // A leader of an older release would not check it.

@@ -8,6 +8,7 @@ use raft::net::Remote;
 
 use super::Api;
 use super::limits::{Budget, Limiter, Permit, Reservation};
+use super::parts::Quotas;
 use crate::command::KeyRange;
 use crate::limits::range_bytes;
 use crate::server::memory::{Account, Charge, Memory, Pool};
@@ -56,24 +57,60 @@ pub struct RequestPermit {
     _permit: Option<Permit>,
 }
 
-impl Api {
-    /// The limits for a new connection. Pass them to [`on_connection`](Self::on_connection) for each of its requests.
+impl<'a> Quotas<'a> {
+    /// The limits for a new connection. Pass them to [`on_connection`](Api::on_connection) for each of its requests.
     #[must_use]
-    pub fn connection_quota(&self) -> ConnectionQuota {
+    pub fn connection_quota(self) -> ConnectionQuota {
         self.quota(&self.service.memory, None)
     }
 
-    /// Like [`connection_quota`](Self::connection_quota). The requests also count for [`top`](Self::top) and the slow log.
+    /// Like [`connection_quota`](Self::connection_quota). The requests also count for [`top`](super::Monitor::top) and the slow log.
     #[must_use]
-    pub fn connection_quota_of(&self, client: &Remote) -> ConnectionQuota {
+    pub fn connection_quota_of(self, client: &Remote) -> ConnectionQuota {
         self.quota(&self.service.memory, Some(Source::new(&self.service.usage, client)))
     }
 
-    /// The limits for a connection of another member, or of this one. Clients cannot use up its memory.
-    pub(crate) fn member_quota(&self) -> ConnectionQuota {
+    /// The budget of all clients.
+    #[must_use]
+    pub fn memory(self) -> &'a Memory {
+        &self.0.service.memory
+    }
+
+    /// The limits for other members, and for health checks. Clients cannot use up this memory.
+    #[must_use]
+    pub fn reserved_quota(self) -> ConnectionQuota {
         self.quota(&self.service.reserve, None)
     }
 
+    /// Counts a request that waits for changes of `range`, and holds `more_bytes` meanwhile.
+    ///
+    /// # Errors
+    /// The keys are too long, or there are too many watches.
+    pub fn watch_permit(self, range: &KeyRange, more_bytes: usize) -> Result<WatchPermit, ServerReason> {
+        self.service.local.options.requests.check_read(range)?;
+        let _count = self.shares().map(|shares| shares.watches.take(1)).transpose()?;
+        let _memory = self.account().take(Pool::Watches, WATCH_BYTES + range_bytes(range) + more_bytes)?;
+        Ok(WatchPermit { _count, _memory })
+    }
+
+    /// The limit that the watchers of a new stream [share](crate::watch::Watcher::sharing).
+    #[must_use]
+    pub fn past_reads(self) -> PastReads {
+        self.shares().map(|shares| shares.past_reads.for_stream()).unwrap_or_default()
+    }
+
+    /// Waits until the connection may renew another lease.
+    pub async fn renewal_permit(self) -> RequestPermit {
+        acquire(self.shares().map(|shares| &shares.renewals)).await
+    }
+
+    /// Waits until the connection may have another password checked.
+    pub async fn login_permit(self) -> RequestPermit {
+        acquire(self.shares().map(|shares| &shares.logins)).await
+    }
+}
+
+impl Api {
     fn quota(&self, memory: &Arc<Memory>, source: Option<Arc<Source>>) -> ConnectionQuota {
         ConnectionQuota(Arc::new(Shares {
             account: Account::new(memory),
@@ -106,33 +143,6 @@ impl Api {
 
     pub(crate) fn sender(&self) -> Sender<'_> {
         (self.shares().and_then(|shares| shares.source.as_ref()), &self.caller)
-    }
-
-    /// Counts a request that waits for changes of `range`, and holds `more_bytes` meanwhile.
-    ///
-    /// # Errors
-    /// The keys are too long, or there are too many watches.
-    pub fn watch_permit(&self, range: &KeyRange, more_bytes: usize) -> Result<WatchPermit, ServerReason> {
-        self.service.local.options.requests.check_read(range)?;
-        let _count = self.shares().map(|shares| shares.watches.take(1)).transpose()?;
-        let _memory = self.account().take(Pool::Watches, WATCH_BYTES + range_bytes(range) + more_bytes)?;
-        Ok(WatchPermit { _count, _memory })
-    }
-
-    /// The limit that the watchers of a new stream [share](crate::watch::Watcher::sharing).
-    #[must_use]
-    pub fn past_reads(&self) -> PastReads {
-        self.shares().map(|shares| shares.past_reads.for_stream()).unwrap_or_default()
-    }
-
-    /// Waits until the connection may renew another lease.
-    pub async fn renewal_permit(&self) -> RequestPermit {
-        acquire(self.shares().map(|shares| &shares.renewals)).await
-    }
-
-    /// Waits until the connection may have another password checked.
-    pub async fn login_permit(&self) -> RequestPermit {
-        acquire(self.shares().map(|shares| &shares.logins)).await
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads a range page by page at one revision, so that memory does not grow with the range.
 
 use super::Api;
+use super::parts::Data;
 use crate::client::{ClientError, Consistency};
 use crate::command::{Range, RangeResult};
 use crate::server::usage::Meter;
@@ -16,14 +17,14 @@ pub struct RangePages {
     page: Page,
 }
 
-impl Api {
+impl Data<'_> {
     /// Reads the first page of a range in key order, with up to `page_bytes` or one pair. It has the count of the whole range.
     /// Also returns the other pages, if there are any.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn range_pages(
-        &self,
+        self,
         range: Range,
         consistency: Consistency,
         page_bytes: usize,
@@ -35,7 +36,7 @@ impl Api {
         let meter = Meter::of_range(self.sender(), &range.range);
         let reader = self.admit_read(&range.range, consistency).await?.clone();
         let page = Page { after: None, bytes_max: Some(page_bytes) };
-        RangePages { api: self.clone(), reader, range, page }.read(meter).await
+        RangePages { api: self.0.clone(), reader, range, page }.read(meter).await
     }
 }
 

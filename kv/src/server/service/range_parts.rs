@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::Api;
+use super::parts::Data;
 use super::read::{ReadFailure, Room};
 use crate::client::{ClientError, ClientReason, Consistency};
 use crate::command::{KeyRange, KeyValue, Range, RangeResult, Refusal, Revision};
@@ -48,14 +49,14 @@ pub struct RangeParts {
     _room: Room,
 }
 
-impl Api {
+impl Data<'_> {
     /// Like [`range`](Self::range). But a range in key order that is larger than `part_bytes` has no pairs in its result: they
     /// follow in parts of about that size, unless they are very many small ones.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn range_in_parts(
-        &self,
+        self,
         range: Range,
         consistency: Consistency,
         part_bytes: usize,
@@ -69,7 +70,7 @@ impl Api {
             let mut meter = Meter::of_range(self.sender(), &range.range);
             let reader = self.admit_read(&range.range, consistency).await?.clone();
             meter.enter(Stage::Queue);
-            let mut room = Room::for_range(self).await;
+            let mut room = Room::for_range(self.0).await;
             loop {
                 meter.enter(Stage::Reading);
                 let whole =
@@ -82,18 +83,18 @@ impl Api {
                 if room.bytes() >= part_bytes.min(SMALL_BYTES) {
                     break;
                 }
-                room = room.grow(self).await.map_err(|reason| self.local_error(reason))?;
+                room = room.grow(self.0).await.map_err(|reason| self.local_error(reason))?;
             }
             drop(room);
             raft::sometimes!("reads/range-in-parts");
-            let mut room = Room::of(self, ROOM_BYTES).await;
+            let mut room = Room::of(self.0, ROOM_BYTES).await;
             meter.enter(Stage::Reading);
             let pinned = reader.pin_range(&self.caller, range.clone()).map_err(ClientReason::Refused)?;
             let (result, bytes, pinned) = self.measure(Box::new(pinned), encoded_bytes).await?;
             if pinned.is_scattered() && 2 * bytes <= self.account().memory().answer_bytes_max() {
                 drop(room);
                 // In memory, a small pair takes more than on the network.
-                room = Room::of(self, 2 * bytes + ROOM_BYTES).await;
+                room = Room::of(self.0, 2 * bytes + ROOM_BYTES).await;
                 let found = self.scan_up_to(&reader, (range.clone(), Page::default()), usize::MAX).await;
                 if let Some(found) = found.map_err(|failure| self.read_error(failure))? {
                     meter.found(&found);
@@ -101,7 +102,7 @@ impl Api {
                 }
             }
             let mut parts = RangeParts {
-                api: self.clone(),
+                api: self.0.clone(),
                 reader,
                 revision: result.revision,
                 bytes,
@@ -116,7 +117,9 @@ impl Api {
         })
         .await
     }
+}
 
+impl Api {
     async fn measure(
         &self,
         mut range: Box<PinnedRange>,

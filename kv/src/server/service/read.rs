@@ -8,6 +8,7 @@ use raft::clock;
 use raft::core::Reason;
 
 use super::limits::Permit;
+use super::parts::{Data, Quotas};
 use super::{Api, Service};
 use crate::client::{ClientError, ClientReason, Consistency, Done};
 use crate::command::{Caller, KeyRange, Operation, Range, RangeResult, Refusal, Revision, Txn};
@@ -111,12 +112,12 @@ impl Service {
     }
 }
 
-impl Api {
+impl Data<'_> {
     /// Reads a whole range from this member's state.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn range(&self, range: Range, consistency: Consistency) -> Result<RangeResult, ClientError> {
+    pub async fn range(self, range: Range, consistency: Consistency) -> Result<RangeResult, ClientError> {
         let mut meter = Meter::of_range(self.sender(), &range.range);
         let reader = self.admit_read(&range.range, consistency).await?;
         self.read(reader, range, Page::default(), &mut meter)
@@ -124,6 +125,72 @@ impl Api {
             .map_err(|failure| self.read_error(failure))
     }
 
+    /// Executes a transaction exactly once. One that changes nothing is a linearizable read, without a log entry.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn txn(self, txn: Txn) -> Result<Done, ClientError> {
+        self.txn_with(txn, Consistency::Linearizable).await
+    }
+
+    /// Like [`txn`](Self::txn). One that changes nothing is a read of this consistency.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn txn_with(self, txn: Txn, consistency: Consistency) -> Result<Done, ClientError> {
+        let operation = Operation::Txn(txn);
+        if operation.changes() {
+            return self.operate(operation).await;
+        }
+        let mut meter = Meter::of_operation(self.sender(), &operation, false);
+        let service = &self.service;
+        let local_error = |reason| self.local_error(reason);
+        service.local.options.requests.check(&operation).map_err(|limit| local_error(limit.into()))?;
+
+        let reader = self.up_to_date(consistency).await?.reader.clone();
+        let operation = Arc::new(operation);
+        meter.enter(Stage::Queue);
+        let mut room = Room::for_range(self.0).await;
+        loop {
+            meter.enter(Stage::Reading);
+            let (bytes_max, is_small) =
+                (TXN_RANGES_BYTES_MAX.min(room.bytes() as u64), room.bytes() <= SMALL_BYTES);
+            let read = || {
+                let (reader, caller, operation) =
+                    (reader.clone(), self.caller.clone(), Arc::clone(&operation));
+                let read = move || reader.execute(&caller, &operation, bytes_max);
+                async move {
+                    match is_small {
+                        true => run_on(&service.local.worker, read).await,
+                        false => service.local.range_workers.run(read).await,
+                    }
+                }
+            };
+            let done = service.after_repairs(read).await.map_err(local_error)?;
+            if let Some((revision, result)) = done.map_err(|error| self.read_failed(error))? {
+                meter.executed(&result);
+                return Ok(Done { revision, result });
+            }
+            if bytes_max == TXN_RANGES_BYTES_MAX {
+                return Err(ClientReason::Refused(Refusal::AnswerTooLarge).into());
+            }
+            meter.enter(Stage::Queue);
+            room = room.grow(self.0).await.map_err(local_error)?;
+        }
+    }
+
+    /// Returns a hash over this member's history up to a revision, or up to the newest. Equal on all members.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn hash(self, revision: Option<Revision>) -> Result<HistoryHash, ClientError> {
+        let reader = self.newest().await?.reader.clone();
+        let hash = run_on(&self.service.local.slow_worker, move || reader.hash(revision)).await;
+        hash.map_err(|reason| self.local_error(reason))?.map_err(|error| self.read_failed(error))
+    }
+}
+
+impl Api {
     /// Checks a read against the limits, and waits until this member may answer it.
     pub(super) async fn admit_read(
         &self,
@@ -230,76 +297,6 @@ impl Api {
         self.service.after_repairs(scan).await?.map_err(|error| self.service.read_failure(error))
     }
 
-    /// Executes a transaction exactly once. One that changes nothing is a linearizable read, without a log entry.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn txn(&self, txn: Txn) -> Result<Done, ClientError> {
-        self.txn_with(txn, Consistency::Linearizable).await
-    }
-
-    /// Like [`txn`](Self::txn). One that changes nothing is a read of this consistency.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn txn_with(&self, txn: Txn, consistency: Consistency) -> Result<Done, ClientError> {
-        let operation = Operation::Txn(txn);
-        if operation.changes() {
-            return self.operate(operation).await;
-        }
-        let mut meter = Meter::of_operation(self.sender(), &operation, false);
-        let service = &self.service;
-        let local_error = |reason| self.local_error(reason);
-        service.local.options.requests.check(&operation).map_err(|limit| local_error(limit.into()))?;
-
-        let reader = self.up_to_date(consistency).await?.reader.clone();
-        let operation = Arc::new(operation);
-        meter.enter(Stage::Queue);
-        let mut room = Room::for_range(self).await;
-        loop {
-            meter.enter(Stage::Reading);
-            let (bytes_max, is_small) =
-                (TXN_RANGES_BYTES_MAX.min(room.bytes() as u64), room.bytes() <= SMALL_BYTES);
-            let read = || {
-                let (reader, caller, operation) =
-                    (reader.clone(), self.caller.clone(), Arc::clone(&operation));
-                let read = move || reader.execute(&caller, &operation, bytes_max);
-                async move {
-                    match is_small {
-                        true => run_on(&service.local.worker, read).await,
-                        false => service.local.range_workers.run(read).await,
-                    }
-                }
-            };
-            let done = service.after_repairs(read).await.map_err(local_error)?;
-            if let Some((revision, result)) = done.map_err(|error| self.read_failed(error))? {
-                meter.executed(&result);
-                return Ok(Done { revision, result });
-            }
-            if bytes_max == TXN_RANGES_BYTES_MAX {
-                return Err(ClientReason::Refused(Refusal::AnswerTooLarge).into());
-            }
-            meter.enter(Stage::Queue);
-            room = room.grow(self).await.map_err(local_error)?;
-        }
-    }
-
-    /// Returns a hash over this member's history up to a revision, or up to the newest. Equal on all members.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn hash(&self, revision: Option<Revision>) -> Result<HistoryHash, ClientError> {
-        let reader = self.newest().await?.reader.clone();
-        let hash = run_on(&self.service.local.slow_worker, move || reader.hash(revision)).await;
-        hash.map_err(|reason| self.local_error(reason))?.map_err(|error| self.read_failed(error))
-    }
-
-    /// Counts answers on the [account](Self::account) of the requests that have no connection.
-    #[must_use]
-    pub fn unread(&self) -> &Unread {
-        &self.service.unread
-    }
-
     pub(super) fn read_failed(&self, error: ReadError) -> ClientError {
         self.read_error(self.service.read_failure(error))
     }
@@ -326,7 +323,7 @@ impl Api {
             tokio::select! {
                 biased;
                 confirmed = confirmed => if confirmed.is_ok() || leaderless().is_none() { return confirmed },
-                () = self.without_leader(), if knows_users => {}
+                () = self.monitor().without_leader(), if knows_users => {}
             }
         }
         // The next request need not wait.
@@ -358,5 +355,13 @@ impl Api {
             }
             clock::sleep(&*local.clock, PAUSE).await;
         }
+    }
+}
+
+impl<'a> Quotas<'a> {
+    /// Counts answers on the [account](Self::account) of the requests that have no connection.
+    #[must_use]
+    pub fn unread(self) -> &'a Unread {
+        &self.0.service.unread
     }
 }

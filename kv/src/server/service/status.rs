@@ -8,6 +8,7 @@ use raft::clock;
 use raft::core::NodeId;
 use raft::node::NodeStatus;
 
+use super::parts::Monitor;
 use super::{Api, Service};
 use crate::client::{ClientError, Consistency};
 use crate::command::Revision;
@@ -25,7 +26,7 @@ const FAILOVER_MAX: Duration = Duration::from_millis(200);
 /// Counts as the space for writes where that is not measured. It is etcd's default quota.
 const WRITABLE_BYTES_UNKNOWN: u64 = 2 << 30;
 
-/// The pause before [`Api::has_leader`] looks again.
+/// The pause before [`Monitor::has_leader`] looks again.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Counts of a server since its start.
@@ -54,12 +55,12 @@ pub struct MemberState {
     pub revision: Revision,
 }
 
-impl Api {
+impl Monitor<'_> {
     /// The members that alarms raised by hand are about.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn alarms(&self) -> Result<BTreeSet<u64>, ClientError> {
+    pub async fn alarms(self) -> Result<BTreeSet<u64>, ClientError> {
         Ok(self.up_to_date(Consistency::Linearizable).await?.reader.alarms())
     }
 
@@ -67,19 +68,19 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn timeline(&self) -> Result<Timeline, ClientError> {
+    pub async fn timeline(self) -> Result<Timeline, ClientError> {
         Ok(self.up_to_date(Consistency::Linearizable).await?.reader.timeline())
     }
 
     /// The milliseconds since 1970, if the node [has a wall clock](crate::server::Node::set_wall_clock).
     #[must_use]
-    pub fn unix_ms(&self) -> Option<u64> {
+    pub fn unix_ms(self) -> Option<u64> {
         self.service.local.wall_clock.get().map(|unix_ms| unix_ms())
     }
 
     /// Whether this member votes, by the newest configuration in its log. A learner does not.
     #[must_use]
-    pub fn is_voter(&self) -> bool {
+    pub fn is_voter(self) -> bool {
         let local = &self.service.local;
         local
             .node()
@@ -88,7 +89,7 @@ impl Api {
 
     /// Why another member must not be stopped yet, as far as this member's role says.
     #[must_use]
-    pub fn role_obstacle(&self) -> Option<&'static str> {
+    pub fn role_obstacle(self) -> Option<&'static str> {
         let is_joint =
             self.service.local.node().is_some_and(|node| node.membership.borrow().configuration.is_joint());
         if !self.is_voter() {
@@ -102,29 +103,20 @@ impl Api {
     /// The same, except for a learner without self-healing. As in etcd, whoever has added that one waits until it is healthy, and only then
     /// promotes it.
     #[must_use]
-    pub fn health_obstacle(&self) -> Option<&'static str> {
+    pub fn health_obstacle(self) -> Option<&'static str> {
         let heals = self.service.heals.load(std::sync::atomic::Ordering::Relaxed);
         self.role_obstacle().filter(|_| heals || self.is_voter())
     }
 
-    /// Whether this member is a learner that neither the leader nor self-healing will promote.
-    pub(crate) fn awaits_promotion(&self) -> bool {
-        let local = &self.service.local;
-        let role = local
-            .node()
-            .and_then(|node| MemberRole::of(local.options.id, &node.membership.borrow().configuration));
-        role == Some(MemberRole::Learner) && !self.service.heals.load(Ordering::Relaxed)
-    }
-
     /// The alarms raised by hand that this member knows of. It asks no other member.
     #[must_use]
-    pub fn known_alarms(&self) -> BTreeSet<u64> {
+    pub fn known_alarms(self) -> BTreeSet<u64> {
         self.service.local.node().map(|node| node.reader.alarms()).unwrap_or_default()
     }
 
     /// The counts of this member since its start.
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub fn counts(self) -> Counts {
         let Service { local, writes, .. } = &*self.service;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let leader_changes = read(&local.leader_changes);
@@ -133,7 +125,7 @@ impl Api {
 
     /// The current ids, term, leader and revision of this member.
     #[must_use]
-    pub fn member_state(&self) -> MemberState {
+    pub fn member_state(self) -> MemberState {
         let service = &self.service;
         let member = service.local.options.id.0;
         let Some(node) = service.local.node() else {
@@ -150,13 +142,13 @@ impl Api {
     }
 
     /// The status of this member.
-    pub async fn status(&self) -> NodeReport {
+    pub async fn status(self) -> NodeReport {
         self.service.report().await
     }
 
     /// The size of this member's data at which it has too little disk space for writes. `report` is its [status](Self::status).
     #[must_use]
-    pub fn quota_bytes(&self, report: &NodeReport) -> u64 {
+    pub fn quota_bytes(self, report: &NodeReport) -> u64 {
         let reserve =
             self.service.local.free_low_bytes.get().filter(|_| !raft::mutant!("quota-with-reserve"));
         let writable = report.free_bytes.map(|free| free.saturating_sub(reserve.copied().unwrap_or(0)));
@@ -167,13 +159,13 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn leader_status(&self) -> Result<NodeReport, ClientError> {
+    pub async fn leader_status(self) -> Result<NodeReport, ClientError> {
         self.service.leader_status().await
     }
 
     /// Whether this member knows a leader. If it does not, this waits briefly for an election, or for a few election timeouts
     /// if it has known none since its start.
-    pub async fn has_leader(&self) -> bool {
+    pub async fn has_leader(self) -> bool {
         let service = &self.service;
         let is_starting = service.local.leader_changes.load(Ordering::Relaxed) == 0;
         let deadline = service.local.clock.now() + if is_starting { LEADERLESS_MAX } else { FAILOVER_MAX };
@@ -188,7 +180,7 @@ impl Api {
 
     /// Completes when this member has known no leader for a few election timeouts. It is then probably cut off from the
     /// others.
-    pub async fn without_leader(&self) {
+    pub async fn without_leader(self) {
         let service = &self.service;
         let Some(mut leadership) = service.local.node().map(|node| node.leadership.clone()) else { return };
         loop {
@@ -200,6 +192,17 @@ impl Api {
                 return;
             }
         }
+    }
+}
+
+impl Api {
+    /// Whether this member is a learner that neither the leader nor self-healing will promote.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        let local = &self.service.local;
+        let role = local
+            .node()
+            .and_then(|node| MemberRole::of(local.options.id, &node.membership.borrow().configuration));
+        role == Some(MemberRole::Learner) && !self.service.heals.load(Ordering::Relaxed)
     }
 }
 

@@ -4,15 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::join;
 
-use super::Api;
+use super::parts::Monitor;
 use crate::command::KeyRange;
 use crate::server::local::run_on;
 use crate::server::usage::{Report, SlowThresholds, Top, TopOptions, Totals, WatchMeter};
 
-impl Api {
+impl Monitor<'_> {
     /// The busiest prefixes and clients, over all members that answer within a second. Needs no leader, and checks no rights.
     /// It has no members until this one is running.
-    pub async fn top(&self, options: TopOptions) -> Top {
+    pub async fn top(self, options: TopOptions) -> Top {
         let (service, local) = (&self.service, &self.service.local);
         let Some(node) = local.node() else { return Top::default() };
         // All members have the same keys.
@@ -24,7 +24,7 @@ impl Api {
     }
 
     /// The counts of this member.
-    pub async fn totals(&self) -> Totals {
+    pub async fn totals(self) -> Totals {
         let mut totals = self.service.usage.totals();
         let Some(reader) = self.service.local.node().map(|node| node.reader.clone()) else { return totals };
         let (applied, read) = (reader.operation_counts(), |count: &AtomicU64| count.load(Ordering::Relaxed));
@@ -41,13 +41,13 @@ impl Api {
     }
 
     /// Logs slow requests from now on, for all protocols.
-    pub fn set_slow_thresholds(&self, thresholds: SlowThresholds) {
+    pub fn set_slow_thresholds(self, thresholds: SlowThresholds) {
         self.service.usage.slow.set(thresholds);
     }
 
     /// Begins to count a watch of this caller.
     #[must_use]
-    pub fn watch_meter(&self, range: &KeyRange) -> WatchMeter {
+    pub fn watch_meter(self, range: &KeyRange) -> WatchMeter {
         WatchMeter::new(self.sender(), range)
     }
 }

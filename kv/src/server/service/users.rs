@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raft::clock;
 
 use super::Api;
+use super::parts::Access;
 use super::tokens::Proof;
 use crate::auth::{Auth, AuthSettings, Rights, Rule, TokenIssuer};
 use crate::client::{ClientError, ClientReason, Consistency};
@@ -19,21 +20,21 @@ use crate::version::ClusterVersion;
 /// How long a login waits for a new cluster to raise its version.
 const FOUNDING_MAX: Duration = Duration::from_secs(2);
 
-impl Api {
+impl Access<'_> {
     /// This member's settings for tokens and passwords.
     #[must_use]
-    pub fn auth_settings(&self) -> AuthSettings {
+    pub fn auth_settings(self) -> AuthSettings {
         self.service.tokens.settings()
     }
 
     /// Replaces this member's settings for tokens and passwords, for all protocols. Call it when the front end is made.
-    pub fn set_auth_settings(&self, settings: AuthSettings) {
+    pub fn set_auth_settings(self, settings: AuthSettings) {
         self.service.tokens.set_settings(settings);
     }
 
     /// Makes this member accept the tokens of an outside issuer besides the cluster's own, for all protocols. Call it when the
     /// front end is made. Only the first call counts.
-    pub fn set_token_issuer(&self, issuer: Arc<dyn TokenIssuer>) {
+    pub fn set_token_issuer(self, issuer: Arc<dyn TokenIssuer>) {
         let _ = self.service.tokens.issuer.set(issuer);
     }
 
@@ -41,47 +42,20 @@ impl Api {
     ///
     /// # Errors
     /// The caller is refused, or this member cannot judge it yet and cannot reach the cluster.
-    pub async fn enter(&self, rule: Rule, proof: Proof<'_>) -> Result<Api, ClientError> {
+    pub async fn enter(self, rule: Rule, proof: Proof<'_>) -> Result<Api, ClientError> {
         // These must work whatever the client has sent, and while the member cannot judge it.
-        let caller = if rule == Rule::Anyone { Caller::Anonymous } else { self.caller_of(rule, proof).await? };
+        let caller =
+            if rule == Rule::Anyone { Caller::Anonymous } else { self.caller_of(rule, proof).await? };
         let api = self.for_caller(caller);
-        api.admit(rule).await?;
+        api.access().admit(rule).await?;
         Ok(api)
-    }
-
-    pub(super) async fn caller_of(&self, rule: Rule, proof: Proof<'_>) -> Result<Caller, ClientError> {
-        let check = || {
-            let node = self.service.local.node().ok_or(AuthError::Behind)?;
-            node.identify(&self.service.tokens, &*node.reader.auth_for_callers()?, rule, proof)
-        };
-        match proof {
-            Proof::None => Ok(Caller::Anonymous),
-            Proof::Certificate(_) => {
-                // If this fails, every request that depends on the user fails, too.
-                let _ = self.know_users().await;
-                if let Ok(caller) = check() {
-                    return Ok(caller);
-                }
-                // This member may not know the newest users yet.
-                self.auth_of_member().await?;
-                check().map_err(refused)
-            }
-            Proof::Token(_) | Proof::MemberToken(_) => {
-                let mut checked = check();
-                if checked == Err(AuthError::Behind) {
-                    self.up_to_date(Consistency::Linearizable).await?;
-                    checked = check();
-                }
-                Ok(checked.unwrap_or(Caller::Unknown))
-            }
-        }
     }
 
     /// Signs a token for a caller who has proved who they are.
     ///
     /// # Errors
     /// Authentication is disabled, the user has another password by now, or this member cannot reach the cluster.
-    pub async fn token(&self, caller: Caller) -> Result<Bytes, ClientError> {
+    pub async fn token(self, caller: Caller) -> Result<Bytes, ClientError> {
         // Under a leader that does not advance cluster time by itself, the commands of the session do.
         let opened = clock::timeout(
             &*self.service.local.clock,
@@ -109,7 +83,7 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn auth(&self) -> Result<Arc<Auth>, ClientError> {
+    pub async fn auth(self) -> Result<Arc<Auth>, ClientError> {
         self.up_to_date(Consistency::Linearizable).await?.reader.auth_for_callers().map_err(refused)
     }
 
@@ -117,7 +91,7 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn auth_of_member(&self) -> Result<Arc<Auth>, ClientError> {
+    pub async fn auth_of_member(self) -> Result<Arc<Auth>, ClientError> {
         self.newest().await?.reader.auth_for_callers().map_err(refused)
     }
 
@@ -125,7 +99,7 @@ impl Api {
     ///
     /// # Errors
     /// This member cannot reach the cluster.
-    pub async fn know_users(&self) -> Result<(), ClientError> {
+    pub async fn know_users(self) -> Result<(), ClientError> {
         let has_caught_up = |node: &Attached| node.has_caught_up.load(Ordering::Acquire);
         if !self.service.local.node().is_some_and(has_caught_up) {
             self.up_to_date(Consistency::Linearizable).await?;
@@ -137,7 +111,7 @@ impl Api {
     ///
     /// # Errors
     /// The caller is refused, or this member cannot reach the cluster.
-    pub async fn admit(&self, rule: Rule) -> Result<(), ClientError> {
+    pub async fn admit(self, rule: Rule) -> Result<(), ClientError> {
         let users = match rule {
             Rule::Anyone | Rule::Keys => return Ok(()),
             Rule::Watches => return self.know_users().await,
@@ -151,12 +125,12 @@ impl Api {
 
     /// The [revision](Auth::revision) of the users and roles that this member knows.
     #[must_use]
-    pub fn users_revision(&self) -> u64 {
+    pub fn users_revision(self) -> u64 {
         self.service.local.node().map_or(0, |node| node.reader.auth().revision())
     }
 
     /// Completes when this member knows other users and roles than those of `revision`.
-    pub async fn users_change(&self, revision: u64) {
+    pub async fn users_change(self, revision: u64) {
         let Some(node) = self.service.local.node() else { return };
         loop {
             let mut changed = pin!(node.watches.users_changed().notified());
@@ -171,7 +145,7 @@ impl Api {
 
     /// Completes as soon as this member knows that the caller's rights do not pass `check`. For requests that wait.
     pub async fn until_refused(
-        &self,
+        self,
         check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
     ) -> AuthError {
         loop {
@@ -188,7 +162,7 @@ impl Api {
     /// # Errors
     /// The caller is refused, or this member cannot reach the cluster.
     pub async fn check(
-        &self,
+        self,
         check: impl Fn(Rights<'_>) -> Result<(), AuthError> + Send + Sync,
     ) -> Result<(), ClientError> {
         self.know_users().await?;
@@ -204,8 +178,38 @@ impl Api {
     ///
     /// # Errors
     /// The caller is refused.
-    pub fn check_here(&self, check: impl Fn(Rights<'_>) -> Result<(), AuthError>) -> Result<(), AuthError> {
+    pub fn check_here(self, check: impl Fn(Rights<'_>) -> Result<(), AuthError>) -> Result<(), AuthError> {
         check(self.known_auth()?.rights(&self.caller)?)
+    }
+}
+
+impl Api {
+    pub(super) async fn caller_of(&self, rule: Rule, proof: Proof<'_>) -> Result<Caller, ClientError> {
+        let check = || {
+            let node = self.service.local.node().ok_or(AuthError::Behind)?;
+            node.identify(&self.service.tokens, &*node.reader.auth_for_callers()?, rule, proof)
+        };
+        match proof {
+            Proof::None => Ok(Caller::Anonymous),
+            Proof::Certificate(_) => {
+                // If this fails, every request that depends on the user fails, too.
+                let _ = self.access().know_users().await;
+                if let Ok(caller) = check() {
+                    return Ok(caller);
+                }
+                // This member may not know the newest users yet.
+                self.access().auth_of_member().await?;
+                check().map_err(refused)
+            }
+            Proof::Token(_) | Proof::MemberToken(_) => {
+                let mut checked = check();
+                if checked == Err(AuthError::Behind) {
+                    self.up_to_date(Consistency::Linearizable).await?;
+                    checked = check();
+                }
+                Ok(checked.unwrap_or(Caller::Unknown))
+            }
+        }
     }
 
     fn known_auth(&self) -> Result<Arc<Auth>, AuthError> {

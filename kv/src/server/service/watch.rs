@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use super::Api;
+use super::parts::Data;
 use crate::command::{AuthError, Caller, KeyRange};
 use crate::watch::{PastReads, WatchBatch, WatchError, WatchRequest, Watcher};
 
@@ -26,20 +27,31 @@ pub struct Watch {
     users_revision: u64,
 }
 
-impl Api {
+impl Data<'_> {
     /// Begins a watch, if the users that this member knows allow it.
     ///
     /// # Errors
     /// See [`WatchEnd`].
-    pub fn watch(&self, request: &WatchRequest) -> Result<Watch, WatchEnd> {
+    pub fn watch(self, request: &WatchRequest) -> Result<Watch, WatchEnd> {
         let hub = self.watches().ok_or(WatchError::Stopped)?;
-        let users_revision = self.users_revision();
+        let users_revision = self.access().users_revision();
         self.may_watch(&request.range)?;
-        Ok(Watch { api: self.clone(), range: request.range.clone(), watcher: hub.watch(request), users_revision })
+        Ok(Watch {
+            api: self.0.clone(),
+            range: request.range.clone(),
+            watcher: hub.watch(request),
+            users_revision,
+        })
     }
+}
 
+impl Api {
     fn may_watch(&self, range: &KeyRange) -> Result<(), AuthError> {
-        if self.caller == Caller::Cluster { Ok(()) } else { self.check_here(|rights| rights.read(range)) }
+        if self.caller == Caller::Cluster {
+            Ok(())
+        } else {
+            self.access().check_here(|rights| rights.read(range))
+        }
     }
 }
 
@@ -67,10 +79,10 @@ impl Watch {
             let batch = tokio::select! {
                 biased;
                 batch = &mut next => Some(batch),
-                () = api.users_change(*users_revision) => None,
+                () = api.access().users_change(*users_revision) => None,
             };
             // The users that this member knows now are at least as new as the events.
-            let known = api.users_revision();
+            let known = api.access().users_revision();
             if known != *users_revision && !raft::mutant!("watch-revoked") {
                 api.may_watch(range)?;
             }

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use raft::why::{Record, Report, explain};
 
-use super::{Api, Service};
+use super::Service;
+use super::parts::Monitor;
 use crate::command::Caller;
 use crate::wire::Member;
 
@@ -29,21 +30,21 @@ pub fn with_member_names(sentence: &str, members: &[Member]) -> String {
     named + quoted
 }
 
-impl Api {
+impl Monitor<'_> {
     /// What this member has seen of elections and stalls, once it is running. Checks no rights.
     #[must_use]
-    pub fn journal(&self) -> Option<Record> {
+    pub fn journal(self) -> Option<Record> {
         self.service.local.node().map(|node| node.raft.journal().record())
     }
 
     /// The same of all members that answer within a second, including this one. Needs no leader.
-    pub async fn journals(&self) -> Vec<Record> {
+    pub async fn journals(self) -> Vec<Record> {
         let answers = self.service.survey(QUESTION).await;
         answers.into_iter().filter_map(|(_, answer)| Record::decode(&answer.ok()?)).collect()
     }
 
     /// Explains the recent elections and stalls from the [`journals`](Self::journals).
-    pub async fn why(&self) -> Report {
+    pub async fn why(self) -> Report {
         let unix_ms = self.unix_ms().unwrap_or(0);
         let members = self.service.members().into_iter().map(|member| member.id).collect();
         explain(&self.journals().await, &members, unix_ms)

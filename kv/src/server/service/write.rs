@@ -9,6 +9,7 @@ use raft::clock::{self, BoxFuture};
 use raft::core::Reason;
 
 use super::limits::{Budget, InFlight, Limiter, Permit, Reservation};
+use super::parts::Data;
 use super::{Api, Running, Service};
 use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Command, CommandBody, Operation, OperationResult};
@@ -98,13 +99,13 @@ impl Service {
     }
 }
 
-impl Api {
+impl Data<'_> {
     /// Executes an operation exactly once. Afterwards this member's own state includes it, so that serializable reads
     /// and new watches on this member see it.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn operate(&self, operation: Operation) -> Result<Done, ClientError> {
+    pub async fn operate(self, operation: Operation) -> Result<Done, ClientError> {
         self.write(operation, false).await
     }
 
@@ -113,10 +114,12 @@ impl Api {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn operate_until_known(&self, operation: Operation) -> Result<Done, ClientError> {
+    pub async fn operate_until_known(self, operation: Operation) -> Result<Done, ClientError> {
         self.write(operation, true).await
     }
+}
 
+impl Api {
     /// Checks a command against the limits. Commands about sessions have no operation. One that `has_waited` on the member that
     /// forwards it does not wait again.
     pub(crate) fn admit_write(
@@ -156,7 +159,7 @@ impl Api {
 
     async fn write(&self, operation: Operation, until_known: bool) -> Result<Done, ClientError> {
         let mut meter = Meter::of_operation(self.sender(), &operation, true);
-        self.check(|_| Ok(())).await?;
+        self.access().check(|_| Ok(())).await?;
         let waiting =
             match self.admit_write(Some(&operation), false).map_err(|reason| self.local_error(reason))? {
                 Admission::Now(_admitted) => return self.forward(operation, until_known, &mut meter).await,

@@ -28,7 +28,7 @@ pub(crate) async fn run(api: Api, id: NodeId, own: Contact) {
     let announced = async {
         let (mut pause, mut announced) = (PAUSE_MIN, None);
         while announced < Some(ClusterVersion::V3) {
-            if announced < api.cluster_version() {
+            if announced < api.cluster().cluster_version() {
                 announced = announcer.attempt().await.unwrap_or_default();
             }
             api.sleep(pause).await;
@@ -57,7 +57,7 @@ impl Announcer<'_> {
     /// Returns the cluster version, if there is nothing left to do in it.
     async fn attempt(&mut self) -> Result<Option<ClusterVersion>, ClientError> {
         let (api, id) = (self.api, self.id);
-        let membership = api.membership().await?;
+        let membership = api.cluster().membership().await?;
         // If the disk is unknown, the leader adds it first.
         let Some(known) = membership.configuration.nodes.get(&id).filter(|known| known.incarnation != 0)
         else {
@@ -65,8 +65,8 @@ impl Announcer<'_> {
         };
         self.first_listed.get_or_insert_with(|| known.address.clone());
         // Otherwise this member could miss that the version has risen, and replace its URLs.
-        api.members(Consistency::Linearizable).await?;
-        let version = api.cluster_version().unwrap_or_default();
+        api.cluster().members(Consistency::Linearizable).await?;
+        let version = api.cluster().cluster_version().unwrap_or_default();
         let stored = |urls: &str| {
             if version < ClusterVersion::V3 { address::plain(urls).to_owned() } else { urls.to_owned() }
         };

@@ -9,9 +9,9 @@ use raft::node::Leadership;
 use tokio::sync::watch;
 
 use crate::server::local::Local;
-use kv_client::quorum_check::NO_OP;
 use crate::server::service::Service;
 use crate::server::service::tokens::precision_ms;
+use kv_client::quorum_check::NO_OP;
 
 /// Starts cluster time at each election, not at the first command after it. Also counts the leaders.
 pub(crate) async fn follow_leaders(local: Weak<Local>, mut leadership: watch::Receiver<Leadership>) {

@@ -128,8 +128,11 @@ impl Members {
     }
 
     async fn get(&self, at: usize, key: &'static str) -> Result<Vec<u8>, ClientError> {
-        let found =
-            self.api(at).range(Range::of(KeyRange::Key(key.into())), Consistency::Serializable).await?;
+        let found = self
+            .api(at)
+            .data()
+            .range(Range::of(KeyRange::Key(key.into())), Consistency::Serializable)
+            .await?;
         Ok(found.kvs[0].value.to_vec())
     }
 
@@ -160,7 +163,7 @@ fn a_single_member_loses_only_the_damaged_value() {
         assert_eq!(members.copies(0, "store/remains", &stored(1)).len(), 1);
         let client = client(&members.net, &["client1"]);
         client.put("other", "1").await.unwrap();
-        let saved = members.api(0).save().await.unwrap();
+        let saved = members.api(0).data().save().await.unwrap();
         let mut versions = saved.read().unwrap().1.despite_loss();
         assert_eq!(versions.by_ref().map(Result::unwrap).filter(|it| it.kv.version > 0).count(), 3);
         assert_eq!(versions.lost()[0].to_string(), "the value of \"k1\" (revision 3)");
@@ -168,10 +171,10 @@ fn a_single_member_loses_only_the_damaged_value() {
 
         members.restart(0).await;
         members.are_ready().await;
-        assert_eq!(members.api(0).value_damage().lost, 1);
+        assert_eq!(members.api(0).monitor().value_damage().lost, 1);
         assert_eq!(members.get(0, "k2").await.unwrap(), stored(2));
         let keep = Update { put: Put::new("k1", ""), keep_value: true, keep_lease: false };
-        let refused = members.api(0).operate(Operation::Update(keep)).await.unwrap_err();
+        let refused = members.api(0).data().operate(Operation::Update(keep)).await.unwrap_err();
         assert!(matches!(refused, ClientError::NotDone(_)) && !is_temporary(&refused), "{refused}");
 
         let request = WatchRequest { prev_kv: true, ..WatchRequest::new(KeyRange::Key("k1".into())) };
@@ -188,11 +191,11 @@ fn a_single_member_loses_only_the_damaged_value() {
         sorted.order.by = OrderBy::Value;
         let success = vec![TxnOperation::Put(Put::new("other", "1")), TxnOperation::Range(sorted)];
         let txn = Operation::Txn(Txn { compares: Vec::new(), success, failure: Vec::new() });
-        assert!(matches!(members.api(0).operate(txn).await, Err(ClientError::NotDone(_))));
+        assert!(matches!(members.api(0).data().operate(txn).await, Err(ClientError::NotDone(_))));
         client.compact(client.put("other", "2").await.unwrap()).await.unwrap();
         members.restart(0).await;
         eventually("the loss ends with the compaction", || {
-            members.api(0).value_damage().describe().is_none()
+            members.api(0).monitor().value_damage().describe().is_none()
         })
         .await;
         members.stop(0).await;
@@ -242,7 +245,16 @@ fn a_value_that_cannot_be_read_comes_from_another_member() {
         assert_eq!(members.get(0, "k1").await.unwrap(), stored(1));
         members.is_repaired(0).await;
         assert_eq!(members.node(0).reader().value_stats().damaged_values_total, 1);
-        members.api(0).save().await.unwrap().read().unwrap().1.for_each(|version| _ = version.unwrap());
+        members
+            .api(0)
+            .data()
+            .save()
+            .await
+            .unwrap()
+            .read()
+            .unwrap()
+            .1
+            .for_each(|version| _ = version.unwrap());
         for at in 0..3 {
             members.stop(at).await;
         }
@@ -278,7 +290,7 @@ fn a_value_is_lost_only_when_every_member_has_said_so() {
         }
         members.nodes[2] = members.started(2).await;
         for at in 0..3 {
-            let damage = || members.api(at).value_damage();
+            let damage = || members.api(at).monitor().value_damage();
             eventually("one value is repaired, and one is lost", || {
                 (damage().damaged, damage().lost) == (0, 1)
             })
@@ -293,7 +305,7 @@ fn a_value_is_lost_only_when_every_member_has_said_so() {
         }
         members.setups[2].kv.store = StoreKind::Memory(MemoryDisk::default());
         members.nodes[2] = members.started(2).await;
-        eventually("it has the hole", || members.api(2).value_damage().lost == 1).await;
+        eventually("it has the hole", || members.api(2).monitor().value_damage().lost == 1).await;
         members.are_ready().await;
         assert_eq!(members.get(2, "k1").await.unwrap(), stored(1));
         for at in 0..3 {
@@ -333,7 +345,7 @@ fn a_lost_store_is_rebuilt_from_a_snapshot_with_a_damaged_value() {
         members.setups[0].kv.store = StoreKind::Memory(MemoryDisk::default());
         members.nodes[0] = members.started(0).await;
         assert!(members.node(0).lost_store().is_some());
-        eventually("the damage is found", || members.api(0).value_damage().lost == 1).await;
+        eventually("the damage is found", || members.api(0).monitor().value_damage().lost == 1).await;
         members.are_ready().await;
         assert_eq!(members.get(0, "k2").await.unwrap(), stored(2));
         members.stop(0).await;

@@ -132,12 +132,16 @@ fn impatient_writers_reach_the_successor_of_a_silent_leader() {
         let dir = tempfile::tempdir().unwrap();
         let [old, others @ ..] = three(dir.path(), 100).await;
         for member in &others {
-            member.api.operate(write("k", vec![])).await.unwrap();
+            member.api.data().operate(write("k", vec![])).await.unwrap();
         }
         old.net.set_deaf(true);
         for member in &others {
             let attempt = || {
-                clock::timeout(&RealClock, Duration::from_millis(300), member.api.operate(write("k", vec![])))
+                clock::timeout(
+                    &RealClock,
+                    Duration::from_millis(300),
+                    member.api.data().operate(write("k", vec![])),
+                )
             };
             let written = async { while !matches!(attempt().await, Ok(Ok(_))) {} };
             clock::timeout(&RealClock, PATIENCE, written).await.unwrap();
@@ -147,10 +151,10 @@ fn impatient_writers_reach_the_successor_of_a_silent_leader() {
 
 /// Another stream ends the one for forwarding, whose replacement is then the follower's newest connection.
 async fn renew_forwarding(leader: &Member, follower: &Member) {
-    follower.api.operate(write("other", vec![])).await.unwrap();
+    follower.api.data().operate(write("other", vec![])).await.unwrap();
     let mut stream = follower.node.raft().connect(leader.node.raft().id()).await.unwrap();
     while clock::timeout(&RealClock, Duration::from_millis(50), stream.read_u8()).await.is_err() {
-        follower.api.operate(write("other", vec![])).await.unwrap();
+        follower.api.data().operate(write("other", vec![])).await.unwrap();
     }
 }
 
@@ -162,16 +166,18 @@ fn a_slow_leader_loses_no_answer_that_is_too_large_for_the_session() {
         renew_forwarding(&leader, &follower).await;
         let keys = || (0..16).map(|n| format!("k{n}"));
         for key in keys() {
-            follower.api.operate(write(&key, vec![7; 100_000])).await.unwrap();
+            follower.api.data().operate(write(&key, vec![7; 100_000])).await.unwrap();
         }
         // The newest connection is the one for forwarding. It is silent for two of the six checks that it may miss.
         let connection = Arc::clone(follower.net.connections.lock().unwrap().last().unwrap());
         connection.set(true);
-        let (results, ()) =
-            tokio::join!(join_all(keys().map(|key| follower.api.operate(write(&key, vec![])))), async {
+        let (results, ()) = tokio::join!(
+            join_all(keys().map(|key| follower.api.data().operate(write(&key, vec![])))),
+            async {
                 clock::sleep(&RealClock, Duration::from_millis(1_300)).await;
                 connection.set(false);
-            });
+            }
+        );
         for result in results {
             let result = result.unwrap().result;
             assert!(
@@ -187,10 +193,10 @@ fn a_connection_that_dies_silently_is_replaced_and_its_command_is_applied_once()
         let dir = tempfile::tempdir().unwrap();
         let [leader, follower, _other] = three(dir.path(), 100).await;
         renew_forwarding(&leader, &follower).await;
-        let first = follower.api.operate(write("k", vec![])).await.unwrap();
+        let first = follower.api.data().operate(write("k", vec![])).await.unwrap();
         follower.net.connections.lock().unwrap().last().unwrap().set(true);
         let opened = follower.net.connections.lock().unwrap().len();
-        let second = follower.api.operate_until_known(write("k", vec![])).await.unwrap();
+        let second = follower.api.data().operate_until_known(write("k", vec![])).await.unwrap();
         assert!(follower.net.connections.lock().unwrap().len() > opened);
         assert_eq!(second.revision, first.revision + 1);
         assert_eq!(follower.api.client().get("k").await.unwrap().unwrap().version, 2);
@@ -207,7 +213,7 @@ fn no_front_end_removes_a_member_that_the_majority_needs() {
         native.membership().await.unwrap();
         // The leader has heard from it a moment ago.
         crashed.net.set_deaf(true);
-        let refused = follower.api.change_members(vec![Change::Remove(needed)]).await;
+        let refused = follower.api.cluster().change_members(vec![Change::Remove(needed)]).await;
         assert_eq!(
             refused,
             Err(MemberChangeError::Unhealthy(Danger::NoQuorumAfter { silent: [gone].into() }))
@@ -217,7 +223,7 @@ fn no_front_end_removes_a_member_that_the_majority_needs() {
             matches!(refused, ClientError::NotDone(_)) && refused.to_string().contains("would stop"),
             "{refused}"
         );
-        let left = follower.api.change_members(vec![Change::Remove(gone)]).await.unwrap();
+        let left = follower.api.cluster().change_members(vec![Change::Remove(gone)]).await.unwrap();
         assert_eq!(left.configuration.voters, [leader.node.raft().id(), needed].into());
     });
 }

@@ -98,8 +98,15 @@ fn lists_delay_neither_single_reads_nor_tiny_ranges_nor_watches() {
             let (api, (range, how)) = (api.clone(), of(prefix("list")));
             tokio::spawn(async move {
                 match number % 2 {
-                    0 => api.range(range, how).await.unwrap().count,
-                    _ => api.range_in_parts(range, how, 1 << 20, |_, bytes| bytes).await.unwrap().0.count,
+                    0 => api.data().range(range, how).await.unwrap().count,
+                    _ => {
+                        api.data()
+                            .range_in_parts(range, how, 1 << 20, |_, bytes| bytes)
+                            .await
+                            .unwrap()
+                            .0
+                            .count
+                    }
                 }
             })
         });
@@ -109,7 +116,7 @@ fn lists_delay_neither_single_reads_nor_tiny_ranges_nor_watches() {
                 clock::sleep(&raft::clock::RealClock, Duration::from_millis(1)).await;
             }
             for (range, how) in [of(KeyRange::Key("single".into())), of(prefix("s"))] {
-                assert_eq!(api.range(range, how).await.unwrap().kvs[0].value, vec![2; 400]);
+                assert_eq!(api.data().range(range, how).await.unwrap().kvs[0].value, vec![2; 400]);
             }
             let past = WatchRequest { from: Some(first), prev_kv: true, ..WatchRequest::new(prefix("s")) };
             let mut watcher = node.watches().watch(&past);
@@ -139,7 +146,7 @@ fn a_range_in_parts_keeps_compacted_history_only_for_a_while() {
             client.put(key, "old").await.unwrap();
         }
         let (range, how) = of(prefix("k"));
-        let mut parts = api.range_in_parts(range, how, 1, |_, bytes| bytes).await.unwrap().1.unwrap();
+        let mut parts = api.data().range_in_parts(range, how, 1, |_, bytes| bytes).await.unwrap().1.unwrap();
         assert_eq!(parts.bytes(), 9);
         client.compact(client.put("k2", "newer").await.unwrap()).await.unwrap();
         for _ in 0..2 {
@@ -169,7 +176,7 @@ fn others_read_between_two_steps_of_a_large_range() {
         }
         client.put("small", "1").await.unwrap();
         let ((large, how), (small, _)) = (of(prefix("large")), of(prefix("small")));
-        let (mut large, mut small) = (pin!(api.range(large, how)), pin!(api.range(small, how)));
+        let (mut large, mut small) = (pin!(api.data().range(large, how)), pin!(api.data().range(small, how)));
         for _ in 0..2 {
             assert!(large.as_mut().now_or_never().is_none(), "all of it was read at once");
             assert!(reads.run_one());
@@ -198,7 +205,7 @@ fn a_single_key_is_read_by_the_worker_only_if_it_may_be_on_disk() {
         until_saved(&node).await;
         let get = |key: &'static str| {
             let (range, how) = of(KeyRange::Key(key.into()));
-            api.range(range, how)
+            api.data().range(range, how)
         };
         let mut first = pin!(get("a"));
         assert!(first.as_mut().now_or_never().is_none(), "the runtime's thread read the disk");
@@ -230,14 +237,14 @@ fn small_ranges_do_not_wait_for_a_client_that_reads_a_large_answer_slowly() {
         for key in ["large1", "large2", "small"] {
             client.put(key, vec![1; if key == "small" { 1 } else { 1 << 20 }]).await.unwrap();
         }
-        let unread = api.unread().count(300 << 20);
+        let unread = api.quotas().unread().count(300 << 20);
         let (small, how) = of(prefix("small"));
         let get = TxnOperation::Range(small.clone());
-        assert_eq!(reads.finish(pin!(api.range(small, how))).kvs.len(), 1);
+        assert_eq!(reads.finish(pin!(api.data().range(small, how))).kvs.len(), 1);
         let txn = Txn { compares: vec![], success: vec![get], failure: vec![] };
         let txn = tokio::spawn({
             let api = api.clone();
-            async move { api.txn(txn).await }
+            async move { api.data().txn(txn).await }
         });
         let done = async {
             while !txn.is_finished() {
@@ -247,7 +254,7 @@ fn small_ranges_do_not_wait_for_a_client_that_reads_a_large_answer_slowly() {
         };
         clock::timeout(&raft::clock::RealClock, PATIENCE, done).await.unwrap();
         let (large, _) = of(prefix("large"));
-        let mut large = pin!(api.range(large, how));
+        let mut large = pin!(api.data().range(large, how));
         assert!(large.as_mut().now_or_never().is_none());
         while reads.run_one() {
             assert!(large.as_mut().now_or_never().is_none(), "the answers take more and more memory");

@@ -102,9 +102,10 @@ async fn expect_service(nodes: &[Node]) {
     clock::sleep(&TestClock, 4 * ROUND_TRIP).await;
     let (term, seconds) = (nodes[0].raft().leadership().borrow().term, CLIENT_TIMEOUT.as_secs());
     for api in nodes.iter().map(|node| Api::new(&node.server.service)) {
-        let put = api.operate(Operation::Put(Put::new("k", "v")));
+        let put = api.data().operate(Operation::Put(Put::new("k", "v")));
         let revision = within(seconds, "a write", put).await.unwrap().revision;
-        let read = within(seconds, "a read", api.range(all(), Consistency::Linearizable)).await.unwrap();
+        let read =
+            within(seconds, "a read", api.data().range(all(), Consistency::Linearizable)).await.unwrap();
         assert_eq!(read.kvs[0].mod_revision, revision);
     }
     assert!(

@@ -15,12 +15,16 @@ fn the_token_of_a_member_is_refused_at_the_port_for_clients() {
             AuthChange::GrantRole { user: "root".into(), role: "root".into() },
             AuthChange::Enable { secret: vec![7; 32].into() },
         ] {
-            api.operate(Operation::Auth(change)).await.unwrap();
+            api.data().operate(Operation::Auth(change)).await.unwrap();
         }
         let (attached, auth) = (service.local.node().unwrap(), node.reader().auth());
         let root = auth.caller("root").unwrap();
         let (of_member, of_root) = (attached.member_token(), attached.sign(&auth, root.clone()));
-        assert_eq!(attached.identify(&service.tokens, &auth, &of_member), Ok(Caller::Cluster));
+        let proof = crate::server::Proof::MemberToken(&of_member);
+        assert_eq!(
+            attached.identify(&service.tokens, &auth, crate::auth::Rule::Keys, proof),
+            Ok(Caller::Cluster)
+        );
 
         // etcd's API takes its callers from here.
         assert_eq!(api.identify(&of_root).await.unwrap(), root);

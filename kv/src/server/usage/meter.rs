@@ -308,7 +308,7 @@ impl Drop for Meter {
     }
 }
 
-/// Counts a watch for [`Api::top`](crate::server::Api::top) and the metrics until it is dropped.
+/// Counts a watch for [`Monitor::top`](crate::server::Monitor::top) and the metrics until it is dropped.
 pub struct WatchMeter(Option<(Arc<Source>, Caller, Counted)>);
 
 impl WatchMeter {

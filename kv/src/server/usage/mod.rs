@@ -8,7 +8,7 @@
 //! `/a/`, and a connection into its client. So a prefix is found even if its load is spread over millions of longer ones. These
 //! are hierarchical heavy hitters. Every count is a lower bound, and the totals are exact.
 //!
-//! [`Api::top`](super::Api::top) collects a `report` from each member, and adds the sizes of the `stored` keys. Nothing here is
+//! [`Monitor::top`](super::Monitor::top) collects a `report` from each member, and adds the sizes of the `stored` keys. Nothing here is
 //! replicated, or changes an answer.
 
 mod meter;

@@ -39,7 +39,7 @@ impl Order {
     }
 }
 
-/// What [`Api::top`](crate::server::Api::top) shows.
+/// What [`Monitor::top`](crate::server::Monitor::top) shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopOptions {

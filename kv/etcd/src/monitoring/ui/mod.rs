@@ -86,15 +86,16 @@ impl Ui {
     }
 
     fn policy(&self) -> HeaderValue {
-        let members = self.api.known_members().into_iter();
-        let origins = members.flat_map(|member| origins(&self.api.client_urls(member.id), self.scheme));
+        let members = self.api.monitor().known_members().into_iter();
+        let origins =
+            members.flat_map(|member| origins(&self.api.cluster().client_urls(member.id), self.scheme));
         let policy = origins.fold(POLICY.to_owned(), |policy, origin| policy + " " + &origin);
         HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static(POLICY))
     }
 
     async fn state(&self, request: &Request<()>) -> (StatusCode, Bytes) {
         // The check of the user would wait for the start, and then report only a timeout.
-        if self.api.cluster_version().is_none() {
+        if self.api.cluster().cluster_version().is_none() {
             let message = "It opens its data, or waits for the other members to form a cluster.";
             return (
                 StatusCode::SERVICE_UNAVAILABLE,

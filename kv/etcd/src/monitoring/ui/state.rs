@@ -23,27 +23,32 @@ type Overview = [(Member, Result<MemberHealth, String>)];
 pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
     let mut options = TopOptions::default();
     options.rows_max = ROWS_MAX;
-    let (overview, why, top) = futures_util::future::join3(api.overview(), api.why(), api.top(options)).await;
+    let (overview, why, top) = futures_util::future::join3(
+        api.monitor().overview(),
+        api.monitor().why(),
+        api.monitor().top(options),
+    )
+    .await;
     let reports = || overview.iter().filter_map(|(_, health)| Some(&health.as_ref().ok()?.report));
     let term = reports().map(|report| report.term).max().unwrap_or_default();
     // A deposed leader may not know it yet.
     let leader = reports().find(|report| report.role == RoleName::Leader && report.term == term);
     let members = overview.iter().map(|(member, health)| {
         let mut json = describe_member(member, health, leader);
-        json["origins"] = origins(&api.client_urls(member.id), scheme).into();
+        json["origins"] = origins(&api.cluster().client_urls(member.id), scheme).into();
         json
     });
     let named: Vec<Member> = overview.iter().map(|(member, _)| member.clone()).collect();
     let events = why.explanations.iter().rev().take(EVENTS_MAX).map(|event| describe_event(event, &named));
     json!({
         "cluster": cluster(api),
-        "cluster_id": raft::identity::ClusterId(api.member_state().cluster).to_string(),
-        "cluster_version": api.cluster_version().map(ClusterVersion::get),
-        "member": api.member_state().member.to_string(),
-        "now_ms": api.unix_ms(),
+        "cluster_id": raft::identity::ClusterId(api.monitor().member_state().cluster).to_string(),
+        "cluster_version": api.cluster().cluster_version().map(ClusterVersion::get),
+        "member": api.monitor().member_state().member.to_string(),
+        "now_ms": api.monitor().unix_ms(),
         "leader": leader.map(|leader| leader.id.to_string()),
         "term": term,
-        "has_alarm": !api.known_alarms().is_empty(),
+        "has_alarm": !api.monitor().known_alarms().is_empty(),
         "quorum": quorum(&overview, leader),
         "members": members.collect::<Value>(),
         "events": events.collect::<Value>(),
@@ -53,8 +58,8 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
 
 /// Why the caller gets no state. Without a leader nobody can log in, so this adds what `raftkvpb.Peers` tells everyone.
 pub(super) async fn refusal(api: &Api, message: &str) -> Value {
-    let has_leader = api.member_state().leader.is_some();
-    let peers = if has_leader { Vec::new() } else { api.peer_states().await };
+    let has_leader = api.monitor().member_state().leader.is_some();
+    let peers = if has_leader { Vec::new() } else { api.cluster().peer_states().await };
     let unreached = peers.iter().filter_map(|peer| match &peer.reach {
         Reach::Absent(reason) | Reach::Refused(reason) => {
             Some(printable(format!("{} at {} cannot be reached: {reason}", peer.id, peer.address)))
@@ -66,7 +71,7 @@ pub(super) async fn refusal(api: &Api, message: &str) -> Value {
 }
 
 fn cluster(api: &Api) -> Option<String> {
-    Some(api.member_state().cluster).filter(|id| *id != 0).map(|id| format!("{:x}", cluster_id(id)))
+    Some(api.monitor().member_state().cluster).filter(|id| *id != 0).map(|id| format!("{:x}", cluster_id(id)))
 }
 
 /// Whether a member takes part. Only the leader's view counts, if there is one: the link to this member may be all that failed.

@@ -3,7 +3,10 @@
 //! A message is one byte that says whether it is compressed, its length in four bytes, and its bytes. The gRPC library would keep
 //! a buffer of the largest message for as long as a stream lives, so all messages are read here.
 
+use std::collections::VecDeque;
 use std::io::Read;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -11,14 +14,17 @@ use flate2::read::GzDecoder;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use http::{HeaderMap, HeaderValue, Request};
+use http_body::Frame;
 use http_body_util::BodyExt;
 use kv::server::Api;
 use kv::server::memory::{Account, Charge, Pool};
 use kv::wire::ServerReason;
 use prost::Message;
+use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::codegen::StdError;
 
+use super::responses::charged;
 use super::unary::PREFIX_BYTES;
 use crate::messages::error::Error;
 
@@ -29,8 +35,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_BYTES: usize = 4 << 10;
 const HEADER_BYTES: usize = 128;
 
-/// A message up to this size is a part of its call. So a connection without room can still cancel its watches.
+/// A message up to this size is a part of its call.
 const FREE_BYTES: usize = 512;
+
+/// The memory that a waiting message or frame takes besides its bytes.
+const QUEUED_BYTES: usize = 256;
 
 /// The body of a request.
 pub(crate) trait RequestBody:
@@ -172,7 +181,7 @@ fn is_gzip(headers: &HeaderMap) -> Result<bool, Status> {
 
 /// The maximum size of a message. It may be larger than the limit on keys and values.
 fn message_bytes_max(api: &Api) -> usize {
-    api.request_bytes_max() + (512 << 10)
+    api.quotas().request_bytes_max() + (512 << 10)
 }
 
 fn input<B>(api: &Api, body: B) -> Input<B> {
@@ -203,17 +212,75 @@ pub(crate) async fn whole(api: &Api, body: impl RequestBody, bytes_max: usize) -
 /// The messages of a stream. Each must be handled at once, because it is no longer charged.
 pub(crate) type Messages<M> = BoxStream<'static, Result<M, Status>>;
 
+/// A task of its own receives the messages. In the transport's buffers, nothing would count them while the stream waits.
 pub(crate) fn each<M>(api: &Api, request: Request<impl RequestBody>) -> Result<Messages<M>, Status>
 where
     M: Message + Default + 'static,
 {
-    let (is_gzip, input) = (is_gzip(request.headers())?, input(api, request.into_body()));
-    let messages = stream::try_unfold((api.clone(), input), move |(api, mut input)| async move {
-        if !input.has_more().await? {
-            return Ok(None);
+    let (is_gzip, mut input) = (is_gzip(request.headers())?, input(api, request.into_body()));
+    let (api, (sender, mut receiver)) = (api.clone(), mpsc::unbounded_channel());
+    tokio::spawn(async move {
+        let receive = async {
+            while input.has_more().await? {
+                let mut message = in_time(&api, input.message(is_gzip, message_bytes_max(&api))).await?;
+                // Other connections cannot make the renewal of a lease fail.
+                if message.bytes.len() <= FREE_BYTES {
+                    message.held =
+                        api.account().take_vital(QUEUED_BYTES + message.bytes.len()).map_err(no_room)?;
+                }
+                let _ = sender.send(Ok(message));
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            ended = receive => drop(ended.map_err(|status: Status| sender.send(Err(status)))),
         }
-        let message = in_time(&api, input.message(is_gzip, message_bytes_max(&api))).await?;
-        Ok(Some((message.decode()?.0, (api, input))))
     });
-    Ok(messages.boxed())
+    let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
+    Ok(messages.map(|message: Result<Received, _>| Ok(message?.decode()?.0)).boxed())
+}
+
+/// A body whose beginning was received while its call waited.
+pub(crate) struct Early<B> {
+    received: VecDeque<Bytes>,
+    rest: Option<B>,
+}
+
+impl<B: RequestBody> Early<B> {
+    pub(crate) const fn new(body: B) -> Self {
+        Self { received: VecDeque::new(), rest: Some(body) }
+    }
+
+    /// Takes what arrives out of the transport's buffers, and charges it. Completes only if that fails.
+    pub(crate) async fn receive(&mut self, account: &Account) -> Status {
+        while let Some(body) = &mut self.rest {
+            match body.frame().await.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default())) {
+                Some(Ok(data)) => match account.take(Pool::Requests, QUEUED_BYTES + data.len()) {
+                    Ok(held) => self.received.push_back(charged(Bytes::copy_from_slice(&data), held)),
+                    Err(reason) => return no_room(reason),
+                },
+                Some(Err(error)) => return Status::from_error(error.into()),
+                None => self.rest = None,
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+impl<B: RequestBody> http_body::Body for Early<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        match (self.received.pop_front(), &mut self.rest) {
+            (Some(data), _) => Poll::Ready(Some(Ok(Frame::data(data)))),
+            (None, Some(rest)) => Pin::new(rest).poll_frame(cx),
+            (None, None) => Poll::Ready(None),
+        }
+    }
 }

@@ -34,7 +34,7 @@ pub(crate) fn guard<T: 'static>(
         tokio::select! {
             biased;
             () = api.stopping() => Error::STOPPED,
-            () = api.without_leader(), if needs_leader => Error::NO_LEADER,
+            () = api.monitor().without_leader(), if needs_leader => Error::NO_LEADER,
         }
     });
     let mut responses = Box::pin(responses);

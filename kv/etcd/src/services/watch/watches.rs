@@ -88,12 +88,10 @@ pub(super) struct Watches {
     due: BoxFuture<'static, ()>,
     resources: Arc<Resources>,
     past_reads: PastReads,
-    
+
     /// Ends the stream after the responses that are ready.
     refusal: Option<Status>,
 }
-
-
 
 /// Why a caller may not watch. Clients compare the whole text, as Go prints such an error.
 fn denial(error: AuthError) -> String {
@@ -118,7 +116,6 @@ fn watched(key: &[u8], end: &[u8]) -> Result<KeyRange, String> {
 
 impl Watches {
     pub(super) fn new(api: Api, requests: Messages<pb::WatchRequest>, resources: Arc<Resources>) -> Self {
-        
         Self {
             requests: Some(requests),
             watches: BTreeMap::new(),
@@ -129,8 +126,8 @@ impl Watches {
             asked: None,
             due: api.sleep(resources.options.progress_interval),
             resources,
-            past_reads: api.past_reads(),
-            
+            past_reads: api.quotas().past_reads(),
+
             refusal: None,
             api,
         }
@@ -152,7 +149,7 @@ impl Watches {
                         cancel_reason,
                         ..Default::default()
                     };
-                    self.respond(self.api.member_state().revision, refused);
+                    self.respond(self.api.monitor().member_state().revision, refused);
                 }
             }
             Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
@@ -160,7 +157,7 @@ impl Watches {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // An earlier request keeps its revision. Otherwise a client that asks often might never get an answer.
-                let now = self.api.member_state().revision;
+                let now = self.api.monitor().member_state().revision;
                 let revision = self.asked.as_ref().map_or(now, |asked| asked.revision);
                 self.asked = Some(ProgressRequest::new(revision, now));
             }
@@ -173,7 +170,7 @@ impl Watches {
             watch.next.cancel.abort();
             let canceled =
                 pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
-            self.respond(self.api.member_state().revision, canceled);
+            self.respond(self.api.monitor().member_state().revision, canceled);
         }
     }
 
@@ -191,14 +188,13 @@ impl Watches {
 
     /// Starts a watch, or returns why not.
     fn create(&mut self, request: &pb::WatchCreateRequest) -> Result<(), String> {
-        
         if request.start_revision < 0 {
             return Err(text(Error::COMPACTED));
         }
         let range = watched(&request.key, &request.range_end)?;
         let filters = |kind: FilterType| request.filters.contains(&kind.into());
         let from = Some(crate::messages::convert::number(request.start_revision)).filter(|from| *from > 0);
-        let watch = self.api.watch(&WatchRequest {
+        let watch = self.api.data().watch(&WatchRequest {
             range: range.clone(),
             from,
             prev_kv: request.prev_kv,
@@ -215,7 +211,8 @@ impl Watches {
             .iter()
             .try_for_each(|kind| known::<FilterType>("filters", *kind).map(drop))
             .map_err(text)?;
-        let _permit = self.api.watch_permit(&range, 0).map_err(|reason| text(over_limit(&reason)))?;
+        let _permit =
+            self.api.quotas().watch_permit(&range, 0).map_err(|reason| text(over_limit(&reason)))?;
         let id = match request.watch_id {
             0 => {
                 while self.watches.contains_key(&self.next_id) {
@@ -229,7 +226,7 @@ impl Watches {
             }
             id => id,
         };
-        
+
         // A watch from now on reports what comes after the revision in this header.
         let created = pb::WatchResponse { watch_id: id, created: true, ..Default::default() };
         self.respond(watch.watcher().started_at(), created);
@@ -237,7 +234,7 @@ impl Watches {
         self.watches.insert(
             id,
             Watch {
-                meter: self.api.watch_meter(&range),
+                meter: self.api.monitor().watch_meter(&range),
                 _permit,
                 reports_progress: request.progress_notify,
                 allows_fragments: request.fragment,
@@ -272,7 +269,6 @@ impl Watches {
     }
 
     fn report(&mut self, (id, watcher, reported): Reported) -> Result<(), Status> {
-        
         match reported {
             _ if !self.watches.contains_key(&id) => {}
             Ok(WatchBatch { parts, through }) => {
@@ -296,10 +292,10 @@ impl Watches {
                 }
             }
             Err(WatchEnd::Refused(error)) => self.refuse(id, error),
-Err(WatchEnd::Failed(WatchError::Compacted { compacted })) => {
+            Err(WatchEnd::Failed(WatchError::Compacted { compacted })) => {
                 self.watches.remove(&id);
                 self.respond(
-                    self.api.member_state().revision,
+                    self.api.monitor().member_state().revision,
                     pb::WatchResponse {
                         watch_id: id,
                         canceled: true,
@@ -409,7 +405,7 @@ impl Stream for Watches {
                 Poll::Ready(Some(Err(Aborted))) => continue,
                 Poll::Ready(None) | Poll::Pending => {}
             }
-            
+
             this.answer_progress_request(cx);
             if this.due.as_mut().poll(cx).is_ready() {
                 this.due = this.api.sleep(this.resources.options.progress_interval);

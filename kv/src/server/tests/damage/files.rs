@@ -180,6 +180,7 @@ fn a_recovered_cluster_does_not_contain_the_entries_that_a_member_has_cut_off() 
         client(&members.net, &["client1", "client2", "client3"]).put("new", new.clone()).await.unwrap();
         members
             .api(0)
+            .data()
             .range(Range::of(KeyRange::Key("new".into())), Consistency::Linearizable)
             .await
             .unwrap();

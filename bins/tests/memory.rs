@@ -1,0 +1,214 @@
+//! Every method and route is sent many times by clients that read nothing. The node stays within its memory, serves another
+//! client, and gets all memory back afterwards.
+
+mod floods;
+
+use bytes::Bytes;
+use kv::command::{CommandBody, KeyRange, Operation, Put, Range};
+use kv::watch::WatchRequest;
+use kv::wire::{LeaseRequest, ReadMode, RequestBody};
+use prost::Message;
+use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
+use raft::core::NodeId;
+use serde_json::{Value, json};
+
+use crate::common::single::{Single, http};
+use crate::common::{PATIENCE, now, run, sleep_ms};
+use floods::{Call, Flood};
+
+const MEMORY_MIB: u64 = 256;
+
+/// On how many connections a request is sent, and how often on each.
+const CROWDS: [(usize, usize); 2] = [(1, 2_000), (40, 50)];
+
+/// Where a request of each size comes in turn: mostly the small ones.
+const TURNS: [usize; 8] = [0, 1, 0, 2, 0, 1, 0, 3];
+
+fn base64(bytes: impl AsRef<[u8]>) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}
+
+struct Node {
+    single: Single,
+    idle_mib: u64,
+}
+
+impl Node {
+    /// The key `a` and the leader of `b` have 60 KB, and all keys together 4 MB.
+    fn start() -> Self {
+        let single = Single::started(&[&format!("--memory-bytes={MEMORY_MIB}MiB"), "--bcrypt-cost=4"]);
+        let post =
+            |path, body: Value| assert_eq!(single.post(path, "", &body.to_string()).status, 200, "{path}");
+        let mut random = raft::core::SplitMix64::new(1);
+        let mut value = |bytes: usize| base64(Vec::from_iter((0..bytes).map(|_| random.next_u64() as u8)));
+        for id in [7, 8] {
+            post("lease/grant", json!({ "ID": id, "TTL": 3_600 }));
+        }
+        post("kv/put", json!({ "key": base64("a"), "value": value(60_000) }));
+        post("election/campaign", json!({ "name": base64("b"), "lease": 8, "value": value(60_000) }));
+        for number in 0..40 {
+            post(
+                "kv/put",
+                json!({ "key": base64(format!("c{number}")), "value": value(100_000), "lease": 7 }),
+            );
+        }
+        let mut node = Self { single, idle_mib: 0 };
+        node.idle_mib = node.mib("RssAnon");
+        node
+    }
+
+    fn mib(&self, field: &str) -> u64 {
+        let status = format!("/proc/{}/status", self.single.process.as_ref().unwrap().child.id());
+        let status = std::fs::read_to_string(status).unwrap();
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
+    }
+
+    /// What clients hold. The request for the metrics holds something itself.
+    fn used_bytes(&self) -> u64 {
+        let page = http(&self.single.metrics, "GET /metrics", "", "");
+        assert_eq!(page.status, 200, "{page:?}");
+        let used = page.body.lines().filter(|line| line.starts_with("raftkv_memory_used_bytes"));
+        used.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    }
+
+    /// Checks the node while a flood stays connected, and after it has gone.
+    async fn withstand<F: Future<Output = Flood>>(&self, what: &str, flood: impl Fn(String, usize) -> F) {
+        let idle_bytes = self.used_bytes();
+        assert!(idle_bytes > 0, "the metric is missing");
+        for (connections, times) in CROWDS {
+            let what = format!("{what}, {times} times on each of {connections} connections");
+            let floods = (0..connections).map(|_| flood(self.single.client.clone(), times));
+            let floods = futures_util::future::join_all(floods).await;
+            let mut peak_mib = 0;
+            while self.mib("RssAnon") > peak_mib {
+                peak_mib = self.mib("RssAnon");
+                sleep_ms(50).await;
+            }
+            assert_eq!(http(&self.single.metrics, "GET /livez", "", "").status, 200, "{what}");
+            let read = self.single.post("kv/range", "", &json!({ "key": base64("none") }).to_string());
+            assert_eq!(read.status, 200, "{what}: {read:?}");
+            // The pages of the program itself can be dropped at any time.
+            let peak_mib = self.mib("VmHWM").saturating_sub(self.mib("RssFile"));
+            assert!(peak_mib < MEMORY_MIB, "{what}: {peak_mib} MiB, and {} when idle", self.idle_mib);
+            drop(floods);
+            let deadline = now() + PATIENCE;
+            while self.used_bytes() > idle_bytes {
+                assert!(now() < deadline, "{what}: {} bytes are still charged", self.used_bytes());
+                sleep_ms(20).await;
+            }
+        }
+    }
+}
+
+/// A request that has a large answer if its method can, and removes nothing. With `is_wide`, it is about all keys.
+fn request(method: &MethodDescriptor, is_wide: bool) -> DynamicMessage {
+    let keys = json!({ "key": base64("a"), "range_end": base64(if is_wide { "z" } else { "" }), "start_revision": 1 });
+    let fields = match method.name() {
+        "Range" | "RangeStream" => keys,
+        "Put" => json!({ "key": base64("a"), "ignore_value": true, "prev_kv": true }),
+        "Txn" => json!({ "success": [{ "request_range": keys }] }),
+        "Watch" => json!({ "create_request": keys }),
+        "LeaseRevoke" => json!({ "ID": 9 }),
+        _ => json!({ "name": base64("b"), "key": base64("none"), "lease": 7, "ID": 7, "keys": true }),
+    };
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    DynamicMessage::deserialize_with_options(method.input(), fields, &options).unwrap()
+}
+
+#[test]
+fn every_grpc_method_stays_within_the_memory() {
+    let node = Node::start();
+    let routes = etcd::json_routes();
+    let pool = routes["kv/range"].parent_pool();
+    for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        let [narrow, wide] = [false, true].map(|is_wide| request(&method, is_wide).encode_to_vec());
+        // A field that no message has.
+        let mut long = narrow.clone();
+        prost::encoding::bytes::encode(1_000, &vec![0; 1_000_000], &mut long);
+        let calls = [(&narrow, false), (&wide, false), (&long, false), (&long, true)];
+        let calls = calls.map(|(message, is_compressed)| Call::grpc(&path, message, is_compressed));
+        let calls = TURNS.map(|turn| calls[turn].clone());
+        let stays_open = method.is_client_streaming();
+        run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, stays_open)));
+    }
+}
+
+#[test]
+fn every_json_route_stays_within_the_memory() {
+    let node = Node::start();
+    for (route, method) in etcd::json_routes() {
+        let path = format!("/v3/{route}");
+        let [narrow, wide] =
+            [false, true].map(|is_wide| serde_json::to_string(&request(&method, is_wide)).unwrap());
+        let long = " ".repeat(1_000_000) + &narrow;
+        let texts = [&narrow, &wide, &narrow, &long].map(|text| Bytes::from(text.clone()));
+        let calls = TURNS.map(|turn| Call::json(&path, texts[turn].clone()));
+        run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, false)));
+        run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
+            floods::http1(address, &calls, times)
+        }));
+        if method.is_server_streaming() {
+            let what = format!("{path} over WebSocket");
+            run(node.withstand(&what, |address, times| floods::websocket(address, &path, &wide, times)));
+        }
+    }
+}
+
+#[test]
+fn every_page_stays_within_the_memory() {
+    let node = Node::start();
+    for path in
+        ["/health", "/livez", "/readyz", "/metrics", "/version", "/ui", "/ui/page.js", "/ui/state", "/none"]
+    {
+        let calls = [Call::get(path)];
+        run(node.withstand(path, |address, times| floods::http2(address, &calls, times, false)));
+        run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
+            floods::http1(address, &calls, times)
+        }));
+    }
+    run(node.withstand("requests whose refusals cannot be sent", |address, times| {
+        floods::deaf(address, 30 * times)
+    }));
+}
+
+#[test]
+fn every_request_of_the_private_protocol_stays_within_the_memory() {
+    let (all, text) = (|| KeyRange::From("a".into()), String::new);
+    let put = Put { prev_kv: true, ..Put::new("d", vec![1; 100_000]) };
+    let requests = [
+        RequestBody::Propose(CommandBody::of(Operation::Put(put))),
+        RequestBody::Range { range: Range::of(all()), after: None, mode: ReadMode::Serializable },
+        RequestBody::Lease(LeaseRequest::List),
+        RequestBody::Watch {
+            request: WatchRequest { from: Some(1), ..WatchRequest::new(all()) },
+            wait_ms: 1_000,
+        },
+        RequestBody::Status,
+        RequestBody::LeaderStatus,
+        RequestBody::Members,
+        RequestBody::Membership,
+        RequestBody::ChangeMembers { changes: vec![], expected: None },
+        RequestBody::AddMember {
+            id: NodeId(1),
+            peer: text(),
+            client: text(),
+            joining: false,
+            expected: None,
+        },
+        RequestBody::TransferLeader { to: Some(NodeId(9)) },
+        RequestBody::BackupBegin,
+        RequestBody::BackupRead { backup: 0, frame: 0 },
+        RequestBody::BackupEnd { backup: 0 },
+        RequestBody::ExpectMember { peer: text(), joining: false },
+    ];
+    // The error for an unknown variant lists all.
+    let known = serde_json::from_str::<RequestBody>(r#""?""#).unwrap_err().to_string();
+    let node = Node::start();
+    for name in known.split('`').skip(3).step_by(2) {
+        let is_it = |body: &&RequestBody| format!("{body:?}").split([' ', '(']).next() == Some(name);
+        let body = requests.iter().find(is_it).unwrap_or_else(|| panic!("{name} is not tried"));
+        run(node.withstand(name, |address, times| floods::native(address, body, times)));
+    }
+}
