@@ -160,7 +160,7 @@ fn under_the_name_etcd_it_is_a_server_that_notifies_an_abstract_socket() {
     for flag in ["--version", "-version"] {
         assert!(
             crate::common::stdout(&Command::new(&etcd).arg(flag).output().unwrap())
-                .starts_with("etcd Version: 3.6.")
+                .starts_with("etcd Version: 3.7.")
         );
     }
     let notices = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&etcd).unwrap()).unwrap();

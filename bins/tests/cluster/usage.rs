@@ -222,7 +222,7 @@ fn the_metrics_count_keys_watchers_and_requests_through_the_gateway() {
             "etcd_debugging_mvcc_watcher_total 1",
             "etcd_debugging_mvcc_watch_stream_total 1",
             "etcd_debugging_mvcc_events_total 1",
-            r#"etcd_cluster_version{cluster_version="3.6"} 1"#,
+            r#"etcd_cluster_version{cluster_version="3.7"} 1"#,
             &format!(r#"etcd_server_id{{server_id="{id:x}"}} 1"#),
             r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 2"#,
         ] {

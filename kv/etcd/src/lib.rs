@@ -49,7 +49,7 @@ pub use monitoring::metrics::Metrics;
 pub use services::upgrade::set_commit;
 
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.
-pub const ETCD_VERSION: &str = "3.6.5";
+pub const ETCD_VERSION: &str = "3.7.0";
 
 /// The version of etcd whose format backups have. etcd writes it without a patch number.
 const STORAGE_VERSION: &str = "3.6.0";

@@ -165,6 +165,12 @@ impl Node {
         async move { service.finish_upgrade().await }
     }
 
+    /// The budget for the memory that clients make this node hold.
+    #[must_use]
+    pub fn memory(&self) -> &Arc<super::memory::Memory> {
+        &self.server.service.memory
+    }
+
     /// Tells the node about the backups that its program saves, for [`Monitor::overview`](super::Monitor::overview). Only the first call
     /// counts.
     pub fn set_backup_state(&self, read: impl Fn() -> super::BackupState + Send + Sync + 'static) {

@@ -16,7 +16,7 @@
 //! A leader that is low on space transfers the leadership to a voter that has space and answers: a leader that stops
 //! costs an election, a follower that stops costs nothing.
 //!
-//! The dissertation does not discuss full disks. `docs/limits.md` describes the rule for users. The state machine
+//! The dissertation does not discuss full disks. `docs/operations.md` describes the rule for users. The state machine
 //! decides which commands make the state grow, and the caller passes that in with the proposal. Shown in
 //! `testdata/space/`.
 

@@ -11,11 +11,12 @@ mod value_files;
 use std::collections::BTreeSet;
 use std::ops::Deref;
 
+use kv::server::memory::Pool;
 use kv::state_machine::KvReader;
 use parking_lot::Mutex;
 
 use crate::report::Failure;
-use crate::simulation::{Simulation, Stage};
+use crate::simulation::{HEAL_NS_MAX, Simulation, Stage};
 use crate::workload::etcd_api;
 use crate::workload::model::Model;
 use crate::workload::view::KvView;
@@ -53,6 +54,7 @@ impl StoreSteps<'_> {
             }
             Stage::Checked => {
                 self.histories_are_whole(healed)?;
+self.memory_is_returned(healed).await?;
                 Box::pin(self.damaged_values(healed)).await?;
                 Box::pin(self.damaged_everywhere(healed)).await?;
                 let disaster = self.state.disaster.lock().take();
@@ -69,6 +71,17 @@ impl StoreSteps<'_> {
 
     fn kv_reader(&self, node: u8) -> Option<KvReader> {
         Some(KvView::of(&*self.cluster.view(node)?).reader.clone())
+    }
+
+    /// The clients have read their answers, so nothing may be charged for them, and nothing may wait for room.
+    async fn memory_is_returned(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
+        let is_free = |node: &u8| {
+            let Some(view) = self.cluster.view(*node) else { return true };
+            let memory = &KvView::of(&*view).memory;
+            let mut answers = memory.pools().filter(|(pool, ..)| matches!(pool, Pool::Large | Pool::Events));
+            memory.waiting() == 0 && answers.all(|(_, used, _)| used == 0)
+        };
+        self.wait("the memory for answers is returned", HEAL_NS_MAX, || healed.iter().all(is_free)).await
     }
 
     /// Every member must have each revision that is not compacted, whether it has applied it or got it in a snapshot.

@@ -32,6 +32,8 @@ pub struct KvView {
     /// Its state.
     pub reader: KvReader,
     pub watches: WatchHub,
+    /// Its budget for clients.
+    pub memory: std::sync::Arc<kv::server::memory::Memory>,
     /// Its consensus.
     pub raft: RaftHandle<Response>,
     /// Takes requests to finish an upgrade. The previous release has none.

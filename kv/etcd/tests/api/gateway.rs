@@ -108,8 +108,8 @@ fn operators_can_ask_for_version_and_health() {
         let address = cluster.address(1);
         let (status, version) = send(&address, "GET", "/version", "").await;
         let version: serde_json::Value = serde_json::from_str(&version).unwrap();
-        assert!(status == 200 && version["etcdserver"].as_str().unwrap().starts_with("3.6."), "{version}");
-        assert_eq!((&version["etcdcluster"], &version["storage"]), (&"3.6.0".into(), &"3.6.0".into()));
+        assert!(status == 200 && version["etcdserver"].as_str().unwrap().starts_with("3.7."), "{version}");
+        assert_eq!((&version["etcdcluster"], &version["storage"]), (&"3.7.0".into(), &"3.6.0".into()));
         // A read waits for the first leader, a health check does not.
         let (status, answer) = send(&address, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
         assert_eq!(status, 200, "{answer}");

@@ -217,7 +217,7 @@ fn metrics_have_etcds_names_and_the_values_of_this_member() {
             "etcd_server_proposals_failed_total 0",
             "etcd_debugging_mvcc_current_revision 3",
             "etcd_debugging_mvcc_compact_revision 2",
-            r#"etcd_server_version{server_version="3.6.5"} 1"#,
+            r#"etcd_server_version{server_version="3.7.0"} 1"#,
             "# TYPE etcd_disk_wal_fsync_duration_seconds histogram",
             "# TYPE etcd_server_leader_changes_seen_total counter",
             done.as_str(),

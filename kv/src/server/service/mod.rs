@@ -88,8 +88,8 @@ pub(crate) struct Service {
     /// The reads that wait for their read index.
     confirming: Limiter,
     /// The budget for clients, and the reserve for other members.
-    memory: Arc<Memory>,
-    reserve: Arc<Memory>,
+    pub(crate) memory: Arc<Memory>,
+ reserve: Arc<Memory>,
     /// The account of requests that come from this process.
     unread: Unread,
     backups: Backups,

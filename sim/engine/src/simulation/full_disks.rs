@@ -1,4 +1,4 @@
-//! Checks what a cluster does when its disks fill up (docs/limits.md).
+//! Checks what a cluster does when its disks fill up (docs/operations.md).
 //!
 //! A node whose disk is full stops. So the cluster must refuse writes early enough that a majority of its voters keeps
 //! running, and accept them again when there is space.
@@ -22,7 +22,7 @@ const FULL_NS: u64 = 2 * SECOND;
 /// The pause between two writes.
 const PAUSE_NS: u64 = 10 * MILLISECOND;
 /// How many writes may be without an answer. While there is no leader they accumulate, and all of them together must
-/// not fill a disk between two measurements of its free space (docs/limits.md).
+/// not fill a disk between two measurements of its free space (docs/operations.md).
 const UNANSWERED_MAX: usize = 4;
 
 impl Simulation {
