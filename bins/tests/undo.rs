@@ -241,6 +241,21 @@ fn a_key_that_comes_and_goes_just_before_its_transaction_does_not_come_back() {
 }
 
 #[test]
+fn a_key_that_changes_just_before_its_transaction_is_not_overwritten() {
+    let cluster = Cluster::started();
+    let (client, all) = (cluster.client(1), KeyRange::Prefix("".into()));
+    let [old, bad] = ["old", "bad"].map(|value| {
+        _ = ["a", "b"].map(|key| cluster.json(&["put", key, value]));
+        run(client.range(Range::of(all.clone()), Consistency::Linearizable)).unwrap()
+    });
+    let mut changes = undo::plan(bad.kvs, old.kvs, &[].into());
+    let writer = Overtaken(client.clone(), AtomicBool::new(false));
+    run(undo::apply_since((&client, &writer), (all, bad.revision), &mut changes, |_| {})).unwrap();
+    assert_eq!([changes[0].outcome, changes[1].outcome], [Outcome::Done, Outcome::ChangedMeanwhile]);
+    assert_eq!(keys(&cluster), "a=old ");
+}
+
+#[test]
 fn an_interrupted_undo_says_what_is_done_and_how_to_continue() {
     let cluster = Cluster::started();
     let client = cluster.client(1);

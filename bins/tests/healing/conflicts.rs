@@ -59,6 +59,16 @@ fn a_recovery_beside_a_cluster_that_works_stops_and_either_side_can_be_compared_
 /// The old disk has forgotten its vote. So the entries of both sides have the same terms and indexes.
 #[test]
 fn the_intact_member_stops_if_an_old_disk_elects_a_second_leader_of_its_term() {
+    elect_a_second_leader_of_a_term(true);
+}
+
+/// A member of 0.2.0 has no outline either.
+#[test]
+fn the_states_show_a_second_leader_of_a_term_if_the_outline_of_the_history_is_lost() {
+    elect_a_second_leader_of_a_term(false);
+}
+
+fn elect_a_second_leader_of_a_term(has_outline: bool) {
     let mut pods = Pods::started(&["--self-healing"]);
     pods.put("both");
     pods.wait("m2 leads", || {
@@ -72,7 +82,14 @@ fn the_intact_member_stops_if_an_old_disk_elects_a_second_leader_of_its_term() {
     pods.processes[2] = None;
     pods.start(1, &[]);
     pods.put("lost");
+    if !has_outline {
+        // A checkpoint comes within 5 s. Without it, the member would outline the entries again as it applies them.
+        run(sleep_ms(8_000));
+    }
     pods.processes[0] = None;
+    if !has_outline {
+        std::fs::remove_file(pods.volume(0).join("history")).unwrap();
+    }
     pods.wipe(1);
     std::fs::rename(old, pods.volume(1)).unwrap();
     (1..3).for_each(|pod| pods.start(pod, &[]));
