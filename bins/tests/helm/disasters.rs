@@ -51,7 +51,7 @@ fn a_lost_cluster_waits_and_is_restored_by_one_value() {
     pods.client.put("b", "later");
     pods.running.clear();
     pods.lose_volumes(&[1]);
-    pods.wait_for_log(1, "waiting to restore");
+    pods.wait_for_log(1, "before a cluster is formed; kv-raftkv-0 does not answer");
     [0, 2].into_iter().for_each(|pod| pods.start(pod));
     pods.settle();
     assert_eq!(pods.client.keys(), ["a", "b"]);
