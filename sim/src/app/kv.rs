@@ -194,7 +194,7 @@ impl Process for KvProcess {
         Arc::new(KvView {
             reader: self.node.reader().clone(),
             watches: self.node.watches().clone(),
-memory: Arc::clone(self.node.memory()),
+            memory: Arc::clone(self.node.memory()),
             raft: self.node.raft().clone(),
             finish: self.finish.clone(),
         })

@@ -54,7 +54,7 @@ impl StoreSteps<'_> {
             }
             Stage::Checked => {
                 self.histories_are_whole(healed)?;
-self.memory_is_returned(healed).await?;
+                self.memory_is_returned(healed).await?;
                 Box::pin(self.damaged_values(healed)).await?;
                 Box::pin(self.damaged_everywhere(healed)).await?;
                 let disaster = self.state.disaster.lock().take();

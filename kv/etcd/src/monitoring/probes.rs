@@ -68,7 +68,8 @@ impl Probes {
     fn version(&self) -> Response<Body> {
         let cluster = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(cluster, _)| cluster);
         let cluster = format!("{cluster}.0");
-        let version = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": crate::STORAGE_VERSION });
+        let version =
+            json!({ "etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": crate::STORAGE_VERSION });
         let mut response = text(StatusCode::OK, version.to_string());
         let json = http::HeaderValue::from_static("application/json");
         response.headers_mut().insert(http::header::CONTENT_TYPE, json);

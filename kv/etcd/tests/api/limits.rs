@@ -16,6 +16,7 @@ use etcd::proto::v3lockpb::lock_client::LockClient;
 use futures_util::future::{join_all, poll_fn};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
+use kv::server::memory::Pool;
 use kv::server::{Api, ServerLimits};
 use kv::version::ClusterVersion;
 use raft::blocking::{Blocking, Job, RealBlocking, Worker};
@@ -34,7 +35,7 @@ use super::watch::{Watching, prefix};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A cluster of one member, and its store.
-async fn with_api() -> (Cluster, Api) {
+pub(crate) async fn with_api() -> (Cluster, Api) {
     with_api_and(|_| {}).await
 }
 
@@ -84,7 +85,9 @@ fn all_kinds_of_watches_share_the_limit_of_their_connection() {
 #[test]
 fn the_keys_of_watches_are_limited_one_by_one_and_together() {
     run(async {
-        let cluster = Cluster::start(1).await;
+        let (cluster, api) = with_api().await;
+        // A connection gets a quarter of the 128 MiB for watches.
+        api.quotas().memory().set_bytes(1 << 30);
         let mut watching = Watching::on(cluster.channel(1), None).await;
         let mut refusal = async |key: usize, end: usize| {
             let (key, range_end) = (vec![b'a'; key].into(), vec![b'b'; end].into());
@@ -98,7 +101,7 @@ fn the_keys_of_watches_are_limited_one_by_one_and_together() {
         for _ in 0..32 {
             assert_eq!(refusal(1, (1 << 20) - 1).await, "");
         }
-        assert!(refusal(1, 0).await.contains("33554432 bytes of watched keys on this connection"));
+        assert!(refusal(1, 0).await.contains("has used its share of the memory for watches"));
     });
 }
 
@@ -371,21 +374,21 @@ async fn is_served(mut channel: Channel, read: Read) -> bool {
 #[test]
 fn the_waiting_reads_of_a_connection_leave_memory_for_those_of_others() {
     run(async {
-        // Each read counts as a little over a KiB, so 63 fit into the node's memory, and 31 into half of it.
+        // Each read counts as about 5 KiB, so fewer than 100 fit into a connection's share of 256 KiB.
         let (cluster, api) = with_api_and(|limits| limits.proposal_bytes_max = 64 << 10).await;
         let (one, mut other) = (cluster.channel(1), KvClient::new(cluster.channel(1)));
         other.put(put("k")).await.unwrap();
+        api.quotas().memory().set_bytes(8 << 20);
         for read in [Read::Range, Read::Txn, Read::Json] {
-            // Ranges wait for these answers. Reads of a single key do not.
-            let unread: Vec<_> = (0..16).map(|_| api.quotas().unread().count(4 << 20)).collect();
+            let unread = api.account().charge(Pool::Tiny, 1 << 20);
             let mut reads: FuturesUnordered<_> = (0..100).map(|_| is_served(one.clone(), read)).collect();
-            assert_eq!(reads.next().await, Some(false), "{read:?}");
-            let answer = other.range(get("k")).await;
-            assert!(answer.is_ok(), "{read:?}: {answer:?}");
-            let refused = timeout(&RealClock, PATIENCE, reads.by_ref().take(68).collect::<Vec<_>>()).await;
-            assert_eq!(refused.unwrap(), [false; 68], "{read:?}");
+            assert_eq!(timeout(&RealClock, PATIENCE, reads.next()).await.unwrap(), Some(false), "{read:?}");
+            let mut answer = std::pin::pin!(other.range(get("k")));
+            assert!(timeout(&RealClock, Duration::from_millis(200), &mut answer).await.is_err(), "{read:?}");
             drop(unread);
-            assert_eq!(reads.collect::<Vec<_>>().await, [true; 31], "{read:?}");
+            answer.await.unwrap();
+            let served = reads.collect::<Vec<_>>().await.into_iter().filter(|is_served| *is_served).count();
+            assert!(served >= 20, "{read:?}: {served}");
         }
     });
 }

@@ -13,6 +13,7 @@ mod limits;
 mod lock;
 mod maintenance;
 mod members;
+mod messages;
 mod revocation;
 mod rules;
 mod shutdown;

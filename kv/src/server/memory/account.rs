@@ -193,7 +193,9 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let (Shared { memory, own, unsent, sent, .. }, bytes) = (&*self.account.0, self.bytes);
-        if bytes == 0 || (self.pool == Pool::Events && raft::mutant!("room-kept")) { return; }
+        if bytes == 0 || (self.pool == Pool::Events && raft::mutant!("room-kept")) {
+            return;
+        }
         if self.is_unsent && unsent.fetch_sub(bytes, Ordering::Relaxed) == bytes {
             sent.fetch_add(READ_BYTES_MIN, Ordering::Relaxed);
         }

@@ -89,7 +89,7 @@ pub(crate) struct Service {
     confirming: Limiter,
     /// The budget for clients, and the reserve for other members.
     pub(crate) memory: Arc<Memory>,
- reserve: Arc<Memory>,
+    reserve: Arc<Memory>,
     /// The account of requests that come from this process.
     unread: Unread,
     backups: Backups,
