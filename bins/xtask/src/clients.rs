@@ -1,4 +1,5 @@
-//! Tests with etcd's own code: its clients (`bins/tests/clients`) and its robustness suite (`bins/tests/robustness`).
+//! Tests with etcd's own code: its clients (`bins/tests/clients`), its end-to-end tests (`bins/tests/etcd-e2e`) and
+//! its robustness suite (`bins/tests/robustness`).
 //!
 //! `RAFTKV` names another program to test than the checkout's.
 
@@ -37,6 +38,11 @@ pub(crate) fn lint() -> Result {
 pub(crate) fn suites(names: &[String]) -> Result {
     let mut suites = go("bash bins/tests/clients/run")?;
     suites.args(names).args(names.is_empty().then_some("go")).env("RAFTKV", raftkv()?).run()
+}
+
+/// Fails if a result differs from `bins/tests/etcd-e2e/expected-failures`.
+pub(crate) fn etcd_e2e(arguments: &[String]) -> Result {
+    go("bash bins/tests/etcd-e2e/run")?.args(arguments).env("RAFTKV", raftkv()?).run()
 }
 
 /// The flags of a round. The lists have different lengths, so that their values meet in ever new combinations.

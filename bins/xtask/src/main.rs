@@ -86,6 +86,7 @@ const NOT_IN_CI: &[Task] = &[
     task("fix", lints::fix, "format, and apply clippy's suggestions"),
     task("golden", suites::golden, "rewrite the expected output of the core's scripted tests"),
     task_with("service", releases::service, "[FILTER]: upgrade a service outside the workspace"),
+    task_with("etcd-e2e", clients::etcd_e2e, "[SUITE [REGEX]]: etcd's end-to-end tests"),
     task("macos", lints::macos, "raftkv-raft compiles for macOS"),
     task_with("soak", suites::soak, "[SEEDS]: new seeds and the long forms of the random tests, for hours"),
     task_with("fuzz", suites::fuzz, "[SECONDS [TARGET..]]: fuzz each target; needs nightly Rust"),
