@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::{StreamExt, future, stream};
 use http::Response;
-use kv::command::{Filter, Order, RangeResult};
+use kv::command::{Filter, RangeResult};
 use kv::server::memory::Charge;
 use kv::server::{Api, RangePages};
 use tonic::Status;
@@ -23,19 +23,21 @@ pub(super) async fn answer(
     page_bytes: usize,
 ) -> Result<Response<Body>, Status> {
     let consistency = convert::consistency(request.serializable);
-    let mut range = convert::range(request)?;
-    // As in etcd, what to sort by has no effect here without an order.
-    if range.order.direction.is_none() {
-        range.order = Order::default();
-    }
-    // Clients then use `Range`.
-    if !range.is_plain() {
-        let what = if range.filter == Filter::default() { "custom sort orders" } else { "revision filters" };
+    let range = convert::range(request)?;
+    // As in etcd, a sort target is refused only with a direction. Clients then use `Range`.
+    let is_filtered = range.filter != Filter::default();
+    if is_filtered || (range.order.direction.is_some() && !range.is_plain()) {
+        let what = if is_filtered { "revision filters" } else { "custom sort orders" };
         return Err(Status::unimplemented(format!("RangeStream does not support {what}")));
     }
     let is_old = range.revision.is_some();
-    let first =
-        api.data().range_pages(range, consistency, page_bytes).await.map_err(|error| status(&error))?;
+    let first = if range.is_plain() {
+        api.data().range_pages(range, consistency, page_bytes).await
+    } else {
+        // Pages follow the order of the keys, so any other order takes a single message.
+        api.data().range(range, consistency).await.map(|found| (found, None))
+    };
+    let first = first.map_err(|error| status(&error))?;
     let header = Some(if is_old { header::now(&api) } else { header::at(&api, first.0.revision) });
     let last = pb::RangeResponse { header, count: header::signed(first.0.count), ..Default::default() };
     let (first, rest) = encode(&api, first, &last)?;

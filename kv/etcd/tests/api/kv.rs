@@ -382,6 +382,22 @@ fn the_messages_of_a_range_stream_add_up_to_the_range() {
 }
 
 #[test]
+fn a_range_stream_is_sorted_by_a_target_without_a_direction() {
+    run(async {
+        let (cluster, mut client) = one().await;
+        for (key, value) in [("a", "2"), ("b", "3"), ("c", "1")] {
+            client.put(put(key, value)).await.unwrap();
+        }
+        let request = pb::RangeRequest { sort_target: pb::range_request::SortTarget::Value.into(), ..all() };
+        let stream = etcd::proto::range_stream(cluster.channel(1), request).await.unwrap();
+        let parts = stream.into_inner().map(|part| part.unwrap().range_response.unwrap());
+        let parts: Vec<_> = parts.collect().await;
+        let keys: Vec<_> = parts.iter().flat_map(|part| &part.kvs).map(|pair| &pair.key[..]).collect();
+        assert_eq!(keys, [b"c", b"a", b"b"]);
+    });
+}
+
+#[test]
 fn a_range_stream_waits_for_its_client_and_ends_at_a_compaction() {
     run(async {
         let (cluster, mut client) = one().await;
