@@ -146,8 +146,10 @@ fn every_json_route_stays_within_the_memory() {
         let texts = [&narrow, &wide, &narrow, &long].map(|text| Bytes::from(text.clone()));
         let calls = TURNS.map(|turn| Call::json(&path, texts[turn].clone()));
         run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, false)));
+        // HTTP/1 cannot show that a client has gone while its next request waits behind an endless one.
+        let is_endless = method.is_server_streaming() || ["Lock", "Campaign"].contains(&method.name());
         run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
-            floods::http1(address, &calls, times)
+            floods::http1(address, &calls, if is_endless { 1 } else { times })
         }));
         if method.is_server_streaming() {
             let what = format!("{path} over WebSocket");

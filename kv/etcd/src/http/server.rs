@@ -6,10 +6,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future};
 use http::{Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -20,14 +20,14 @@ use raft::net::{BoxStream, FilteredStream, Remote};
 use tonic::body::Body;
 
 use super::h2_repair::repaired;
-use super::head_timeout::{ActiveRequest, HEAD_TIMEOUT, HeadTimeout, Requests};
+use super::head_timeout::{HEAD_TIMEOUT, HeadTimeout, Requests};
 use super::options::HttpOptions;
 use super::write_coalescing::CoalescedWrites;
 use crate::gateway::websocket::AfterHttp;
-use crate::gateway::{Gateway, refused, text};
+use crate::gateway::{Gateway, text};
 use crate::monitoring::metrics::Metrics;
 use crate::monitoring::probes::Probes;
-use crate::services::grpc::requests::{call_bytes, no_room};
+use crate::services::grpc::requests::call_bytes;
 use crate::services::grpc::responses::{self, REPORT_BYTES};
 use crate::services::{Connection, ServiceOptions, Services};
 use crate::{CertificateName, Options};
@@ -58,6 +58,8 @@ struct Shared {
     gateway: Gateway,
     probes: Probes,
     metrics: Metrics,
+    /// Each request has a clone until its task first runs.
+    unstarted: Arc<()>,
 }
 
 impl Server {
@@ -65,7 +67,8 @@ impl Server {
         let services = Services::new(api, ServiceOptions { options, ..ServiceOptions::default() });
         let gateway = Gateway::new(metrics.clone());
         let probes = Probes::new(api.clone(), metrics.clone(), options.client_scheme);
-        Self { shared: Arc::new(Shared { api: api.clone(), http, services, gateway, probes, metrics }) }
+        let (api, unstarted) = (api.clone(), Arc::default());
+        Self { shared: Arc::new(Shared { api, http, services, gateway, probes, metrics, unstarted }) }
     }
 
     fn client(&self, from: &Remote, port: Port) -> Client {
@@ -126,11 +129,22 @@ impl Shared {
     async fn answer_http(self: Arc<Self>, request: Request<Incoming>, client: Client) -> Response<Body> {
         let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
         let (account, bytes) = (router.api().account(), call_bytes(&request));
-        let _held =
-            match if is_probe { account.take_vital(bytes) } else { account.take(Pool::Requests, bytes) } {
-                Ok(held) => held,
-                Err(reason) => return refused(&no_room(reason)),
-            };
+        let held = if is_probe { account.take_vital(bytes) } else { account.take(Pool::Requests, bytes) };
+        // A body would have to wait for the client, too.
+        let Ok(held) = held else { return text(StatusCode::TOO_MANY_REQUESTS, "").map(|_| Body::empty()) };
+        let response = self.answer_page(request, &client, is_probe).await;
+        // A stream has a charge of its own.
+        let held = response.body().size_hint().exact().map(|_| held);
+        until_sent(held, response)
+    }
+
+    async fn answer_page(
+        &self,
+        request: Request<Incoming>,
+        client: &Client,
+        is_probe: bool,
+    ) -> Response<Body> {
+        let router = &client.connection.router;
         if grpc_suffix(&request).is_some() {
             let reason =
                 "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";
@@ -149,7 +163,7 @@ impl Shared {
             Err(request) if is_probe => self.probes.answer(&request.map(drop), false).await,
             Err(request) => {
                 let request = request.map(drop);
-                let _room = account.reserve(Pool::Reports, REPORT_BYTES).await;
+                let _room = router.api().account().reserve(Pool::Reports, REPORT_BYTES).await;
                 let mut page = self.probes.answer(&request, client.may_use_gateway).await;
                 page.extensions_mut().insert(Pool::Reports);
                 page
@@ -180,8 +194,8 @@ fn connection_builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// Keeps an HTTP/1 request active until its response is sent.
-fn until_sent(active: Option<ActiveRequest>, response: Response<Body>) -> Response<Body> {
+/// Keeps a value until a response is sent.
+fn until_sent(active: Option<impl Send + 'static>, response: Response<Body>) -> Response<Body> {
     let Some(active) = active else { return response };
     // Unlike `map_frame`, this keeps the body's length.
     response.map(|body| {
@@ -215,14 +229,19 @@ impl FrontEnd for Server {
                     request.extensions_mut().insert(after.clone());
                     requests.begin()
                 });
-                let response = shared.answer(request, &client);
+                let (response, unstarted) = (shared.answer(request, &client), Arc::clone(&shared.unstarted));
+                let response = future::lazy(move |_| {
+                    drop(unstarted);
+                    response
+                })
+                .flatten();
                 response.map(move |response| Ok::<_, Infallible>(until_sent(active, response)))
             });
             let api = shared.api.clone();
             let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
             let stream = Box::new(FilteredStream::new(stream, head_timeout));
             let builder = connection_builder();
-            let stream = CoalescedWrites::new(repaired(stream));
+            let stream = CoalescedWrites::new(repaired(stream), Arc::downgrade(&shared.unstarted));
             let mut connection =
                 pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
             let serving = async {

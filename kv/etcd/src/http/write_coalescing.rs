@@ -8,7 +8,7 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -21,6 +21,9 @@ const IDLE_BYTES_MAX: usize = 16 << 10;
 /// How much is read before the answers get their turn. While writes are blocked, eight sent bytes allow another one.
 const READ_BYTES_MAX: usize = 32 << 10;
 const SENT_PER_READ: usize = 8;
+
+/// While this many requests of all connections have not begun, none is read. Until then, they take memory even if they are refused.
+const UNSTARTED_MAX: usize = 4_096;
 
 /// A stream that joins writes. Clones are the same stream.
 pub(crate) struct CoalescedWrites<S>(Arc<Mutex<State<S>>>);
@@ -35,6 +38,7 @@ struct State<S> {
     is_blocked: bool,
     read_bytes: usize,
     paused_reader: Option<Waker>,
+    unstarted: Weak<()>,
 }
 
 impl<S> Clone for CoalescedWrites<S> {
@@ -44,7 +48,8 @@ impl<S> Clone for CoalescedWrites<S> {
 }
 
 impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
-    pub(crate) fn new(stream: S) -> Self {
+    /// `unstarted` has an owner for each request of the node whose task has not run yet.
+    pub(crate) fn new(stream: S, unstarted: Weak<()>) -> Self {
         Self(Arc::new(Mutex::new(State {
             stream,
             held: Vec::new(),
@@ -52,6 +57,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
             is_blocked: false,
             read_bytes: 0,
             paused_reader: None,
+            unstarted,
         })))
     }
 
@@ -154,6 +160,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescedWrites<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut state = self.lock();
+        if state.unstarted.strong_count() > UNSTARTED_MAX {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         if state.read_bytes >= READ_BYTES_MAX {
             if state.is_blocked {
                 state.paused_reader = Some(cx.waker().clone());
@@ -180,7 +190,7 @@ mod tests {
     #[test]
     fn reads_pause_while_the_client_takes_nothing() {
         let (mut client, server) = tokio::io::duplex(4 * READ_BYTES_MAX);
-        let (mut server, mut bytes) = (CoalescedWrites::new(server), vec![0; READ_BYTES_MAX]);
+        let (mut server, mut bytes) = (CoalescedWrites::new(server, Weak::new()), vec![0; READ_BYTES_MAX]);
         client.write_all(&[1; 3 * READ_BYTES_MAX]).now_or_never().unwrap().unwrap();
         assert!(server.write_all(&vec![2; 10 * READ_BYTES_MAX]).now_or_never().is_none());
         let mut reads = |server: &mut CoalescedWrites<_>| {
@@ -233,7 +243,7 @@ mod tests {
     fn small_writes_are_sent_with_the_next_large_one_or_by_a_flush() {
         let content = content();
         for bytes_max in [usize::MAX, 7_000, 1_001] {
-            let mut stream = CoalescedWrites::new(Recorder { bytes_max, calls: Vec::new() });
+            let mut stream = CoalescedWrites::new(Recorder { bytes_max, calls: Vec::new() }, Weak::new());
             let calls = [(0, 10), (10, 20_000), (20_000, 299_000), (299_000, 300_000)].map(|(from, to)| {
                 stream.write_all(&content[from..to]).now_or_never().unwrap().unwrap();
                 stream.lock().stream.calls.len()
@@ -249,7 +259,7 @@ mod tests {
 
     #[test]
     fn the_flushes_of_one_poll_are_joined() {
-        let stream = CoalescedWrites::new(Recorder { bytes_max: usize::MAX, calls: Vec::new() });
+        let stream = CoalescedWrites::new(Recorder { bytes_max: usize::MAX, calls: Vec::new() }, Weak::new());
         let mut writer = stream.clone();
         let mut writing = std::pin::pin!(async {
             for frame in content().chunks(16 << 10) {
@@ -267,7 +277,7 @@ mod tests {
 
     #[test]
     fn the_http_library_is_told_to_collect_small_parts() {
-        let stream = CoalescedWrites::new(Recorder { bytes_max: 1, calls: Vec::new() });
+        let stream = CoalescedWrites::new(Recorder { bytes_max: 1, calls: Vec::new() }, Weak::new());
         assert!(!stream.is_write_vectored());
     }
 }

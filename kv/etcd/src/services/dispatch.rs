@@ -225,6 +225,10 @@ async fn dispatch_generated(
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("raftkvpb.Usage") => call!(UsageServer::new(Usage(api))),
+        // A watch stays, so it counts for its connection.
+        Some("grpc.health.v1.Health") if request.uri().path().ends_with("/Watch") => {
+            call!(HealthServer::new(Health(api.for_caller(Caller::Cluster))))
+        }
         Some("grpc.health.v1.Health") => call!(HealthServer::new(Health(health::for_checks(&api)))),
         _ => return Err(Status::unimplemented("unknown service or method")),
     })

@@ -233,7 +233,7 @@ async fn until(condition: impl Fn() -> bool) {
 
 /// Makes a request while large answers are unread. Returns whether it has waited for them, and its answer.
 async fn behind_unread<T>(api: &Api, request: impl Future<Output = T>) -> (bool, T) {
-    let unread = api.quotas().unread().count(256 << 20);
+    let unread = api.account().charge(Pool::Small, 256 << 20);
     let mut request = std::pin::pin!(request);
     tokio::select! {
         biased;
@@ -244,7 +244,7 @@ async fn behind_unread<T>(api: &Api, request: impl Future<Output = T>) -> (bool,
 }
 
 #[test]
-fn a_list_of_over_256_leases_or_keys_waits_like_a_large_range() {
+fn a_long_list_of_leases_or_keys_waits_for_room() {
     run(async {
         let (cluster, api) = with_api().await;
         let (kv, leases) = (KvClient::new(cluster.channel(1)), LeaseClient::new(cluster.channel(1)));
@@ -266,9 +266,10 @@ fn a_list_of_over_256_leases_or_keys_waits_like_a_large_range() {
         join_all((2..=256).map(add)).await;
         assert_eq!(behind_unread(&api, list()).await, (false, 256));
         assert_eq!(behind_unread(&api, keys(true)).await, (false, 256));
-        add(257).await;
-        assert_eq!(behind_unread(&api, list()).await, (true, 257));
-        assert_eq!(behind_unread(&api, keys(true)).await, (true, 257));
+        // These take more than 64 KiB.
+        join_all((257..=1025).map(add)).await;
+        assert_eq!(behind_unread(&api, list()).await, (true, 1025));
+        assert_eq!(behind_unread(&api, keys(true)).await, (true, 1025));
         assert_eq!(behind_unread(&api, keys(false)).await, (false, 0));
     });
 }

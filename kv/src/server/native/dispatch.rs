@@ -123,7 +123,8 @@ impl Dispatcher {
         let service = &self.api.service;
         let mut meter = Meter::default();
         let mut memory = None;
-        let taken = self.account().take(Pool::Requests, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
+        let pool = if matches!(body, RequestBody::Watch { .. }) { Pool::Watches } else { Pool::Requests };
+        let taken = self.account().take(pool, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
         let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
                 meter = self.meter(&body, reader.as_ref().unwrap_or(&Caller::Anonymous));

@@ -149,10 +149,10 @@ fn a_range_in_parts_keeps_compacted_history_only_for_a_while() {
         let mut parts = api.data().range_in_parts(range, how, 1, |_, bytes| bytes).await.unwrap().1.unwrap();
         assert_eq!(parts.bytes(), 9);
         client.compact(client.put("k2", "newer").await.unwrap()).await.unwrap();
-        for _ in 0..2 {
-            assert_eq!(parts.next().await.unwrap().unwrap()[0].value, "old");
-        }
+        assert_eq!(parts.next().await.unwrap().unwrap()[0].value, "old");
+        // The second part has been read ahead already.
         parts.pinned_until = raft::clock::Monotonic(0);
+        assert_eq!(parts.next().await.unwrap().unwrap()[0].value, "old");
         assert!(parts.next().await.unwrap_err().to_string().contains("compacted"));
         node.shutdown().await;
     });
@@ -271,6 +271,8 @@ fn commands_with_large_answers_wait_while_their_client_does_not_read() {
         let (net, dir) = (net(), tempfile::tempdir().unwrap());
         let (node, client) = one(&net, dir.path(), |_| {}).await;
         client.put("large", vec![0; 1 << 20]).await.unwrap();
+        // A connection gets a quarter of the 8 MiB for large answers.
+        node.memory().set_bytes(64 << 20);
         let mut frames = raw(&net).await;
         let success = vec![
             TxnOperation::Put(Put::new("count", "")),
@@ -292,7 +294,6 @@ fn commands_with_large_answers_wait_while_their_client_does_not_read() {
         for _ in 0..10 {
             client.put("other", "").await.unwrap();
         }
-        // Two wait for the output, and two are in it.
         assert!(done().await <= 4);
         for _ in 0..20 {
             frames.receive::<Answer>().await.unwrap().unwrap().outcome.unwrap();

@@ -131,8 +131,10 @@ fn waiting_watches_do_not_take_the_memory_of_reads() {
         let (net, dir) = (net(), tempfile::tempdir().unwrap());
         let (node, client) =
             one(&net, dir.path(), |options| options.limits.proposal_bytes_max = 10_000).await;
+        // A connection gets a quarter of the 1 MiB for watches. Each counts its request and its keys.
+        node.memory().set_bytes(8 << 20);
         let mut frames = raw(&net).await;
-        let request = WatchRequest::new(KeyRange::From(vec![b'k'; 8_500].into()));
+        let request = WatchRequest::new(KeyRange::From(vec![b'k'; 150_000].into()));
         for id in [1, 2] {
             let body = RequestBody::Watch { request: request.clone(), wait_ms: 600_000 };
             frames.push(&Request { timeout_ms: 600_000, token: Bytes::new(), id, body }).unwrap();
