@@ -79,11 +79,12 @@ pub(crate) fn api() -> Result {
     let mut toolchain = DefaultHasher::new();
     command("rustc --version").read()?.hash(&mut toolchain);
     let now = root().join("target/api");
-    describe(&root(), &now)?;
+    // A released item may be hidden from the docs, as long as programs can use it.
+    describe(&root(), &now, "--document-hidden-items")?;
     for release in RELEASES {
         let old = released(&format!("api-{}-{:x}", release.commit, toolchain.finish()));
         if !old.exists() {
-            describe(&release.source()?, &old)?;
+            describe(&release.source()?, &old, "")?;
         }
         command("python3 .ci/api.py").args([&old, &now]).run()?;
         println!("the API of {} is intact", release.version);
@@ -92,7 +93,7 @@ pub(crate) fn api() -> Result {
 }
 
 /// Writes the JSON of each library of a workspace, and its packages with their features.
-fn describe(workspace: &Path, out: &Path) -> Result {
+fn describe(workspace: &Path, out: &Path, flags: &str) -> Result {
     let (target, part) = (root().join("target"), fresh_dir(out.with_extension("part"))?);
     let rustdoc = target.join("rustdoc-json");
     fs::write(&rustdoc, RUSTDOC)?;
@@ -103,7 +104,7 @@ fn describe(workspace: &Path, out: &Path) -> Result {
     };
     descriptions().try_for_each(|file| fs::remove_file(file.path()))?;
     let mut doc = command("cargo doc --quiet --locked --workspace --lib --no-deps --target-dir");
-    doc.arg(&target).current_dir(workspace).env("RUSTDOC", rustdoc).env("RUSTDOCFLAGS", "").run()?;
+    doc.arg(&target).current_dir(workspace).env("RUSTDOC", rustdoc).env("RUSTDOCFLAGS", flags).run()?;
     descriptions().try_for_each(|file| fs::rename(file.path(), part.join(file.file_name())))?;
     let packages =
         command("cargo metadata --locked --no-deps --format-version 1").current_dir(workspace).read()?;
