@@ -64,18 +64,16 @@ impl Node {
         line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
     }
 
-    /// What clients hold. The request for the metrics holds something itself.
+    /// What clients hold.
     fn used_bytes(&self) -> u64 {
         let page = http(&self.single.metrics, "GET /metrics", "", "");
-        assert_eq!(page.status, 200, "{page:?}");
+        assert!(page.body.contains("raftkv_memory_used_bytes"), "{page:?}");
         let used = page.body.lines().filter(|line| line.starts_with("raftkv_memory_used_bytes"));
         used.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
     }
 
     /// Checks the node while a flood stays connected, and after it has gone.
     async fn withstand<F: Future<Output = Flood>>(&self, what: &str, flood: impl Fn(String, usize) -> F) {
-        let idle_bytes = self.used_bytes();
-        assert!(idle_bytes > 0, "the metric is missing");
         for (connections, times) in CROWDS {
             let what = format!("{what}, {times} times on each of {connections} connections");
             let floods = (0..connections).map(|_| flood(self.single.client.clone(), times));
@@ -86,14 +84,17 @@ impl Node {
                 sleep_ms(50).await;
             }
             assert_eq!(http(&self.single.metrics, "GET /livez", "", "").status, 200, "{what}");
-            let read = self.single.post("kv/range", "", &json!({ "key": base64("none") }).to_string());
-            assert_eq!(read.status, 200, "{what}: {read:?}");
+            for path in ["kv/range", "kv/put", "lease/keepalive"] {
+                let answer = self.single.post(path, "", &json!({ "key": base64("e"), "ID": 7 }).to_string());
+                assert!(answer.status == 200 && answer.body.contains("header"), "{what}: {path}: {answer:?}");
+            }
+            assert!(self.used_bytes() < (MEMORY_MIB << 20) * 3 / 4, "{what}: {} bytes", self.used_bytes());
             // The pages of the program itself can be dropped at any time.
             let peak_mib = self.mib("VmHWM").saturating_sub(self.mib("RssFile"));
             assert!(peak_mib < MEMORY_MIB, "{what}: {peak_mib} MiB, and {} when idle", self.idle_mib);
             drop(floods);
             let deadline = now() + PATIENCE;
-            while self.used_bytes() > idle_bytes {
+            while self.used_bytes() > 0 {
                 assert!(now() < deadline, "{what}: {} bytes are still charged", self.used_bytes());
                 sleep_ms(20).await;
             }
@@ -132,7 +133,27 @@ fn every_grpc_method_stays_within_the_memory() {
         let calls = TURNS.map(|turn| calls[turn].clone());
         let stays_open = method.is_client_streaming();
         run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, stays_open)));
+        if stays_open {
+            let mut medium = narrow.clone();
+            prost::encoding::bytes::encode(1_000, &vec![0; 510 - narrow.len()], &mut medium);
+            let calls = [Call::grpc(&path, &medium, false).repeated(10_000)];
+            let what = format!("{path} with long streams");
+            run(node.withstand(&what, |address, times| floods::http2(address, &calls, times / 50, true)));
+        }
     }
+}
+
+#[test]
+fn calls_whose_messages_never_come_keep_no_report_waiting() {
+    let node = Node::start();
+    run(async {
+        let calls = [Call::grpc("/etcdserverpb.Auth/AuthStatus", &[], false).repeated(0)];
+        let floods = (0..100).map(|_| floods::http2(node.single.client.clone(), &calls, 20, true));
+        let _floods = futures_util::future::join_all(floods).await;
+        let began = now();
+        assert_eq!(node.single.post("maintenance/status", "", "{}").status, 200);
+        assert!(now().since(began) < PATIENCE / 3, "it has waited until they timed out");
+    });
 }
 
 #[test]

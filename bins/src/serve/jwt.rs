@@ -19,7 +19,6 @@ use raftkv_tls::{KeyKind, PublicKey, TlsError};
 use serde::Deserialize;
 
 use crate::cli::JwtOptions;
-use crate::failure::Failure;
 
 #[cfg(test)]
 mod tests;
@@ -89,20 +88,15 @@ struct Verifier {
 
 /// The issuer that the options name, if any.
 ///
-/// Members sign their own tokens without the private key. Whoever gives that one may need only those, so the member starts
-/// even if the key is of no use.
-pub(super) fn issuer(options: &JwtOptions) -> Result<Option<Arc<dyn TokenIssuer>>, Failure> {
-    match Key::load(options) {
-        Ok(key) => Ok(key.map(|key| Arc::new(Verifier { key, logged_at: AtomicI64::new(0) }) as _)),
-        Err(error) if options.private_key.is_some() => {
-            tracing::warn!(
-                "--auth-token: {error}. Users can log in, but tokens of an outside issuer are refused, so these parts have no \
-                 effect: priv-key, pub-key, sign-method"
-            );
-            Ok(None)
-        }
-        Err(error) => Err(Failure::NotDone(format!("--auth-token: {error}"))),
-    }
+/// Members sign their own tokens without these keys. 0.2.0 started whatever they were, so a key of no use is only a warning.
+pub(super) fn issuer(options: &JwtOptions) -> Option<Arc<dyn TokenIssuer>> {
+    let key = Key::load(options).inspect_err(|error| {
+        tracing::warn!(
+            "--auth-token: {error}. Users can log in, but tokens of an outside issuer are refused, so these parts have no \
+             effect: priv-key, pub-key, sign-method"
+        );
+    });
+    Some(Arc::new(Verifier { key: key.ok()??, logged_at: AtomicI64::new(0) }))
 }
 
 /// Makes the member accept the issuer's tokens before its front end serves.

@@ -145,7 +145,7 @@ fn server(config: &NodeConfig, nets: &Nets, metrics: etcd::Metrics) -> ServerOpt
     server.front_end = Some(Arc::new(move |api| {
         api.access().set_auth_settings(auth);
         api.monitor().set_slow_thresholds(slow);
-        api.quotas().memory().set_bytes(memory_bytes);
+        api.quotas().set_memory_bytes(memory_bytes);
         front_end(api)
     }));
     let data_dir = config.data_dir.clone();
@@ -293,7 +293,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let nets = Nets::new(&config)?;
     let metrics = etcd::Metrics::default();
     let backups = backups::Backups::new(&config, member.is_some(), &metrics)?;
-    let issuer = args.etcd.jwt_options().map(jwt::issuer).transpose()?.flatten();
+    let issuer = args.etcd.jwt_options().and_then(jwt::issuer);
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
     let prepared = Box::pin(async {
         let mut founding = first_start::founding(&args, &config)?;
@@ -315,15 +315,15 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let environment = Environment { net: nets.peers, ..Environment::real() };
     let starter = Starter::new((&args, &config), founding, setup, environment)?;
     tracing::info!(
-            id = config.id.0,
-            clients = %config.client_listen,
-            peers = %config.peer_listen,
-            data_dir = %config.data_dir.display(),
-            memory_mib = config.memory.bytes / MIB,
-    version = env!("CARGO_PKG_VERSION"),
-            commit = crate::version::COMMIT,
-            "starting"
-        );
+        id = config.id.0,
+        clients = %config.client_listen,
+        peers = %config.peer_listen,
+        data_dir = %config.data_dir.display(),
+        memory_mib = config.memory.bytes / MIB,
+        version = env!("CARGO_PKG_VERSION"),
+        commit = crate::version::COMMIT,
+        "starting"
+    );
     loop {
         if let Some(code) =
             Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await?

@@ -39,6 +39,11 @@ impl Call {
         Self { head: http::Request::post(format!("http://localhost{path}")).body(()).unwrap(), body }
     }
 
+    /// The same call with its body so many times.
+    pub(super) fn repeated(self, times: usize) -> Self {
+        Self { body: self.body.repeat(times).into(), ..self }
+    }
+
     pub(super) fn grpc(path: &str, message: &[u8], is_compressed: bool) -> Self {
         let mut message = message.to_vec();
         if is_compressed {

@@ -127,7 +127,7 @@ fn a_token_needs_a_user_and_a_revision_and_keeps_to_its_times() {
 }
 
 #[test]
-fn a_public_key_that_cannot_verify_is_refused() {
+fn a_public_key_that_cannot_verify_is_explained_and_not_used() {
     let own = Issuer::new("ES256");
     for (method, file, expected) in [
         (None, "public", "sign-method is missing"),
@@ -138,7 +138,8 @@ fn a_public_key_that_cannot_verify_is_refused() {
         (Some("ES256"), "absent", "cannot read"),
     ] {
         let options = JwtOptions { sign_method: method.map(str::to_owned), ..own.options(Some(file), None) };
-        let error = issuer(&options).err().unwrap().to_string();
+        assert!(issuer(&options).is_none());
+        let error = Key::load(&options).err().unwrap().to_string();
         assert!(error.contains(expected), "{error}");
     }
     let other = Issuer::new("ES256");
@@ -147,5 +148,5 @@ fn a_public_key_that_cannot_verify_is_refused() {
         ..own.options(Some("public"), None)
     };
     assert!(matches!(Key::load(&mixed), Err(KeyError::Mismatch)));
-    assert!(issuer(&mixed).unwrap().is_none(), "users can still log in");
+    assert!(issuer(&mixed).is_none(), "users can still log in");
 }

@@ -24,10 +24,10 @@ use super::head_timeout::{HEAD_TIMEOUT, HeadTimeout, Requests};
 use super::options::HttpOptions;
 use super::write_coalescing::CoalescedWrites;
 use crate::gateway::websocket::AfterHttp;
-use crate::gateway::{Gateway, text};
+use crate::gateway::{Gateway, refused, text};
 use crate::monitoring::metrics::Metrics;
 use crate::monitoring::probes::Probes;
-use crate::services::grpc::requests::call_bytes;
+use crate::services::grpc::requests::{call_bytes, no_room};
 use crate::services::grpc::responses::{self, REPORT_BYTES};
 use crate::services::{Connection, ServiceOptions, Services};
 use crate::{CertificateName, Options};
@@ -72,9 +72,9 @@ impl Server {
     }
 
     fn client(&self, from: &Remote, port: Port) -> Client {
-        let serves_keys = port == Port::Clients;
+        let (serves_keys, services) = (port == Port::Clients, &self.shared.services);
         Client {
-            connection: self.shared.services.connect_from(from),
+            connection: if serves_keys { services.connect_from(from) } else { services.connect_monitor() },
             name: from.name().map(|name| CertificateName(name.into())),
             may_use_grpc: serves_keys && !self.is_exclusive(from),
             may_use_gateway: serves_keys && self.shared.http.gateway,
@@ -129,9 +129,21 @@ impl Shared {
     async fn answer_http(self: Arc<Self>, request: Request<Incoming>, client: Client) -> Response<Body> {
         let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
         let (account, bytes) = (router.api().account(), call_bytes(&request));
-        let held = if is_probe { account.take_vital(bytes) } else { account.take(Pool::Requests, bytes) };
-        // A body would have to wait for the client, too.
-        let Ok(held) = held else { return text(StatusCode::TOO_MANY_REQUESTS, "").map(|_| Body::empty()) };
+        let held = if is_probe {
+            account.take_vital(Pool::Requests, bytes)
+        } else {
+            account.take(Pool::Requests, bytes)
+        };
+        let held = match held {
+            Ok(held) => held,
+            Err(reason) => {
+                let mut refusal = refused(&no_room(reason));
+                self.http.add_cors(request.headers().get(header::ORIGIN).cloned(), refusal.headers_mut());
+                // Over HTTP/2, any number of bodies could wait for the client.
+                return refusal
+                    .map(|body| if request.version() == Version::HTTP_2 { Body::empty() } else { body });
+            }
+        };
         let response = self.answer_page(request, &client, is_probe).await;
         // A stream has a charge of its own.
         let held = response.body().size_hint().exact().map(|_| held);
@@ -223,7 +235,12 @@ impl FrontEnd for Server {
         Box::pin(async move {
             let after = AfterHttp::new(client.connection.router.api().account().clone());
             let requests = Requests::default();
+            let api = shared.api.clone();
+            let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
+            let stream = Box::new(FilteredStream::new(stream, head_timeout));
+            let stream = CoalescedWrites::new(repaired(stream), Arc::downgrade(&shared.unstarted));
             let service = service_fn(|mut request: Request<Incoming>| {
+                stream.note_request();
                 // HTTP/2 never continues with another protocol.
                 let active = (request.version() < Version::HTTP_2).then(|| {
                     request.extensions_mut().insert(after.clone());
@@ -237,11 +254,7 @@ impl FrontEnd for Server {
                 .flatten();
                 response.map(move |response| Ok::<_, Infallible>(until_sent(active, response)))
             });
-            let api = shared.api.clone();
-            let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
-            let stream = Box::new(FilteredStream::new(stream, head_timeout));
             let builder = connection_builder();
-            let stream = CoalescedWrites::new(repaired(stream), Arc::downgrade(&shared.unstarted));
             let mut connection =
                 pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
             let serving = async {

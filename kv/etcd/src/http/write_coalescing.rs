@@ -18,9 +18,12 @@ const HELD_BYTES_MAX: usize = 112 << 10;
 /// A larger buffer is freed when it is empty, because most connections are idle.
 const IDLE_BYTES_MAX: usize = 16 << 10;
 
-/// How much is read before the answers get their turn. While writes are blocked, eight sent bytes allow another one.
+/// How much is read before the answers get their turn.
 const READ_BYTES_MAX: usize = 32 << 10;
-const SENT_PER_READ: usize = 8;
+
+/// While writes are blocked, so much more may be read than is sent. Each request counts as the second amount in addition.
+const AHEAD_BYTES_MAX: usize = 256 << 10;
+const REQUEST_BYTES: usize = 256;
 
 /// While this many requests of all connections have not begun, none is read. Until then, they take memory even if they are refused.
 const UNSTARTED_MAX: usize = 4_096;
@@ -37,6 +40,7 @@ struct State<S> {
     /// Whether the stream has not taken the last write.
     is_blocked: bool,
     read_bytes: usize,
+    ahead_bytes: usize,
     paused_reader: Option<Waker>,
     unstarted: Weak<()>,
 }
@@ -56,6 +60,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
             is_joining: false,
             is_blocked: false,
             read_bytes: 0,
+            ahead_bytes: 0,
             paused_reader: None,
             unstarted,
         })))
@@ -78,6 +83,10 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
 }
 
 impl<S> CoalescedWrites<S> {
+    pub(crate) fn note_request(&self) {
+        self.lock().ahead_bytes += REQUEST_BYTES;
+    }
+
     fn lock(&self) -> MutexGuard<'_, State<S>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,8 +118,7 @@ impl<S: AsyncWrite + Unpin> State<S> {
     fn note(&mut self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.is_blocked = sent.is_pending();
         if let Poll::Ready(sent) = &sent {
-            self.read_bytes =
-                self.read_bytes.saturating_sub(sent.as_ref().map_or(0, |sent| sent / SENT_PER_READ));
+            self.ahead_bytes = self.ahead_bytes.saturating_sub(*sent.as_ref().unwrap_or(&0));
             self.paused_reader.take().into_iter().for_each(Waker::wake);
         }
         sent
@@ -160,22 +168,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescedWrites<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut state = self.lock();
-        if state.unstarted.strong_count() > UNSTARTED_MAX {
-            cx.waker().wake_by_ref();
+        if !state.is_blocked {
+            state.ahead_bytes = 0;
+        } else if state.ahead_bytes >= AHEAD_BYTES_MAX {
+            state.paused_reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        if state.read_bytes >= READ_BYTES_MAX {
-            if state.is_blocked {
-                state.paused_reader = Some(cx.waker().clone());
-            } else {
-                state.read_bytes = 0;
-                cx.waker().wake_by_ref();
-            }
+        if state.read_bytes >= READ_BYTES_MAX || state.unstarted.strong_count() > UNSTARTED_MAX {
+            state.read_bytes = 0;
+            cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut state.stream).poll_read(cx, buffer);
         state.read_bytes += buffer.filled().len() - before;
+        state.ahead_bytes += buffer.filled().len() - before;
         read
     }
 }
@@ -197,6 +204,7 @@ mod tests {
             (0..2).any(|_| server.read(&mut bytes).now_or_never().is_some())
         };
         assert!(reads(&mut server));
+        (0..(AHEAD_BYTES_MAX - READ_BYTES_MAX) / REQUEST_BYTES).for_each(|_| server.note_request());
         assert!(!reads(&mut server));
         client.read_exact(&mut vec![0; READ_BYTES_MAX]).now_or_never().unwrap().unwrap();
         assert!(server.write_all(&vec![2; 10 * READ_BYTES_MAX]).now_or_never().is_none());

@@ -47,6 +47,11 @@ impl Services {
         self.connection(self.api.quotas().connection_quota_of(client))
     }
 
+    /// Begins a connection at the address for metrics. There are few of them, and each has a small budget of its own.
+    pub(crate) fn connect_monitor(&self) -> Connection {
+        self.connection(self.api.quotas().separate_quota(8 << 20))
+    }
+
     fn connection(&self, quota: ConnectionQuota) -> Connection {
         Connection { router: self.router.on_connection(quota) }
     }

@@ -84,7 +84,8 @@ impl Router {
         let (traffic, account) = (Traffic::of(request.uri().path()), self.api.account());
         let bytes = requests::call_bytes(&request);
         let held = match traffic {
-            Traffic::Probe => account.take_vital(bytes),
+            Traffic::Probe => account.take_vital(Pool::Requests, bytes),
+            Traffic::Stream(Pool::Tiny) => account.take_vital(Pool::Watches, bytes + STREAM_BYTES),
             Traffic::Waiting | Traffic::Stream(_) => account.take(Pool::Watches, bytes + STREAM_BYTES),
             Traffic::Sized | Traffic::Report => account.take(Pool::Requests, bytes),
         };
@@ -113,10 +114,14 @@ async fn admit_and_dispatch(
 ) -> Result<Response<Body>, Status> {
     let (parts, body) = request.into_parts();
     let (account, mut body) = (api.account().clone(), Early::new(body));
+    // Its room must not wait for a client that sends slowly.
+    if traffic == Traffic::Report {
+        requests::in_time(&api, body.receive(&account)).await?;
+    }
     let (api, _room) = tokio::select! {
         biased;
         admitted = admit(&api, &parts, traffic) => admitted?,
-        status = body.receive(&account) => return Err(status),
+        Err(status) = body.receive(&account) => return Err(status),
     };
     let mut response = dispatch(Call { api, resources, request: Request::from_parts(parts, body) }).await?;
     match traffic {

@@ -41,7 +41,7 @@ const fn response(status: ServingStatus) -> HealthCheckResponse {
 
 /// The store for health checks. They need no user, and no memory that clients can take.
 pub(crate) fn for_checks(api: &Api) -> Api {
-    api.for_caller(kv::command::Caller::Cluster).on_connection(api.quotas().reserved_quota())
+    api.for_caller(kv::command::Caller::Cluster).on_connection(api.quotas().separate_quota(1 << 30))
 }
 
 impl Health {

@@ -384,10 +384,8 @@ fn the_waiting_reads_of_a_connection_leave_memory_for_those_of_others() {
             let unread = api.account().charge(Pool::Tiny, 1 << 20);
             let mut reads: FuturesUnordered<_> = (0..100).map(|_| is_served(one.clone(), read)).collect();
             assert_eq!(timeout(&RealClock, PATIENCE, reads.next()).await.unwrap(), Some(false), "{read:?}");
-            let mut answer = std::pin::pin!(other.range(get("k")));
-            assert!(timeout(&RealClock, Duration::from_millis(200), &mut answer).await.is_err(), "{read:?}");
+            other.put(put("k")).await.unwrap();
             drop(unread);
-            answer.await.unwrap();
             let served = reads.collect::<Vec<_>>().await.into_iter().filter(|is_served| *is_served).count();
             assert!(served >= 20, "{read:?}: {served}");
         }

@@ -12,8 +12,12 @@ use super::{Counters, Memory, POOLS, Pool, TINY_BYTES};
 use crate::server::service::InFlight;
 use crate::wire::ServerReason;
 
-/// Up to this much, a connection may draw on the last quarter of a pool.
+/// A connection may draw on the last quarter of a pool up to this much, or up to this part of what is left.
 const FLOOR_BYTES: u64 = TINY_BYTES as u64;
+const FLOOR_PARTS: u64 = 128;
+
+/// A connection may always have this much of tiny answers. So its writes and renewals never wait for others.
+const OWN_BYTES: u64 = 4 << 10;
 
 /// How often to check whether a client reads its answers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,6 +40,8 @@ struct Shared {
     /// The bytes that wait for the client, and those that it has read. To have read all counts as [`READ_BYTES_MIN`].
     unsent: AtomicU64,
     sent: AtomicU64,
+    /// What [`Account::take_vital`] has granted without room.
+    vital: AtomicU64,
 }
 
 /// Counts memory until it is dropped.
@@ -45,6 +51,8 @@ pub struct Charge {
     pool: Pool,
     bytes: u64,
     is_unsent: bool,
+    /// The part of it that counts as vital.
+    vital: u64,
 }
 
 impl Account {
@@ -55,6 +63,7 @@ impl Account {
             queues: Default::default(),
             unsent: AtomicU64::new(0),
             sent: AtomicU64::new(0),
+            vital: AtomicU64::new(0),
         }))
     }
 
@@ -68,12 +77,15 @@ impl Account {
     fn has_room(&self, pool: Pool, bytes: usize) -> bool {
         let Shared { memory, own, .. } = &*self.0;
         let (own, used, size) = (own.against(pool), memory.used.against(pool), memory.size(pool));
-        2 * own + used < size / 4 * 3 || (own + bytes as u64 <= FLOOR_BYTES && used < size)
+        let after = own + bytes as u64;
+        2 * own + used < size / 4 * 3
+            || (used < size && after <= FLOOR_BYTES.max((size - used) / FLOOR_PARTS))
+            || (pool == Pool::Tiny && after <= OWN_BYTES)
     }
 
     /// Counts memory that is taken already.
     pub fn charge(&self, pool: Pool, bytes: usize) -> Charge {
-        let mut charge = Charge { account: self.clone(), pool, bytes: 0, is_unsent: false };
+        let mut charge = Charge { account: self.clone(), pool, bytes: 0, is_unsent: false, vital: 0 };
         charge.add(bytes);
         charge
     }
@@ -95,13 +107,20 @@ impl Account {
         charge.grow(bytes).map(|()| charge)
     }
 
-    /// Takes memory for a health check, or for a short message of a stream. Other connections cannot make this fail.
+    /// Takes memory for a health check, the renewal of a lease, or a short message of a stream. Other requests cannot make this fail.
     ///
     /// # Errors
-    /// The connection has other requests, and no room.
-    pub fn take_vital(&self, bytes: usize) -> Result<Charge, ServerReason> {
-        let is_light = self.0.own.against(Pool::Requests) < FLOOR_BYTES;
-        if is_light { Ok(self.charge(Pool::Requests, bytes)) } else { self.take(Pool::Requests, bytes) }
+    /// The connection has no room, and has many such requests already.
+    pub fn take_vital(&self, pool: Pool, bytes: usize) -> Result<Charge, ServerReason> {
+        self.take(pool, bytes).or_else(|reason| {
+            if self.0.vital.load(Ordering::Relaxed) + bytes as u64 > FLOOR_BYTES {
+                return Err(reason);
+            }
+            let mut charge = self.charge(pool, bytes);
+            charge.vital = charge.bytes;
+            self.0.vital.fetch_add(charge.vital, Ordering::Relaxed);
+            Ok(charge)
+        })
     }
 
     /// Takes room for an answer, if there is some and no earlier answer waits for it.
@@ -123,7 +142,7 @@ impl Account {
     async fn wait(&self, pool: Pool, bytes: usize) -> Charge {
         raft::sometimes!("memory/answer-waits");
         let Shared { memory, queues, .. } = &*self.0;
-        let _waiting = InFlight::begin(&memory.waiting);
+        let _waiting = (InFlight::begin(&memory.waiting), InFlight::begin(memory.awaited.of(pool)));
         let _first = queues[pool as usize].lock().await;
         loop {
             let mut freed = pin!(memory.freed.notified());
@@ -152,11 +171,21 @@ impl Account {
             let read = now.zip(before).map(|(now, before): (u64, u64)| now - before);
             silent_checks = if read == Some(0) && unsent >= SILENT_BYTES_MIN { silent_checks + 1 } else { 0 };
             let is_slow = read.is_some_and(|read| read < READ_BYTES_MIN);
-            if silent_checks == SILENT_CHECKS_MAX || (is_slow && self.0.memory.is_scarce()) {
+            if silent_checks == SILENT_CHECKS_MAX || (is_slow && self.keeps_others_waiting()) {
                 return;
             }
             before = now;
         }
+    }
+
+    /// Whether it holds a part of a pool for which answers wait, and not only because of their connection's own share.
+    fn keeps_others_waiting(&self) -> bool {
+        let Shared { memory, own, .. } = &*self.0;
+        memory.pools().any(|(pool, used, size)| {
+            memory.awaited.of(pool).load(Ordering::SeqCst) > 0
+                && used >= size / 2
+                && own.against(pool) >= SLOW_BYTES_MIN
+        })
     }
 }
 
@@ -192,12 +221,15 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let (Shared { memory, own, unsent, sent, .. }, bytes) = (&*self.account.0, self.bytes);
+        let (Shared { memory, own, unsent, sent, vital, .. }, bytes) = (&*self.account.0, self.bytes);
         if bytes == 0 || (self.pool == Pool::Events && raft::mutant!("room-kept")) {
             return;
         }
         if self.is_unsent && unsent.fetch_sub(bytes, Ordering::Relaxed) == bytes {
             sent.fetch_add(READ_BYTES_MIN, Ordering::Relaxed);
+        }
+        if self.vital > 0 {
+            vital.fetch_sub(self.vital, Ordering::Relaxed);
         }
         own.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);
         memory.used.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);

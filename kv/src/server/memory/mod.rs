@@ -5,9 +5,9 @@
 //! refused, and an answer without room is not made yet.
 //!
 //! The budget is divided into [`Pool`]s, so that nothing waits for memory that only it could free, and small answers do not wait
-//! for large ones. One rule holds in all of them: **a connection may hold half of what is left** of the first three quarters.
+//! for large ones. One rule holds in all of them: **a connection may hold half of what it leaves** of the first three quarters.
 //! These are the dynamic thresholds of a switch's shared buffer (Choudhury and Hahne, 1998). The last quarter is for connections
-//! that hold almost nothing. A connection that keeps memory from others [is closed](Account::until_stuck).
+//! that hold little. A connection that keeps memory from others [is closed](Account::until_stuck).
 
 mod account;
 #[cfg(test)]
@@ -117,7 +117,7 @@ impl Pool {
     }
 }
 
-/// Bytes by pool.
+/// A number for each pool.
 #[derive(Default)]
 struct Counters([AtomicU64; POOLS]);
 
@@ -138,8 +138,9 @@ pub struct Memory {
     /// The operator's limit on commands lifts that on requests.
     requests_bytes_min: u64,
     used: Counters,
-    /// The number of answers that wait for room.
+    /// The number of answers that wait for room: in all, and by pool.
     waiting: AtomicU64,
+    awaited: Counters,
     freed: Notify,
 }
 
@@ -151,6 +152,7 @@ impl Memory {
             requests_bytes_min: command_bytes.saturating_mul(4),
             used: Counters::default(),
             waiting: AtomicU64::new(0),
+            awaited: Counters::default(),
             freed: Notify::new(),
         })
     }
@@ -180,10 +182,5 @@ impl Memory {
     fn size(&self, pool: Pool) -> u64 {
         let least = if pool == Pool::Requests { self.requests_bytes_min } else { 0 };
         pool.bytes(self.bytes.load(Ordering::Relaxed)).max(least)
-    }
-
-    /// Whether answers wait, and not only because of one connection's own share.
-    fn is_scarce(&self) -> bool {
-        self.waiting() > 0 && self.pools().any(|(_, used, size)| used >= size / 2)
     }
 }

@@ -66,12 +66,26 @@ fn the_answers_of_a_connection_get_their_room_in_order() {
 }
 
 #[test]
-fn a_probe_is_refused_only_for_what_its_own_connection_holds() {
+fn only_its_own_kind_can_take_the_room_of_a_vital_request() {
     let memory = memory();
     let (full, new) = (Account::new(&memory), Account::new(&memory));
-    let _all = full.take(Pool::Requests, 1 << 30).unwrap();
-    assert!(new.take(Pool::Requests, 1).is_err() && new.take_vital(4096).is_ok());
-    assert!(full.take_vital(4096).is_err());
+    let _all = (full.take(Pool::Requests, 1 << 30).unwrap(), full.charge(Pool::Tiny, 1 << 30));
+    assert!(new.take(Pool::Requests, 1).is_err() && new.try_reserve(Pool::Tiny, 0).is_some());
+    for account in [&full, &new, &full] {
+        let vital = std::iter::from_fn(|| account.take_vital(Pool::Requests, 4096).ok());
+        assert_eq!(Vec::from_iter(vital).len(), 16);
+    }
+}
+
+#[test]
+fn a_few_greedy_connections_leave_room_for_many_calls_of_another() {
+    let memory = Memory::new(0);
+    let fill = |_| {
+        let account = Account::new(&memory);
+        Vec::from_iter(std::iter::from_fn(|| account.take(Pool::Requests, 5 << 10).ok()))
+    };
+    let held: Vec<_> = (0..50).map(fill).collect();
+    assert!(held[49].len() > 100, "{}", held[49].len());
 }
 
 /// Whether the client counts as stuck after this many checks, if it reads this much before each.
@@ -91,14 +105,14 @@ fn is_stuck(account: &Account, checks: u32, read_bytes: usize) -> bool {
 fn a_silent_client_is_closed_after_a_minute_and_a_slow_one_only_while_others_wait() {
     let memory = memory();
     let [reader, watcher, other] = [(); 3].map(|()| Account::new(&memory));
-    let _event = watcher.charge_unsent(Pool::Events, 1_000);
+    let _events = watcher.charge_unsent(Pool::Events, 500_000);
     let answer = reader.charge_unsent(Pool::Large, 100 << 20);
     assert!(!is_stuck(&reader, 6, 0) && is_stuck(&reader, 7, 0));
     assert!(!is_stuck(&reader, 100, 1));
     let mut waits = pin!(other.reserve(Pool::Large, 2 << 20));
     assert!(waits.as_mut().now_or_never().is_none());
     assert!(is_stuck(&reader, 2, (1 << 20) - 1) && !is_stuck(&reader, 100, 1 << 20));
-    assert!(!is_stuck(&watcher, 100, 0), "it holds almost nothing");
+    assert!(!is_stuck(&watcher, 100, 0), "it holds nothing that is awaited");
     drop(answer);
     assert!(!is_stuck(&reader, 100, 0));
 }

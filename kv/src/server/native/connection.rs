@@ -13,6 +13,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -36,6 +37,10 @@ use super::dispatch::{Answered, Dispatcher, Pending};
 
 /// While this many bytes wait to be sent, no answers are added and no requests are read.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
+
+/// How long a large request may take to arrive, and the pause before it looks for room again.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(60);
+const INPUT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Serves one client, which can be another member, until it disconnects, violates the protocol, or the server closes.
 pub(crate) async fn serve(
@@ -136,8 +141,9 @@ struct Connection {
     /// Answers that wait for space in the output.
     answered: VecDeque<(Answered, Charge)>,
     events: Gate,
-    /// A large request that has arrived in part, and the output that the client has not taken.
-    input: Option<Charge>,
+    /// The room for a large request that has arrived in part, and its deadline. Without room, the time to try again.
+    input: Option<(Option<Charge>, BoxFuture<'static, ()>)>,
+    /// The output that the client has not taken.
     output: Option<[Charge; 2]>,
     /// Whether the output has events.
     has_events: bool,
@@ -182,7 +188,7 @@ impl Connection {
             if has_more || self.begin_requests()? {
                 continue;
             }
-            if self.is_full() || !self.has_room_for_input()? {
+            if self.is_full() || !self.has_room_for_input(cx)? {
                 // The next answer makes room for a request.
                 return Poll::Pending;
             }
@@ -204,10 +210,10 @@ impl Connection {
             return Ok(true);
         }
         account.note_sent((self.frames.written_bytes() - before) as usize);
-        // What is in the pool for tiny answers holds back those of all sizes.
+
         let bytes = self.frames.unsent_bytes();
         let events = account.charge(Pool::Events, if self.has_events { bytes } else { 0 });
-        self.output = Some([account.charge_unsent(Pool::Tiny, bytes), events]);
+        self.output = Some([account.charge_unsent(Pool::of_encoded(bytes), bytes), events]);
         let stuck = self.stuck.get_or_insert_with(|| {
             let (account, clock) = (account.clone(), Arc::clone(&self.service.local.clock));
             Box::pin(async move { account.until_stuck(|pause| clock.sleep_until(clock.now() + pause)).await })
@@ -218,17 +224,29 @@ impl Connection {
         }
     }
 
-    /// Counts a large request while it arrives. Without room, it waits for the running requests, if there are any.
-    fn has_room_for_input(&mut self) -> Result<bool, WireError> {
-        let bytes = self.frames.untaken_bytes();
-        if bytes <= TINY_BYTES {
+    /// A large request is read on when there is room for the largest one, and must then arrive in time.
+    fn has_room_for_input(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        if self.frames.untaken_bytes() <= TINY_BYTES {
             return Ok(true);
         }
-        let input = self.input.get_or_insert_with(|| self.dispatcher.account().charge(Pool::Requests, 0));
-        match input.grow(bytes - input.bytes()) {
-            Ok(()) => Ok(true),
-            Err(_) if self.running() > 0 => Ok(false),
-            Err(reason) => Err(WireError::Protocol(reason.to_string())),
+        let local = &self.service.local;
+        let sleep = |pause| local.clock.sleep_until(local.clock.now() + pause);
+        loop {
+            match &mut self.input {
+                Some((room, timer)) => match (timer.as_mut().poll(cx), room) {
+                    (Poll::Pending, room) => return Ok(room.is_some()),
+                    (Poll::Ready(()), Some(_)) => {
+                        return Err(WireError::Protocol("a request has not arrived in time".into()));
+                    }
+                    (Poll::Ready(()), None) => self.input = None,
+                },
+                None => {
+                    let bytes = local.options.requests.request_bytes_max;
+                    let room = self.dispatcher.account().take(Pool::Requests, bytes).ok();
+                    let timer = sleep(if room.is_some() { INPUT_TIMEOUT } else { INPUT_PAUSE });
+                    self.input = Some((room, timer));
+                }
+            }
         }
     }
 

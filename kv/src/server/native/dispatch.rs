@@ -90,7 +90,7 @@ impl Dispatcher {
         let api = Api::new(service).for_caller(Caller::Cluster);
         let quota = match &origin {
             Origin::Client(from) => api.quotas().connection_quota_of(from),
-            Origin::Member | Origin::InProcess => api.quotas().reserved_quota(),
+            Origin::Member | Origin::InProcess => api.quotas().member_quota(),
         };
         let api = api.on_connection(quota);
         Self { source: api.sender().0.cloned(), api, origin }

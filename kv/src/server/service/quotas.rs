@@ -76,9 +76,22 @@ impl<'a> Quotas<'a> {
         &self.0.service.memory
     }
 
-    /// The limits for other members, and for health checks. Clients cannot use up this memory.
+    /// States how much memory the node has. See [`Memory::set_bytes`].
+    pub fn set_memory_bytes(self, bytes: u64) {
+        self.service.memory.set_bytes(bytes);
+        self.service.reserve.set_bytes(bytes / 2);
+    }
+
+    /// The limits for a connection with a budget of its own, like that of a node with `memory_bytes`. For health checks.
     #[must_use]
-    pub fn reserved_quota(self) -> ConnectionQuota {
+    pub fn separate_quota(self, memory_bytes: u64) -> ConnectionQuota {
+        let memory = Memory::new(0);
+        memory.set_bytes(memory_bytes);
+        self.quota(&memory, None)
+    }
+
+    /// The limits for a connection of another member, or of this one. Clients cannot use up its memory.
+    pub(crate) fn member_quota(self) -> ConnectionQuota {
         self.quota(&self.service.reserve, None)
     }
 

@@ -87,19 +87,19 @@ impl Data<'_> {
             }
             drop(room);
             raft::sometimes!("reads/range-in-parts");
-            let mut room = Room::of(self.0, ROOM_BYTES).await;
+            let room = Room::of(self.0, ROOM_BYTES).await;
             meter.enter(Stage::Reading);
             let pinned = reader.pin_range(&self.caller, range.clone()).map_err(ClientReason::Refused)?;
             let (result, bytes, pinned) = self.measure(Box::new(pinned), encoded_bytes).await?;
             if pinned.is_scattered() && 2 * bytes <= self.account().memory().answer_bytes_max() {
-                drop(room);
+                drop((room, pinned));
                 // In memory, a small pair takes more than on the network.
-                room = Room::of(self.0, 2 * bytes + ROOM_BYTES).await;
-                let found = self.scan_up_to(&reader, (range.clone(), Page::default()), usize::MAX).await;
-                if let Some(found) = found.map_err(|failure| self.read_error(failure))? {
-                    meter.found(&found);
-                    return Ok((found, None));
-                }
+                let _room = Room::of(self.0, 2 * bytes + ROOM_BYTES).await;
+                let found = self.scan_up_to(&reader, (range, Page::default()), usize::MAX).await;
+                let found = found.map_err(|failure| self.read_error(failure))?;
+                let found = found.ok_or_else(|| self.local_error(ServerReason::AnswerTooLarge))?;
+                meter.found(&found);
+                return Ok((found, None));
             }
             let mut parts = RangeParts {
                 api: self.0.clone(),

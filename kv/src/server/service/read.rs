@@ -185,7 +185,13 @@ impl Data<'_> {
     /// See [`ClientError`].
     pub async fn hash(self, revision: Option<Revision>) -> Result<HistoryHash, ClientError> {
         let reader = self.newest().await?.reader.clone();
-        let hash = run_on(&self.service.local.slow_worker, move || reader.hash(revision)).await;
+        // A call that is given up before its turn costs no pass over the store.
+        let waits = Arc::new(());
+        let caller = Arc::downgrade(&waits);
+        let hash =
+            run_on(&self.service.local.slow_worker, move || caller.upgrade().map(|_| reader.hash(revision)))
+                .await;
+        let hash = hash.and_then(|hash| hash.ok_or(Reason::Stopped.into()));
         hash.map_err(|reason| self.local_error(reason))?.map_err(|error| self.read_failed(error))
     }
 }

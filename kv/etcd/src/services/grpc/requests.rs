@@ -189,7 +189,10 @@ fn input<B>(api: &Api, body: B) -> Input<B> {
 }
 
 /// The timer starts only if the message is not there at once.
-async fn in_time<T>(api: &Api, arriving: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(crate) async fn in_time<T>(
+    api: &Api,
+    arriving: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     tokio::select! {
         biased;
         arrived = arriving => arrived,
@@ -222,13 +225,12 @@ where
     tokio::spawn(async move {
         let receive = async {
             while input.has_more().await? {
-                let mut message = in_time(&api, input.message(is_gzip, message_bytes_max(&api))).await?;
-                // Other connections cannot make the renewal of a lease fail.
-                if message.bytes.len() <= FREE_BYTES {
-                    message.held =
-                        api.account().take_vital(QUEUED_BYTES + message.bytes.len()).map_err(no_room)?;
-                }
-                let _ = sender.send(Ok(message));
+                let Received { bytes, held } =
+                    in_time(&api, input.message(is_gzip, message_bytes_max(&api))).await?;
+                drop(held);
+                let held =
+                    api.account().take_vital(Pool::Requests, QUEUED_BYTES + bytes.len()).map_err(no_room)?;
+                let _ = sender.send(Ok(Received { bytes, held }));
             }
             Ok(())
         };
@@ -253,19 +255,17 @@ impl<B: RequestBody> Early<B> {
         Self { received: VecDeque::new(), rest: Some(body) }
     }
 
-    /// Takes what arrives out of the transport's buffers, and charges it. Completes only if that fails.
-    pub(crate) async fn receive(&mut self, account: &Account) -> Status {
+    /// Takes what arrives out of the transport's buffers, and charges it.
+    pub(crate) async fn receive(&mut self, account: &Account) -> Result<(), Status> {
         while let Some(body) = &mut self.rest {
-            match body.frame().await.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default())) {
-                Some(Ok(data)) => match account.take(Pool::Requests, QUEUED_BYTES + data.len()) {
-                    Ok(held) => self.received.push_back(charged(Bytes::copy_from_slice(&data), held)),
-                    Err(reason) => return no_room(reason),
-                },
-                Some(Err(error)) => return Status::from_error(error.into()),
-                None => self.rest = None,
-            }
+            let Some(frame) = body.frame().await else { break };
+            let data =
+                frame.map_err(|error| Status::from_error(error.into()))?.into_data().unwrap_or_default();
+            let held = account.take_vital(Pool::Requests, QUEUED_BYTES + data.len()).map_err(no_room)?;
+            self.received.push_back(charged(Bytes::copy_from_slice(&data), held));
         }
-        std::future::pending().await
+        self.rest = None;
+        Ok(())
     }
 }
 
