@@ -157,6 +157,49 @@ fn calls_whose_messages_never_come_keep_no_report_waiting() {
 }
 
 #[test]
+fn stalled_watchers_of_one_key_keep_no_other_watcher_waiting() {
+    let node = Node::start();
+    let put = |key, bytes| {
+        let put = json!({ "key": base64(key), "value": base64(vec![1; bytes]) });
+        assert_eq!(node.single.post("kv/put", "", &put.to_string()).status, 200);
+    };
+    run(async {
+        let request = request(&etcd::json_routes()["watch"], false).encode_to_vec();
+        let calls = [Call::grpc("/etcdserverpb.Watch/Watch", &request, false)];
+        let floods =
+            (0..100).map(|_| floods::http2_with_window(node.single.client.clone(), &calls, 1, 200_000));
+        let _floods = futures_util::future::join_all(floods).await;
+        put("a", 900_000);
+        while node.used_bytes() < 1_800_000 {
+            sleep_ms(100).await;
+        }
+        sleep_ms(1_000).await;
+        let page = http(&node.single.metrics, "GET /metrics", "", "").body;
+        assert!(
+            node.used_bytes() < 8 << 20 && page.contains("raftkv_memory_waiting 0"),
+            "{}",
+            node.used_bytes()
+        );
+    });
+}
+
+#[test]
+fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
+    let node = Node::start();
+    let ranges = vec![json!({ "request_range": { "key": base64("a"), "range_end": base64("z") } }); 100];
+    let txn = json!({ "success": ranges, "failure": [{ "request_put": { "key": base64("e") } }] });
+    let refused = node.single.post("kv/txn", "", &txn.to_string());
+    assert!(refused.body.contains("ask for fewer pairs"), "{}", refused.status);
+    run(async {
+        let heads = (0..800).map(|_| floods::unfinished_head(node.single.client.clone()));
+        let _heads = futures_util::future::join_all(heads).await;
+        sleep_ms(1_000).await;
+        assert_eq!(http(&node.single.client, "GET /livez", "", "").status, 200);
+        assert!(node.mib("VmHWM") - node.mib("RssFile") < MEMORY_MIB, "{} MiB", node.mib("VmHWM"));
+    });
+}
+
+#[test]
 fn every_json_route_stays_within_the_memory() {
     let node = Node::start();
     for (route, method) in etcd::json_routes() {

@@ -62,9 +62,21 @@ impl Call {
 
 /// Each answer may send one byte. A stream that `stays_open` gets its message again and again.
 pub(super) async fn http2(address: String, calls: &[Call], times: usize, stays_open: bool) -> Flood {
+    send_all(address, calls, times, (stays_open, 1)).await
+}
+
+/// Each answer may send `window` bytes.
+pub(super) async fn http2_with_window(address: String, calls: &[Call], times: usize, window: u32) -> Flood {
+    send_all(address, calls, times, (false, window)).await
+}
+
+async fn send_all(address: String, calls: &[Call], times: usize, (stays_open, window): (bool, u32)) -> Flood {
     let stream = TcpStream::connect(address).await.unwrap();
     let mut builder = h2::client::Builder::new();
-    builder.initial_window_size(1).max_local_error_reset_streams(None);
+    builder
+        .initial_window_size(window)
+        .initial_connection_window_size(1 << 20)
+        .max_local_error_reset_streams(None);
     let (mut client, connection) = builder.handshake(stream).await.unwrap();
     let mut task = JoinSet::new();
     task.spawn(connection);
@@ -92,6 +104,11 @@ async fn write_until_stalled(mut stream: TcpStream, parts: impl Iterator<Item = 
         }
     }
     Box::new(stream)
+}
+
+pub(super) async fn unfinished_head(address: String) -> Flood {
+    let parts = ["GET / HTTP/1.1\r\nLong: ".into(), vec![b'a'; 390_000].into()];
+    write_until_stalled(TcpStream::connect(address).await.unwrap(), parts.into_iter()).await
 }
 
 /// Pipelines the requests.

@@ -1,7 +1,7 @@
 //! Estimates what a command costs beyond its own size, before it is proposed.
 //!
 //! A few bytes can ask for a large answer, or write a large value again. The estimate looks only at the index of this member's
-//! newest state, and counts both branches of a transaction. It decides in which queue the command waits, never what it does.
+//! newest state, and counts both branches of a transaction. It decides when and whether the command is proposed, never what it does.
 
 use super::reader::KvReader;
 use super::view::Pinned;

@@ -12,12 +12,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kv::server::memory::{Account, Charge, Pool};
 use raft::net::{BoxStream, ReadFilter};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::h2_repair::PREFACE;
 
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A head up to this size needs no room. It may be that of a health check.
+const HEAD_BYTES: usize = 16 << 10;
 
 /// Counts each HTTP/1 request of a connection twice: when its head has arrived, and when its response has ended. So the
 /// count is odd during a request.
@@ -52,11 +56,14 @@ pub(crate) struct HeadTimeout<T> {
     preface: Option<&'static [u8]>,
     /// The count of requests when the head began, and its timer.
     head: Option<(u64, BoxFuture<'static, ()>)>,
+    account: Account,
+    /// What has arrived of that head.
+    held: Option<Charge>,
 }
 
 impl<T> HeadTimeout<T> {
-    pub(crate) fn new(requests: Requests, start_timer: T) -> Self {
-        Self { requests, start_timer, preface: Some(PREFACE), head: None }
+    pub(crate) fn new(requests: Requests, account: Account, start_timer: T) -> Self {
+        Self { requests, start_timer, preface: Some(PREFACE), head: None, account, held: None }
     }
 }
 
@@ -70,14 +77,28 @@ impl<T: Fn() -> BoxFuture<'static, ()> + Send + Unpin> ReadFilter for HeadTimeou
         let start = buffer.filled().len();
         let read = Pin::new(stream).poll_read(cx, buffer);
         if self.preface == Some(&[]) {
+            self.held = None;
             return read;
         }
         let (received, count) = (&buffer.filled()[start..], self.requests.count());
         self.preface =
             self.preface.and_then(|rest| rest.strip_prefix(&received[..received.len().min(rest.len())]));
-        self.head.take_if(|(began, _)| *began != count);
+        if self.head.take_if(|(began, _)| *began != count).is_some() {
+            self.held = None;
+        }
         if !received.is_empty() && count.is_multiple_of(2) && self.head.is_none() {
             self.head = Some((count, (self.start_timer)()));
+        }
+        match &self.head {
+            None => self.held = None,
+            Some(_) => {
+                let held = self.held.get_or_insert_with(|| self.account.charge(Pool::Requests, 0));
+                if held.bytes() + received.len() <= HEAD_BYTES {
+                    *held = self.account.charge(Pool::Requests, held.bytes() + received.len());
+                } else if let Err(reason) = held.grow(received.len()) {
+                    return Poll::Ready(Err(io::Error::other(reason.to_string())));
+                }
+            }
         }
         if read.is_pending()
             && self.head.as_mut().is_some_and(|(_, timer)| timer.as_mut().poll(cx).is_ready())
@@ -105,7 +126,8 @@ mod tests {
         // Returns the requests of a new connection, and a function that sends bytes and says whether it is then closed.
         let connect = || {
             let ((mut client, server), requests) = (tokio::io::duplex(100), Requests::default());
-            let timeout = HeadTimeout::new(requests.clone(), || std::future::ready(()).boxed());
+            let timeout =
+                HeadTimeout::new(requests.clone(), Account::default(), || std::future::ready(()).boxed());
             let mut server = FilteredStream::new(Box::new(server), timeout);
             let send = move |bytes: &[u8], parse: &mut dyn FnMut()| {
                 client.write_all(bytes).now_or_never().unwrap().unwrap();

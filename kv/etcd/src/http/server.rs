@@ -236,7 +236,11 @@ impl FrontEnd for Server {
             let after = AfterHttp::new(client.connection.router.api().account().clone());
             let requests = Requests::default();
             let api = shared.api.clone();
-            let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
+            let head_timeout = HeadTimeout::new(
+                requests.clone(),
+                client.connection.router.api().account().clone(),
+                move || api.sleep(HEAD_TIMEOUT),
+            );
             let stream = Box::new(FilteredStream::new(stream, head_timeout));
             let stream = CoalescedWrites::new(repaired(stream), Arc::downgrade(&shared.unstarted));
             let service = service_fn(|mut request: Request<Incoming>| {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use kv::client::ClientReason;
 use kv::server::Api;
+use kv::server::memory::Pool;
 use kv::wire::ServerReason;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -19,6 +20,9 @@ use crate::database::Export;
 use crate::messages::error::{Error, status};
 use crate::proto::etcdserverpb::SnapshotResponse;
 
+/// The memory that a backup takes for its blocks and pages.
+const BACKUP_BYTES: usize = 32 << 20;
+
 /// A backup that is not read for this long ends.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -27,7 +31,8 @@ pub(super) async fn stream(
     api: &Api,
     resources: &Arc<Resources>,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
-    let permit = Arc::clone(&resources.open_backups).acquire_owned().await;
+    let room = api.account().reserve(Pool::Backups, BACKUP_BYTES).await;
+    let permit = (Arc::clone(&resources.open_backups).acquire_owned().await, room);
     let saved_at_ms = api.monitor().unix_ms();
     let state = api.data().save().await.map_err(|error| match error.reason() {
         ClientReason::Server { reason: ServerReason::BackupUnreadable(why), .. } => {

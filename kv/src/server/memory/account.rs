@@ -20,13 +20,17 @@ const FLOOR_PARTS: u64 = 128;
 const OWN_BYTES: u64 = 4 << 10;
 
 /// How often to check whether a client reads its answers.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A client with this much to read must read something during this many checks.
 const SILENT_BYTES_MIN: u64 = 1 << 20;
-const SILENT_CHECKS_MAX: u32 = 6;
-/// While memory is scarce, a client with this much to read must read the second amount between two checks.
+const SILENT_CHECKS_MAX: u32 = 30;
+/// While others wait, a client with this much to read must read the second amount within the given number of checks. It is half
+/// of what the manual asks for, because the buffers of TCP hide some progress.
 const SLOW_BYTES_MIN: u64 = FLOOR_BYTES / 2;
-const READ_BYTES_MIN: u64 = 1 << 20;
+const READ_BYTES_MIN: u64 = 512 << 10;
+const SLOW_CHECKS_MAX: u32 = 5;
+/// And it must read something during this many.
+const STALLED_CHECKS_MAX: u32 = 2;
 
 /// The memory that one connection holds. Clones share it.
 #[derive(Clone)]
@@ -53,6 +57,15 @@ pub struct Charge {
     is_unsent: bool,
     /// The part of it that counts as vital.
     vital: u64,
+    /// The address of bytes that other charges may count too.
+    shared: Option<usize>,
+}
+
+/// An account with a budget of its own.
+impl Default for Account {
+    fn default() -> Self {
+        Self::new(&Memory::new(0))
+    }
 }
 
 impl Account {
@@ -85,7 +98,8 @@ impl Account {
 
     /// Counts memory that is taken already.
     pub fn charge(&self, pool: Pool, bytes: usize) -> Charge {
-        let mut charge = Charge { account: self.clone(), pool, bytes: 0, is_unsent: false, vital: 0 };
+        let mut charge =
+            Charge { account: self.clone(), pool, bytes: 0, is_unsent: false, vital: 0, shared: None };
         charge.add(bytes);
         charge
     }
@@ -95,6 +109,18 @@ impl Account {
         let mut charge = self.charge(pool, bytes);
         self.0.unsent.fetch_add(charge.bytes, Ordering::Relaxed);
         charge.is_unsent = true;
+        charge
+    }
+
+    /// Like [`charge_unsent`](Self::charge_unsent), for bytes that other streams send too. The pool counts them once.
+    pub fn charge_shared(&self, pool: Pool, bytes: &[u8]) -> Charge {
+        let (mut charge, address) = (self.charge_unsent(pool, bytes.len()), bytes.as_ptr().addr());
+        if !bytes.is_empty() {
+            charge.shared = Some(address);
+            if !self.0.memory.hold(address) {
+                self.0.memory.used.of(pool).fetch_sub(charge.bytes, Ordering::SeqCst);
+            }
+        }
         charge
     }
 
@@ -163,18 +189,18 @@ impl Account {
     /// Completes when the client has stopped reading in the middle of large answers, or reads very slowly while others wait for
     /// memory. The front end must then close the connection.
     pub async fn until_stuck(&self, sleep: impl Fn(Duration) -> BoxFuture<'static, ()>) {
-        let (mut before, mut silent_checks) = (None, 0);
+        let (mut silent, mut slow) = (Lull::default(), Lull::default());
         loop {
             sleep(CHECK_INTERVAL).await;
             let unsent = self.0.unsent.load(Ordering::Relaxed);
-            let now = (unsent >= SLOW_BYTES_MIN).then(|| self.0.sent.load(Ordering::Relaxed));
-            let read = now.zip(before).map(|(now, before): (u64, u64)| now - before);
-            silent_checks = if read == Some(0) && unsent >= SILENT_BYTES_MIN { silent_checks + 1 } else { 0 };
-            let is_slow = read.is_some_and(|read| read < READ_BYTES_MIN);
-            if silent_checks == SILENT_CHECKS_MAX || (is_slow && self.keeps_others_waiting()) {
+            let sent = (unsent >= SLOW_BYTES_MIN).then(|| self.0.sent.load(Ordering::Relaxed));
+            let (silent, slow) = (silent.checks(sent, 1), slow.checks(sent, READ_BYTES_MIN));
+            let is_slow = silent >= STALLED_CHECKS_MAX || slow >= SLOW_CHECKS_MAX;
+            if (silent >= SILENT_CHECKS_MAX && unsent >= SILENT_BYTES_MIN)
+                || (is_slow && self.keeps_others_waiting())
+            {
                 return;
             }
-            before = now;
         }
     }
 
@@ -186,6 +212,24 @@ impl Account {
                 && used >= size / 2
                 && own.against(pool) >= SLOW_BYTES_MIN
         })
+    }
+}
+
+/// A time in which a client has had something to read, and has read little.
+#[derive(Default)]
+struct Lull {
+    sent_at_start: Option<u64>,
+    checks: u32,
+}
+
+impl Lull {
+    /// For how many checks it has read less than `enough`. `sent` is `None` if it has almost nothing to read.
+    fn checks(&mut self, sent: Option<u64>, enough: u64) -> u32 {
+        match sent.zip(self.sent_at_start) {
+            Some((now, before)) if now - before < enough => self.checks = self.checks.saturating_add(1),
+            _ => *self = Self { sent_at_start: sent, checks: 0 },
+        }
+        self.checks
     }
 }
 
@@ -232,7 +276,9 @@ impl Drop for Charge {
             vital.fetch_sub(self.vital, Ordering::Relaxed);
         }
         own.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);
-        memory.used.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);
+        if self.shared.is_none_or(|address| memory.release(address)) {
+            memory.used.of(self.pool).fetch_sub(bytes, Ordering::SeqCst);
+        }
         let is_answer = !matches!(self.pool, Pool::Requests | Pool::Watches);
         if is_answer && memory.waiting() > 0 && !raft::mutant!("room-unannounced") {
             memory.freed.notify_waiters();

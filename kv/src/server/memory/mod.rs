@@ -14,8 +14,9 @@ mod account;
 mod tests;
 mod unread;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
@@ -52,13 +53,23 @@ pub enum Pool {
     Large,
     /// The messages of streams.
     Events,
+    /// Backups that are being read.
+    Backups,
 }
 
 const POOLS: usize = Pool::ALL.len();
 
 impl Pool {
-    const ALL: [Self; 7] =
-        [Self::Requests, Self::Watches, Self::Tiny, Self::Small, Self::Reports, Self::Large, Self::Events];
+    const ALL: [Self; 8] = [
+        Self::Requests,
+        Self::Watches,
+        Self::Tiny,
+        Self::Small,
+        Self::Reports,
+        Self::Large,
+        Self::Events,
+        Self::Backups,
+    ];
 
     /// The pool in which an answer of this size gets its room.
     pub(crate) const fn of_answer(bytes: usize) -> Self {
@@ -88,6 +99,7 @@ impl Pool {
             Self::Reports => "reports",
             Self::Large => "large answers",
             Self::Events => "events",
+            Self::Backups => "backups",
         }
     }
 
@@ -99,6 +111,7 @@ impl Pool {
             Self::Reports => (32, 1),
             Self::Tiny | Self::Small | Self::Events => (16, 2),
             Self::Large => (8, 4),
+            Self::Backups => (16, 4),
         };
         (memory_bytes / part).min(units_max * raft::drawn!(UNIT_BYTES, 1024))
     }
@@ -113,6 +126,7 @@ impl Pool {
             Self::Reports => &[Self::Reports],
             Self::Large => &[Self::Tiny, Self::Small, Self::Reports, Self::Large],
             Self::Events => &[Self::Events],
+            Self::Backups => &[Self::Backups],
         }
     }
 }
@@ -141,6 +155,8 @@ pub struct Memory {
     /// The number of answers that wait for room: in all, and by pool.
     waiting: AtomicU64,
     awaited: Counters,
+    /// How many charges share the bytes at each address.
+    holders: Mutex<BTreeMap<usize, usize>>,
     freed: Notify,
 }
 
@@ -153,11 +169,12 @@ impl Memory {
             used: Counters::default(),
             waiting: AtomicU64::new(0),
             awaited: Counters::default(),
+            holders: Mutex::default(),
             freed: Notify::new(),
         })
     }
 
-    /// States how much memory the whole node has. The pools then take about half of it at most.
+    /// States how much memory the whole node has. The pools then take two thirds of it at most.
     pub fn set_bytes(&self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.freed.notify_waiters();
@@ -174,9 +191,22 @@ impl Memory {
         self.waiting.load(Ordering::SeqCst)
     }
 
-    /// The largest answer that may be in memory as a whole. It is there twice while it is encoded.
+    /// The largest answer that may be in memory as a whole. As JSON, it is there three times while it is encoded.
     pub(crate) fn answer_bytes_max(&self) -> usize {
-        usize::try_from(self.bytes.load(Ordering::Relaxed) / 3).unwrap_or(usize::MAX)
+        usize::try_from(self.bytes.load(Ordering::Relaxed) / 6).unwrap_or(usize::MAX)
+    }
+
+    /// Notes another holder of the bytes at `address`. Returns whether it is the first.
+    fn hold(&self, address: usize) -> bool {
+        let mut all = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        *all.entry(address).and_modify(|holders| *holders += 1).or_insert(1) == 1
+    }
+
+    /// Returns whether it was the last holder.
+    fn release(&self, address: usize) -> bool {
+        let mut all = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        let left = *all.entry(address).and_modify(|holders| *holders -= 1).or_default();
+        left == 0 && all.remove(&address).is_some()
     }
 
     fn size(&self, pool: Pool) -> u64 {

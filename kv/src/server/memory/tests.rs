@@ -30,11 +30,24 @@ fn a_connection_gets_half_of_what_is_left_and_a_light_one_the_last_quarter() {
 }
 
 #[test]
-fn all_pools_together_take_about_half_of_the_memory() {
+fn all_pools_together_take_two_thirds_of_the_memory() {
     for bytes in [128 * MIB, 1024 * MIB, 4096 * MIB] {
         let all: u64 = Pool::ALL.iter().map(|pool| pool.bytes(bytes)).sum();
-        assert!(all <= bytes / 5 * 3, "{all} of {bytes}");
+        assert!(all <= bytes / 3 * 2, "{all} of {bytes}");
     }
+}
+
+#[test]
+fn bytes_that_many_connections_send_count_once_for_the_pool() {
+    let (memory, event) = (memory(), vec![0; 1 << 20]);
+    let accounts: Vec<_> = (0..100).map(|_| Account::new(&memory)).collect();
+    let mut charges: Vec<_> =
+        accounts.iter().map(|account| account.charge_shared(Pool::Events, &event)).collect();
+    while !charges.is_empty() {
+        assert_eq!(memory.used.against(Pool::Events), MIB);
+        drop(charges.swap_remove(0));
+    }
+    assert!(memory.used.against(Pool::Events) == 0 && memory.holders.lock().unwrap().is_empty());
 }
 
 #[test]
@@ -107,11 +120,12 @@ fn a_silent_client_is_closed_after_a_minute_and_a_slow_one_only_while_others_wai
     let [reader, watcher, other] = [(); 3].map(|()| Account::new(&memory));
     let _events = watcher.charge_unsent(Pool::Events, 500_000);
     let answer = reader.charge_unsent(Pool::Large, 100 << 20);
-    assert!(!is_stuck(&reader, 6, 0) && is_stuck(&reader, 7, 0));
+    assert!(!is_stuck(&reader, 30, 0) && is_stuck(&reader, 31, 0));
     assert!(!is_stuck(&reader, 100, 1));
     let mut waits = pin!(other.reserve(Pool::Large, 2 << 20));
     assert!(waits.as_mut().now_or_never().is_none());
-    assert!(is_stuck(&reader, 2, (1 << 20) - 1) && !is_stuck(&reader, 100, 1 << 20));
+    assert!(!is_stuck(&reader, 2, 0) && is_stuck(&reader, 3, 0));
+    assert!(is_stuck(&reader, 6, 100_000) && !is_stuck(&reader, 100, 110_000));
     assert!(!is_stuck(&watcher, 100, 0), "it holds nothing that is awaited");
     drop(answer);
     assert!(!is_stuck(&reader, 100, 0));

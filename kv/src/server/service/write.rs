@@ -139,6 +139,12 @@ impl Api {
         }
         let bytes = COMMAND_BYTES + operation.map_or(0, operation_bytes) as u64;
         let Cost { answer_bytes, rewrites } = cost;
+        let bytes_max = self.account().memory().answer_bytes_max();
+        if answer_bytes > bytes_max {
+            return Err(ServerReason::Invalid(format!(
+                "the answer could have {answer_bytes} bytes, but this member has memory for {bytes_max}; ask for fewer pairs"
+            )));
+        }
         let pool = Pool::of_answer(answer_bytes);
         if answer_bytes <= TINY_BYTES && rewrites == 0 {
             let _answer = (answer_bytes > 0).then(|| self.account().try_reserve(pool, answer_bytes));

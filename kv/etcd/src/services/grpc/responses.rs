@@ -16,14 +16,18 @@ const PIECE_BYTES: usize = 64 << 10;
 /// What the transport keeps for a frame that waits, besides its bytes.
 const FRAME_BYTES: usize = 1 << 10;
 
+/// Smaller bytes are charged for each stream, which needs no lock. No frame that joins several pieces is so large.
+const SHARED_BYTES_MIN: usize = 32 << 10;
+
 /// The room for an answer whose size nobody estimates.
 pub(crate) const REPORT_BYTES: usize = 64 << 10;
 
 /// Charges a response. If it has a [`Pool`] as an extension, it goes there, and otherwise to the pool for its size.
 pub(crate) fn send(account: &Account, response: Response<Body>) -> Response<Body> {
     let (account, pool) = (account.clone(), response.extensions().get::<Pool>().copied());
+    let shares = response.extensions().get::<Shares>().is_some();
     response.map(|body| {
-        let mut sending = Sending { body, account, pool, rest: Bytes::new(), ahead: None };
+        let mut sending = Sending { body, account, pool, shares, rest: Bytes::new(), ahead: None };
         sending.charge_ahead();
         Body::new(sending)
     })
@@ -56,6 +60,23 @@ pub(crate) fn charged(bytes: Bytes, charge: Charge) -> Bytes {
     Bytes::from_owner(Charged { bytes, _charge: charge })
 }
 
+/// Marks a response whose large frames come from [`share`].
+#[derive(Clone, Copy)]
+pub(crate) struct Shares;
+
+pub(crate) const fn is_shared(bytes: &Bytes) -> bool {
+    bytes.len() >= SHARED_BYTES_MIN
+}
+
+/// Bytes that many streams send. Large ones are charged here, so that they count once.
+pub(crate) fn share(account: &Account, bytes: &Bytes) -> Bytes {
+    if is_shared(bytes) {
+        charged(bytes.clone(), account.charge_shared(Pool::Events, bytes))
+    } else {
+        bytes.clone()
+    }
+}
+
 /// How much of the rest of a body is already in memory.
 fn known_bytes(body: &Body) -> usize {
     usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX)
@@ -67,6 +88,7 @@ struct Sending {
     body: Body,
     account: Account,
     pool: Option<Pool>,
+    shares: bool,
     /// What is left of a large frame.
     rest: Bytes,
     /// The frames that the body has ready.
@@ -98,7 +120,8 @@ impl http_body::Body for Sending {
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => return Poll::Ready(None),
             };
-            let charge = self.charge(FRAME_BYTES + data.len());
+            let charge =
+                self.charge(FRAME_BYTES + if self.shares && is_shared(&data) { 0 } else { data.len() });
             self.rest = charged(data, charge);
             self.charge_ahead();
         }

@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
+use kv::server::memory::Account;
 use kv::watch::{SharedEvents, WatchEvent};
 use prost::Message;
 use tonic::Status;
@@ -17,7 +18,7 @@ use tonic::Status;
 use crate::messages::convert;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::{self, event::EventType};
-use crate::services::grpc::unary;
+use crate::services::grpc::{responses, unary};
 
 /// The largest frame that all HTTP/2 clients accept.
 const FRAME_BYTES_MAX: usize = 16 << 10;
@@ -67,11 +68,12 @@ pub(super) struct Responses {
     bytes: usize,
     /// How the stream has ended, until that is sent.
     status: Option<Status>,
+    account: Account,
 }
 
 impl Responses {
-    pub(super) fn new(responses: BoxStream<'static, Result<Outgoing, Status>>) -> Self {
-        Self { responses: Some(responses), pieces: VecDeque::new(), bytes: 0, status: None }
+    pub(super) fn new(responses: BoxStream<'static, Result<Outgoing, Status>>, account: Account) -> Self {
+        Self { responses: Some(responses), pieces: VecDeque::new(), bytes: 0, status: None, account }
     }
 
     fn add(&mut self, Outgoing { response, shared }: Outgoing) -> Result<(), Status> {
@@ -81,7 +83,8 @@ impl Responses {
         response.encode_raw(&mut head);
         self.bytes += head.len() + shared_bytes;
         self.pieces.push_back(head.into());
-        self.pieces.extend(shared.iter().map(|events| events.encoded(encode).clone()));
+        let pieces = shared.iter().map(|events| responses::share(&self.account, events.encoded(encode)));
+        self.pieces.extend(pieces);
         Ok(())
     }
 
@@ -139,7 +142,10 @@ impl http_body::Body for Responses {
 
     fn size_hint(&self) -> SizeHint {
         let mut hint = SizeHint::new();
-        hint.set_lower(self.bytes as u64);
+        // A large piece has its own charge. It counts as a byte, to show that a message has begun.
+        let bytes =
+            self.pieces.iter().map(|piece| if responses::is_shared(piece) { 1 } else { piece.len() as u64 });
+        hint.set_lower(bytes.sum());
         hint
     }
 }
@@ -161,7 +167,8 @@ mod tests {
     fn small_responses_share_a_frame_and_an_error_comes_after_them() {
         let response = |watch_id| pb::WatchResponse { watch_id, ..Default::default() };
         let responses = [Ok(response(1).into()), Ok(response(2).into()), Err(Status::unavailable("gone"))];
-        let mut body = Responses::new(stream::iter(responses).chain(stream::pending()).boxed());
+        let mut body =
+            Responses::new(stream::iter(responses).chain(stream::pending()).boxed(), Account::default());
         let mut next = || body.frame().now_or_never().unwrap().map(Result::unwrap);
         let framed = |id| [&[0, 0, 0, 0, 2][..], &response(id).encode_to_vec()].concat();
         assert_eq!(next().unwrap().into_data().unwrap(), [framed(1), framed(2)].concat());

@@ -11,6 +11,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::grpc::requests::{self, RequestBody};
+use super::grpc::responses::Shares;
 use super::grpc::stream;
 use super::grpc::unary::{self, Call};
 use message::Responses;
@@ -22,5 +23,8 @@ pub(super) fn call(
 ) -> Result<Response<Body>, Status> {
     let needs_leader = stream::needs_leader(request.headers());
     let watches = Watches::new(api.clone(), requests::each(&api, request)?, resources);
-    Ok(unary::response(Body::new(Responses::new(stream::guard(watches, &api, needs_leader)))))
+    let body = Responses::new(stream::guard(watches, &api, needs_leader), api.account().clone());
+    let mut response = unary::response(Body::new(body));
+    response.extensions_mut().insert(Shares);
+    Ok(response)
 }
