@@ -57,6 +57,11 @@ impl Node {
         node
     }
 
+    /// The node for the next method. The history of thousands of puts would make hashes and backups slow.
+    fn after(self, method: &MethodDescriptor) -> Self {
+        if method.name() == "Put" { Self::start() } else { self }
+    }
+
     fn mib(&self, field: &str) -> u64 {
         let status = format!("/proc/{}/status", self.single.process.as_ref().unwrap().child.id());
         let status = std::fs::read_to_string(status).unwrap();
@@ -119,7 +124,7 @@ fn request(method: &MethodDescriptor, is_wide: bool) -> DynamicMessage {
 
 #[test]
 fn every_grpc_method_stays_within_the_memory() {
-    let node = Node::start();
+    let mut node = Node::start();
     let routes = etcd::json_routes();
     let pool = routes["kv/range"].parent_pool();
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
@@ -140,6 +145,7 @@ fn every_grpc_method_stays_within_the_memory() {
             let what = format!("{path} with long streams");
             run(node.withstand(&what, |address, times| floods::http2(address, &calls, times / 50, true)));
         }
+        node = node.after(&method);
     }
 }
 
@@ -201,7 +207,7 @@ fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
 
 #[test]
 fn every_json_route_stays_within_the_memory() {
-    let node = Node::start();
+    let mut node = Node::start();
     for (route, method) in etcd::json_routes() {
         let path = format!("/v3/{route}");
         let [narrow, wide] =
@@ -219,6 +225,7 @@ fn every_json_route_stays_within_the_memory() {
             let what = format!("{path} over WebSocket");
             run(node.withstand(&what, |address, times| floods::websocket(address, &path, &wide, times)));
         }
+        node = node.after(&method);
     }
 }
 
