@@ -195,7 +195,7 @@ fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
     let ranges = vec![json!({ "request_range": { "key": base64("a"), "range_end": base64("z") } }); 100];
     let txn = json!({ "success": ranges, "failure": [{ "request_put": { "key": base64("e") } }] });
     let refused = node.single.post("kv/txn", "", &txn.to_string());
-    assert!(refused.body.contains("ask for fewer pairs"), "{}", refused.status);
+    assert!(refused.body.contains("ask for fewer keys"), "{}", refused.status);
     run(async {
         let heads = (0..800).map(|_| floods::unfinished_head(node.single.client.clone()));
         let _heads = futures_util::future::join_all(heads).await;

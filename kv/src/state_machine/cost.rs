@@ -5,12 +5,13 @@
 
 use super::reader::KvReader;
 use super::view::Pinned;
-use crate::command::{KeyRange, KeyValue, Operation, Put, Range, Txn, TxnOperation, Update};
+use crate::auth::Rights;
+use crate::command::{Caller, KeyRange, KeyValue, Operation, Put, Range, Txn, TxnOperation, Update};
 use crate::store::versions::{Bounds, Staged};
 
 /// The number of keys that an estimate looks at. An answer that needs more counts as [`UNKNOWN_BYTES`].
 const KEYS_MAX: usize = 2_048;
-const UNKNOWN_BYTES: usize = 8 << 20;
+pub(crate) const UNKNOWN_BYTES: usize = 8 << 20;
 
 /// What a command costs beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,19 +29,32 @@ struct Estimate<'a> {
     /// The puts of earlier steps, which later ones can read.
     puts: Vec<&'a Put>,
     keys_left: usize,
+    /// If there are rights, only what they allow to read counts.
+    rights: Option<Rights<'a>>,
     cost: Cost,
 }
 
 impl KvReader {
     /// Estimates the cost of an operation.
     pub(crate) fn cost(&self, operation: &Operation) -> Cost {
-        let mut estimate = Estimate {
-            reader: self,
-            view: None,
-            puts: Vec::new(),
-            keys_left: raft::drawn!(KEYS_MAX),
-            cost: Cost::default(),
-        };
+        self.estimate(operation, raft::drawn!(KEYS_MAX), None)
+    }
+
+    /// The size of the answer by all keys, which takes a pass over them. It tells nothing about keys that `caller` may not read.
+    pub(crate) fn answer_bytes(&self, operation: &Operation, caller: &Caller) -> usize {
+        let auth = self.auth();
+        auth.rights(caller)
+            .map_or(0, |rights| self.estimate(operation, usize::MAX, Some(rights)).answer_bytes)
+    }
+
+    fn estimate<'a>(
+        &'a self,
+        operation: &'a Operation,
+        keys_left: usize,
+        rights: Option<Rights<'a>>,
+    ) -> Cost {
+        let mut estimate =
+            Estimate { reader: self, view: None, puts: Vec::new(), keys_left, rights, cost: Cost::default() };
         match operation {
             Operation::Put(put) => estimate.put(put),
             Operation::Update(update) => estimate.update(update),
@@ -88,7 +102,7 @@ impl<'a> Estimate<'a> {
     }
 
     fn answer(&mut self, range: &Range) {
-        if !range.count_only {
+        if !range.count_only && self.rights.as_ref().is_none_or(|rights| rights.read(&range.range).is_ok()) {
             self.cost.answer_bytes += self.bytes(range);
         }
     }

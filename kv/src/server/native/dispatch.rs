@@ -229,7 +229,14 @@ impl Dispatcher {
         };
         let (service, mut meter) = (Arc::clone(service), std::mem::take(meter));
         Ok(Work::from(Running::new(async move {
-            let _admitted = service.local.in_time(timeout, waiting).await??;
+            let _admitted = match service.local.in_time(timeout, waiting).await? {
+                // Clients take this reason for a request that was done.
+                Err(ServerReason::AnswerTooLarge) => {
+                    let why = "the answer does not fit into this member's memory; ask for fewer keys";
+                    Err(ServerReason::Invalid(why.to_owned()))
+                }
+                admitted => admitted,
+            }?;
             meter.enter(Stage::Consensus);
             let outcome = lead(&service, is_in_process, body, timeout)?.await;
             record(&mut meter, &outcome);

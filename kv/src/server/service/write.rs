@@ -19,7 +19,7 @@ use crate::server::options::ServerLimits;
 use crate::server::usage::{Meter, Stage};
 use crate::state_machine::KvReader;
 use crate::state_machine::copies::Copies;
-use crate::state_machine::cost::Cost;
+use crate::state_machine::cost::{Cost, UNKNOWN_BYTES};
 use crate::wire::ServerReason;
 
 /// What a command counts toward the limit on commands, besides its keys and values.
@@ -140,11 +140,7 @@ impl Api {
         let bytes = COMMAND_BYTES + operation.map_or(0, operation_bytes) as u64;
         let Cost { answer_bytes, rewrites } = cost;
         let bytes_max = self.account().memory().answer_bytes_max();
-        if answer_bytes > bytes_max {
-            return Err(ServerReason::Invalid(format!(
-                "the answer could have {answer_bytes} bytes, but this member has memory for {bytes_max}; ask for fewer pairs"
-            )));
-        }
+
         let pool = Pool::of_answer(answer_bytes);
         if answer_bytes <= TINY_BYTES && rewrites == 0 {
             let _answer = (answer_bytes > 0).then(|| self.account().try_reserve(pool, answer_bytes));
@@ -153,10 +149,21 @@ impl Api {
                 return Ok(Admission::Now(Admitted { _memory, _answer: _answer.flatten(), _rewrites: None }));
             }
         }
-        let api = self.clone();
+        let (api, huge) =
+            (self.clone(), operation.filter(|_| answer_bytes >= UNKNOWN_BYTES.min(bytes_max)).cloned());
         Ok(Admission::Later(Box::pin(async move {
-            let writes = &api.service.writes;
-            let _answer = Some(api.account().reserve(pool, answer_bytes).await);
+            let (writes, local, mut answer_bytes) = (&api.service.writes, &api.service.local, answer_bytes);
+            if let Some((operation, node)) = huge.zip(local.node()) {
+                let (reader, caller) = (node.reader.clone(), api.caller.clone());
+                // The room limits how many of these passes wait for a worker.
+                let _room = api.account().reserve(Pool::Large, UNKNOWN_BYTES).await;
+                answer_bytes =
+                    local.range_workers.run(move || reader.answer_bytes(&operation, &caller)).await?;
+                if answer_bytes > bytes_max {
+                    return Err(ServerReason::AnswerTooLarge);
+                }
+            }
+            let _answer = Some(api.account().reserve(Pool::of_answer(answer_bytes), answer_bytes).await);
             let rewrites = u8::try_from(rewrites).unwrap_or(u8::MAX).min(REWRITES_MAX);
             let _rewrites = Some(writes.rewrites.acquire_many(rewrites.into()).await);
             Ok(Admitted { _memory: writes.memory.take(bytes)?, _answer, _rewrites })
