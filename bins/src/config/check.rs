@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::NodeId;
 
-use super::memory::MEMORY_BYTES_MIN;
 use super::{
     Addresses, ConfigError, DiskLimits, Limits, NodeConfig, REQUEST_BYTES, TICK_MS, Timeouts, Tls,
     listen_addresses,
@@ -85,12 +84,7 @@ impl NodeConfig {
                 "limits.request_bytes is {request_bytes}; it must be between {min} and {max}"
             ));
         }
-        if self.memory.bytes < MEMORY_BYTES_MIN {
-            let bytes = self.memory.bytes;
-            return wrong(format!(
-                "limits.memory_bytes or --memory-bytes is {bytes}; it must be at least 64MiB"
-            ));
-        }
+        self.memory.check().map_err(ConfigError::Value)?;
         if segment_bytes < 2 * request_bytes || segment_bytes > 1 << 30 {
             return wrong(format!(
                 "limits.segment_bytes is {segment_bytes}; it must be between twice limits.request_bytes and 1073741824"

@@ -11,7 +11,7 @@ use super::Limits;
 const MIB: u64 = 1 << 20;
 
 /// The least memory that a node can be told to have.
-pub(crate) const MEMORY_BYTES_MIN: u64 = 64 * MIB;
+const MEMORY_BYTES_MIN: u64 = 64 * MIB;
 
 /// From this much memory on, a node gets the full defaults.
 const FULL_SIZE: u64 = 2048 * MIB;
@@ -35,6 +35,15 @@ pub(crate) struct MemoryLimits {
 }
 
 impl MemoryLimits {
+    pub(super) fn check(&self) -> Result<(), String> {
+        match self.bytes {
+            MEMORY_BYTES_MIN.. => Ok(()),
+            bytes => {
+                Err(format!("limits.memory_bytes or --memory-bytes is {bytes}; it must be at least 64MiB"))
+            }
+        }
+    }
+
     /// The limits that are set, and the defaults of the others. `available_bytes` is the default for the node's memory.
     pub(crate) fn new(limits: &Limits, available_bytes: u64) -> Self {
         let bytes = limits.memory_bytes.unwrap_or(available_bytes.max(MEMORY_BYTES_MIN));

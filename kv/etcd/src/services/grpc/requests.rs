@@ -25,8 +25,10 @@ use tonic::Status;
 use tonic::codegen::StdError;
 
 use super::responses::charged;
-use super::unary::PREFIX_BYTES;
+
 use crate::messages::error::Error;
+
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// How long a message may take to arrive.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -17,10 +17,9 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
+pub(crate) use super::requests::PREFIX_BYTES;
 use super::requests::{self, Received, RequestBody};
 use crate::services::resources::Resources;
-
-pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// The future of a call.
 pub(in crate::services) type Answering = BoxFuture<'static, Result<Response<Body>, Status>>;
