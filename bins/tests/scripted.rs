@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::common::{code, now, patient, raftkv, run, stderr, stdout};
+use kv::command::{CommandBody, Refusal, Response};
 use kv::wire::{
     Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, LeaseReport, Membership, NodeReport, Outcome,
     PeerReport, Reply, Request, RequestBody, ServerHello, ServerReason,
@@ -102,6 +103,10 @@ impl ScriptedNode {
                 (self.on_change)(self, &changes)
             }
             RequestBody::Lease(_) => self.renew(),
+            // The empty entry of the quorum check.
+            RequestBody::Propose(CommandBody::KeepAlive { session }) => {
+                Some(Ok(Reply::Command(Response::Refused(Refusal::SessionExpired { session }))))
+            }
             // After an error the command asks whether there is a leader.
             RequestBody::Members => Some(Ok(Reply::Members(Vec::new()))),
             RequestBody::Status => Some(Ok(Reply::Status(Box::new(self.report.clone())))),
