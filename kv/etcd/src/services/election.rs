@@ -24,7 +24,6 @@ use crate::proto::v3electionpb::{
 };
 
 /// Campaigns for the lead, and reports who has it.
-
 pub(crate) struct Election(pub(crate) Api);
 
 fn leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {

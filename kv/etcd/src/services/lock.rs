@@ -11,7 +11,6 @@ use crate::messages::header;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 /// Acquires and releases locks.
-
 pub(crate) struct Lock(pub(crate) Api);
 
 impl Lock {

@@ -365,7 +365,7 @@ impl Api {
 }
 
 impl<'a> Quotas<'a> {
-    /// Counts answers on the [account](Self::account) of the requests that have no connection.
+    /// Counts answers on the [account](Api::account) of the requests that have no connection.
     #[must_use]
     pub fn unread(self) -> &'a Unread {
         &self.0.service.unread
