@@ -1,5 +1,7 @@
 //! The released way for a front end to count its answers.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
+
 use super::{Account, Charge, Memory, Pool};
 
 /// The answers that clients have not read yet. An [`Account`] also tells connections apart.
@@ -7,9 +9,7 @@ use super::{Account, Charge, Memory, Pool};
 pub struct Unread(pub(in crate::server) Account);
 
 /// Counts an answer as unread until dropped.
-pub struct UnreadAnswer {
-    _charge: Charge,
-}
+pub struct UnreadAnswer(Option<Charge>);
 
 impl Unread {
     /// Counts for a budget of its own, which has `max` bytes for large answers.
@@ -23,12 +23,24 @@ impl Unread {
     /// Counts an answer of this size.
     #[must_use]
     pub fn count(&self, bytes: usize) -> UnreadAnswer {
-        UnreadAnswer { _charge: self.0.charge(Pool::of_encoded(bytes), bytes) }
+        UnreadAnswer(Some(self.0.charge(Pool::of_encoded(bytes), bytes)))
     }
 
     /// Whether answers wait until clients have read more.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.0.memory().waiting() > 0
+    }
+}
+
+// The released types have these. A panic cannot leave a counter half updated.
+impl UnwindSafe for Unread {}
+impl RefUnwindSafe for Unread {}
+impl UnwindSafe for UnreadAnswer {}
+impl RefUnwindSafe for UnreadAnswer {}
+
+impl Drop for UnreadAnswer {
+    fn drop(&mut self) {
+        drop(self.0.take());
     }
 }
