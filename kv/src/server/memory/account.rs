@@ -1,5 +1,6 @@
 //! What one connection holds of the budget.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +36,10 @@ const STALLED_CHECKS_MAX: u32 = 2;
 /// The memory that one connection holds. Clones share it.
 #[derive(Clone)]
 pub struct Account(Arc<Shared>);
+
+// A panic cannot leave a counter half updated.
+impl UnwindSafe for Account {}
+impl RefUnwindSafe for Account {}
 
 struct Shared {
     memory: Arc<Memory>,

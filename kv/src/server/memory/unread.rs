@@ -1,7 +1,5 @@
 //! The released way for a front end to count its answers.
 
-use std::panic::{RefUnwindSafe, UnwindSafe};
-
 use super::{Account, Charge, Memory, Pool};
 
 /// The answers that clients have not read yet. An [`Account`] also tells connections apart.
@@ -32,12 +30,6 @@ impl Unread {
         self.0.memory().waiting() > 0
     }
 }
-
-// The released types have these. A panic cannot leave a counter half updated.
-impl UnwindSafe for Unread {}
-impl RefUnwindSafe for Unread {}
-impl UnwindSafe for UnreadAnswer {}
-impl RefUnwindSafe for UnreadAnswer {}
 
 impl Drop for UnreadAnswer {
     fn drop(&mut self) {
