@@ -119,7 +119,12 @@ pub(super) fn open(
     damaged_links: DamagedLinks,
 ) -> Result<(Box<dyn File>, Vec<LinkedPart>), SnapshotError> {
     let file = disk.open(path, OpenMode::Read).during("open", path)?;
-    let Some(manifest) = Manifest::read(&*file, path)? else { return Ok((file, Vec::new())) };
+    let manifest = match Manifest::read(&*file, path)? {
+        Some(manifest) => manifest,
+        None if links.is_empty() => return Ok((file, Vec::new())),
+        // Its own frames would pass for the state, and a receiver would refuse them before the sender finds the damage.
+        None => return Err(SnapshotError::in_file(Fault::Damaged("its manifest is missing"), path, 0, 0)),
+    };
     let ends = manifest.pieces.iter().scan(0, |end, piece| {
         *end += piece.bytes;
         Some(*end)

@@ -456,6 +456,17 @@ fn with_link(root: &Path) -> (SnapshotDir, PathBuf) {
 }
 
 #[test]
+fn a_snapshot_that_has_lost_its_manifest_is_not_read_as_one_without_links() {
+    let root = tempfile::tempdir().unwrap();
+    let (snapshots, _) = with_link(root.path());
+    let file = snapshots.newest().unwrap();
+    let whole = std::fs::read(file.path()).unwrap();
+    std::fs::write(file.path(), &whole[..whole.len() - 2]).unwrap();
+    assert!(snapshots.chunks(&file).is_err_and(|error| error.is_damage()), "its own frames are intact");
+    assert!(snapshots.is_damaged());
+}
+
+#[test]
 fn a_snapshot_with_a_missing_or_damaged_file_does_not_replace_a_good_one() {
     for content in [None, Some("conten"), Some("contenT")] {
         let root = tempfile::tempdir().unwrap();
