@@ -42,7 +42,9 @@ fn a_token_proves_its_caller_until_something_is_changed() {
     // Enabling authentication again makes a new secret.
     let mut later = auth.clone();
     later.change(AuthChange::Disable).unwrap();
-    assert_eq!(later.verify(&token, HERE), Err(AuthError::NotEnabled));
+    for ignored in [&token[..], &token[1..], b"short"] {
+        assert_eq!(later.verify(ignored, HERE), Err(AuthError::NotEnabled));
+    }
     later.change(AuthChange::Enable { secret: Bytes::from_static(b"other") }).unwrap();
     assert_eq!(later.verify(&token, HERE), Err(AuthError::InvalidToken));
     let mut copy = Auth::clone(&auth);

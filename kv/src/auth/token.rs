@@ -79,11 +79,10 @@ impl Auth {
 
     /// Checks a token's signature, and returns what it states. The caller must check its age.
     pub(crate) fn verify(&self, token: &[u8], audience: Audience) -> Result<Claims, AuthError> {
-        let (claims, signature) =
-            token.split_last_chunk::<SIGNATURE_BYTES>().ok_or(AuthError::InvalidToken)?;
+        let (claims, signature) = token.split_last_chunk::<SIGNATURE_BYTES>().ok_or(self.invalid_token())?;
         let stated: Claims = match postcard::take_from_bytes(claims) {
             Ok((stated, [])) => stated,
-            _ => return Err(AuthError::InvalidToken),
+            _ => return Err(self.invalid_token()),
         };
         // The secret may have changed since then, so nothing else can be said about the token.
         if stated.revision > self.revision {
