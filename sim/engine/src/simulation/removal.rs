@@ -15,11 +15,12 @@
 //! A follower that stays connected must learn of its removal from its log, because the leader sends it the removal
 //! until it has it, for an election timeout at least. Otherwise it would not know of it when it starts again. This is
 //! checked if the network and the disks are fast enough for that in any case, and the leader is
-//! sending it entries: it neither waits for a snapshot, nor is it unknown yet where its log matches.
+//! sending it entries: it neither waits for a snapshot, nor is it unknown yet where its log matches. If one message is slow,
+//! another member can tell the follower first, which then takes no more messages. The leader must still be sending then.
 
 use std::collections::BTreeSet;
 
-use raft::core::{Change, NodeId, ProgressState};
+use raft::core::{Change, NodeId, ProgressState, Status};
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
 use crate::cluster::{Unsynced, host};
@@ -64,6 +65,10 @@ impl Simulation {
             self.lose_leader(leader, follower).await;
         }
         self.remove(leaver).await?;
+        let id = NodeId(u64::from(leaver));
+        let knows =
+            || view.as_ref().is_some_and(|view| view.raft().membership().configuration.removed.contains(&id));
+        let is_on_its_way = must_know && !knows() && self.may_be_overtaken(leader, id).await;
         if is_needed {
             self.set_cut_off(follower, false);
         }
@@ -74,9 +79,7 @@ impl Simulation {
         }
         let is_gone = || !self.cluster.nodes().contains(&leaver);
         self.wait(&format!("n{leaver} learns that it was removed, and stops"), HEAL_NS_MAX, is_gone).await?;
-        let id = NodeId(u64::from(leaver));
-        let knows = view.is_some_and(|view| view.raft().membership().configuration.removed.contains(&id));
-        if must_know && !knows {
+        if must_know && !knows() && !is_on_its_way {
             let text = format!("n{leaver} was connected, and yet its log does not contain its removal");
             return Err(Failure::new("removed members learn of it from their logs", text));
         }
@@ -105,10 +108,20 @@ impl Simulation {
 
     /// Whether the leader cannot send this follower entries yet, because it needs a snapshot or may need one.
     async fn lacks_entries(&self, leader: u8, follower: u8) -> bool {
-        let Some(view) = self.cluster.view(leader) else { return false };
-        let Some(status) = self.answer(SECOND, view.raft().status()).await.flatten() else { return false };
-        let peer = status.core.peers.iter().find(|peer| peer.id == NodeId(u64::from(follower)));
-        peer.is_some_and(|peer| peer.state != ProgressState::Replicate && peer.matched < status.core.commit)
+        let Some(status) = self.status_of(leader).await else { return false };
+        let peer = status.peers.iter().find(|peer| peer.id == NodeId(u64::from(follower)));
+        peer.is_some_and(|peer| peer.state != ProgressState::Replicate && peer.matched < status.commit)
+    }
+
+    /// Whether the leader still sends to this follower, and one message can be slower than the four that commit an entry and tell of it.
+    async fn may_be_overtaken(&self, leader: u8, follower: NodeId) -> bool {
+        let latency = self.context.scenario.network.latency;
+        latency.longest_ns() > 4 * latency.shortest_ns()
+            && self.status_of(leader).await.is_some_and(|it| it.peers.iter().any(|peer| peer.id == follower))
+    }
+
+    async fn status_of(&self, node: u8) -> Option<Status> {
+        Some(self.answer(SECOND, self.cluster.view(node)?.raft().status()).await??.core)
     }
 
     /// Whether a message, its result on the disk and the answer always take less than an election timeout.
