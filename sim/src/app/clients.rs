@@ -116,7 +116,9 @@ impl Workload for KvWorkload {
         for node in 1..=self.setup.context.scenario.machines() {
             let Some(view) = (self.setup.views)(node) else { continue };
             let KvView { reader, raft, .. } = KvView::of(&*view);
-            self.steps.values_are_intact(node, reader)?;
+            if !self.setup.context.invariants.rules().fell_back.contains(&node) {
+                self.steps.values_are_intact(node, reader)?;
+            }
             let (index, version) = (reader.applied().index, reader.cluster_version().get());
             self.setup
                 .context

@@ -310,6 +310,13 @@ impl Machine {
         newest.map_or(Ok(()), |path| snapshot::verify_backup(&disk, &path).map(drop))
     }
 
+    /// Whether its newest snapshot has the damage of a fault, and an older one is there.
+    fn falls_back(&self) -> bool {
+        let disk: SharedDisk = Arc::new(self.disk.process_crash_image());
+        let files = snapshot::files(&disk, &self.dir().join("snapshots")).unwrap_or_default();
+        matches!(&files[..], [.., _, newest] if self.marks.iter().any(|mark| mark.is_in(&self.disk, newest)))
+    }
+
     pub const fn starts(&self) -> u32 {
         self.starts
     }
@@ -418,6 +425,9 @@ impl Machine {
     ) {
         self.starts += 1;
         context.record(Source::Node(self.node), &Event::Started { start: self.starts });
+        if self.is_store_damaged && self.falls_back() {
+            context.invariants.rules().fell_back.insert(self.node);
+        }
         let store = match self.durable_store.open(self.starts, &self.disk) {
             Ok(store) => store,
             Err(error) => panic!("cannot prepare the store of n{}: {error}", self.node),

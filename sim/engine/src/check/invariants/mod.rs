@@ -60,6 +60,9 @@ pub struct Rules {
     pub committed: Index,
     /// How many snapshots were installed.
     pub installs: u64,
+    /// The nodes that lost their store and newest snapshot, and had an older one. A crash can bring back a removed snapshot
+    /// without the files that it linked.
+    pub fell_back: std::collections::BTreeSet<u8>,
 }
 
 /// Records a violation, unless there was one before.
