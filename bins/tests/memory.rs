@@ -197,7 +197,7 @@ fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
     let refused = node.single.post("kv/txn", "", &txn.to_string());
     assert!(refused.body.contains("ask for fewer keys"), "{}", refused.status);
     run(async {
-        let heads = (0..800).map(|_| floods::unfinished_head(node.single.client.clone()));
+        let heads = (0..1600).map(|n| floods::unfinished_head(node.single.client.clone(), n % 2 == 0));
         let _heads = futures_util::future::join_all(heads).await;
         sleep_ms(1_000).await;
         assert_eq!(http(&node.single.client, "GET /livez", "", "").status, 200);

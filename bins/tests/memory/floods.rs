@@ -106,8 +106,19 @@ async fn write_until_stalled(mut stream: TcpStream, parts: impl Iterator<Item = 
     Box::new(stream)
 }
 
-pub(super) async fn unfinished_head(address: String) -> Flood {
-    let parts = ["GET / HTTP/1.1\r\nLong: ".into(), vec![b'a'; 390_000].into()];
+pub(super) async fn unfinished_head(address: String, is_http2: bool) -> Flood {
+    let parts: Vec<Bytes> = if is_http2 {
+        let frame = |kind: u8, payload: &[u8]| {
+            let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+            Bytes::from([&length[1..], &[kind, 0, 0, 0, 0, 1], payload].concat())
+        };
+        // The preface, the settings, and the start of a header whose value has 2^19 + 127 bytes.
+        let preface = Bytes::from_static(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
+        let begun = [preface, frame(1, b"\x82\x86\x84\0\x01a\x7f\x80\x80\x20")];
+        begun.into_iter().chain(std::iter::repeat_n(frame(9, &[b'a'; 16_000]), 30)).collect()
+    } else {
+        vec!["GET / HTTP/1.1\r\nLong: ".into(), vec![b'a'; 390_000].into()]
+    };
     write_until_stalled(TcpStream::connect(address).await.unwrap(), parts.into_iter()).await
 }
 

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::LazyLock;
 
 use futures_util::FutureExt;
+use kv::server::memory::Account;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -58,7 +59,10 @@ pub(crate) fn received(sent: &[u8], piece_bytes: usize) -> Vec<u8> {
     let sending = async move { client.write_all(sent).await.expect("the server reads everything") };
     let receiving = async {
         let mut received = Vec::new();
-        repaired(Box::new(server)).read_to_end(&mut received).await.expect("a pipe does not fail");
+        repaired(Box::new(server), Account::default())
+            .read_to_end(&mut received)
+            .await
+            .expect("a pipe does not fail");
         received
     };
     let mut both = pin!(futures_util::future::join(sending, receiving));

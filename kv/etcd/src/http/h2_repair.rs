@@ -5,6 +5,8 @@
 //! HTTP/2 allows only one host and port there. etcd's Go clients up to version 3.4 send a URL in requests to one
 //! particular member, and C++ clients with several endpoints send them all.
 //! Nothing here needs the value, so this module replaces it.
+//!
+//! It also charges for a head that spans frames, because the library collects it where nothing else sees it.
 
 use std::io;
 use std::ops::Range;
@@ -12,11 +14,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use kv::server::memory::{Account, Charge, Pool};
 use raft::net::{BoxStream, FilteredStream, ReadFilter};
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// The first bytes of an HTTP/2 connection.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The maximum size of the headers of a request.
+pub(crate) const HEADERS_BYTES_MAX: u32 = 1 << 20;
 
 /// A frame begins with its length (3 bytes), kind, flags and stream (4 bytes).
 const FRAME_HEADER_BYTES: usize = 9;
@@ -25,6 +31,8 @@ const FRAME_BYTES_MAX: usize = FRAME_HEADER_BYTES + (16 << 10);
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const WINDOW_UPDATE: u8 = 8;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
@@ -36,8 +44,8 @@ const AUTHORITY: (usize, &[u8]) = (1, b":authority");
 const REPLACEMENT: [u8; 2] = [1, b'x'];
 
 /// Reads the client's part of a connection, and replaces the authority in its requests.
-pub(crate) fn repaired(stream: BoxStream) -> FilteredStream<AuthorityFilter> {
-    FilteredStream::new(stream, AuthorityFilter::default())
+pub(crate) fn repaired(stream: BoxStream, account: Account) -> FilteredStream<AuthorityFilter> {
+    FilteredStream::new(stream, AuthorityFilter { account, ..AuthorityFilter::default() })
 }
 
 #[derive(Default)]
@@ -51,6 +59,12 @@ pub(crate) struct AuthorityFilter {
     unseen: BytesMut,
     /// Checked bytes that the server has not read yet.
     seen: BytesMut,
+    account: Account,
+    /// Whether the last head spans frames, and whether its last frame has begun.
+    is_in_long_head: bool,
+    is_head_ending: bool,
+    /// The room for that head. A few bytes can stand for many headers, so it is that of the largest.
+    long_head: Option<Charge>,
 }
 
 impl AuthorityFilter {
@@ -72,8 +86,13 @@ impl AuthorityFilter {
             let unchanged = self.unchanged.min(bytes.len() - at);
             self.unchanged -= unchanged;
             at += unchanged;
+            self.is_in_long_head &= !self.is_head_ending || self.unchanged > 0;
             let rest = &bytes[at..];
-            let Some(Begun { kind, length, stream }) = begins(rest) else { return at };
+            let Some(Begun { kind, length, flags, stream }) = begins(rest) else { return at };
+            if matches!(kind, HEADERS | CONTINUATION) {
+                self.is_in_long_head = kind == CONTINUATION || flags & END_HEADERS == 0;
+                self.is_head_ending = flags & END_HEADERS != 0;
+            }
             if kind == HEADERS {
                 self.last_stream = self.last_stream.max(stream);
             }
@@ -87,6 +106,17 @@ impl AuthorityFilter {
             }
             self.unchanged = length;
         }
+    }
+
+    /// Fails if a long head has no room.
+    fn charge(&mut self) -> io::Result<()> {
+        if !self.is_in_long_head {
+            self.long_head = None;
+        } else if self.long_head.is_none() {
+            let room = self.account.take(Pool::Requests, HEADERS_BYTES_MAX as usize);
+            self.long_head = Some(room.map_err(|reason| io::Error::other(reason.to_string()))?);
+        }
+        Ok(())
     }
 
     /// Checks what has arrived.
@@ -108,13 +138,14 @@ struct Begun {
     kind: u8,
     /// The length of the whole frame.
     length: usize,
+    flags: u8,
     stream: u32,
 }
 
 fn begins(bytes: &[u8]) -> Option<Begun> {
-    let &[a, b, c, kind, _, stream @ ..] = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+    let &[a, b, c, kind, flags, stream @ ..] = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
     let length = FRAME_HEADER_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
-    Some(Begun { kind, length, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
+    Some(Begun { kind, length, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
 }
 
 /// Replaces the authority in the frame of headers with which `bytes` begin, or leaves out another frame. Returns also how
@@ -204,6 +235,7 @@ impl ReadFilter for AuthorityFilter {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
+            self.charge()?;
             if !self.seen.is_empty() {
                 let length = self.seen.len().min(buffer.remaining());
                 buffer.put_slice(&self.seen[..length]);
@@ -295,6 +327,22 @@ mod tests {
     }
 
     #[test]
+    fn a_head_that_spans_frames_is_charged_until_it_has_ended() {
+        let ((mut client, server), account) = (tokio::io::duplex(4096), Account::default());
+        let mut server = repaired(Box::new(server), account.clone());
+        let mut is_charged_after = |bytes: &[u8]| {
+            client.write_all(bytes).now_or_never().unwrap().unwrap();
+            while server.read(&mut [0; 4096]).now_or_never().is_some() {}
+            account.memory().pools().any(|(_, used, _)| used > 0)
+        };
+        assert!(!is_charged_after(&[PREFACE, &frame(HEADERS, END_HEADERS, b"\x83")].concat()));
+        assert!(is_charged_after(&frame(HEADERS, 0, b"\x83")));
+        let last = frame(CONTINUATION, END_HEADERS, b"\x84\x86");
+        assert!(is_charged_after(&last[..last.len() - 1]));
+        assert!(!is_charged_after(&last[last.len() - 1..]));
+    }
+
+    #[test]
     fn everything_else_stays_as_it_is() {
         let strange = [PREFACE, &frame(HEADERS, 4, b"\x41\xff\xff\xff\xff\xff"), b"\0\0"].concat();
         for sent in
@@ -314,7 +362,8 @@ mod tests {
                 let (mut client, server) = tokio::io::duplex(4096);
                 let begun = [PREFACE, b"\xff\xff\xff", &[kind], b"\x04\0\0\0\x01"].concat();
                 client.write_all(&begun).await.unwrap();
-                let (mut server, mut received) = (repaired(Box::new(server)), vec![0; begun.len()]);
+                let (mut server, mut received) =
+                    (repaired(Box::new(server), Account::default()), vec![0; begun.len()]);
                 let read = server.read_exact(&mut received).now_or_never();
                 assert!(read.is_some_and(|read| read.is_ok()), "it waits for the rest of the frame");
                 assert_eq!(received, begun);

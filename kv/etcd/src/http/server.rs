@@ -19,7 +19,7 @@ use raft::clock::BoxFuture;
 use raft::net::{BoxStream, FilteredStream, Remote};
 use tonic::body::Body;
 
-use super::h2_repair::repaired;
+use super::h2_repair::{HEADERS_BYTES_MAX, repaired};
 use super::head_timeout::{HEAD_TIMEOUT, HeadTimeout, Requests};
 use super::options::HttpOptions;
 use super::write_coalescing::CoalescedWrites;
@@ -34,9 +34,6 @@ use crate::{CertificateName, Options};
 
 /// The maximum number of concurrent requests on one connection. Programs with many watches need many.
 const STREAMS_MAX: u32 = 65_536;
-
-/// The maximum size of the headers of a request.
-const HEADERS_BYTES_MAX: u32 = 1 << 20;
 
 /// How much a client may send before the server has read it, per request and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -233,16 +230,15 @@ impl FrontEnd for Server {
         let shared = Arc::clone(&self.shared);
         let client = self.client(&from, port);
         Box::pin(async move {
-            let after = AfterHttp::new(client.connection.router.api().account().clone());
+            let account = client.connection.router.api().account();
+            let after = AfterHttp::new(account.clone());
             let requests = Requests::default();
             let api = shared.api.clone();
-            let head_timeout = HeadTimeout::new(
-                requests.clone(),
-                client.connection.router.api().account().clone(),
-                move || api.sleep(HEAD_TIMEOUT),
-            );
+            let head_timeout =
+                HeadTimeout::new(requests.clone(), account.clone(), move || api.sleep(HEAD_TIMEOUT));
             let stream = Box::new(FilteredStream::new(stream, head_timeout));
-            let stream = CoalescedWrites::new(repaired(stream), Arc::downgrade(&shared.unstarted));
+            let stream =
+                CoalescedWrites::new(repaired(stream, account.clone()), Arc::downgrade(&shared.unstarted));
             let service = service_fn(|mut request: Request<Incoming>| {
                 stream.note_request();
                 // HTTP/2 never continues with another protocol.
