@@ -76,7 +76,12 @@ fn what_is_wrong_with_a_packed_file_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let [file, data_dir] = ["backup", "data"].map(|name| dir.path().join(name).display().to_string());
     let cut = |packed: Vec<u8>| packed[..packed.len() - 5].to_vec();
+    // The method stands before the file, and in the directory. 12 is bzip2.
+    let mut with_bzip2 = zip(&[BACKUP_OF_ETCD]);
+    let listed = with_bzip2.windows(4).rposition(|bytes| bytes == b"PK\x01\x02").unwrap();
+    (with_bzip2[8], with_bzip2[listed + 10]) = (12, 12);
     for (content, status, expected) in [
+        (with_bzip2, 2, "packed with zip, in a way that is not supported"),
         (cut(gzip(BACKUP_OF_ETCD)), 1, "packed with gzip, and is damaged or incomplete"),
         (cut(zip(&[BACKUP_OF_ETCD])), 1, "packed with zip, and is damaged or incomplete"),
         (gzip(&BACKUP_OF_ETCD[..BACKUP_OF_ETCD.len() - 7]), 1, "backup is damaged"),

@@ -13,6 +13,7 @@ use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{self, DirLock, Disk, OpenMode, RealDisk, SharedDisk};
 use zip::ZipArchive;
+use zip::result::ZipError;
 
 use super::part::directory;
 use crate::failure::Failure;
@@ -116,7 +117,12 @@ struct Packed<'a> {
 
 impl Packed<'_> {
     fn damaged(&self, source: impl Into<io::Error>) -> OpenError {
-        OpenError::Damaged { path: self.path.to_owned(), packing: self.packing, source: source.into() }
+        match source.into() {
+            error if error.kind() == ErrorKind::Unsupported => {
+                self.unusable(format!("in a way that is not supported ({error}); unpack it first"))
+            }
+            source => OpenError::Damaged { path: self.path.to_owned(), packing: self.packing, source },
+        }
     }
 
     fn unusable(&self, why: impl Into<String>) -> OpenError {
@@ -136,8 +142,9 @@ impl Packed<'_> {
     /// Takes the one backup in an archive, whatever its name.
     fn unzip(&self, file: BufReader<File>) -> Result<File, OpenError> {
         let failed = |error| match error {
-            zip::result::ZipError::Io(_) | zip::result::ZipError::InvalidArchive(_) => self.damaged(error),
-            other => self.unusable(format!("in a way that is not supported ({other}); unpack it first")),
+            ZipError::Io(error) => self.damaged(error),
+            ZipError::InvalidArchive(_) => self.damaged(error),
+            other => self.damaged(io::Error::new(ErrorKind::Unsupported, other)),
         };
         let (mut archive, mut backups) = (ZipArchive::new(file).map_err(failed)?, Vec::new());
         for number in 0..archive.len() {
