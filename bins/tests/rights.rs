@@ -77,10 +77,13 @@ fn a_member_that_crashes_after_auth_enable_refuses_on_every_route() {
                 );
             });
         }
-        for command in commands {
+        for (command, timeout) in
+            commands.into_iter().flat_map(|it| [(it, "--timeout=10"), (it, "--timeout=1")])
+        {
             scope.spawn(move || {
-                let output = raftkv(&[command, &["--endpoints", address, "--timeout=10"]].concat(), "");
+                let output = raftkv(&[command, &["--endpoints", address, timeout]].concat(), "");
                 assert_eq!(code(&output), 2, "{command:?}: {}{}", stdout(&output), stderr(&output));
+                assert!(!stderr(&output).contains("start the cluster"), "{command:?}: {}", stderr(&output));
             });
         }
     });

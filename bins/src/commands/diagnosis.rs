@@ -14,6 +14,7 @@ use kv::client::{Client, ClientError, ClientOptions, ClientReason};
 use kv::wire::{Member, NodeReport};
 use raft::core::{Reason, majority};
 use raft::formation::NO_ID;
+use tonic::{Code, Status};
 
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, ask_all, leader};
@@ -26,6 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long it may take to report its connections. Before the cluster has formed, it tries them first.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+const ASK_STATUS: &str = "`raftkv status` says whether it runs, and what it waits for";
 
 const NOBODY_HAS_DATA: &str = "no node that answers is in a cluster, and not all of them may form one: start the members that have data, and check \
     the list. If all have lost it, restore a backup. The log of each node says what it waits for, and names the flags";
@@ -90,6 +93,25 @@ pub(crate) fn nobody_answers(endpoints: &[String]) -> String {
          --endpoints or RAFTKV_ENDPOINTS",
         endpoints.join(", ")
     )
+}
+
+/// Why a member has not answered a request for a report. `None` if it was not reached.
+pub(crate) fn refusal(endpoint: &str, status: &Status, if_unimplemented: &str) -> Option<String> {
+    let reason = status.message();
+    Some(match status.code() {
+        Code::Cancelled | Code::DeadlineExceeded => too_slow(endpoint),
+        // Only errors of the connection have a source.
+        _ if std::error::Error::source(status).is_some() => return None,
+        Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
+            format!("{reason}; give a user with the role `root` with --user or RAFTKV_USER")
+        }
+        Code::Unimplemented => format!("{endpoint} {if_unimplemented}: upgrade it"),
+        _ => format!("{endpoint}: {reason}; {ASK_STATUS}"),
+    })
+}
+
+pub(crate) fn too_slow(endpoint: &str) -> String {
+    format!("{endpoint} has not answered in time; {ASK_STATUS}")
 }
 
 /// Why no node that has answered leads.

@@ -16,10 +16,10 @@ use raft::clock::{RealClock, timeout};
 use raft::core::NodeId;
 use raft::why::{Record, Report, explain};
 use serde_json::Value;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::cli::{GlobalArgs, WhyArgs};
-use crate::commands::diagnosis::nobody_answers;
+use crate::commands::diagnosis::{self, nobody_answers};
 use crate::commands::login::{channel, with_token};
 use crate::commands::{client, process_seed};
 use crate::failure::Failure;
@@ -93,15 +93,10 @@ fn no_records(answers: &BTreeMap<String, Answer>, global: &GlobalArgs) -> String
         Ok(_) => {
             Some(format!("{endpoint} has no record to read: it is still starting, or runs a newer release"))
         }
-        Err(status) => match status.code() {
-            Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => Some(format!(
-                "{}; give a user with the role `root` with --user or RAFTKV_USER",
-                status.message()
-            )),
-            Code::Unimplemented => Some(format!("{endpoint} keeps no record of elections: upgrade it")),
-            _ => None,
-        },
+        Err(status) => diagnosis::refusal(endpoint, status, "keeps no record of elections"),
     });
+    let silent = global.endpoints.iter().find(|endpoint| !answers.contains_key(*endpoint));
+    let reason = reason.or(silent.map(|endpoint| diagnosis::too_slow(endpoint)));
     reason.unwrap_or_else(|| nobody_answers(&global.endpoints))
 }
 

@@ -10,10 +10,9 @@ use etcd::proto::raftkvpb::usage_client::UsageClient;
 use etcd::proto::raftkvpb::{TopRequest, TopResponse, top_request};
 use raft::clock::{self, Clock, RealClock};
 use tokio::task::JoinSet;
-use tonic::{Code, Status};
 
 use crate::cli::{GlobalArgs, Sort, TopArgs};
-use crate::commands::diagnosis::nobody_answers;
+use crate::commands::diagnosis::{self, nobody_answers};
 use crate::commands::login::{channel, log_in, with_token};
 use crate::failure::Failure;
 use crate::output::{print, print_json, terminal, write};
@@ -99,28 +98,16 @@ async fn ask(global: &mut GlobalArgs, request: TopRequest) -> Result<TopResponse
                 return Ok(top.into_inner());
             }
             Ok(Some(Ok((index, Ok(Err(status)))))) => {
-                refusal = explain(&global.endpoints[index], &status).or(refusal)
+                let old = "runs an older release, which counts no load";
+                refusal = diagnosis::refusal(&global.endpoints[index], &status, old).or(refusal);
+            }
+            Ok(Some(Ok((index, Err(clock::Elapsed))))) => {
+                refusal = refusal.or(Some(diagnosis::too_slow(&global.endpoints[index])));
             }
             Ok(None) => {
                 return Err(Failure::NotDone(refusal.unwrap_or_else(|| nobody_answers(&global.endpoints))));
             }
             Ok(Some(_)) | Err(clock::Elapsed) => {}
         }
-    }
-}
-
-/// Why a member has refused. `None` if it was not reached.
-fn explain(endpoint: &str, status: &Status) -> Option<String> {
-    let reason = status.message();
-    match status.code() {
-        // Only errors of the connection have a source.
-        _ if std::error::Error::source(status).is_some() => None,
-        Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
-            Some(format!("{reason}; give a user with the role `root` with --user or RAFTKV_USER"))
-        }
-        Code::Unimplemented => {
-            Some(format!("{endpoint} runs an older release, which counts no load: upgrade it"))
-        }
-        _ => Some(format!("{endpoint}: {reason}")),
     }
 }
