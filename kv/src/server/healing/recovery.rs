@@ -26,6 +26,12 @@ use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery};
 
 const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
 
+/// The marker has this line for each forced start that was refused, until there are [`REFUSALS_MAX`].
+const REFUSED_TEXT: &str = "A forced start was refused.\n";
+
+/// A person repeats a refused start after stopping the others. A supervisor repeats it until they happen to be silent.
+const REFUSALS_MAX: usize = 3;
+
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How a start is asked to recover.
@@ -89,7 +95,10 @@ impl StartRecovery {
             RecoveryRequest::Forced => MARKER_TEXT.to_owned(),
             RecoveryRequest::Of(cluster) => format!("{MARKER_TEXT}{}\n", ClusterId(cluster)),
         });
-        let was_requested = marked.is_some() && (marked == mark || request == Some(RecoveryRequest::Forced));
+        let refusals = marked.as_ref().map_or(0, |text| text.matches(REFUSED_TEXT).count());
+        let is_used_up = refusals == 0 || (refusals >= REFUSALS_MAX && !raft::mutant!("refusal-stays-armed"));
+        let was_requested =
+            marked.is_some() && (marked == mark || (request == Some(RecoveryRequest::Forced) && is_used_up));
         let flag = if request == Some(RecoveryRequest::Forced) { "--force-new-cluster" } else { "--recover" };
         match member.filter(|_| request.is_some()) {
             None => {}
@@ -100,19 +109,24 @@ impl StartRecovery {
             Some(identity) => match Box::pin(self.recover(&*worker, identity, show)).await? {
                 Ok(()) => is_recovered = true,
                 Err((why, false)) if request == Some(RecoveryRequest::Forced) => {
+                    self.mark(&*worker, Some(REFUSED_TEXT.repeat(refusals + 1))).await?;
                     return Err(format!("{flag} is refused: {why}"));
                 }
                 Err((why, _)) => tracing::warn!("{flag} is refused, and this member starts as usual: {why}"),
             },
         }
         if marked != mark && !was_requested {
-            let set = move |dir: &DataDir| {
-                let (disk, path) = dir.place();
-                set_marker(disk, path, mark.as_deref()).map_err(|error| at(path, &error))
-            };
-            self.on_disk(&*worker, set).await?;
+            self.mark(&*worker, mark).await?;
         }
         Ok(is_recovered)
+    }
+
+    async fn mark(&self, worker: &dyn Worker, text: Option<String>) -> Result<(), String> {
+        let set = move |dir: &DataDir| {
+            let (disk, path) = dir.place();
+            set_marker(disk, path, text.as_deref()).map_err(|error| at(path, &error))
+        };
+        self.on_disk(worker, set).await
     }
 
     /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no
@@ -200,7 +214,7 @@ impl StartRecovery {
                 contest(plan, (&**clock, &inquirer), &self.addresses, Wishes::new(String::new())).await;
             refusal.map(|(objection, is_shared)| {
                 let advice = match objection {
-                    Objection::Majority { .. } | Objection::Led { .. } => "remove the flag, or stop the others first. If it stays, it acts whenever this member starts before them".to_owned(),
+                    Objection::Majority { .. } | Objection::Led { .. } => format!("remove the flag, or stop the others first. After {REFUSALS_MAX} refusals it is ignored"),
                     _ => format!(
                         "remove the flag. Without self-healing, move the files in {dir} elsewhere, and add this node to the recovered \
                          cluster. Keep them: they may have writes that the recovery lacks"

@@ -259,10 +259,15 @@ impl Operator<'_> {
         self.pods.allow_exit("majority");
         self.pods.configure(pod, |it| it.is_forced = true);
         self.pods.start(pod);
-        self.pass(PATIENCE_NS).await?;
+        // Its supervisor starts it again after each refusal.
+        self.pass(4 * PATIENCE_NS).await?;
+        // After a power cut, it starts long before the others.
+        self.stop_all();
+        self.pods.start(pod);
+        self.pass(3 * SECOND).await?;
         self.pods.stop(pod);
         self.pods.configure(pod, |it| it.is_forced = false);
-        self.pods.start(pod);
+        self.start_all();
         self.settle().await?;
         self.expect_voters(before, UNDISTURBED)
     }
