@@ -112,8 +112,8 @@ impl LifeCycle {
             founding => founding == Founding::Restore,
         };
         // The old volumes may have returned during the restore.
-        let is_needless =
-            self.wishes.founding == Founding::Restore && view.sights.iter().any(|it| it.cluster.is_some());
+        let is_needless = self.wishes.founding == Founding::Restore
+            && (view.sights.iter().any(|it| it.cluster.is_some()) || self.gives_way(view));
         if self.is_quiet() && !is_needless { Step::Form { is_alone } } else { Step::Listen }
     }
 
@@ -314,6 +314,19 @@ mod tests {
         let old = Sight { is_old: true, ..Sight::new(String::new(), NodeId(2), Some(7)) };
         assert_eq!(step(own.clone(), std::slice::from_ref(&old)), Step::Serve);
         assert!(matches!(step(own, &[old.clone(), old]), Step::Stop(Conflict { cause: Cause::NotLost, .. })));
+    }
+
+    #[test]
+    fn of_two_members_that_have_restored_a_backup_one_forms_a_cluster() {
+        let forms = |own: &str, other: &str| {
+            let list = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
+            let sight = Sight { is_recovering: true, ..Sight::new(other.to_owned(), NodeId(0), None) };
+            let view = View::new(Own::Backup, list, vec![sight]);
+            let mut life_cycle =
+                LifeCycle::new(Wishes { founding: Founding::Restore, ..Wishes::new(own.to_owned()) });
+            (0..20).any(|_| life_cycle.step(&view) == Step::Form { is_alone: true })
+        };
+        assert!(forms("a", "b") && !forms("b", "a"));
     }
 
     #[test]

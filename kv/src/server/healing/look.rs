@@ -36,6 +36,8 @@ impl Healing {
         let mut own = self.own(identity.as_ref(), phase).await?;
         let (held, is_hurried) = match &own {
             Own::Member(Standing { hold: Some(addresses), .. }) => (addresses.clone(), false),
+            // A recovered member would stop the old cluster as soon as it runs.
+            Own::Member(Standing { has_founded_alone: true, parent: Some(_), .. }) => (Vec::new(), false),
             Own::Member(standing) => (Vec::new(), standing.has_run && phase == Phase::Starting),
             _ => (Vec::new(), false),
         };
@@ -56,13 +58,18 @@ impl Healing {
         };
         let mut sights: Vec<Sight> =
             join_all(addresses.into_iter().map(look)).await.into_iter().flatten().collect();
-        if let Own::Member(Standing { cluster, phase: Phase::Starting | Phase::Left { .. }, .. }) = own {
+        if let Own::Member(Standing {
+            cluster, has_run, phase: Phase::Starting | Phase::Left { .. }, ..
+        }) = own
+        {
             for sight in &mut sights {
                 if let Some(parent) = sight.parent.filter(|parent| parent.cluster == cluster) {
                     sight.contains_own = self.is_contained(parent.kept).await;
                 }
-                if sight.says_removed && !raft::mutant!("removal-uncompared") {
-                    let own = self.read(recovery::outline).await.unwrap_or_default();
+                if sight.says_removed && has_run && !raft::mutant!("removal-uncompared") {
+                    let own = self.read(recovery::outline).await.map_err(|error| {
+                        StartError::Options(format!("another member says that this one was removed, but their histories cannot be compared: {error}"))
+                    })?;
                     sight.has_other_history = own.contradicts(&sight.outline);
                 }
             }
