@@ -113,11 +113,13 @@ impl Simulation {
         peer.is_some_and(|peer| peer.state != ProgressState::Replicate && peer.matched < status.commit)
     }
 
-    /// Whether the leader still sends to this follower, and one message can be slower than the four that commit an entry and tell of it.
+    /// Whether entries are on their way to this follower, and one message can be slower than the four that commit an entry and tell of it.
     async fn may_be_overtaken(&self, leader: u8, follower: NodeId) -> bool {
         let latency = self.context.scenario.network.latency;
         latency.longest_ns() > 4 * latency.shortest_ns()
-            && self.status_of(leader).await.is_some_and(|it| it.peers.iter().any(|peer| peer.id == follower))
+            && self.status_of(leader).await.is_some_and(|it| {
+                it.peers.iter().any(|peer| peer.id == follower && peer.inflight_messages > 0)
+            })
     }
 
     async fn status_of(&self, node: u8) -> Option<Status> {
