@@ -163,7 +163,7 @@ fn calls_whose_messages_never_come_keep_no_report_waiting() {
 }
 
 #[test]
-fn stalled_watchers_of_one_key_keep_no_other_watcher_waiting() {
+fn stalled_watchers_of_one_key_share_its_event_and_keep_nothing_waiting() {
     let node = Node::start();
     let put = |key, bytes| {
         let put = json!({ "key": base64(key), "value": base64(vec![1; bytes]) });
@@ -176,7 +176,9 @@ fn stalled_watchers_of_one_key_keep_no_other_watcher_waiting() {
             (0..100).map(|_| floods::http2_with_window(node.single.client.clone(), &calls, 1, 200_000));
         let _floods = futures_util::future::join_all(floods).await;
         put("a", 900_000);
+        let deadline = now() + PATIENCE;
         while node.used_bytes() < 1_800_000 {
+            assert!(now() < deadline, "the event is not charged");
             sleep_ms(100).await;
         }
         sleep_ms(1_000).await;
@@ -190,12 +192,32 @@ fn stalled_watchers_of_one_key_keep_no_other_watcher_waiting() {
 }
 
 #[test]
+fn stalled_watchers_that_ask_for_fragments_stay_within_the_memory() {
+    let node = Node::start();
+    let put = json!({ "key": base64("f"), "value": base64(vec![1; 1_000_000]) }).to_string();
+    assert_eq!(node.single.post("kv/put", "", &put).status, 200);
+    run(async {
+        let create = json!({ "create_request": { "key": base64("f"), "fragment": true, "prev_kv": true } });
+        let request = DynamicMessage::deserialize(etcd::json_routes()["watch"].input(), create).unwrap();
+        let calls = [Call::grpc("/etcdserverpb.Watch/Watch", &request.encode_to_vec(), false)];
+        let _flood = floods::http2_with_window(node.single.client.clone(), &calls, 600, 1_000).await;
+        sleep_ms(500).await;
+        assert_eq!(node.single.post("kv/put", "", &put).status, 200);
+        sleep_ms(2_000).await;
+        assert!(node.used_bytes() > 2_000_000, "the events are not charged");
+        assert!(node.mib("VmHWM") - node.mib("RssFile") < MEMORY_MIB, "{} MiB", node.mib("VmHWM"));
+    });
+}
+
+#[test]
 fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
     let node = Node::start();
     let ranges = vec![json!({ "request_range": { "key": base64("a"), "range_end": base64("z") } }); 100];
     let txn = json!({ "success": ranges, "failure": [{ "request_put": { "key": base64("e") } }] });
     let refused = node.single.post("kv/txn", "", &txn.to_string());
     assert!(refused.body.contains("ask for fewer keys"), "{}", refused.status);
+    let filtered = txn.to_string().replace(r#""range_end""#, r#""min_mod_revision":1000,"range_end""#);
+    assert_eq!(node.single.post("kv/txn", "", &filtered).status, 200, "its answer is empty");
     run(async {
         let heads = (0..1600).map(|n| floods::unfinished_head(node.single.client.clone(), n % 2 == 0));
         let _heads = futures_util::future::join_all(heads).await;

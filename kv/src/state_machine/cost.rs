@@ -29,6 +29,8 @@ struct Estimate<'a> {
     /// The puts of earlier steps, which later ones can read.
     puts: Vec<&'a Put>,
     keys_left: usize,
+    /// No further range is measured when the answer is larger than this.
+    bytes_max: usize,
     /// If there are rights, only what they allow to read counts.
     rights: Option<Rights<'a>>,
     cost: Cost,
@@ -37,24 +39,33 @@ struct Estimate<'a> {
 impl KvReader {
     /// Estimates the cost of an operation.
     pub(crate) fn cost(&self, operation: &Operation) -> Cost {
-        self.estimate(operation, raft::drawn!(KEYS_MAX), None)
+        self.estimate(operation, raft::drawn!(KEYS_MAX), usize::MAX, None)
     }
 
-    /// The size of the answer by all keys, which takes a pass over them. It tells nothing about keys that `caller` may not read.
-    pub(crate) fn answer_bytes(&self, operation: &Operation, caller: &Caller) -> usize {
+    /// The size of the answer by all keys, which takes a pass over them, or some size above `bytes_max`.
+    /// It tells nothing about keys that `caller` may not read.
+    pub(crate) fn answer_bytes(&self, operation: &Operation, caller: &Caller, bytes_max: usize) -> usize {
         let auth = self.auth();
         auth.rights(caller)
-            .map_or(0, |rights| self.estimate(operation, usize::MAX, Some(rights)).answer_bytes)
+            .map_or(0, |rights| self.estimate(operation, usize::MAX, bytes_max, Some(rights)).answer_bytes)
     }
 
     fn estimate<'a>(
         &'a self,
         operation: &'a Operation,
         keys_left: usize,
+        bytes_max: usize,
         rights: Option<Rights<'a>>,
     ) -> Cost {
-        let mut estimate =
-            Estimate { reader: self, view: None, puts: Vec::new(), keys_left, rights, cost: Cost::default() };
+        let mut estimate = Estimate {
+            reader: self,
+            view: None,
+            puts: Vec::new(),
+            keys_left,
+            bytes_max,
+            rights,
+            cost: Cost::default(),
+        };
         match operation {
             Operation::Put(put) => estimate.put(put),
             Operation::Update(update) => estimate.update(update),
@@ -109,7 +120,7 @@ impl<'a> Estimate<'a> {
 
     /// At least the size of the pairs that a range returns.
     fn bytes(&mut self, range: &Range) -> usize {
-        if self.keys_left == 0 {
+        if self.keys_left == 0 || self.cost.answer_bytes > self.bytes_max {
             return 0;
         }
         let view = self.view.get_or_insert_with(|| {
@@ -135,7 +146,9 @@ impl<'a> Estimate<'a> {
             let (bounds, staged) = (Bounds::from(&range.range), Staged::default());
             for (key, stamp) in view.versions.scan(&bounds, revision, &staged).take(self.keys_left) {
                 self.keys_left -= 1;
-                add(&key, stamp.value_bytes as usize);
+                if range.filter.admits(stamp.create_revision, stamp.revision) {
+                    add(&key, stamp.value_bytes as usize);
+                }
             }
         }
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);

@@ -126,7 +126,7 @@ impl Shared {
     async fn answer_http(self: Arc<Self>, request: Request<Incoming>, client: Client) -> Response<Body> {
         let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
         let (account, bytes) = (router.api().account(), call_bytes(&request));
-        let held = if is_probe {
+        let held = if is_probe || request.uri().path().ends_with("/lease/keepalive") {
             account.take_vital(Pool::Requests, bytes)
         } else {
             account.take(Pool::Requests, bytes)

@@ -46,6 +46,8 @@ struct Shared {
     own: Counters,
     /// Only the first waiting answer of a pool looks for room, so they get it in order.
     queues: [tokio::sync::Mutex<()>; POOLS],
+    /// The queue of answers that need no room of other connections.
+    own_queue: tokio::sync::Mutex<()>,
     /// The bytes that wait for the client, and those that it has read. To have read all counts as [`READ_BYTES_MIN`].
     unsent: AtomicU64,
     sent: AtomicU64,
@@ -79,6 +81,7 @@ impl Account {
             memory: Arc::clone(memory),
             own: Counters::default(),
             queues: Default::default(),
+            own_queue: tokio::sync::Mutex::default(),
             unsent: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             vital: AtomicU64::new(0),
@@ -89,6 +92,14 @@ impl Account {
     #[must_use]
     pub fn memory(&self) -> &Memory {
         &self.0.memory
+    }
+
+    fn queue(&self, pool: Pool, bytes: usize) -> &tokio::sync::Mutex<()> {
+        if pool == Pool::Tiny && bytes as u64 <= OWN_BYTES {
+            &self.0.own_queue
+        } else {
+            &self.0.queues[pool as usize]
+        }
     }
 
     /// Whoever has room may take any amount. So large answers never starve, and each connection overdraws by one at most.
@@ -157,7 +168,7 @@ impl Account {
     /// Takes room for an answer, if there is some and no earlier answer waits for it.
     #[must_use]
     pub fn try_reserve(&self, pool: Pool, bytes: usize) -> Option<Charge> {
-        let is_first = self.0.memory.waiting() == 0 || self.0.queues[pool as usize].try_lock().is_ok();
+        let is_first = self.0.memory.waiting() == 0 || self.queue(pool, bytes).try_lock().is_ok();
         (is_first && self.has_room(pool, bytes)).then(|| self.charge(pool, bytes))
     }
 
@@ -172,9 +183,9 @@ impl Account {
 
     async fn wait(&self, pool: Pool, bytes: usize) -> Charge {
         raft::sometimes!("memory/answer-waits");
-        let Shared { memory, queues, .. } = &*self.0;
+        let memory = &self.0.memory;
         let _waiting = (InFlight::begin(&memory.waiting), InFlight::begin(memory.awaited.of(pool)));
-        let _first = queues[pool as usize].lock().await;
+        let _first = self.queue(pool, bytes).lock().await;
         loop {
             let mut freed = pin!(memory.freed.notified());
             // From here on no notification is missed.

@@ -29,9 +29,6 @@ const MIB: u64 = 1 << 20;
 pub(crate) const TINY_BYTES: usize = 64 << 10;
 pub(crate) const SMALL_BYTES: usize = 1 << 20;
 
-/// How much larger an answer can become on its way out, as JSON.
-const ENCODED_GROWTH: usize = 4;
-
 /// The size of each pool is a multiple of this, on a node with enough memory.
 const UNIT_BYTES: u64 = 64 * MIB;
 
@@ -82,10 +79,10 @@ impl Pool {
         }
     }
 
-    /// The pool for an answer that is encoded already.
+    /// The pool for an answer that is encoded already, and so a little larger than its estimate.
     #[must_use]
     pub const fn of_encoded(bytes: usize) -> Self {
-        Self::of_answer(bytes / ENCODED_GROWTH)
+        Self::of_answer(bytes - bytes / 16)
     }
 
     /// The name in messages and metrics.
@@ -174,7 +171,7 @@ impl Memory {
         })
     }
 
-    /// States how much memory the whole node has. The pools then take two thirds of it at most.
+    /// States how much memory the whole node has. The pools then take three quarters of it at most.
     pub fn set_bytes(&self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.freed.notify_waiters();

@@ -30,11 +30,23 @@ fn a_connection_gets_half_of_what_is_left_and_a_light_one_the_last_quarter() {
 }
 
 #[test]
-fn all_pools_together_take_two_thirds_of_the_memory() {
-    for bytes in [128 * MIB, 1024 * MIB, 4096 * MIB] {
-        let all: u64 = Pool::ALL.iter().map(|pool| pool.bytes(bytes)).sum();
-        assert!(all <= bytes / 3 * 2, "{all} of {bytes}");
+fn all_pools_together_take_three_quarters_of_the_memory() {
+    for bytes in [64 * MIB, 128 * MIB, 1024 * MIB, 4096 * MIB] {
+        // The smallest nodes still take four of the largest requests.
+        let memory = Memory::new(6 * MIB);
+        memory.set_bytes(bytes);
+        let all: u64 = memory.pools().map(|(_, _, size)| size).sum();
+        assert!(all <= bytes / 4 * 3, "{all} of {bytes}");
     }
+}
+
+#[test]
+fn a_renewal_does_not_wait_behind_a_list_that_waits_for_other_connections() {
+    let memory = memory();
+    let (_all, account) = (Account::new(&memory).charge(Pool::Tiny, 1 << 30), Account::new(&memory));
+    let mut list = pin!(account.reserve(Pool::Tiny, TINY_BYTES));
+    assert!(list.as_mut().now_or_never().is_none());
+    assert!(account.reserve(Pool::Tiny, 0).now_or_never().is_some());
 }
 
 #[test]

@@ -124,7 +124,9 @@ impl Dispatcher {
         let mut meter = Meter::default();
         let mut memory = None;
         let pool = if matches!(body, RequestBody::Watch { .. }) { Pool::Watches } else { Pool::Requests };
-        let taken = self.account().take(pool, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
+        let is_renewal = matches!(body, RequestBody::Lease(LeaseRequest::KeepAlive { .. }));
+        let take = if is_renewal { Account::take_vital } else { Account::take };
+        let taken = take(self.account(), pool, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
         let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
                 meter = self.meter(&body, reader.as_ref().unwrap_or(&Caller::Anonymous));

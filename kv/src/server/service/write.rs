@@ -157,8 +157,10 @@ impl Api {
                 let (reader, caller) = (node.reader.clone(), api.caller.clone());
                 // The room limits how many of these passes wait for a worker.
                 let _room = api.account().reserve(Pool::Large, UNKNOWN_BYTES).await;
-                answer_bytes =
-                    local.range_workers.run(move || reader.answer_bytes(&operation, &caller)).await?;
+                answer_bytes = local
+                    .range_workers
+                    .run(move || reader.answer_bytes(&operation, &caller, bytes_max))
+                    .await?;
                 if answer_bytes > bytes_max {
                     return Err(ServerReason::AnswerTooLarge);
                 }

@@ -47,8 +47,9 @@ pub(crate) fn pace(
 /// Bytes that are charged for as long as any part of them exists.
 pub(crate) fn charged(bytes: Bytes, charge: Charge) -> Bytes {
     struct Charged {
-        bytes: Bytes,
+        /// Dropped first: a shared charge knows the bytes by their address, which others can get as soon as they are freed.
         _charge: Charge,
+        bytes: Bytes,
     }
 
     impl AsRef<[u8]> for Charged {

@@ -82,7 +82,8 @@ impl Responses {
         head.extend_from_slice(&unary::prefix(own_bytes + shared_bytes)?);
         response.encode_raw(&mut head);
         self.bytes += head.len() + shared_bytes;
-        self.pieces.push_back(head.into());
+        // The events of a fragment are in the head.
+        self.pieces.push_back(responses::share(&self.account, &head.into()));
         let pieces = shared.iter().map(|events| responses::share(&self.account, events.encoded(encode)));
         self.pieces.extend(pieces);
         Ok(())
