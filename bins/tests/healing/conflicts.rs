@@ -288,3 +288,29 @@ fn a_recovered_member_restarts_although_another_cluster_has_its_old_addresses() 
     pods.start(0, &[]);
     pods.wait("it serves again", || is_ready(&pods, 0));
 }
+
+#[test]
+fn an_abandoned_recovery_stops_no_majority_that_answers_slowly() {
+    let mut pods = Pods::started(&[]);
+    pods.put("before");
+    (0..3).for_each(|pod| pods.processes[pod] = None);
+    let is_ready = |pods: &Pods, pod: usize| {
+        (code(&raftkv(&["put", "k", "v", "--endpoints", &pods.endpoints()[pod]], "")) == 0).then_some(())
+    };
+    pods.start(0, &["--force-new-cluster"]);
+    pods.wait("it is recovered", || is_ready(&pods, 0));
+    pods.processes[0] = None;
+    (1..3).for_each(|pod| pods.start(pod, &[]));
+    pods.wait("the others work", || is_ready(&pods, 1));
+    let signal = |pods: &Pods, signal| {
+        for process in pods.processes[1..].iter().flatten() {
+            rustix::process::kill_process(rustix::process::Pid::from_child(&process.child), signal).unwrap();
+        }
+    };
+    signal(&pods, rustix::process::Signal::STOP);
+    pods.start(0, &[]);
+    run(sleep_ms(900));
+    signal(&pods, rustix::process::Signal::CONT);
+    pods.wait("it stops", || pods.volume(0).join("CONFLICT").exists().then_some(()));
+    pods.wait("the others still work", || is_ready(&pods, 1));
+}

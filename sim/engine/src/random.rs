@@ -139,7 +139,7 @@ impl Delay {
     }
 
     /// The shortest possible delay.
-    pub(crate) const fn shortest_ns(&self) -> u64 {
+    pub const fn shortest_ns(&self) -> u64 {
         match *self {
             Self::Uniform { low_ns, .. } | Self::Exponential { low_ns, .. } => low_ns,
             Self::Bimodal { fast_ns, .. } => fast_ns / 2,
