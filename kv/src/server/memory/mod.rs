@@ -171,7 +171,8 @@ impl Memory {
         })
     }
 
-    /// States how much memory the whole node has. The pools then take three quarters of it at most.
+    /// States how much memory the whole node has. The pools then take two thirds of it at most, unless the limit on commands
+    /// lifts that on requests.
     pub fn set_bytes(&self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.freed.notify_waiters();

@@ -30,13 +30,13 @@ fn a_connection_gets_half_of_what_is_left_and_a_light_one_the_last_quarter() {
 }
 
 #[test]
-fn all_pools_together_take_three_quarters_of_the_memory() {
-    for bytes in [64 * MIB, 128 * MIB, 1024 * MIB, 4096 * MIB] {
-        // The smallest nodes still take four of the largest requests.
+fn all_pools_together_take_two_thirds_of_the_memory() {
+    for bytes in [192 * MIB, 1024 * MIB, 4096 * MIB] {
+        // The limit on commands of a small node.
         let memory = Memory::new(6 * MIB);
         memory.set_bytes(bytes);
         let all: u64 = memory.pools().map(|(_, _, size)| size).sum();
-        assert!(all <= bytes / 4 * 3, "{all} of {bytes}");
+        assert!(all <= bytes / 3 * 2, "{all} of {bytes}");
     }
 }
 
