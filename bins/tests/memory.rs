@@ -4,6 +4,8 @@
 mod floods;
 
 use bytes::Bytes;
+use etcd::proto::etcdserverpb::RangeRequest;
+use etcd::proto::etcdserverpb::kv_client::KvClient;
 use kv::command::{CommandBody, KeyRange, Operation, Put, Range};
 use kv::watch::WatchRequest;
 use kv::wire::{LeaseRequest, ReadMode, RequestBody};
@@ -11,6 +13,7 @@ use prost::Message;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
 use raft::core::NodeId;
 use serde_json::{Value, json};
+use tonic::transport::Endpoint;
 
 use crate::common::single::{Single, http};
 use crate::common::{PATIENCE, now, run, sleep_ms};
@@ -206,6 +209,39 @@ fn stalled_watchers_that_ask_for_fragments_stay_within_the_memory() {
         sleep_ms(2_000).await;
         assert!(node.used_bytes() > 2_000_000, "the events are not charged");
         assert!(node.mib("VmHWM") - node.mib("RssFile") < MEMORY_MIB, "{} MiB", node.mib("VmHWM"));
+    });
+}
+
+#[test]
+fn a_page_of_a_list_does_not_wait_until_long_lists_are_read() {
+    let node = Node::start();
+    for number in 0..10 {
+        let put = json!({ "key": base64(format!("d{number}")), "value": base64(vec![1; 1_000_000]) });
+        assert_eq!(node.single.post("kv/put", "", &put.to_string()).status, 200);
+    }
+    let long = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    let long = [Call::grpc("/etcdserverpb.KV/Range", &long.encode_to_vec(), false)];
+    let waiting = || {
+        let page = http(&node.single.metrics, "GET /metrics", "", "").body;
+        page.lines()
+            .find_map(|line| line.strip_prefix("raftkv_memory_waiting ")?.parse::<u64>().ok())
+            .unwrap()
+    };
+    run(async {
+        let mut floods = Vec::new();
+        for _ in 0..20 {
+            floods.push(floods::http2(node.single.client.clone(), &long, 1, false).await);
+        }
+        let deadline = now() + PATIENCE;
+        while waiting() < 17 {
+            assert!(now() < deadline, "the long lists do not fill the pool");
+            sleep_ms(10).await;
+        }
+        let channel = Endpoint::from_shared(format!("http://{}", node.single.client)).unwrap();
+        let page = RangeRequest { key: "c".into(), range_end: "c3".into(), ..Default::default() };
+        let answer = KvClient::new(channel.connect().await.unwrap()).range(page).await.unwrap();
+        assert_eq!(answer.into_inner().kvs.len(), 23);
+        assert_eq!(waiting(), 17, "it has waited until another client was closed");
     });
 }
 

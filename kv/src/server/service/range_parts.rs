@@ -29,6 +29,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// memory. This makes it a large answer, so small ones do not wait for it.
 const ROOM_BYTES: usize = 8 << 20;
 
+/// The room of a range that is no larger than that. It soon frees its revision, and fits into the part of the pool that long ranges leave.
+const PAGE_ROOM_BYTES: usize = 3 << 20;
+
 /// A part, and the range that it came from.
 type Part = (Vec<KeyValue>, Box<PinnedRange>);
 
@@ -85,12 +88,10 @@ impl Data<'_> {
                 }
                 room = room.grow(self.0).await.map_err(|reason| self.local_error(reason))?;
             }
-            drop(room);
             raft::sometimes!("reads/range-in-parts");
-            let room = Room::of(self.0, ROOM_BYTES).await;
+            let room = self.room_for_parts(room, (&reader, &range), encoded_bytes).await?;
             meter.enter(Stage::Reading);
-            let pinned = reader.pin_range(&self.caller, range.clone()).map_err(ClientReason::Refused)?;
-            let (result, bytes, pinned) = self.measure(Box::new(pinned), encoded_bytes).await?;
+            let (result, bytes, pinned) = self.measure((&reader, &range), encoded_bytes).await?;
             if pinned.is_scattered() && 2 * bytes <= self.account().memory().answer_bytes_max() {
                 drop((room, pinned));
                 // In memory, a small pair takes more than on the network.
@@ -120,11 +121,28 @@ impl Data<'_> {
 }
 
 impl Api {
+    /// Exchanges the room of a small answer for that of a range in parts. A page of a list does not wait until long ranges are read.
+    async fn room_for_parts(
+        &self,
+        small: Room,
+        range: (&KvReader, &Range),
+        encoded_bytes: EncodedBytes,
+    ) -> Result<Room, ClientError> {
+        if let Some(room) = Room::try_of(self, ROOM_BYTES) {
+            return Ok(room);
+        }
+        let bytes = self.measure(range, encoded_bytes).await?.1;
+        drop(small);
+        Ok(Room::of(self, if bytes <= ROOM_BYTES { PAGE_ROOM_BYTES } else { ROOM_BYTES }).await)
+    }
+
     async fn measure(
         &self,
-        mut range: Box<PinnedRange>,
+        (reader, range): (&KvReader, &Range),
         encoded_bytes: EncodedBytes,
     ) -> Result<(RangeResult, usize, Box<PinnedRange>), ClientError> {
+        let mut range =
+            Box::new(reader.pin_range(&self.caller, range.clone()).map_err(ClientReason::Refused)?);
         loop {
             let step = self.service.local.range_workers.run(move || (range.measure(encoded_bytes), range));
             match step.await.map_err(|reason| self.local_error(reason))? {

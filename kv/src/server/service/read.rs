@@ -46,10 +46,14 @@ pub(super) struct Room(Charge);
 impl Room {
     /// Where there is none for a small answer, a tiny one may still pass.
     pub(super) async fn for_range(api: &Api) -> Self {
-        match api.account().try_reserve(Pool::Small, SMALL_BYTES) {
-            Some(charge) => Self(charge),
+        match Self::try_of(api, SMALL_BYTES) {
+            Some(room) => room,
             None => Self::of(api, TINY_BYTES).await,
         }
+    }
+
+    pub(super) fn try_of(api: &Api, bytes: usize) -> Option<Self> {
+        api.account().try_reserve(Pool::of_answer(bytes), bytes).map(Self)
     }
 
     pub(super) async fn of(api: &Api, bytes: usize) -> Self {
