@@ -1,5 +1,6 @@
 //! Rights hold while a member starts, joins and has no majority, and its files are private.
 
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -92,6 +93,20 @@ fn a_member_that_crashes_after_auth_enable_refuses_on_every_route() {
     wait_for_read(&address, "user name is empty");
     let read = raftkv(&["get", "k", "--user=root:pw", "--timeout=60", "--endpoints", &address], "");
     assert_eq!(stdout(&read), "secret\n", "{}", stderr(&read));
+}
+
+#[test]
+fn a_login_goes_on_to_the_next_endpoint_if_a_host_is_silent() {
+    let single = Single::started(&[]);
+    // A listener whose queue is full drops further attempts to connect, like a machine that is off.
+    let silent = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    silent.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+    silent.listen(0).unwrap();
+    let address = silent.local_addr().unwrap().as_socket().unwrap();
+    let _queued = TcpStream::connect(address).unwrap();
+    let endpoints = format!("--endpoints={address},{}", single.client);
+    let output = raftkv(&["top", "--once", "--user=root:pw", "--timeout=6", &endpoints], "");
+    assert_eq!(code(&output), 0, "{}", stderr(&output));
 }
 
 #[test]

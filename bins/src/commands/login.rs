@@ -53,7 +53,8 @@ pub(crate) fn channel(global: &GlobalArgs, endpoint: &str, timeout: Duration) ->
     let authority = crate::config::socket_path(endpoint).map_or(endpoint, |_| "localhost");
     let server = Endpoint::from_shared(format!("http://{authority}"));
     let server = server.map_err(|error| Failure::NotDone(format!("{endpoint}: {error}")))?;
-    Ok(server.timeout(timeout).connect_with_connector_lazy(Connector(net(global)?, endpoint.to_owned())))
+    let connector = Connector(net(global)?, endpoint.to_owned());
+    Ok(server.connect_timeout(timeout).timeout(timeout).connect_with_connector_lazy(connector))
 }
 
 /// A gRPC request of the command's user.
