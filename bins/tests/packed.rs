@@ -96,4 +96,6 @@ fn what_is_wrong_with_a_packed_file_is_named() {
         assert!(code(&refused) == 2 && stderr(&refused).contains(expected), "{}", stderr(&refused));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left behind");
     }
+    let piped = raftkv(&["snapshot", "restore", "/dev/stdin", "--data-dir", &data_dir], "");
+    assert!(stderr(&piped).contains("save it to a file first"), "{}", stderr(&piped));
 }

@@ -44,6 +44,26 @@ impl MemoryLimits {
         }
     }
 
+    /// A warning if the limits that are set allow more than the node has.
+    pub(crate) fn excess(&self) -> Option<String> {
+        // The pool for requests is four times the limit on commands.
+        let parts = [
+            self.proposal_bytes.saturating_mul(4),
+            self.uncommitted_bytes,
+            self.unapplied_bytes,
+            self.cache_bytes,
+        ];
+        let bytes = parts.into_iter().fold(0, u64::saturating_add);
+        (bytes > self.bytes).then(|| {
+            format!(
+                "requests, the log and the cache may take {} MiB, but the node has {} MiB; raise --memory-bytes, or lower \
+                 limits.request_bytes, proposal_bytes, uncommitted_bytes, unapplied_bytes or cache_bytes",
+                bytes / MIB,
+                self.bytes / MIB
+            )
+        })
+    }
+
     /// The limits that are set, and the defaults of the others. `available_bytes` is the default for the node's memory.
     pub(crate) fn new(limits: &Limits, available_bytes: u64) -> Self {
         let bytes = limits.memory_bytes.unwrap_or(available_bytes.max(MEMORY_BYTES_MIN));
@@ -107,6 +127,8 @@ mod tests {
         assert_eq!((small.bytes, small.proposal_bytes, small.cache_bytes), (512 * MIB, 16 * MIB, 100 * MIB));
         let large_requests = Limits { request_bytes: 8 * MIB, ..Limits::default() };
         assert_eq!(MemoryLimits::new(&large_requests, 0).unapplied_bytes, 32 * MIB);
+        assert!(MemoryLimits::new(&large_requests, 0).excess().is_some_and(|it| it.contains("196 MiB")));
+        assert_eq!((small.excess(), MemoryLimits::new(&Limits::default(), 0).excess()), (None, None));
     }
 
     #[test]

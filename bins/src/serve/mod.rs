@@ -324,6 +324,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         commit = crate::version::COMMIT,
         "starting"
     );
+    config.memory.excess().inspect(|warning| tracing::warn!("{warning}"));
     loop {
         if let Some(code) =
             Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await?

@@ -68,7 +68,8 @@ pub(super) fn in_words(error: &CertificateError) -> String {
         E::UnsupportedSignatureAlgorithmContext { .. }
         | E::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
             format!(
-                "is signed in a way that is not supported; sign it with SHA-256, SHA-384 or SHA-512, and with {KEY_KINDS}"
+                "is signed in a way that is not supported; sign it with SHA-256, SHA-384 or SHA-512, and with {KEY_KINDS}. \
+                 RSA-PSS needs a salt as long as the hash (`-sigopt rsa_pss_saltlen:digest`)"
             )
         }
         E::InvalidPurpose | E::InvalidPurposeContext { .. } => format!(

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Seek, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -38,6 +38,8 @@ pub(crate) enum OpenError {
     Read { path: PathBuf, source: io::Error },
     #[error("{} is a directory; give the file of a backup", .path.display())]
     Directory { path: PathBuf },
+    #[error("{} is a pipe, but a backup is read several times; save it to a file first", .path.display())]
+    Pipe { path: PathBuf },
     #[error("{} is packed with {packing}, and is damaged or incomplete: {source}", .path.display())]
     Damaged { path: PathBuf, packing: &'static str, source: io::Error },
     #[error("{} is packed with {packing}, {why}", .path.display())]
@@ -92,6 +94,9 @@ impl BackupFile {
         let unreadable = |source| OpenError::Read { path: path.to_owned(), source };
         if path.is_dir() {
             return Err(OpenError::Directory { path: path.to_owned() });
+        }
+        if path.metadata().is_ok_and(|it| it.file_type().is_fifo()) {
+            return Err(OpenError::Pipe { path: path.to_owned() });
         }
         let mut file = File::open(path).map_err(unreadable)?;
         // The reader of backups reports what is wrong with any other file.
