@@ -16,7 +16,7 @@ use crate::wire::ServerReason;
 /// A connection may draw on the last quarter of a pool up to this much, or up to this part of what is left.
 const FLOOR_BYTES: u64 = TINY_BYTES as u64;
 const FLOOR_PARTS: u64 = 128;
-/// The same for large answers: enough for one page of a list.
+/// Or it may take one large answer up to this size, such as a page of a list.
 const LARGE_FLOOR_BYTES: u64 = 4 << 20;
 
 /// A connection may always have this much of tiny answers. So its writes and renewals never wait for others.
@@ -109,7 +109,7 @@ impl Account {
         let Shared { memory, own, .. } = &*self.0;
         let (own, used, size) = (own.against(pool), memory.used.against(pool), memory.size(pool));
         let after = own + bytes as u64;
-        let floor = if pool == Pool::Large { LARGE_FLOOR_BYTES } else { FLOOR_BYTES };
+        let floor = if pool == Pool::Large && own < FLOOR_BYTES { LARGE_FLOOR_BYTES } else { FLOOR_BYTES };
         2 * own + used < size / 4 * 3
             || (used < size && after <= floor.max((size - used) / FLOOR_PARTS))
             || (pool == Pool::Tiny && after <= OWN_BYTES)
