@@ -213,6 +213,16 @@ fn stalled_watchers_that_ask_for_fragments_stay_within_the_memory() {
 }
 
 #[test]
+fn unread_pairs_with_long_keys_stay_within_the_memory() {
+    let (node, key) = (Node::start(), vec![b'k'; 16 << 10]);
+    let put = json!({ "key": base64(&key), "value": base64(vec![1; 64 << 10]) });
+    assert_eq!(node.single.post("kv/put", "", &put.to_string()).status, 200);
+    let get = RangeRequest { key: key.into(), ..Default::default() };
+    let calls = [Call::grpc("/etcdserverpb.KV/Range", &get.encode_to_vec(), false)];
+    run(node.withstand("a long key", |address, times| floods::http2(address, &calls, 2 * times, false)));
+}
+
+#[test]
 fn a_page_of_a_list_does_not_wait_until_long_lists_are_read() {
     let node = Node::start();
     for number in 0..10 {
@@ -228,20 +238,20 @@ fn a_page_of_a_list_does_not_wait_until_long_lists_are_read() {
             .unwrap()
     };
     run(async {
-        let mut floods = Vec::new();
-        for _ in 0..20 {
-            floods.push(floods::http2(node.single.client.clone(), &long, 1, false).await);
-        }
-        let deadline = now() + PATIENCE;
-        while waiting() < 17 {
-            assert!(now() < deadline, "the long lists do not fill the pool");
-            sleep_ms(10).await;
-        }
+        let floods = (0..40).map(|_| floods::http2(node.single.client.clone(), &long, 1, false));
+        let _floods = futures_util::future::join_all(floods).await;
         let channel = Endpoint::from_shared(format!("http://{}", node.single.client)).unwrap();
-        let page = RangeRequest { key: "c".into(), range_end: "c3".into(), ..Default::default() };
-        let answer = KvClient::new(channel.connect().await.unwrap()).range(page).await.unwrap();
-        assert_eq!(answer.into_inner().kvs.len(), 23);
-        assert_eq!(waiting(), 17, "it has waited until another client was closed");
+        let (mut client, deadline) = (KvClient::new(channel.connect().await.unwrap()), now() + PATIENCE);
+        // Stalled clients are closed every few seconds, and others then get their room.
+        loop {
+            let before = waiting();
+            let page = RangeRequest { key: "c".into(), range_end: "c3".into(), ..Default::default() };
+            assert_eq!(client.range(page).await.unwrap().into_inner().kvs.len(), 23);
+            if before > 10 && waiting() == before {
+                break;
+            }
+            assert!(now() < deadline, "it waits until another client is closed");
+        }
     });
 }
 
@@ -254,6 +264,9 @@ fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
     assert!(refused.body.contains("ask for fewer keys"), "{}", refused.status);
     let filtered = txn.to_string().replace(r#""range_end""#, r#""min_mod_revision":1000,"range_end""#);
     assert_eq!(node.single.post("kv/txn", "", &filtered).status, 200, "its answer is empty");
+    let keep = format!(r#""success":[{{"request_put":{{"key":"{}","ignore_value":true}}}},"#, base64("a"));
+    let rewriting = node.single.post("kv/txn", "", &filtered.replace(r#""success":["#, &keep));
+    assert!(rewriting.body.contains("ask for fewer keys"), "{}", rewriting.status);
     run(async {
         let heads = (0..1600).map(|n| floods::unfinished_head(node.single.client.clone(), n % 2 == 0));
         let _heads = futures_util::future::join_all(heads).await;

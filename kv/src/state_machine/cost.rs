@@ -146,7 +146,8 @@ impl<'a> Estimate<'a> {
             let (bounds, staged) = (Bounds::from(&range.range), Staged::default());
             for (key, stamp) in view.versions.scan(&bounds, revision, &staged).take(self.keys_left) {
                 self.keys_left -= 1;
-                if range.filter.admits(stamp.create_revision, stamp.revision) {
+                // A value that an earlier step keeps has a new revision by then.
+                if self.cost.rewrites > 0 || range.filter.admits(stamp.create_revision, stamp.revision) {
                     add(&key, stamp.value_bytes as usize);
                 }
             }

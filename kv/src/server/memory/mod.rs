@@ -82,7 +82,7 @@ impl Pool {
     /// The pool for an answer that is encoded already, and so a little larger than its estimate.
     #[must_use]
     pub const fn of_encoded(bytes: usize) -> Self {
-        Self::of_answer(bytes - bytes / 16)
+        Self::of_answer(bytes - bytes / 4)
     }
 
     /// The name in messages and metrics.

@@ -244,7 +244,7 @@ impl Api {
             // Each answer gets its own copy of the value. Probes read none, and so never wait.
             let may_pass = |result: &RangeResult| {
                 let has_room = |bytes| self.account().try_reserve(Pool::of_answer(bytes), bytes).is_some();
-                result.kvs.iter().all(|pair| has_room(pair.value.len()))
+                result.kvs.iter().all(|pair| has_room(pair.key.len() + pair.value.len()))
             };
             if let Some(result) = cached.map_err(|error| self.service.read_failure(error))?.filter(may_pass) {
                 meter.found(&result);
