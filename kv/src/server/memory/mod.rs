@@ -29,6 +29,9 @@ const MIB: u64 = 1 << 20;
 pub(crate) const TINY_BYTES: usize = 64 << 10;
 pub(crate) const SMALL_BYTES: usize = 1 << 20;
 
+/// How much larger an answer can become than its room: as JSON, or as a page that ends with a large pair.
+const ENCODED_GROWTH: usize = 4;
+
 /// The size of each pool is a multiple of this, on a node with enough memory.
 const UNIT_BYTES: u64 = 64 * MIB;
 
@@ -79,10 +82,10 @@ impl Pool {
         }
     }
 
-    /// The pool for an answer that is encoded already, and so a little larger than its estimate.
+    /// The pool for an answer that is encoded already. It must count against the pool that admitted it, or that would never fill.
     #[must_use]
     pub const fn of_encoded(bytes: usize) -> Self {
-        Self::of_answer(bytes - bytes / 4)
+        Self::of_answer(bytes / ENCODED_GROWTH)
     }
 
     /// The name in messages and metrics.
