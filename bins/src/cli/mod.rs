@@ -29,8 +29,8 @@ use crate::config::{
 use crate::version::VERSION;
 
 use etcd::EtcdArgs;
-pub(crate) use etcd::as_for_etcd;
 pub(crate) use etcd::restored::{RestoredMembers, is_restored};
+pub(crate) use etcd::{JwtOptions, as_for_etcd};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 pub(crate) use member::{
     AddArgs, ChangeArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
@@ -353,6 +353,10 @@ pub(crate) struct ServeArgs {
     /// otherwise one less than the cores, up to 8]
     #[arg(long, env = "RAFTKV_CLIENT_THREADS", value_parser = units::count::<u64>, value_name = "COUNT")]
     pub(crate) client_threads: Option<u64>,
+    /// The memory of this node, such as 512MiB. Caches, queues and the budget for clients follow from it [default: the limit of
+    /// the cgroup, or the machine's memory]
+    #[arg(long, env = "RAFTKV_MEMORY_BYTES", value_parser = units::bytes::<u64>, value_name = "SIZE")]
+    pub(crate) memory_bytes: Option<u64>,
     /// Shut down when stdin closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) stop_with_stdin: bool,
@@ -396,6 +400,7 @@ impl ServeArgs {
             backups: self.backups,
             start: self.start,
             client_threads: self.client_threads.or(args.client_threads),
+            memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..*args
         };
         Ok((args, cli.global.log_format))
@@ -450,6 +455,7 @@ impl ServeArgs {
             self_healing: self.self_healing,
             backups: self.backups.clone(),
             client_threads: self.client_threads,
+            memory_bytes: self.memory_bytes,
             log_format,
             ..Overrides::default()
         };

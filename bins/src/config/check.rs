@@ -84,6 +84,7 @@ impl NodeConfig {
                 "limits.request_bytes is {request_bytes}; it must be between {min} and {max}"
             ));
         }
+        self.memory.check().map_err(ConfigError::Value)?;
         if segment_bytes < 2 * request_bytes || segment_bytes > 1 << 30 {
             return wrong(format!(
                 "limits.segment_bytes is {segment_bytes}; it must be between twice limits.request_bytes and 1073741824"
@@ -102,14 +103,14 @@ impl NodeConfig {
         }
         let counts = [
             ("txn_operations", self.limits.txn_operations),
-            ("connections", self.limits.connections),
+            ("connections", self.memory.connections),
             ("requests_per_connection", self.limits.requests_per_connection),
             ("proposals", self.limits.proposals),
             ("reads", self.limits.reads),
         ];
         let bytes = [
-            ("uncommitted_bytes", self.limits.uncommitted_bytes),
-            ("unapplied_bytes", self.limits.unapplied_bytes),
+            ("uncommitted_bytes", self.memory.uncommitted_bytes),
+            ("unapplied_bytes", self.memory.unapplied_bytes),
             ("checkpoint_bytes", self.disk.checkpoint_bytes),
         ];
         if let Some((key, bytes)) = bytes.iter().find(|(_, bytes)| *bytes < request_bytes) {

@@ -40,13 +40,19 @@ use bytes::Bytes;
 
 #[cfg(not(madsim))]
 pub use self::http::{HttpOptions, front_end, restricted_front_end};
+#[cfg(not(madsim))]
+#[doc(hidden)]
+pub use gateway::json_routes;
 pub use messages::header::{cluster_id, member_id_in};
 #[cfg(not(madsim))]
 pub use monitoring::metrics::Metrics;
 pub use services::upgrade::set_commit;
 
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.
-pub const ETCD_VERSION: &str = "3.6.5";
+pub const ETCD_VERSION: &str = "3.7.0";
+
+/// The version of etcd whose format backups have. etcd writes it without a patch number.
+const STORAGE_VERSION: &str = "3.6.0";
 
 /// What an operator can choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +71,7 @@ impl Default for Options {
     }
 }
 
-/// A token from the Auth service, as clients of the store's own protocol
+/// A token from the Auth service or an outside issuer, as clients of the store's own protocol
 /// [need it](kv::client::ClientOptions::token).
 #[must_use]
 pub fn token(text: &str) -> Bytes {

@@ -21,6 +21,7 @@ mod front_end;
 mod healing;
 mod local;
 mod lookout;
+pub mod memory;
 mod native;
 mod node;
 mod options;
@@ -60,14 +61,15 @@ pub use healing::{
     Guard, Healing, MemberList, ReadMemberList, RecoveryRequest, RestoreBackup, StartRecovery, objection,
 };
 pub use lookout::Lookout;
+pub use memory::{Unread, UnreadAnswer};
 pub use node::{Node, NodeError, NodeSetup};
 #[allow(deprecated, reason = "a released name")]
 pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
-    Api, BackupState, Concern, ConcernKind, ConnectionQuota, Counts, MemberChangeError, MemberHealth,
-    MemberState, RangePages, RangeParts, RequestPermit, SavedState, Unread, UnreadAnswer, UpgradeError,
-    ValueDamage, WatchPermit, with_member_names,
+    Access, Api, BackupState, Cluster, Concern, ConcernKind, ConnectionQuota, Counts, Data,
+    MemberChangeError, MemberHealth, MemberState, Monitor, Proof, Quotas, RangePages, RangeParts,
+    RequestPermit, SavedState, UpgradeError, ValueDamage, Watch, WatchEnd, WatchPermit, with_member_names,
 };
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]

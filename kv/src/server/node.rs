@@ -165,7 +165,13 @@ impl Node {
         async move { service.finish_upgrade().await }
     }
 
-    /// Tells the node about the backups that its program saves, for [`Api::overview`](super::Api::overview). Only the first call
+    /// The budget for the memory that clients make this node hold.
+    #[must_use]
+    pub fn memory(&self) -> &Arc<super::memory::Memory> {
+        &self.server.service.memory
+    }
+
+    /// Tells the node about the backups that its program saves, for [`Monitor::overview`](super::Monitor::overview). Only the first call
     /// counts.
     pub fn set_backup_state(&self, read: impl Fn() -> super::BackupState + Send + Sync + 'static) {
         let _ = self.server.service.backup_state.set(Box::new(read));
@@ -182,10 +188,18 @@ impl Node {
 
     /// Completes when this member votes, no change of the voters is under way, and it has applied all that its cluster had committed a moment ago.
     pub async fn ready(&self) {
+        self.caught_up(|api| api.monitor().role_obstacle().is_none()).await;
+    }
+
+    /// Like [`ready`](Self::ready), but a learner that waits for an operator's promotion need not vote. The operator may be waiting
+    /// for this start.
+    pub async fn started(&self) {
+        self.caught_up(|api| api.monitor().role_obstacle().is_none() || api.awaits_promotion()).await;
+    }
+
+    async fn caught_up(&self, has_role: fn(&Api) -> bool) {
         let (service, api) = (&self.server.service, Api::new(&self.server.service));
-        while api.role_obstacle().is_some()
-            || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err()
-        {
+        while !has_role(&api) || service.confirm(Consistency::Linearizable, READY_PAUSE).await.is_err() {
             api.sleep(READY_PAUSE).await;
         }
     }

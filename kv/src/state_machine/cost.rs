@@ -1,16 +1,17 @@
 //! Estimates what a command costs beyond its own size, before it is proposed.
 //!
 //! A few bytes can ask for a large answer, or write a large value again. The estimate looks only at the index of this member's
-//! newest state, and counts both branches of a transaction. It decides in which queue the command waits, never what it does.
+//! newest state, and counts both branches of a transaction. It decides when and whether the command is proposed, never what it does.
 
 use super::reader::KvReader;
 use super::view::Pinned;
-use crate::command::{KeyRange, KeyValue, Operation, Put, Range, Txn, TxnOperation, Update};
+use crate::auth::Rights;
+use crate::command::{Caller, KeyRange, KeyValue, Operation, Put, Range, Txn, TxnOperation, Update};
 use crate::store::versions::{Bounds, Staged};
 
 /// The number of keys that an estimate looks at. An answer that needs more counts as [`UNKNOWN_BYTES`].
 const KEYS_MAX: usize = 2_048;
-const UNKNOWN_BYTES: usize = 8 << 20;
+pub(crate) const UNKNOWN_BYTES: usize = 8 << 20;
 
 /// What a command costs beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,17 +29,41 @@ struct Estimate<'a> {
     /// The puts of earlier steps, which later ones can read.
     puts: Vec<&'a Put>,
     keys_left: usize,
+    /// No further range is measured when the answer is larger than this.
+    bytes_max: usize,
+    /// If there are rights, only what they allow to read counts.
+    rights: Option<Rights<'a>>,
     cost: Cost,
 }
 
 impl KvReader {
     /// Estimates the cost of an operation.
     pub(crate) fn cost(&self, operation: &Operation) -> Cost {
+        self.estimate(operation, raft::drawn!(KEYS_MAX), usize::MAX, None)
+    }
+
+    /// The size of the answer by all keys, which takes a pass over them, or some size above `bytes_max`.
+    /// It tells nothing about keys that `caller` may not read.
+    pub(crate) fn answer_bytes(&self, operation: &Operation, caller: &Caller, bytes_max: usize) -> usize {
+        let auth = self.auth();
+        auth.rights(caller)
+            .map_or(0, |rights| self.estimate(operation, usize::MAX, bytes_max, Some(rights)).answer_bytes)
+    }
+
+    fn estimate<'a>(
+        &'a self,
+        operation: &'a Operation,
+        keys_left: usize,
+        bytes_max: usize,
+        rights: Option<Rights<'a>>,
+    ) -> Cost {
         let mut estimate = Estimate {
             reader: self,
             view: None,
             puts: Vec::new(),
-            keys_left: raft::drawn!(KEYS_MAX),
+            keys_left,
+            bytes_max,
+            rights,
             cost: Cost::default(),
         };
         match operation {
@@ -88,14 +113,14 @@ impl<'a> Estimate<'a> {
     }
 
     fn answer(&mut self, range: &Range) {
-        if !range.count_only {
+        if !range.count_only && self.rights.as_ref().is_none_or(|rights| rights.read(&range.range).is_ok()) {
             self.cost.answer_bytes += self.bytes(range);
         }
     }
 
     /// At least the size of the pairs that a range returns.
     fn bytes(&mut self, range: &Range) -> usize {
-        if self.keys_left == 0 {
+        if self.keys_left == 0 || self.cost.answer_bytes > self.bytes_max {
             return 0;
         }
         let view = self.view.get_or_insert_with(|| {
@@ -121,7 +146,10 @@ impl<'a> Estimate<'a> {
             let (bounds, staged) = (Bounds::from(&range.range), Staged::default());
             for (key, stamp) in view.versions.scan(&bounds, revision, &staged).take(self.keys_left) {
                 self.keys_left -= 1;
-                add(&key, stamp.value_bytes as usize);
+                // A value that an earlier step keeps has a new revision by then.
+                if self.cost.rewrites > 0 || range.filter.admits(stamp.create_revision, stamp.revision) {
+                    add(&key, stamp.value_bytes as usize);
+                }
             }
         }
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);

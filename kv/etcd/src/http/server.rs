@@ -6,35 +6,34 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future};
 use http::{Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use kv::server::memory::Pool;
 use kv::server::{Api, FrontEnd, Port};
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, FilteredStream, Remote};
 use tonic::body::Body;
 
-use super::h2_repair::repaired;
-use super::head_timeout::{ActiveRequest, HEAD_TIMEOUT, HeadTimeout, Requests};
+use super::h2_repair::{HEADERS_BYTES_MAX, repaired};
+use super::head_timeout::{HEAD_TIMEOUT, HeadTimeout, Requests};
 use super::options::HttpOptions;
 use super::write_coalescing::CoalescedWrites;
 use crate::gateway::websocket::AfterHttp;
-use crate::gateway::{Gateway, text};
+use crate::gateway::{Gateway, refused, text};
 use crate::monitoring::metrics::Metrics;
 use crate::monitoring::probes::Probes;
-use crate::services::grpc::request_budget::RequestBody;
+use crate::services::grpc::requests::{call_bytes, no_room};
+use crate::services::grpc::responses::{self, REPORT_BYTES};
 use crate::services::{Connection, ServiceOptions, Services};
 use crate::{CertificateName, Options};
 
 /// The maximum number of concurrent requests on one connection. Programs with many watches need many.
 const STREAMS_MAX: u32 = 65_536;
-
-/// The maximum size of the headers of a request.
-const HEADERS_BYTES_MAX: u32 = 1 << 20;
 
 /// How much a client may send before the server has read it, per request and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -56,20 +55,23 @@ struct Shared {
     gateway: Gateway,
     probes: Probes,
     metrics: Metrics,
+    /// Each request has a clone until its task first runs.
+    unstarted: Arc<()>,
 }
 
 impl Server {
     pub(crate) fn new(api: &Api, options: Options, http: HttpOptions, metrics: Metrics) -> Self {
         let services = Services::new(api, ServiceOptions { options, ..ServiceOptions::default() });
-        let gateway = Gateway::new(services.router.clone(), api.clone(), metrics.clone());
+        let gateway = Gateway::new(metrics.clone());
         let probes = Probes::new(api.clone(), metrics.clone(), options.client_scheme);
-        Self { shared: Arc::new(Shared { api: api.clone(), http, services, gateway, probes, metrics }) }
+        let (api, unstarted) = (api.clone(), Arc::default());
+        Self { shared: Arc::new(Shared { api, http, services, gateway, probes, metrics, unstarted }) }
     }
 
     fn client(&self, from: &Remote, port: Port) -> Client {
-        let serves_keys = port == Port::Clients;
+        let (serves_keys, services) = (port == Port::Clients, &self.shared.services);
         Client {
-            connection: self.shared.services.connect_from(from),
+            connection: if serves_keys { services.connect_from(from) } else { services.connect_monitor() },
             name: from.name().map(|name| CertificateName(name.into())),
             may_use_grpc: serves_keys && !self.is_exclusive(from),
             may_use_gateway: serves_keys && self.shared.http.gateway,
@@ -116,32 +118,65 @@ impl Shared {
             let request = request.map(|body| self.metrics.receive(body));
             return client.connection.call(request).map(|response| call.answer(response)).left_future();
         }
-        request.extensions_mut().insert(client.connection.quota.clone());
-        let responses = client.connection.responses.clone();
-        let response = Arc::clone(self).answer_http(client.connection.receive(request), client.clone());
-        response.map(move |response| responses.send(response)).boxed().right_future()
+        let account = client.connection.router.api().account().clone();
+        let response = Arc::clone(self).answer_http(request, client.clone());
+        response.map(move |response| responses::send(&account, response)).boxed().right_future()
     }
 
-    async fn answer_http(
-        self: Arc<Self>,
-        request: Request<RequestBody<Incoming>>,
-        client: Client,
+    async fn answer_http(self: Arc<Self>, request: Request<Incoming>, client: Client) -> Response<Body> {
+        let (router, is_probe) = (&client.connection.router, Probes::is_probe(request.uri().path()));
+        let (account, bytes) = (router.api().account(), call_bytes(&request));
+        let held = if is_probe || request.uri().path().ends_with("/lease/keepalive") {
+            account.take_vital(Pool::Requests, bytes)
+        } else {
+            account.take(Pool::Requests, bytes)
+        };
+        let held = match held {
+            Ok(held) => held,
+            Err(reason) => {
+                let mut refusal = refused(&no_room(reason));
+                self.http.add_cors(request.headers().get(header::ORIGIN).cloned(), refusal.headers_mut());
+                // Over HTTP/2, any number of bodies could wait for the client.
+                return refusal
+                    .map(|body| if request.version() == Version::HTTP_2 { Body::empty() } else { body });
+            }
+        };
+        let response = self.answer_page(request, &client, is_probe).await;
+        // A stream has a charge of its own.
+        let held = response.body().size_hint().exact().map(|_| held);
+        until_sent(held, response)
+    }
+
+    async fn answer_page(
+        &self,
+        request: Request<Incoming>,
+        client: &Client,
+        is_probe: bool,
     ) -> Response<Body> {
+        let router = &client.connection.router;
         if grpc_suffix(&request).is_some() {
             let reason =
                 "gRPC is served only over HTTP/2 at the URLs for clients, and gRPC-Web is not served\n";
             return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
         }
-        if !client.may_name_any_host && !self.http.allows_host(request.headers()) {
+        if !client.may_name_any_host && !self.http.allows_host(&request) {
             let reason =
                 "the header Host names a host that is not in --host-whitelist; add it there, or use TLS\n";
             return text(StatusCode::MISDIRECTED_REQUEST, reason);
         }
         let origin = request.headers().get(header::ORIGIN).cloned();
-        let answer = if client.may_use_gateway { self.gateway.answer(request).await } else { Err(request) };
+        let answer =
+            if client.may_use_gateway { self.gateway.answer(router, request).await } else { Err(request) };
         let mut response = match answer {
             Ok(response) => response,
-            Err(request) => self.probes.answer(&request.map(drop), client.may_use_gateway).await,
+            Err(request) if is_probe => self.probes.answer(&request.map(drop), false).await,
+            Err(request) => {
+                let request = request.map(drop);
+                let _room = router.api().account().reserve(Pool::Reports, REPORT_BYTES).await;
+                let mut page = self.probes.answer(&request, client.may_use_gateway).await;
+                page.extensions_mut().insert(Pool::Reports);
+                page
+            }
         };
         self.http.add_cors(origin, response.headers_mut());
         response
@@ -168,8 +203,8 @@ fn connection_builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// Keeps an HTTP/1 request active until its response is sent.
-fn until_sent(active: Option<ActiveRequest>, response: Response<Body>) -> Response<Body> {
+/// Keeps a value until a response is sent.
+fn until_sent(active: Option<impl Send + 'static>, response: Response<Body>) -> Response<Body> {
     let Some(active) = active else { return response };
     // Unlike `map_frame`, this keeps the body's length.
     response.map(|body| {
@@ -195,22 +230,31 @@ impl FrontEnd for Server {
         let shared = Arc::clone(&self.shared);
         let client = self.client(&from, port);
         Box::pin(async move {
-            let after = AfterHttp::new(client.connection.responses.clone());
+            let account = client.connection.router.api().account();
+            let after = AfterHttp::new(account.clone());
             let requests = Requests::default();
+            let api = shared.api.clone();
+            let head_timeout =
+                HeadTimeout::new(requests.clone(), account.clone(), move || api.sleep(HEAD_TIMEOUT));
+            let stream = Box::new(FilteredStream::new(stream, head_timeout));
+            let stream =
+                CoalescedWrites::new(repaired(stream, account.clone()), Arc::downgrade(&shared.unstarted));
             let service = service_fn(|mut request: Request<Incoming>| {
+                stream.note_request();
                 // HTTP/2 never continues with another protocol.
                 let active = (request.version() < Version::HTTP_2).then(|| {
                     request.extensions_mut().insert(after.clone());
                     requests.begin()
                 });
-                let response = shared.answer(request, &client);
+                let (response, unstarted) = (shared.answer(request, &client), Arc::clone(&shared.unstarted));
+                let response = future::lazy(move |_| {
+                    drop(unstarted);
+                    response
+                })
+                .flatten();
                 response.map(move |response| Ok::<_, Infallible>(until_sent(active, response)))
             });
-            let api = shared.api.clone();
-            let head_timeout = HeadTimeout::new(requests.clone(), move || api.sleep(HEAD_TIMEOUT));
-            let stream = Box::new(FilteredStream::new(stream, head_timeout));
             let builder = connection_builder();
-            let stream = CoalescedWrites::new(repaired(stream));
             let mut connection =
                 pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
             let serving = async {
@@ -233,7 +277,7 @@ impl FrontEnd for Server {
                 biased;
                 () = serving => {}
                 () = client.connection.until_stuck() => {
-                    tracing::warn!(%from, "closed a connection: the client reads a large answer too slowly");
+                    tracing::warn!(%from, "closed a connection: the client reads its answers too slowly");
                 }
             }
         })

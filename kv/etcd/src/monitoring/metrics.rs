@@ -3,7 +3,7 @@
 //! Almost all values are read when they are asked for. Only requests, writes to the log and the traffic between members
 //! are counted when they happen.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll, ready};
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
+use kv::server::memory::Memory;
 use kv::server::usage::Totals;
 use kv::server::{Api, Concern, ConcernKind, Counts, ValueDamage};
 use kv::version::ClusterVersion;
@@ -23,7 +24,7 @@ use prometheus::{
     Encoder, Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     Opts, PullingGauge, Registry, TextEncoder, exponential_buckets,
 };
-use prost_reflect::DescriptorPool;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 use raft::core::NodeId;
 use raft::transport::PeerEvent;
 use tonic::body::Body;
@@ -35,12 +36,22 @@ use crate::messages::header::member_id;
 use crate::services::upgrade::commit;
 use etcd_proto::DESCRIPTORS;
 
-/// The paths of all methods. Clients can send others, which must not become labels: each label stays in memory.
-static METHODS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+/// The paths of all methods, and their `grpc_type`. Clients can send others, which must not become labels: each label stays in memory.
+static METHODS: LazyLock<BTreeMap<String, &'static str>> = LazyLock::new(|| {
     let services = DescriptorPool::decode(DESCRIPTORS).unwrap_or_default();
     let methods = services.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    methods.map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name())).collect()
+    let kind = |method: &MethodDescriptor| match (method.is_client_streaming(), method.is_server_streaming())
+    {
+        (false, false) => "unary",
+        (false, true) => "server_stream",
+        (true, false) => "client_stream",
+        (true, true) => "bidi_stream",
+    };
+    methods.map(|it| (format!("/{}/{}", it.parent_service().full_name(), it.name()), kind(&it))).collect()
 });
+
+/// Unary calls that wait for other clients. They are not timed, because etcd's alert `etcdGRPCRequestsSlow` reads all unary series.
+const WAITING: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The metrics of a server. Clones share them.
 #[derive(Clone)]
@@ -158,19 +169,41 @@ fn of_damage(damage: ValueDamage) -> [MetricFamily; 3] {
     .map(|(name, help, value)| family(name, help, MetricType::GAUGE, value as f64))
 }
 
-fn of_concerns(concerns: &[Concern]) -> MetricFamily {
-    let help =
-        "What needs a person: second_cluster, empty_member, list_differs, data_set_aside, backups_failing.";
-    let of_kind = |kind: &ConcernKind| {
-        let mut metrics = label("raftkv_concerns", help, "kind", kind.name()).take_metric();
+/// A gauge with one value for each value of a label.
+fn gauges<'a>(
+    name: &str,
+    help: &str,
+    by: &str,
+    values: impl Iterator<Item = (&'a str, u64)>,
+) -> MetricFamily {
+    let one = |(kind, value): (&str, u64)| {
+        let mut metrics = label(name, help, by, kind).take_metric();
         let mut gauge = Gauge::default();
-        gauge.set_value(concerns.iter().filter(|concern| concern.kind == *kind).count() as f64);
+        gauge.set_value(value as f64);
         metrics.iter_mut().for_each(|metric| metric.set_gauge(gauge.clone()));
         metrics
     };
-    let mut all = family("raftkv_concerns", help, MetricType::GAUGE, 0.0);
-    all.set_metric(ConcernKind::ALL.iter().flat_map(of_kind).collect());
+    let mut all = family(name, help, MetricType::GAUGE, 0.0);
+    all.set_metric(values.flat_map(one).collect());
     all
+}
+
+fn of_concerns(concerns: &[Concern]) -> MetricFamily {
+    let help =
+        "What needs a person: second_cluster, empty_member, list_differs, data_set_aside, backups_failing.";
+    let count = |kind: &ConcernKind| concerns.iter().filter(|concern| concern.kind == *kind).count() as u64;
+    gauges("raftkv_concerns", help, "kind", ConcernKind::ALL.iter().map(|kind| (kind.name(), count(kind))))
+}
+
+fn of_memory(memory: &Memory) -> [MetricFamily; 3] {
+    let used = memory.pools().map(|(pool, used, _)| (pool.name(), used));
+    let sizes = memory.pools().map(|(pool, _, size)| (pool.name(), size));
+    let waiting = "The number of answers that wait for memory.";
+    [
+        gauges("raftkv_memory_used_bytes", "The memory that clients hold in each pool.", "pool", used),
+        gauges("raftkv_memory_pool_bytes", "The size of each pool.", "pool", sizes),
+        family("raftkv_memory_waiting", waiting, MetricType::GAUGE, memory.waiting() as f64),
+    ]
 }
 
 /// The metrics about keys, watches and slow requests.
@@ -240,9 +273,9 @@ impl Metrics {
         // The buckets of etcd: 1 ms to 8 s.
         let log_writes = log_writes.buckets(exponential_buckets(0.001, 2.0, 14)?);
         let log_writes = Histogram::with_opts(log_writes)?;
-        let method = |path| Arc::new(Method::new(path, &started, &handled, &handling));
-        let methods = METHODS.iter().map(|path| (path.as_str(), method(path))).collect();
-        let unknown = method("/unknown/unknown");
+        let method = |path, kind| Arc::new(Method::new(path, kind, &started, &handled, &handling));
+        let methods = METHODS.iter().map(|(path, kind)| (path.as_str(), method(path, kind))).collect();
+        let unknown = method("/unknown/unknown", "unary");
         registry.register(Box::new(started.clone()))?;
         registry.register(Box::new(handled.clone()))?;
         registry.register(Box::new(handling.clone()))?;
@@ -309,9 +342,9 @@ impl Metrics {
 
     /// All metrics as text.
     pub(crate) async fn text(&self, api: &Api) -> Vec<u8> {
-        let report = api.status().await;
+        let report = api.monitor().status().await;
         let mut families = self.registry.gather();
-        let cluster = api.member_state().cluster;
+        let cluster = api.monitor().member_state().cluster;
         show_ids(&mut families, cluster);
         if let Some(cpu_us) = report.cpu_us {
             // The library counts only whole seconds.
@@ -320,8 +353,10 @@ impl Metrics {
             families.retain(|family| family.name() != name);
             families.push(family(name, help, MetricType::COUNTER, cpu_us as f64 / 1e6));
         }
-        families.extend(of_totals(&api.totals().await).chain(of_damage(api.value_damage())));
-        families.push(of_concerns(&api.concerns()));
+        families
+            .extend(of_totals(&api.monitor().totals().await).chain(of_damage(api.monitor().value_damage())));
+        families.push(of_concerns(&api.monitor().concerns()));
+        families.extend(of_memory(api.quotas().memory()));
         // The id depends on the cluster.
         if cluster != 0 {
             let id = format!("{:x}", member_id(cluster, report.id));
@@ -330,7 +365,7 @@ impl Metrics {
         let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
         let help = "The cluster version of etcd that the API corresponds to.";
         families.push(label("etcd_cluster_version", help, "cluster_version", minor));
-        families.extend(of_node(&report, api.counts(), api.quota_bytes(&report)));
+        families.extend(of_node(&report, api.monitor().counts(), api.monitor().quota_bytes(&report)));
         let version = "The version of etcd that the API corresponds to.";
         families.push(label("etcd_server_version", version, "server_version", ETCD_VERSION));
         families.push(label("raftkv_version", "The version of raftkv.", "version", &report.version));
@@ -340,7 +375,9 @@ impl Metrics {
         let help = "The newest cluster version that this member supports.";
         families.push(gauge("raftkv_cluster_version_max", help, ClusterVersion::NEWEST));
         let help = "The cluster version that this member has applied.";
-        families.extend(api.cluster_version().map(|version| gauge("raftkv_cluster_version", help, version)));
+        families.extend(
+            api.cluster().cluster_version().map(|version| gauge("raftkv_cluster_version", help, version)),
+        );
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
             tracing::warn!(%error, "the metrics are incomplete");
@@ -355,7 +392,7 @@ impl Metrics {
         let watch_streams = (path == "/etcdserverpb.Watch/Watch").then(|| self.watch_streams.clone());
         Call {
             watch_streams: watch_streams.inspect(IntGauge::inc),
-            _timer: method.handling().start_timer(),
+            _timer: (!WAITING.contains(&path)).then(|| method.handling().start_timer()),
             method: Arc::clone(method),
             sent_bytes: self.sent_bytes.clone(),
             code: None,
@@ -380,17 +417,13 @@ impl Method {
     /// Both counters exist from the start, because rates need a first value.
     fn new(
         path: &'static str,
+        kind: &'static str,
         started: &IntCounterVec,
         handled: &IntCounterVec,
         handling: &HistogramVec,
     ) -> Self {
         let mut names = path.split('/').skip(1);
         let (service, method) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
-        let kind = match method {
-            "Watch" | "LeaseKeepAlive" => "bidi_stream",
-            "Snapshot" | "Observe" => "server_stream",
-            _ => "unary",
-        };
         Self {
             labels: [method, service, kind],
             started: started.with_label_values(&[method, service, kind]),
@@ -423,7 +456,7 @@ pub(crate) struct Call {
     watch_streams: Option<IntGauge>,
     code: Option<&'static str>,
     /// Records the time when it is dropped.
-    _timer: HistogramTimer,
+    _timer: Option<HistogramTimer>,
 }
 
 impl Call {
@@ -527,5 +560,29 @@ mod tests {
         let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
         assert!(text.contains("grpc_method=\"Put\"") && text.contains("grpc_method=\"unknown\""), "{text}");
         assert!(!text.to_lowercase().contains("invented"), "{text}");
+    }
+
+    #[test]
+    fn no_call_that_lasts_as_long_as_clients_want_is_timed_as_unary() {
+        let metrics = Metrics::default();
+        METHODS.keys().for_each(|path| drop(metrics.begin(path)));
+        let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
+        for (service, method, kind, is_timed) in [
+            ("etcdserverpb.KV", "Range", "unary", true),
+            ("etcdserverpb.KV", "RangeStream", "server_stream", true),
+            ("etcdserverpb.Watch", "Watch", "bidi_stream", true),
+            ("grpc.health.v1.Health", "Watch", "server_stream", true),
+            ("v3lockpb.Lock", "Lock", "unary", false),
+            ("v3electionpb.Election", "Campaign", "unary", false),
+        ] {
+            let labels =
+                format!(r#"{{grpc_method="{method}",grpc_service="{service}",grpc_type="{kind}"}} 1"#);
+            assert!(text.contains(&format!("grpc_server_started_total{labels}")), "{labels}");
+            assert_eq!(
+                text.contains(&format!("grpc_server_handling_seconds_count{labels}")),
+                is_timed,
+                "{labels}"
+            );
+        }
     }
 }

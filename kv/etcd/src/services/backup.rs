@@ -8,17 +8,20 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use kv::client::ClientReason;
 use kv::server::Api;
+use kv::server::memory::Pool;
 use kv::wire::ServerReason;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::pool;
 use super::resources::Resources;
-use crate::ETCD_VERSION;
+use crate::STORAGE_VERSION;
 use crate::database::Export;
 use crate::messages::error::{Error, status};
-use crate::messages::header;
 use crate::proto::etcdserverpb::SnapshotResponse;
+
+/// The memory that a backup takes for its blocks and pages.
+const BACKUP_BYTES: usize = 32 << 20;
 
 /// A backup that is not read for this long ends.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -28,15 +31,15 @@ pub(super) async fn stream(
     api: &Api,
     resources: &Arc<Resources>,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
-    let permit = Arc::clone(&resources.open_backups).acquire_owned().await;
-    let saved_at_ms = api.unix_ms();
-    let state = api.save().await.map_err(|error| match error.reason() {
+    let room = api.account().reserve(Pool::Backups, BACKUP_BYTES).await;
+    let permit = (Arc::clone(&resources.open_backups).acquire_owned().await, room);
+    let saved_at_ms = api.monitor().unix_ms();
+    let state = api.data().save().await.map_err(|error| match error.reason() {
         ClientReason::Server { reason: ServerReason::BackupUnreadable(why), .. } => {
             Status::failed_precondition(format!("etcdserver: {why}"))
         }
         _ => status(&error),
     })?;
-    let header = Some(header::now(api));
     let export =
         resources.backups.run(move || Export::new(state, saved_at_ms)).await?.map_err(ended_early)?;
     let remaining = export.bytes();
@@ -53,13 +56,14 @@ pub(super) async fn stream(
                 // Only now is it certain that the file is complete.
                 return reading.await.map(|()| None);
             };
-            let (remaining_bytes, version) = (remaining - blob.len() as u64, ETCD_VERSION.to_owned());
-            let part = SnapshotResponse { header, remaining_bytes, blob, version };
+            let (remaining_bytes, version) = (remaining - blob.len() as u64, STORAGE_VERSION.to_owned());
+            // As in etcd, there is no header.
+            let part = SnapshotResponse { header: None, remaining_bytes, blob, version };
             Ok(Some((part, (parts, reading, remaining_bytes))))
         });
     let api = api.clone();
     let while_root = move |part: Result<SnapshotResponse, Status>| {
-        api.check_here(|rights| rights.root()).map_err(Error::of_auth)?;
+        api.access().check_here(|rights| rights.root()).map_err(Error::of_auth)?;
         part
     };
     Ok(parts.map(while_root).boxed())

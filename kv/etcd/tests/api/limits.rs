@@ -16,6 +16,7 @@ use etcd::proto::v3lockpb::lock_client::LockClient;
 use futures_util::future::{join_all, poll_fn};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
+use kv::server::memory::Pool;
 use kv::server::{Api, ServerLimits};
 use kv::version::ClusterVersion;
 use raft::blocking::{Blocking, Job, RealBlocking, Worker};
@@ -34,7 +35,7 @@ use super::watch::{Watching, prefix};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A cluster of one member, and its store.
-async fn with_api() -> (Cluster, Api) {
+pub(crate) async fn with_api() -> (Cluster, Api) {
     with_api_and(|_| {}).await
 }
 
@@ -84,7 +85,9 @@ fn all_kinds_of_watches_share_the_limit_of_their_connection() {
 #[test]
 fn the_keys_of_watches_are_limited_one_by_one_and_together() {
     run(async {
-        let cluster = Cluster::start(1).await;
+        let (cluster, api) = with_api().await;
+        // A connection gets a quarter of the 128 MiB for watches.
+        api.quotas().memory().set_bytes(1 << 30);
         let mut watching = Watching::on(cluster.channel(1), None).await;
         let mut refusal = async |key: usize, end: usize| {
             let (key, range_end) = (vec![b'a'; key].into(), vec![b'b'; end].into());
@@ -98,7 +101,7 @@ fn the_keys_of_watches_are_limited_one_by_one_and_together() {
         for _ in 0..32 {
             assert_eq!(refusal(1, (1 << 20) - 1).await, "");
         }
-        assert!(refusal(1, 0).await.contains("33554432 bytes of watched keys on this connection"));
+        assert!(refusal(1, 0).await.contains("has used its share of the memory for watches"));
     });
 }
 
@@ -127,9 +130,9 @@ fn whatever_has_a_large_answer_waits_while_earlier_ones_are_unread() {
                     _ => client.range(get("k")).await.map(drop),
                 }
             };
-            let unread = api.unread().count(256 << 20);
+            let unread = api.quotas().unread().count(256 << 20);
             let mut request = std::pin::pin!(request);
-            while !api.unread().is_awaited() {
+            while !api.quotas().unread().is_awaited() {
                 assert!(request.as_mut().now_or_never().is_none(), "request {kind} has not waited");
                 sleep(&RealClock, Duration::from_millis(1)).await;
             }
@@ -162,16 +165,16 @@ fn values_that_are_kept_count_toward_the_next_checkpoint() {
 fn a_connection_waits_for_its_own_logins_and_renewals() {
     run(async {
         let (_cluster, api) = with_api().await;
-        let [one, other] = [(); 2].map(|()| api.clone().on_connection(api.connection_quota()));
+        let [one, other] = [(); 2].map(|()| api.clone().on_connection(api.quotas().connection_quota()));
         let unconstrained = tokio::task::unconstrained(async {
             let logins: Vec<_> =
-                std::iter::from_fn(|| one.login_permit().now_or_never()).take(9_999).collect();
+                std::iter::from_fn(|| one.quotas().login_permit().now_or_never()).take(9_999).collect();
             let renewals: Vec<_> =
-                std::iter::from_fn(|| one.renewal_permit().now_or_never()).take(9_999).collect();
+                std::iter::from_fn(|| one.quotas().renewal_permit().now_or_never()).take(9_999).collect();
             assert_eq!((logins.len(), renewals.len()), (2, 1_024));
             assert!(
-                other.login_permit().now_or_never().is_some()
-                    && other.renewal_permit().now_or_never().is_some()
+                other.quotas().login_permit().now_or_never().is_some()
+                    && other.quotas().renewal_permit().now_or_never().is_some()
             );
         });
         unconstrained.await;
@@ -230,18 +233,18 @@ async fn until(condition: impl Fn() -> bool) {
 
 /// Makes a request while large answers are unread. Returns whether it has waited for them, and its answer.
 async fn behind_unread<T>(api: &Api, request: impl Future<Output = T>) -> (bool, T) {
-    let unread = api.unread().count(256 << 20);
+    let unread = api.account().charge(Pool::Small, 256 << 20);
     let mut request = std::pin::pin!(request);
     tokio::select! {
         biased;
         answer = &mut request => return (false, answer),
-        () = until(|| api.unread().is_awaited()) => drop(unread),
+        () = until(|| api.quotas().unread().is_awaited()) => drop(unread),
     }
     (true, request.await)
 }
 
 #[test]
-fn a_list_of_over_256_leases_or_keys_waits_like_a_large_range() {
+fn a_long_list_of_leases_or_keys_waits_for_room() {
     run(async {
         let (cluster, api) = with_api().await;
         let (kv, leases) = (KvClient::new(cluster.channel(1)), LeaseClient::new(cluster.channel(1)));
@@ -263,9 +266,10 @@ fn a_list_of_over_256_leases_or_keys_waits_like_a_large_range() {
         join_all((2..=256).map(add)).await;
         assert_eq!(behind_unread(&api, list()).await, (false, 256));
         assert_eq!(behind_unread(&api, keys(true)).await, (false, 256));
-        add(257).await;
-        assert_eq!(behind_unread(&api, list()).await, (true, 257));
-        assert_eq!(behind_unread(&api, keys(true)).await, (true, 257));
+        // These take more than 64 KiB.
+        join_all((257..=1025).map(add)).await;
+        assert_eq!(behind_unread(&api, list()).await, (true, 1025));
+        assert_eq!(behind_unread(&api, keys(true)).await, (true, 1025));
         assert_eq!(behind_unread(&api, keys(false)).await, (false, 0));
     });
 }
@@ -371,21 +375,19 @@ async fn is_served(mut channel: Channel, read: Read) -> bool {
 #[test]
 fn the_waiting_reads_of_a_connection_leave_memory_for_those_of_others() {
     run(async {
-        // Each read counts as a little over a KiB, so 63 fit into the node's memory, and 31 into half of it.
+        // Each read counts as about 5 KiB, so fewer than 100 fit into a connection's share of 256 KiB.
         let (cluster, api) = with_api_and(|limits| limits.proposal_bytes_max = 64 << 10).await;
         let (one, mut other) = (cluster.channel(1), KvClient::new(cluster.channel(1)));
         other.put(put("k")).await.unwrap();
+        api.quotas().memory().set_bytes(8 << 20);
         for read in [Read::Range, Read::Txn, Read::Json] {
-            // Ranges wait for these answers. Reads of a single key do not.
-            let unread: Vec<_> = (0..16).map(|_| api.unread().count(4 << 20)).collect();
+            let unread = api.account().charge(Pool::Tiny, 1 << 20);
             let mut reads: FuturesUnordered<_> = (0..100).map(|_| is_served(one.clone(), read)).collect();
-            assert_eq!(reads.next().await, Some(false), "{read:?}");
-            let answer = other.range(get("k")).await;
-            assert!(answer.is_ok(), "{read:?}: {answer:?}");
-            let refused = timeout(&RealClock, PATIENCE, reads.by_ref().take(68).collect::<Vec<_>>()).await;
-            assert_eq!(refused.unwrap(), [false; 68], "{read:?}");
+            assert_eq!(timeout(&RealClock, PATIENCE, reads.next()).await.unwrap(), Some(false), "{read:?}");
+            other.put(put("k")).await.unwrap();
             drop(unread);
-            assert_eq!(reads.collect::<Vec<_>>().await, [true; 31], "{read:?}");
+            let served = reads.collect::<Vec<_>>().await.into_iter().filter(|is_served| *is_served).count();
+            assert!(served >= 20, "{read:?}: {served}");
         }
     });
 }

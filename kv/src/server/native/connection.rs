@@ -7,11 +7,13 @@
 //! Requests continue while the client does not read its answers, because other clients may wait for their permits.
 //!
 //! Everything is bounded. While there are too many concurrent requests, or the client does not read its answers, no
-//! further requests are read. A connection without any traffic is closed after a while.
+//! further requests are read. The buffers and the waiting answers are charged to the connection's account.
+//! A connection without any traffic is closed after a while.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -22,11 +24,12 @@ use raft::net::BoxStream;
 use tokio::sync::watch;
 
 use crate::wire::{
-    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, Outcome, REQUEST_OVERHEAD_BYTES,
-    Request, RequestBody, ServerHello, ServerReason, WireError,
+    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, REQUEST_OVERHEAD_BYTES, Request,
+    RequestBody, ServerHello, ServerReason, WireError,
 };
 
 use crate::server::Phase;
+use crate::server::memory::{Charge, Gate, Pool, TINY_BYTES};
 use crate::server::service::{Service, WATCHES_PER_REQUEST};
 
 use super::Origin;
@@ -34,6 +37,10 @@ use super::dispatch::{Answered, Dispatcher, Pending};
 
 /// While this many bytes wait to be sent, no answers are added and no requests are read.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
+
+/// How long a large request may take to arrive, and the pause before it looks for room again.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(60);
+const INPUT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Serves one client, which can be another member, until it disconnects, violates the protocol, or the server closes.
 pub(crate) async fn serve(
@@ -62,6 +69,7 @@ pub(crate) async fn serve(
             )));
         }
     }
+    let dispatcher = Dispatcher::new(&service, origin);
     let mut connection = Connection {
         next_phase: next_phase(phase, Phase::Serving),
         phase: Phase::Serving,
@@ -71,7 +79,12 @@ pub(crate) async fn serve(
         pending: FuturesUnordered::new(),
         watches: FuturesUnordered::new(),
         answered: VecDeque::new(),
-        dispatcher: Dispatcher::new(&service, origin),
+        events: Gate::new(dispatcher.account().clone(), Pool::Events),
+        input: None,
+        output: None,
+        has_events: false,
+        stuck: None,
+        dispatcher,
         service,
     };
     std::future::poll_fn(|cx| connection.turn(cx)).await
@@ -126,7 +139,16 @@ struct Connection {
     /// The requests that wait for events. They take no permit of other requests, because they may wait for long.
     watches: FuturesUnordered<Pending>,
     /// Answers that wait for space in the output.
-    answered: VecDeque<Answered>,
+    answered: VecDeque<(Answered, Charge)>,
+    events: Gate,
+    /// The room for a large request that has arrived in part, and its deadline. Without room, the time to try again.
+    input: Option<(Option<Charge>, BoxFuture<'static, ()>)>,
+    /// The output that the client has not taken.
+    output: Option<[Charge; 2]>,
+    /// Whether the output has events.
+    has_events: bool,
+    /// Completes if the client keeps that output for too long.
+    stuck: Option<BoxFuture<'static, ()>>,
     dispatcher: Dispatcher,
     phase: Phase,
     next_phase: PhaseFuture,
@@ -156,7 +178,7 @@ impl Connection {
         loop {
             self.dispatcher.tick();
             let has_more = self.collect_answers(cx)?;
-            let sent = self.frames.poll_send(cx)?.is_ready();
+            let sent = self.send(cx)?;
             if self.phase == Phase::Draining && sent && self.running() == 0 {
                 return Poll::Ready(Ok(()));
             }
@@ -166,7 +188,7 @@ impl Connection {
             if has_more || self.begin_requests()? {
                 continue;
             }
-            if self.is_full() {
+            if self.is_full() || !self.has_room_for_input(cx)? {
                 // The next answer makes room for a request.
                 return Poll::Pending;
             }
@@ -176,6 +198,54 @@ impl Connection {
                 // answers.
                 Poll::Ready(false) => return Poll::Ready(Ok(())),
                 Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+
+    /// Sends the output. Returns whether all of it has left.
+    fn send(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        let (account, before) = (self.dispatcher.account(), self.frames.written_bytes());
+        if self.frames.poll_send(cx)?.is_ready() {
+            (self.output, self.stuck, self.has_events) = (None, None, false);
+            return Ok(true);
+        }
+        account.note_sent((self.frames.written_bytes() - before) as usize);
+
+        let bytes = self.frames.unsent_bytes();
+        let events = account.charge(Pool::Events, if self.has_events { bytes } else { 0 });
+        self.output = Some([account.charge_unsent(Pool::of_encoded(bytes), bytes), events]);
+        let stuck = self.stuck.get_or_insert_with(|| {
+            let (account, clock) = (account.clone(), Arc::clone(&self.service.local.clock));
+            Box::pin(async move { account.until_stuck(|pause| clock.sleep_until(clock.now() + pause)).await })
+        });
+        match stuck.as_mut().poll(cx) {
+            Poll::Ready(()) => Err(WireError::Protocol("the client reads its answers too slowly".into())),
+            Poll::Pending => Ok(false),
+        }
+    }
+
+    /// A large request is read on when there is room for the largest one, and must then arrive in time.
+    fn has_room_for_input(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        if self.frames.untaken_bytes() <= TINY_BYTES {
+            return Ok(true);
+        }
+        let local = &self.service.local;
+        let sleep = |pause| local.clock.sleep_until(local.clock.now() + pause);
+        loop {
+            match &mut self.input {
+                Some((room, timer)) => match (timer.as_mut().poll(cx), room) {
+                    (Poll::Pending, room) => return Ok(room.is_some()),
+                    (Poll::Ready(()), Some(_)) => {
+                        return Err(WireError::Protocol("a request has not arrived in time".into()));
+                    }
+                    (Poll::Ready(()), None) => self.input = None,
+                },
+                None => {
+                    let bytes = local.options.requests.request_bytes_max;
+                    let room = self.dispatcher.account().take(Pool::Requests, bytes).ok();
+                    let timer = sleep(if room.is_some() { INPUT_TIMEOUT } else { INPUT_PAUSE });
+                    self.input = Some((room, timer));
+                }
             }
         }
     }
@@ -193,15 +263,31 @@ impl Connection {
 
     /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
     fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        let has_space = |frames: &FrameStream| frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX);
+        while has_space(&self.frames)
+            && let Some((answered, _charge)) = self.answered.pop_front()
+        {
+            self.answer(answered)?;
+        }
         while let Some(answered) = next_answer(&mut self.pending, cx) {
-            self.answered.push_back(answered);
+            if has_space(&self.frames) {
+                self.answer(answered)?;
+            } else {
+                let bytes = postcard::experimental::serialized_size(&answered.outcome).unwrap_or_default();
+                let charge = self.dispatcher.account().charge_unsent(Pool::of_encoded(bytes), bytes);
+                self.answered.push_back((answered, charge));
+            }
         }
-        while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) {
-            // Events stay in the history until there is space for them.
-            let answered = self.answered.pop_front().or_else(|| next_answer(&mut self.watches, cx));
-            let Some(Answered { id, outcome, .. }) = answered else { return Ok(false) };
-            self.answer(id, outcome)?;
+        // Events stay in the history until there is space for them.
+        while has_space(&self.frames) {
+            let may_take = !self.watches.is_empty() && self.events.poll(cx).is_ready();
+            let Some(answered) = may_take.then(|| next_answer(&mut self.watches, cx)).flatten() else {
+                return Ok(false);
+            };
+            self.answer(answered)?;
+            self.has_events = true;
         }
+        self.events.leave();
         Ok(true)
     }
 
@@ -209,16 +295,17 @@ impl Connection {
     fn begin_requests(&mut self) -> Result<bool, WireError> {
         let mut any = false;
         while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) && !self.is_full() {
+            let before = self.frames.untaken_bytes();
             let Some(request) = self.frames.take::<Request>()? else { break };
-            any = true;
+            (any, self.input) = (true, None);
             let is_watch = matches!(request.body, RequestBody::Watch { .. });
             let requests = if is_watch { &self.watches } else { &self.pending };
-            requests.push(self.dispatcher.start(request));
+            requests.push(self.dispatcher.start(request, before - self.frames.untaken_bytes()));
         }
         Ok(any)
     }
 
-    fn answer(&mut self, id: u64, outcome: Outcome) -> Result<(), WireError> {
+    fn answer(&mut self, Answered { id, outcome, .. }: Answered) -> Result<(), WireError> {
         let leader = self.dispatcher.leader_hint(&outcome);
         match self.frames.push(&Answer { id, outcome, leader }) {
             Err(WireError::Frame(FrameError::TooLarge { .. })) => {

@@ -16,17 +16,20 @@ mod limits;
 mod members;
 mod open_backups;
 mod overview;
+mod parts;
 mod quorum_check;
 mod quotas;
 mod range_pages;
 mod range_parts;
 mod read;
+mod released;
 mod status;
 mod survey;
 pub(super) mod tokens;
 mod top;
 pub(super) mod upgrade;
 mod users;
+mod watch;
 mod why;
 mod write;
 
@@ -40,7 +43,7 @@ use raft::clock::BoxFuture;
 use raft::core::{Reason, RequestError};
 
 use crate::client::{Client, ClientError, ClientReason};
-use crate::command::{Caller, CommandBody};
+use crate::command::Caller;
 use crate::state_machine::RESULT_DAMAGED;
 use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
@@ -48,10 +51,10 @@ use crate::wire::{Outcome, Reply, RequestBody, ServerReason};
 
 use super::forward::{Attempt, Forwarder};
 use super::local::{Local, Proposed};
+use super::memory::{Account, Memory, Unread};
 use super::usage::Usage;
 use open_backups::Backups;
-use quotas::WatchQuota;
-use read::Reads;
+
 use tokens::Tokens;
 use write::Writes;
 
@@ -59,10 +62,10 @@ pub(crate) use addresses::without_repeats;
 pub use backup::SavedState;
 pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
-pub(crate) use limits::{Limiter, Permit, Reservation};
-pub use limits::{Unread, UnreadAnswer};
+pub(crate) use limits::{InFlight, Limiter, Permit};
 pub(crate) use members::{check_changes, next_id};
 pub use overview::{BackupState, MemberHealth};
+pub use parts::{Access, Cluster, Data, Monitor, Quotas};
 pub use quorum_check::MemberChangeError;
 pub(crate) use quotas::WATCHES_PER_REQUEST;
 pub use quotas::{ConnectionQuota, RequestPermit, WatchPermit};
@@ -70,11 +73,11 @@ pub use range_pages::RangePages;
 pub use range_parts::RangeParts;
 pub(crate) use read::ReadFailure;
 pub use status::{Counts, MemberState};
+pub use tokens::Proof;
 pub use upgrade::UpgradeError;
+pub use watch::{Watch, WatchEnd};
 pub use why::with_member_names;
-
-/// No further large ranges are read while the answers that clients have not read yet take this much memory.
-const UNREAD_BYTES_MAX: u64 = 256 << 20;
+pub(crate) use write::{Admission, Admitted};
 
 /// The state that all connections of a server share.
 pub(crate) struct Service {
@@ -82,9 +85,13 @@ pub(crate) struct Service {
     pub(crate) usage: Arc<Usage>,
     forwarder: Arc<Forwarder>,
     writes: Writes,
-    reads: Reads,
+    /// The reads that wait for their read index.
+    confirming: Limiter,
+    /// The budget for clients, and the reserve for other members.
+    pub(crate) memory: Arc<Memory>,
+    reserve: Arc<Memory>,
+    /// The account of requests that come from this process.
     unread: Unread,
-    watches: WatchQuota,
     backups: Backups,
     pub(crate) tokens: Tokens,
     /// Warns that tokens are not bound to the cluster yet.
@@ -153,6 +160,7 @@ impl Service {
 
     pub(crate) fn new(local: Arc<Local>) -> Arc<Self> {
         let limits = local.options.limits;
+        let memory = Memory::new(limits.proposal_bytes_max);
         Arc::new_cyclic(|service: &Weak<Self>| {
             let (service, own) = (service.clone(), Arc::clone(&local));
             let attempt = move |body: &RequestBody, timeout: Duration| -> Attempt {
@@ -167,9 +175,10 @@ impl Service {
                 usage: Usage::new(&local.clock),
                 local,
                 writes: Writes::new(&limits),
-                reads: Reads::new(&limits),
-                unread: Unread::new(UNREAD_BYTES_MAX),
-                watches: WatchQuota::of_node(),
+                confirming: Limiter::new(limits.reads_max),
+                unread: Unread(Account::new(&memory)),
+                memory,
+                reserve: Memory::new(limits.proposal_bytes_max),
                 backups: Backups::default(),
                 tokens: Tokens::default(),
                 unbound_tokens: Once::new(),
@@ -184,7 +193,7 @@ impl Service {
         })
     }
 
-    /// Starts a request that only the leader can do. A command must have been [admitted](Self::admit_command). The caller waits
+    /// Starts a request that only the leader can do. A command must have been [admitted](Api::admit_write). The caller waits
     /// for `timeout`.
     pub(crate) fn lead(
         self: &Arc<Self>,
@@ -193,19 +202,13 @@ impl Service {
     ) -> Result<Running, ServerReason> {
         match body {
             RequestBody::Propose(command) => self.propose(command, timeout),
-            RequestBody::Lease(request) => self.lead_lease_request(*request, timeout),
+            RequestBody::Lease(request) => Ok(self.lead_lease_request(*request, timeout)),
             other => self.lead_members(other.clone()),
         }
     }
 
-    /// Forwards a request of [`Api::client`] as it is.
+    /// Forwards a request of [`Api::client`] as it is. A command must have been admitted.
     pub(crate) async fn relay(self: Arc<Self>, body: RequestBody) -> Outcome {
-        let _memory = match &body {
-            RequestBody::Propose(CommandBody::Operate { operation, .. }) => {
-                Some(self.admit_command(Some(operation), None, write::COMMAND_BYTES)?)
-            }
-            _ => None,
-        };
         self.forwarder.call(body).await.map_err(|error| error.map(server_reason))
     }
 }
@@ -243,38 +246,6 @@ impl Api {
         &self.caller
     }
 
-    /// The maximum size of the keys and values in one request, in bytes.
-    #[must_use]
-    pub fn request_bytes_max(&self) -> usize {
-        self.service.local.options.requests.request_bytes_max
-    }
-
-    /// The maximum number of operations in each branch of a transaction, and of its comparisons.
-    #[must_use]
-    pub fn txn_operations_max(&self) -> usize {
-        self.service.local.options.requests.txn_operations_max
-    }
-
-    /// The cluster version that this member has applied, once it is running.
-    #[must_use]
-    pub fn cluster_version(&self) -> Option<ClusterVersion> {
-        self.service.local.node().map(|node| node.reader.cluster_version())
-    }
-
-    /// See [`Node::finish_upgrade`](super::Node::finish_upgrade).
-    ///
-    /// # Errors
-    /// See [`UpgradeError`].
-    pub async fn finish_upgrade(&self) -> Result<ClusterVersion, UpgradeError> {
-        self.service.finish_upgrade().await
-    }
-
-    /// The watches on this member, once it is running.
-    #[must_use]
-    pub fn watches(&self) -> Option<&WatchHub> {
-        self.service.local.node().map(|node| &node.watches)
-    }
-
     /// Completes after a while, by the server's clock.
     #[must_use]
     pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -291,5 +262,43 @@ impl Api {
     /// The error of a request that this member did not do.
     fn local_error(&self, reason: ServerReason) -> ClientError {
         self.service.local.error(reason)
+    }
+}
+
+impl Quotas<'_> {
+    /// The maximum size of the keys and values in one request, in bytes.
+    #[must_use]
+    pub fn request_bytes_max(self) -> usize {
+        self.service.local.options.requests.request_bytes_max
+    }
+
+    /// The maximum number of operations in each branch of a transaction, and of its comparisons.
+    #[must_use]
+    pub fn txn_operations_max(self) -> usize {
+        self.service.local.options.requests.txn_operations_max
+    }
+}
+
+impl Cluster<'_> {
+    /// The cluster version that this member has applied, once it is running.
+    #[must_use]
+    pub fn cluster_version(self) -> Option<ClusterVersion> {
+        self.service.local.node().map(|node| node.reader.cluster_version())
+    }
+
+    /// See [`Node::finish_upgrade`](super::Node::finish_upgrade).
+    ///
+    /// # Errors
+    /// See [`UpgradeError`].
+    pub async fn finish_upgrade(self) -> Result<ClusterVersion, UpgradeError> {
+        self.service.finish_upgrade().await
+    }
+}
+
+impl<'a> Data<'a> {
+    /// The watches on this member, once it is running.
+    #[must_use]
+    pub fn watches(self) -> Option<&'a WatchHub> {
+        self.0.service.local.node().map(|node| &node.watches)
     }
 }

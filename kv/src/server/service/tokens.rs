@@ -5,11 +5,11 @@
 //! last seen a token.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
-use crate::auth::{Audience, Auth, AuthSettings, TokenTtl};
+use crate::auth::{Audience, Auth, AuthSettings, Rule, TokenIssuer, TokenTtl, as_issued};
 use crate::command::{AuthError, Caller};
 use crate::server::local::Attached;
 
@@ -25,6 +25,7 @@ pub(crate) fn precision_ms(ttl: TokenTtl) -> u64 {
 #[derive(Default)]
 pub(crate) struct Tokens {
     state: Mutex<State>,
+    pub(super) issuer: OnceLock<Arc<dyn TokenIssuer>>,
 }
 
 #[derive(Default)]
@@ -91,6 +92,20 @@ impl Tokens {
     }
 }
 
+/// What a request has that shows who sent it.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub enum Proof<'a> {
+    /// Nothing.
+    None,
+    /// A token from a client.
+    Token(&'a [u8]),
+    /// A token that has arrived where members connect.
+    MemberToken(&'a [u8]),
+    /// The name in the certificate of a client without a token.
+    Certificate(&'a str),
+}
+
 impl Attached {
     fn audience(&self) -> Audience {
         Audience { cluster: self.raft.cluster().unwrap_or_default(), version: self.reader.cluster_version() }
@@ -101,9 +116,34 @@ impl Attached {
         auth.sign(caller, self.reader.cluster_time_ms(), self.audience())
     }
 
-    /// Returns the caller that a token stands for, if it is valid now.
-    pub(crate) fn identify(&self, tokens: &Tokens, auth: &Auth, token: &[u8]) -> Result<Caller, AuthError> {
-        tokens.check(auth, token, self.reader.cluster_time_ms(), self.audience())
+    /// Finds the caller of a request with this rule, by the users in `auth`.
+    pub(crate) fn identify(
+        &self,
+        tokens: &Tokens,
+        auth: &Auth,
+        rule: Rule,
+        proof: Proof<'_>,
+    ) -> Result<Caller, AuthError> {
+        let token = match proof {
+            Proof::Token(token) | Proof::MemberToken(token) => token,
+            // As in etcd, a name without a user is denied: a new token would not help.
+            Proof::Certificate(name) if auth.is_enabled() => {
+                return auth.caller(name).ok_or(AuthError::PermissionDenied);
+            }
+            Proof::Certificate(_) | Proof::None => return Ok(Caller::Anonymous),
+        };
+        let checked = match as_issued(token).zip(tokens.issuer.get()) {
+            Some((token, issuer)) => {
+                issuer.verify(token).ok_or(auth.invalid_token()).and_then(|it| auth.issued_caller(&it, rule))
+            }
+            None => tokens.check(auth, token, self.reader.cluster_time_ms(), self.audience()),
+        };
+        match (checked, proof) {
+            (Err(AuthError::NotEnabled), _) => Ok(Caller::Anonymous),
+            // The token of a member does not expire, so it must be of no use where clients connect.
+            (Ok(Caller::Cluster), Proof::Token(_)) => Ok(Caller::Unknown),
+            (checked, _) => checked,
+        }
     }
 
     /// A token for requests to other members. Empty if they need none.

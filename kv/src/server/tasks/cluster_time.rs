@@ -8,9 +8,10 @@ use raft::clock;
 use raft::node::Leadership;
 use tokio::sync::watch;
 
-use crate::server::local::{Local, NO_OP};
+use crate::server::local::Local;
 use crate::server::service::Service;
 use crate::server::service::tokens::precision_ms;
+use kv_client::quorum_check::NO_OP;
 
 /// Starts cluster time at each election, not at the first command after it. Also counts the leaders.
 pub(crate) async fn follow_leaders(local: Weak<Local>, mut leadership: watch::Receiver<Leadership>) {

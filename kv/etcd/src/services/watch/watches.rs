@@ -13,14 +13,15 @@ use futures_util::future::{AbortHandle, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use kv::command::{AuthError, KeyRange, Revision};
 use kv::server::usage::WatchMeter;
-use kv::server::{Api, WatchPermit};
-use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest, Watcher};
-use tonic::{Status, Streaming};
+use kv::server::{Api, WatchEnd, WatchPermit};
+use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest};
+use tonic::Status;
 
 use super::message::{Outgoing, encoded_bytes, event};
 use crate::messages::error::{Error, known, over_limit};
 use crate::messages::header::{self, signed};
 use crate::proto::etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion};
+use crate::services::grpc::requests::Messages;
 use crate::services::resources::Resources;
 
 /// Stands for no watch, or for all of them.
@@ -31,12 +32,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A watch, and what it has reported.
-type Reported = (i64, Watcher, Result<WatchBatch, WatchError>);
+type Reported = (i64, kv::server::Watch, Result<WatchBatch, WatchEnd>);
 
 /// The client's options for a watch.
 struct Watch {
     meter: WatchMeter,
-    range: KeyRange,
     _permit: WatchPermit,
     reports_progress: bool,
     allows_fragments: bool,
@@ -76,7 +76,7 @@ impl ProgressRequest {
 pub(super) struct Watches {
     api: Api,
     /// `None` after the client has sent its last request. Its watches go on.
-    requests: Option<Streaming<pb::WatchRequest>>,
+    requests: Option<Messages<pb::WatchRequest>>,
     watches: BTreeMap<i64, Watch>,
     next_id: i64,
     waiting: FuturesUnordered<BoxFuture<'static, Result<Reported, Aborted>>>,
@@ -88,16 +88,9 @@ pub(super) struct Watches {
     due: BoxFuture<'static, ()>,
     resources: Arc<Resources>,
     past_reads: PastReads,
-    /// The revision of the users and roles that allow all watches, and the wait for the next one.
-    users_revision: u64,
-    users_change: BoxFuture<'static, ()>,
+
     /// Ends the stream after the responses that are ready.
     refusal: Option<Status>,
-}
-
-fn users_change(api: &Api, revision: u64) -> BoxFuture<'static, ()> {
-    let api = api.clone();
-    Box::pin(async move { api.users_change(revision).await })
 }
 
 /// Why a caller may not watch. Clients compare the whole text, as Go prints such an error.
@@ -122,8 +115,7 @@ fn watched(key: &[u8], end: &[u8]) -> Result<KeyRange, String> {
 }
 
 impl Watches {
-    pub(super) fn new(api: Api, requests: Streaming<pb::WatchRequest>, resources: Arc<Resources>) -> Self {
-        let users_revision = api.users_revision();
+    pub(super) fn new(api: Api, requests: Messages<pb::WatchRequest>, resources: Arc<Resources>) -> Self {
         Self {
             requests: Some(requests),
             watches: BTreeMap::new(),
@@ -134,9 +126,8 @@ impl Watches {
             asked: None,
             due: api.sleep(resources.options.progress_interval),
             resources,
-            past_reads: api.past_reads(),
-            users_revision,
-            users_change: users_change(&api, users_revision),
+            past_reads: api.quotas().past_reads(),
+
             refusal: None,
             api,
         }
@@ -158,7 +149,7 @@ impl Watches {
                         cancel_reason,
                         ..Default::default()
                     };
-                    self.respond(self.api.member_state().revision, refused);
+                    self.respond(self.api.monitor().member_state().revision, refused);
                 }
             }
             Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
@@ -166,7 +157,7 @@ impl Watches {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // An earlier request keeps its revision. Otherwise a client that asks often might never get an answer.
-                let now = self.api.member_state().revision;
+                let now = self.api.monitor().member_state().revision;
                 let revision = self.asked.as_ref().map_or(now, |asked| asked.revision);
                 self.asked = Some(ProgressRequest::new(revision, now));
             }
@@ -179,43 +170,49 @@ impl Watches {
             watch.next.cancel.abort();
             let canceled =
                 pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
-            self.respond(self.api.member_state().revision, canceled);
+            self.respond(self.api.monitor().member_state().revision, canceled);
         }
     }
 
-    /// Cancels the watches that the newest users and roles do not allow. If the caller is no user any more, the stream ends too,
-    /// so that the client opens another one with new credentials.
-    fn check_rights(&mut self) {
-        let revision = self.api.users_revision();
-        if std::mem::replace(&mut self.users_revision, revision) == revision || raft::mutant!("watch-revoked")
-        {
-            return;
-        }
-        let refusal = |watch: &Watch| self.api.check_here(|rights| rights.read(&watch.range)).err();
-        let refused: Vec<_> =
-            self.watches.iter().filter_map(|(id, watch)| Some((*id, refusal(watch)?))).collect();
-        for (id, error) in refused {
-            self.cancel(id, denial(error));
-            if error != AuthError::PermissionDenied {
-                self.refusal = Some(Error::of_auth(error).into());
+    /// Cancels a watch that is no longer allowed. If the caller is no user any more, the whole stream ends, so that the client
+    /// opens another one with new credentials.
+    fn refuse(&mut self, id: i64, error: AuthError) {
+        self.cancel(id, denial(error));
+        if error != AuthError::PermissionDenied {
+            while let Some(other) = self.watches.keys().next().copied() {
+                self.cancel(other, denial(error));
             }
+            self.refusal = Some(Error::of_auth(error).into());
         }
     }
 
     /// Starts a watch, or returns why not.
     fn create(&mut self, request: &pb::WatchCreateRequest) -> Result<(), String> {
-        let hub = self.api.watches().cloned().ok_or_else(|| text(Error::NO_LEADER))?;
         if request.start_revision < 0 {
             return Err(text(Error::COMPACTED));
         }
         let range = watched(&request.key, &request.range_end)?;
-        self.api.check_here(|rights| rights.read(&range)).map_err(denial)?;
+        let filters = |kind: FilterType| request.filters.contains(&kind.into());
+        let from = Some(crate::messages::convert::number(request.start_revision)).filter(|from| *from > 0);
+        let watch = self.api.data().watch(&WatchRequest {
+            range: range.clone(),
+            from,
+            prev_kv: request.prev_kv,
+            no_put: filters(FilterType::Noput),
+            no_delete: filters(FilterType::Nodelete),
+        });
+        let watch = match watch {
+            Ok(watch) => watch.sharing(&self.past_reads),
+            Err(WatchEnd::Refused(error)) => return Err(denial(error)),
+            Err(WatchEnd::Failed(_)) => return Err(text(Error::NO_LEADER)),
+        };
         request
             .filters
             .iter()
             .try_for_each(|kind| known::<FilterType>("filters", *kind).map(drop))
             .map_err(text)?;
-        let _permit = self.api.watch_permit(&range, 0).map_err(|reason| text(over_limit(&reason)))?;
+        let _permit =
+            self.api.quotas().watch_permit(&range, 0).map_err(|reason| text(over_limit(&reason)))?;
         let id = match request.watch_id {
             0 => {
                 while self.watches.contains_key(&self.next_id) {
@@ -229,25 +226,15 @@ impl Watches {
             }
             id => id,
         };
-        let filters = |kind: FilterType| request.filters.contains(&kind.into());
-        let from = Some(crate::messages::convert::number(request.start_revision)).filter(|from| *from > 0);
-        let watcher = hub.watch(&WatchRequest {
-            range: range.clone(),
-            from,
-            prev_kv: request.prev_kv,
-            no_put: filters(FilterType::Noput),
-            no_delete: filters(FilterType::Nodelete),
-        });
-        let watcher = watcher.sharing(&self.past_reads);
+
         // A watch from now on reports what comes after the revision in this header.
         let created = pb::WatchResponse { watch_id: id, created: true, ..Default::default() };
-        self.respond(watcher.started_at(), created);
-        let (progress, next) = (watcher.progress_handle(), self.wait(id, watcher));
+        self.respond(watch.watcher().started_at(), created);
+        let (progress, next) = (watch.watcher().progress_handle(), self.wait(id, watch));
         self.watches.insert(
             id,
             Watch {
-                meter: self.api.watch_meter(&range),
-                range,
+                meter: self.api.monitor().watch_meter(&range),
                 _permit,
                 reports_progress: request.progress_notify,
                 allows_fragments: request.fragment,
@@ -261,7 +248,7 @@ impl Watches {
     }
 
     /// Waits for the next events of a watch.
-    fn wait(&self, id: i64, mut watcher: Watcher) -> Next {
+    fn wait(&self, id: i64, mut watcher: kv::server::Watch) -> Next {
         let is_encoding = Arc::new(AtomicBool::new(false));
         let (encoding, resources) = (Arc::clone(&is_encoding), Arc::clone(&self.resources));
         let next = async move {
@@ -282,8 +269,6 @@ impl Watches {
     }
 
     fn report(&mut self, (id, watcher, reported): Reported) -> Result<(), Status> {
-        // The users that this member knows now are at least as new as the events.
-        self.check_rights();
         match reported {
             _ if !self.watches.contains_key(&id) => {}
             Ok(WatchBatch { parts, through }) => {
@@ -306,10 +291,11 @@ impl Watches {
                     self.ready.push_back(Outgoing { response, shared: parts });
                 }
             }
-            Err(WatchError::Compacted { compacted }) => {
+            Err(WatchEnd::Refused(error)) => self.refuse(id, error),
+            Err(WatchEnd::Failed(WatchError::Compacted { compacted })) => {
                 self.watches.remove(&id);
                 self.respond(
-                    self.api.member_state().revision,
+                    self.api.monitor().member_state().revision,
                     pb::WatchResponse {
                         watch_id: id,
                         canceled: true,
@@ -318,7 +304,7 @@ impl Watches {
                     },
                 );
             }
-            Err(WatchError::Stopped) => return Err(Error::STOPPED.into()),
+            Err(WatchEnd::Failed(WatchError::Stopped)) => return Err(Error::STOPPED.into()),
         }
         Ok(())
     }
@@ -419,11 +405,7 @@ impl Stream for Watches {
                 Poll::Ready(Some(Err(Aborted))) => continue,
                 Poll::Ready(None) | Poll::Pending => {}
             }
-            if this.users_change.as_mut().poll(cx).is_ready() {
-                this.check_rights();
-                this.users_change = users_change(&this.api, this.users_revision);
-                continue;
-            }
+
             this.answer_progress_request(cx);
             if this.due.as_mut().poll(cx).is_ready() {
                 this.due = this.api.sleep(this.resources.options.progress_interval);

@@ -1,0 +1,358 @@
+//! Every method and route is sent many times by clients that read nothing. The node stays within its memory, serves another
+//! client, and gets all memory back afterwards.
+
+mod floods;
+
+use bytes::Bytes;
+use etcd::proto::etcdserverpb::RangeRequest;
+use etcd::proto::etcdserverpb::kv_client::KvClient;
+use kv::command::{CommandBody, KeyRange, Operation, Put, Range};
+use kv::watch::WatchRequest;
+use kv::wire::{LeaseRequest, ReadMode, RequestBody};
+use prost::Message;
+use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
+use raft::core::NodeId;
+use serde_json::{Value, json};
+use tonic::transport::Endpoint;
+
+use crate::common::single::{Single, http};
+use crate::common::{PATIENCE, now, run, sleep_ms};
+use floods::{Call, Flood};
+
+const MEMORY_MIB: u64 = 256;
+
+/// On how many connections a request is sent, and how often on each.
+const CROWDS: [(usize, usize); 2] = [(1, 2_000), (40, 50)];
+
+/// Where a request of each size comes in turn: mostly the small ones.
+const TURNS: [usize; 8] = [0, 1, 0, 2, 0, 1, 0, 3];
+
+fn base64(bytes: impl AsRef<[u8]>) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}
+
+struct Node {
+    single: Single,
+    idle_mib: u64,
+}
+
+impl Node {
+    /// The key `a` and the leader of `b` have 60 KB, and all keys together 4 MB.
+    fn start() -> Self {
+        let single = Single::started(&[&format!("--memory-bytes={MEMORY_MIB}MiB"), "--bcrypt-cost=4"]);
+        let post =
+            |path, body: Value| assert_eq!(single.post(path, "", &body.to_string()).status, 200, "{path}");
+        let mut random = raft::core::SplitMix64::new(1);
+        let mut value = |bytes: usize| base64(Vec::from_iter((0..bytes).map(|_| random.next_u64() as u8)));
+        for id in [7, 8] {
+            post("lease/grant", json!({ "ID": id, "TTL": 3_600 }));
+        }
+        post("kv/put", json!({ "key": base64("a"), "value": value(60_000) }));
+        post("election/campaign", json!({ "name": base64("b"), "lease": 8, "value": value(60_000) }));
+        for number in 0..40 {
+            post(
+                "kv/put",
+                json!({ "key": base64(format!("c{number}")), "value": value(100_000), "lease": 7 }),
+            );
+        }
+        let mut node = Self { single, idle_mib: 0 };
+        node.idle_mib = node.mib("RssAnon");
+        node
+    }
+
+    /// The node for the next method. The history of thousands of puts would make hashes and backups slow.
+    fn after(self, method: &MethodDescriptor) -> Self {
+        if method.name() == "Put" { Self::start() } else { self }
+    }
+
+    fn mib(&self, field: &str) -> u64 {
+        let status = format!("/proc/{}/status", self.single.process.as_ref().unwrap().child.id());
+        let status = std::fs::read_to_string(status).unwrap();
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
+    }
+
+    /// What clients hold.
+    fn used_bytes(&self) -> u64 {
+        let page = http(&self.single.metrics, "GET /metrics", "", "");
+        assert!(page.body.contains("raftkv_memory_used_bytes"), "{page:?}");
+        let used = page.body.lines().filter(|line| line.starts_with("raftkv_memory_used_bytes"));
+        used.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    }
+
+    /// Checks the node while a flood stays connected, and after it has gone.
+    async fn withstand<F: Future<Output = Flood>>(&self, what: &str, flood: impl Fn(String, usize) -> F) {
+        for (connections, times) in CROWDS {
+            let what = format!("{what}, {times} times on each of {connections} connections");
+            let floods = (0..connections).map(|_| flood(self.single.client.clone(), times));
+            let floods = futures_util::future::join_all(floods).await;
+            let mut peak_mib = 0;
+            while self.mib("RssAnon") > peak_mib {
+                peak_mib = self.mib("RssAnon");
+                sleep_ms(50).await;
+            }
+            assert_eq!(http(&self.single.metrics, "GET /livez", "", "").status, 200, "{what}");
+            for path in ["kv/range", "kv/put", "lease/keepalive"] {
+                let answer = self.single.post(path, "", &json!({ "key": base64("e"), "ID": 7 }).to_string());
+                assert!(answer.status == 200 && answer.body.contains("header"), "{what}: {path}: {answer:?}");
+            }
+            assert!(self.used_bytes() < (MEMORY_MIB << 20) * 3 / 4, "{what}: {} bytes", self.used_bytes());
+            // The pages of the program itself can be dropped at any time.
+            let peak_mib = self.mib("VmHWM").saturating_sub(self.mib("RssFile"));
+            assert!(peak_mib < MEMORY_MIB, "{what}: {peak_mib} MiB, and {} when idle", self.idle_mib);
+            drop(floods);
+            let deadline = now() + PATIENCE;
+            while self.used_bytes() > 0 {
+                assert!(now() < deadline, "{what}: {} bytes are still charged", self.used_bytes());
+                sleep_ms(20).await;
+            }
+        }
+    }
+}
+
+/// A request that has a large answer if its method can, and removes nothing. With `is_wide`, it is about all keys.
+fn request(method: &MethodDescriptor, is_wide: bool) -> DynamicMessage {
+    let keys = json!({ "key": base64("a"), "range_end": base64(if is_wide { "z" } else { "" }), "start_revision": 1 });
+    let fields = match method.name() {
+        "Range" | "RangeStream" => keys,
+        "Put" => json!({ "key": base64("a"), "ignore_value": true, "prev_kv": true }),
+        "Txn" => json!({ "success": [{ "request_range": keys }] }),
+        "Watch" => json!({ "create_request": keys }),
+        "LeaseRevoke" => json!({ "ID": 9 }),
+        _ => json!({ "name": base64("b"), "key": base64("none"), "lease": 7, "ID": 7, "keys": true }),
+    };
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    DynamicMessage::deserialize_with_options(method.input(), fields, &options).unwrap()
+}
+
+#[test]
+fn every_grpc_method_stays_within_the_memory() {
+    let mut node = Node::start();
+    let routes = etcd::json_routes();
+    let pool = routes["kv/range"].parent_pool();
+    for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        let [narrow, wide] = [false, true].map(|is_wide| request(&method, is_wide).encode_to_vec());
+        // A field that no message has.
+        let mut long = narrow.clone();
+        prost::encoding::bytes::encode(1_000, &vec![0; 1_000_000], &mut long);
+        let calls = [(&narrow, false), (&wide, false), (&long, false), (&long, true)];
+        let calls = calls.map(|(message, is_compressed)| Call::grpc(&path, message, is_compressed));
+        let calls = TURNS.map(|turn| calls[turn].clone());
+        let stays_open = method.is_client_streaming();
+        run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, stays_open)));
+        if stays_open {
+            let mut medium = narrow.clone();
+            prost::encoding::bytes::encode(1_000, &vec![0; 510 - narrow.len()], &mut medium);
+            let calls = [Call::grpc(&path, &medium, false).repeated(10_000)];
+            let what = format!("{path} with long streams");
+            run(node.withstand(&what, |address, times| floods::http2(address, &calls, times / 50, true)));
+        }
+        node = node.after(&method);
+    }
+}
+
+#[test]
+fn calls_whose_messages_never_come_keep_no_report_waiting() {
+    let node = Node::start();
+    run(async {
+        let calls = [Call::grpc("/etcdserverpb.Auth/AuthStatus", &[], false).repeated(0)];
+        let floods = (0..100).map(|_| floods::http2(node.single.client.clone(), &calls, 20, true));
+        let _floods = futures_util::future::join_all(floods).await;
+        let began = now();
+        assert_eq!(node.single.post("maintenance/status", "", "{}").status, 200);
+        assert!(now().since(began) < PATIENCE / 3, "it has waited until they timed out");
+    });
+}
+
+#[test]
+fn stalled_watchers_of_one_key_share_its_event_and_keep_nothing_waiting() {
+    let node = Node::start();
+    let put = |key, bytes| {
+        let put = json!({ "key": base64(key), "value": base64(vec![1; bytes]) });
+        assert_eq!(node.single.post("kv/put", "", &put.to_string()).status, 200);
+    };
+    run(async {
+        let request = request(&etcd::json_routes()["watch"], false).encode_to_vec();
+        let calls = [Call::grpc("/etcdserverpb.Watch/Watch", &request, false)];
+        let floods =
+            (0..100).map(|_| floods::http2_with_window(node.single.client.clone(), &calls, 1, 200_000));
+        let _floods = futures_util::future::join_all(floods).await;
+        put("a", 900_000);
+        let deadline = now() + PATIENCE;
+        while node.used_bytes() < 1_800_000 {
+            assert!(now() < deadline, "the event is not charged");
+            sleep_ms(100).await;
+        }
+        sleep_ms(1_000).await;
+        let page = http(&node.single.metrics, "GET /metrics", "", "").body;
+        assert!(
+            node.used_bytes() < 8 << 20 && page.contains("raftkv_memory_waiting 0"),
+            "{}",
+            node.used_bytes()
+        );
+    });
+}
+
+#[test]
+fn stalled_watchers_that_ask_for_fragments_stay_within_the_memory() {
+    let node = Node::start();
+    let put = json!({ "key": base64("f"), "value": base64(vec![1; 1_000_000]) }).to_string();
+    assert_eq!(node.single.post("kv/put", "", &put).status, 200);
+    run(async {
+        let create = json!({ "create_request": { "key": base64("f"), "fragment": true, "prev_kv": true } });
+        let request = DynamicMessage::deserialize(etcd::json_routes()["watch"].input(), create).unwrap();
+        let calls = [Call::grpc("/etcdserverpb.Watch/Watch", &request.encode_to_vec(), false)];
+        let _flood = floods::http2_with_window(node.single.client.clone(), &calls, 600, 1_000).await;
+        sleep_ms(500).await;
+        assert_eq!(node.single.post("kv/put", "", &put).status, 200);
+        sleep_ms(2_000).await;
+        assert!(node.used_bytes() > 2_000_000, "the events are not charged");
+        assert!(node.mib("VmHWM") - node.mib("RssFile") < MEMORY_MIB, "{} MiB", node.mib("VmHWM"));
+    });
+}
+
+#[test]
+fn unread_pairs_with_long_keys_stay_within_the_memory() {
+    let (node, key) = (Node::start(), vec![b'k'; 16 << 10]);
+    let put = json!({ "key": base64(&key), "value": base64(vec![1; 64 << 10]) });
+    assert_eq!(node.single.post("kv/put", "", &put.to_string()).status, 200);
+    let get = RangeRequest { key: key.into(), ..Default::default() };
+    let calls = [Call::grpc("/etcdserverpb.KV/Range", &get.encode_to_vec(), false)];
+    run(node.withstand("a long key", |address, times| floods::http2(address, &calls, 2 * times, false)));
+}
+
+#[test]
+fn a_page_of_a_list_does_not_wait_until_long_lists_are_read() {
+    let node = Node::start();
+    for number in 0..10 {
+        let put = json!({ "key": base64(format!("d{number}")), "value": base64(vec![1; 1_000_000]) });
+        assert_eq!(node.single.post("kv/put", "", &put.to_string()).status, 200);
+    }
+    let long = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    let long = [Call::grpc("/etcdserverpb.KV/Range", &long.encode_to_vec(), false)];
+    let waiting = || {
+        let page = http(&node.single.metrics, "GET /metrics", "", "").body;
+        page.lines()
+            .find_map(|line| line.strip_prefix("raftkv_memory_waiting ")?.parse::<u64>().ok())
+            .unwrap()
+    };
+    run(async {
+        let floods = (0..40).map(|_| floods::http2(node.single.client.clone(), &long, 1, false));
+        let _floods = futures_util::future::join_all(floods).await;
+        let channel = Endpoint::from_shared(format!("http://{}", node.single.client)).unwrap();
+        let (mut client, deadline) = (KvClient::new(channel.connect().await.unwrap()), now() + PATIENCE);
+        // Stalled clients are closed every few seconds, and others then get their room.
+        loop {
+            let before = waiting();
+            let page = RangeRequest { key: "c".into(), range_end: "c3".into(), ..Default::default() };
+            assert_eq!(client.range(page).await.unwrap().into_inner().kvs.len(), 23);
+            if before > 10 && waiting() == before {
+                break;
+            }
+            assert!(now() < deadline, "it waits until another client is closed");
+        }
+    });
+}
+
+#[test]
+fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
+    let node = Node::start();
+    let ranges = vec![json!({ "request_range": { "key": base64("a"), "range_end": base64("z") } }); 100];
+    let txn = json!({ "success": ranges, "failure": [{ "request_put": { "key": base64("e") } }] });
+    let refused = node.single.post("kv/txn", "", &txn.to_string());
+    assert!(refused.body.contains("ask for fewer keys"), "{}", refused.status);
+    let filtered = txn.to_string().replace(r#""range_end""#, r#""min_mod_revision":1000,"range_end""#);
+    assert_eq!(node.single.post("kv/txn", "", &filtered).status, 200, "its answer is empty");
+    let keep = format!(r#""success":[{{"request_put":{{"key":"{}","ignore_value":true}}}},"#, base64("a"));
+    let rewriting = node.single.post("kv/txn", "", &filtered.replace(r#""success":["#, &keep));
+    assert!(rewriting.body.contains("ask for fewer keys"), "{}", rewriting.status);
+    run(async {
+        let heads = (0..1600).map(|n| floods::unfinished_head(node.single.client.clone(), n % 2 == 0));
+        let _heads = futures_util::future::join_all(heads).await;
+        sleep_ms(1_000).await;
+        assert_eq!(http(&node.single.client, "GET /livez", "", "").status, 200);
+        assert!(node.mib("VmHWM") - node.mib("RssFile") < MEMORY_MIB, "{} MiB", node.mib("VmHWM"));
+    });
+}
+
+#[test]
+fn every_json_route_stays_within_the_memory() {
+    let mut node = Node::start();
+    for (route, method) in etcd::json_routes() {
+        let path = format!("/v3/{route}");
+        let [narrow, wide] =
+            [false, true].map(|is_wide| serde_json::to_string(&request(&method, is_wide)).unwrap());
+        let long = " ".repeat(1_000_000) + &narrow;
+        let texts = [&narrow, &wide, &narrow, &long].map(|text| Bytes::from(text.clone()));
+        let calls = TURNS.map(|turn| Call::json(&path, texts[turn].clone()));
+        run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, false)));
+        // HTTP/1 cannot show that a client has gone while its next request waits behind an endless one.
+        let is_endless = method.is_server_streaming() || ["Lock", "Campaign"].contains(&method.name());
+        run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
+            floods::http1(address, &calls, if is_endless { 1 } else { times })
+        }));
+        if method.is_server_streaming() {
+            let what = format!("{path} over WebSocket");
+            run(node.withstand(&what, |address, times| floods::websocket(address, &path, &wide, times)));
+        }
+        node = node.after(&method);
+    }
+}
+
+#[test]
+fn every_page_stays_within_the_memory() {
+    let node = Node::start();
+    for path in
+        ["/health", "/livez", "/readyz", "/metrics", "/version", "/ui", "/ui/page.js", "/ui/state", "/none"]
+    {
+        let calls = [Call::get(path)];
+        run(node.withstand(path, |address, times| floods::http2(address, &calls, times, false)));
+        run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
+            floods::http1(address, &calls, times)
+        }));
+    }
+    run(node.withstand("requests whose refusals cannot be sent", |address, times| {
+        floods::deaf(address, 30 * times)
+    }));
+}
+
+#[test]
+fn every_request_of_the_private_protocol_stays_within_the_memory() {
+    let (all, text) = (|| KeyRange::From("a".into()), String::new);
+    let put = Put { prev_kv: true, ..Put::new("d", vec![1; 100_000]) };
+    let requests = [
+        RequestBody::Propose(CommandBody::of(Operation::Put(put))),
+        RequestBody::Range { range: Range::of(all()), after: None, mode: ReadMode::Serializable },
+        RequestBody::Lease(LeaseRequest::List),
+        RequestBody::Watch {
+            request: WatchRequest { from: Some(1), ..WatchRequest::new(all()) },
+            wait_ms: 1_000,
+        },
+        RequestBody::Status,
+        RequestBody::LeaderStatus,
+        RequestBody::Members,
+        RequestBody::Membership,
+        RequestBody::ChangeMembers { changes: vec![], expected: None },
+        RequestBody::AddMember {
+            id: NodeId(1),
+            peer: text(),
+            client: text(),
+            joining: false,
+            expected: None,
+        },
+        RequestBody::TransferLeader { to: Some(NodeId(9)) },
+        RequestBody::BackupBegin,
+        RequestBody::BackupRead { backup: 0, frame: 0 },
+        RequestBody::BackupEnd { backup: 0 },
+        RequestBody::ExpectMember { peer: text(), joining: false },
+    ];
+    // The error for an unknown variant lists all.
+    let known = serde_json::from_str::<RequestBody>(r#""?""#).unwrap_err().to_string();
+    let node = Node::start();
+    for name in known.split('`').skip(3).step_by(2) {
+        let is_it = |body: &&RequestBody| format!("{body:?}").split([' ', '(']).next() == Some(name);
+        let body = requests.iter().find(is_it).unwrap_or_else(|| panic!("{name} is not tried"));
+        run(node.withstand(name, |address, times| floods::native(address, body, times)));
+    }
+}
