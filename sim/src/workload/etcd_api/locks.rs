@@ -160,7 +160,13 @@ pub(super) async fn abandoned_place(errand: &mut Errand) -> Option<()> {
     errand.choose_node();
     errand.timeout_ns = FREE_LOCK_NS_MAX;
     let releasing = async {
-        errand.sleep(50 * MILLISECOND).await;
+        // Until the node has seen the client leave, it would rightly grant it the lock.
+        let network = &errand.context().scenario.network;
+        // The pauses of five losses in a row.
+        let lost_ns = if network.loss_per_mille > 0 { 31 * network.retransmit_ns } else { 0 };
+        errand
+            .sleep((network.latency.longest_ns() + lost_ns).clamp(50 * MILLISECOND, FREE_LOCK_NS_MAX / 4))
+            .await;
         release(errand, held).await
     };
     let next = Box::pin(acquire(errand, errand.channel(), &name, leases[2]));
