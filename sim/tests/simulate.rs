@@ -333,10 +333,12 @@ mod imp {
                     .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
                     .map_err(|e| e.to_string())
             };
+            // Clients of etcd's API can notice this bug too, but their reports have no key and no lease as witnesses.
+            let (most, report) = if bug == "ttl-not-cleared" { ("3", "ms too early") } else { ("1", "") };
             let runs =
-                ["run", "--seeds", "0..100", "--jobs", "1", "--failures-max", "1", "--json", "--no-pages"];
+                ["run", "--seeds", "0..100", "--jobs", "1", "--failures-max", most, "--json", "--no-pages"];
             let runs = with_bug(&runs)?;
-            let failed = runs.lines().find(|line| line.contains("\"passed\":false"));
+            let failed = runs.lines().find(|line| line.contains("\"passed\":false") && line.contains(report));
             let seed =
                 failed.and_then(|line| field(line, "run")).ok_or_else(|| format!("{bug} was not found"))?;
             let text = with_bug(&["replay", &seed, "--why"])?;
