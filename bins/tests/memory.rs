@@ -223,6 +223,25 @@ fn unread_pairs_with_long_keys_stay_within_the_memory() {
 }
 
 #[test]
+fn waiters_hold_no_copy_of_the_value_before_them() {
+    let node = Node::start();
+    let campaign = json!({ "name": base64("g"), "lease": 8, "value": base64(vec![1; 900_000]) });
+    assert_eq!(node.single.post("election/campaign", "", &campaign.to_string()).status, 200);
+    // Readers share a value only until a checkpoint has saved it.
+    let filler = json!({ "key": base64("h"), "value": base64(vec![1; 1_000_000]) }).to_string();
+    (0..30).for_each(|_| assert_eq!(node.single.post("kv/put", "", &filler).status, 200));
+    let before_mib = node.mib("RssAnon");
+    let lock = json!({ "name": base64("g"), "lease": 7 }).to_string();
+    let calls = [Call::json("/v3/lock/lock", lock.into())];
+    run(async {
+        let floods = (0..40).map(|_| floods::http2(node.single.client.clone(), &calls, 10, false));
+        let _floods = futures_util::future::join_all(floods).await;
+        sleep_ms(3_000).await;
+        assert!(node.mib("RssAnon") < before_mib + 100, "{} MiB", node.mib("RssAnon"));
+    });
+}
+
+#[test]
 fn a_page_of_a_list_does_not_wait_until_long_lists_are_read() {
     let node = Node::start();
     for number in 0..10 {

@@ -52,6 +52,11 @@ fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
+/// A waiter can stay for ever, and no budget counts what it has read.
+fn without_values(keys: KeyRange) -> Range {
+    Range { keys_only: true, ..Range::of(keys) }
+}
+
 /// Counts a request that waits in the queue of `name`, or observes it, as a watch.
 pub(crate) fn permit(api: &Api, name: &[u8], value_bytes: usize) -> Result<WatchPermit, Status> {
     api.quotas()
@@ -132,7 +137,7 @@ impl Waiter {
         let txn = Txn {
             compares: vec![Compare::of(key.clone(), Relation::Equal, CompareTarget::CreateRevision(0))],
             success: vec![TxnOperation::Put(put)],
-            failure: vec![TxnOperation::Range(Range::of(KeyRange::Key(key.clone())))],
+            failure: vec![TxnOperation::Range(without_values(KeyRange::Key(key.clone())))],
         };
         let done =
             api.data().operate_until_known(Operation::Txn(txn)).await.map_err(|error| status(&error))?;
@@ -152,7 +157,7 @@ impl Waiter {
                 limit: 1,
                 filter: Filter { create_revision_max: self.revision - 1, ..Filter::default() },
                 order: Order { by: OrderBy::CreateRevision, direction: Some(Direction::Descending) },
-                ..Range::of(KeyRange::Prefix(self.prefix.clone()))
+                ..without_values(KeyRange::Prefix(self.prefix.clone()))
             };
             let found = self.api.data().range(older, Consistency::Linearizable).await;
             let mut found = found.map_err(|error| status(&error))?;
@@ -168,7 +173,7 @@ impl Waiter {
     async fn take(&self, value: Bytes) -> Result<Option<Revision>, Status> {
         let key = self.key.clone();
         let step = if self.is_new {
-            TxnOperation::Range(Range::of(KeyRange::Key(key)))
+            TxnOperation::Range(without_values(KeyRange::Key(key)))
         } else {
             // The call that created the key may have been given up, and then removes the key unless it has changed. The
             // value may also be a new one.
