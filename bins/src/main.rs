@@ -11,6 +11,7 @@ mod failure;
 mod net;
 mod output;
 mod serve;
+mod source;
 mod tls;
 mod umask;
 mod version;
@@ -83,6 +84,9 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Leader(args) => member::leader(args, global).await,
         Command::Lease(args) => lease::lease(args, global).await,
         Command::Upgrade(args) => upgrade::upgrade(args, global).await,
+        Command::Migrate(args) => commands::migrate::migrate(&args, global.json).await,
+        Command::Cut(args) => commands::switch::cut(&args, global).await,
+        Command::Promote(args) => commands::switch::promote(&args, global).await,
         Command::Manual(args) => manual::manual(&args),
         Command::Wal(args) => wal::wal(args, global),
         Command::Snapshot(args) => snapshot::snapshot(args, global).await,

@@ -1,5 +1,6 @@
 //! The network of a process: TCP and Unix sockets, and TLS where the operator wants it.
 
+mod connector;
 mod optional_tls;
 mod threads;
 mod unix;
@@ -19,6 +20,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 
 use crate::config::{listen_addresses, socket_path};
+pub(crate) use connector::Connector;
 pub(crate) use threads::on_threads;
 
 /// A silent stream is probed after this time. Otherwise, nobody would notice that the other computer has vanished.

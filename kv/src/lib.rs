@@ -22,12 +22,16 @@
 
 pub mod auth;
 pub mod backup;
+#[doc(hidden)]
+pub mod follow;
 mod intervals;
 mod migration;
 pub mod recovery;
 mod renewal;
 pub mod server;
 pub mod state_machine;
+#[doc(hidden)]
+pub use state_machine::Sequel;
 pub mod store;
 pub use raft::text;
 pub mod timeline;

@@ -25,8 +25,8 @@ impl ClusterVersion {
     pub const V2: Self = Self(2);
     /// Release 0.2.0. A token is valid in one cluster only, leases keep their remaining time across leaders, and members of 0.1.0 are refused.
     pub const V3: Self = Self(3);
-    /// Release 0.3.0. A lost value is a hole in its file, an entry can carry the stored values that decide its effect, and members of
-    /// 0.2.0 are refused.
+    /// Release 0.3.0. A lost value is a hole in its file, an entry can carry the stored values that decide its effect, a cluster can
+    /// follow another store, the hash of the history is etcd's, and members of 0.2.0 are refused.
     pub const V4: Self = Self(4);
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V2;

@@ -2,6 +2,7 @@
 
 mod bench;
 mod etcd;
+mod follow;
 mod lease;
 mod member;
 mod snapshot;
@@ -33,6 +34,7 @@ pub(crate) use bench::{BenchArgs, BenchKind};
 use etcd::EtcdArgs;
 pub(crate) use etcd::restored::{RestoredMembers, is_restored};
 pub(crate) use etcd::{JwtOptions, as_for_etcd};
+pub(crate) use follow::{CutArgs, CutCommand, FollowArgs, MigrateArgs, SourceArgs, StandbyArgs, SwitchArgs};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 pub(crate) use member::{
     AddArgs, ChangeArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
@@ -274,6 +276,12 @@ pub(crate) enum Command {
     Lease(LeaseArgs),
     /// Finish an upgrade to a new release
     Upgrade(UpgradeArgs),
+    /// Create a member's data directory from etcd's data, with the same revisions
+    Migrate(Box<MigrateArgs>),
+    /// Switch the clients of the source to this cluster, which follows it, or back
+    Cut(CutArgs),
+    /// Let this cluster, a standby, take the writes
+    Promote(StandbyArgs),
     /// Inspect a node's log
     Wal(WalArgs),
     /// Verify a whole data directory and list what is damaged; changes nothing
@@ -300,7 +308,7 @@ impl Command {
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
             Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
-            Self::Recover(_) | Self::Check(_) => false,
+            Self::Recover(_) | Self::Check(_) | Self::Migrate(_) => false,
             Self::Conflict(args) => args.other.is_none(),
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
             Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
@@ -371,11 +379,13 @@ pub(crate) struct ServeArgs {
     pub(crate) start: StartArgs,
     #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
+    #[command(flatten)]
+    pub(crate) follow: FollowArgs,
 }
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin` and [`StartArgs`], which etcd does not
+    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin`, [`StartArgs`] and [`FollowArgs`], which etcd does not
     /// have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
@@ -401,6 +411,7 @@ impl ServeArgs {
             stop_with_stdin: self.stop_with_stdin,
             backups: self.backups,
             start: self.start,
+            follow: if self.follow.source.source.is_empty() { args.follow.clone() } else { self.follow },
             client_threads: self.client_threads.or(args.client_threads),
             memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..*args

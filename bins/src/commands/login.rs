@@ -1,7 +1,5 @@
 //! Authenticates the user of a command, for clusters with authentication.
 
-use std::io;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base64::Engine;
@@ -9,43 +7,21 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use etcd::proto::etcdserverpb::AuthenticateRequest;
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
-use http::Uri;
-use hyper_util::rt::TokioIo;
 use kv::client::{Client, ClientError, ClientReason};
 use kv::command::AuthError;
 use kv::wire::ServerReason;
-use raft::clock::{BoxFuture, Clock, RealClock, sleep};
-use raft::net::{BoxStream, Net};
-use tonic::codegen::Service;
+use raft::clock::{Clock, RealClock, sleep};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
 use crate::cli::{Command, GlobalArgs, User};
 use crate::commands::{client, is_outage, net, process_seed};
 use crate::failure::Failure;
-use crate::net::NodeNet;
+use crate::net::Connector;
 use crate::output::terminal;
 
 /// The pause before a command authenticates again.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Opens the connections of gRPC clients to one endpoint.
-struct Connector(NodeNet, String);
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<BoxStream>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<BoxStream>>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let stream = self.0.connect(&self.1);
-        Box::pin(async move { stream.await.map(TokioIo::new) })
-    }
-}
 
 /// A connection for gRPC clients. It is opened by the first request.
 pub(crate) fn channel(global: &GlobalArgs, endpoint: &str, timeout: Duration) -> Result<Channel, Failure> {

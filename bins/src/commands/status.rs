@@ -17,11 +17,11 @@ use crate::commands::diagnosis::{no_leader, nobody_answers};
 use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
-use crate::commands::yes_if;
+use crate::commands::{switch, yes_if};
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
-use crate::output::{print, print_json};
+use crate::output::{print, print_json, terminal};
 
 pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let mut survey = Survey::take(global).await?;
@@ -34,15 +34,23 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let conditions = condition::conditions(answers, global).await?;
     let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
     let names = Names::of_members(members, cluster);
+    let answering: Vec<_> =
+        answers.iter().filter(|it| it.report.is_ok()).map(|it| it.endpoint.clone()).collect();
+    let following = switch::report(&answering, false, global).await.map(|(report, _)| report).ok();
+    let following = following.filter(|report| !report.summary.is_empty());
     if global.json {
         let mut all = json(answers, &releases, &conditions, &names);
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
         all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
         all["other_clusters"] = others.iter().map(Side::json).collect();
+        all["following"] = following.as_ref().map(switch::json).into();
         print_json(&all)?;
     } else {
         print(table(answers, &releases, &conditions, &names).trim_end().as_bytes())?;
         survey.remarks().try_for_each(|line| print(line.as_bytes()))?;
+        let mut lines =
+            following.iter().flat_map(|report| std::iter::once(&report.summary).chain(&report.problems));
+        lines.try_for_each(|line| print(terminal::message(line).as_bytes()))?;
         if leader(answers).is_none() {
             print(no_leader(answers, members, global).await.as_bytes())?;
         }
@@ -50,7 +58,10 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let all_answer = answers.iter().all(|answer| answer.report.is_ok());
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
     let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
-    Ok(yes_if(has_leader && all_answer && is_one_cluster && !condition::has_damage(&conditions)))
+    let reaches_source = following.is_none_or(|report| report.problems.is_empty());
+    Ok(yes_if(
+        reaches_source && has_leader && all_answer && is_one_cluster && !condition::has_damage(&conditions),
+    ))
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.

@@ -44,9 +44,9 @@ pub(crate) fn expect_no_etcd(dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::NotDone(format!(
-        "{} holds the data of etcd, which raftkv cannot read. To keep the data, start etcd again, save a backup with \
-         `etcdctl snapshot save`, and restore it into another directory with `raftkv snapshot restore`; see \"Move from \
-         etcd\" in docs/etcd.md. To start without it, choose an empty --data-dir",
+        "{} holds the data of etcd, which raftkv does not run on. To keep the data, copy it into another directory with \
+         `raftkv migrate --from DIR --data-dir NEW`; see \"Move from etcd\" in docs/moving.md. To start without it, choose an empty \
+         --data-dir",
         dir.display()
     )))
 }

@@ -3,6 +3,7 @@
 pub(crate) mod allocator;
 mod backups;
 mod first_start;
+mod follow;
 mod healing;
 mod jwt;
 pub(crate) mod member_id;
@@ -173,6 +174,7 @@ fn connections_max() -> usize {
 struct Nets {
     peers: SharedNet,
     clients: SharedNet,
+    client_credentials: Option<Arc<raftkv_tls::Credentials>>,
 }
 
 impl Nets {
@@ -204,9 +206,10 @@ impl Nets {
             peers => peers?,
         };
         let clients = net(clients, &config.client_listen, own.map(|own| &own.client))?;
+        let client_credentials = clients.credentials.clone();
         let clients = on_threads(Arc::new(clients), config.limits.client_threads)
             .map_err(|error| Failure::NotDone(format!("cannot start the threads for clients: {error}")))?;
-        Ok(Self { peers: Arc::new(PeerNet { net: peers, uses_tls }), clients })
+        Ok(Self { peers: Arc::new(PeerNet { net: peers, uses_tls }), clients, client_credentials })
     }
 }
 
@@ -290,7 +293,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         tracing::warn!("{url} serves keys without TLS, so clients need no certificate there");
     }
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
-    let nets = Nets::new(&config)?;
+    let mut nets = Nets::new(&config)?;
+    let following =
+        follow::start(&args, &config, (&mut nets.clients, nets.client_credentials.clone())).await?;
     let metrics = etcd::Metrics::default();
     let backups = backups::Backups::new(&config, member.is_some(), &metrics)?;
     let issuer = args.etcd.jwt_options().and_then(jwt::issuer);
@@ -311,6 +316,13 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     }
     if let Some(root) = &root {
         setup.server.front_end = setup.server.front_end.map(|make| Arc::clone(root).guard(make));
+    }
+    if let Some(following) = following {
+        if following.front.is_some() {
+            setup.server.limits.connections_max =
+                setup.server.limits.connections_max.min(connections_max() / 3);
+        }
+        setup.server.front_end = setup.server.front_end.map(|make| following.add_to(make));
     }
     let environment = Environment { net: nets.peers, ..Environment::real() };
     let starter = Starter::new((&args, &config), founding, setup, environment)?;

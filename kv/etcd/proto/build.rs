@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "lock.proto",
         "election.proto",
         "condition.proto",
+        "follow.proto",
         "health.proto",
         "history.proto",
         "journal.proto",

@@ -20,6 +20,8 @@
 #![cfg_attr(madsim, allow(dead_code, reason = "some items of the services are only for HTTP and JSON"))]
 
 pub mod database;
+#[doc(hidden)]
+pub mod follow;
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]
 pub mod fuzz;

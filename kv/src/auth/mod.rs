@@ -155,6 +155,19 @@ impl Auth {
         Ok(auth)
     }
 
+    /// These users and roles after they were replaced by those of another store. Tokens stay valid unless the password differs.
+    pub(crate) fn replaced_by(&self, mut new: Self) -> Self {
+        new.revision = new.revision.max(self.revision + 1);
+        for (name, user) in &mut new.users {
+            let old = self.users.get(name).filter(|old| old.password == user.password);
+            user.since = old.map_or(new.revision, |old| old.since);
+        }
+        if self.is_enabled && new.is_enabled {
+            new.secret = self.secret.clone();
+        }
+        new
+    }
+
     /// Makes a change. A refused one changes nothing.
     pub(crate) fn change(self: &mut Arc<Self>, change: AuthChange) -> Result<(), AuthError> {
         // Readers may still use the old state.

@@ -71,6 +71,8 @@ impl Rule {
             // Like the status, it names no key.
             ("raftkvpb.Condition", "Report") => Self::Anyone,
 
+            ("raftkvpb.Follow", "Report") => Self::Anyone,
+            ("raftkvpb.Follow", "Switch" | "Fence") => Self::Root,
             ("raftkvpb.Upgrade", "Release") => Self::Anyone,
             ("raftkvpb.Upgrade", "Finish") => Self::RootOfMember,
 

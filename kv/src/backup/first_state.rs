@@ -13,6 +13,8 @@ use raft::disk::{OpenMode, SharedDisk};
 use raft::snapshot::{Origin, SnapshotDir, SnapshotWriter, restore_dir};
 
 use super::state::State;
+use crate::command::Revision;
+use crate::follow::FollowState;
 use crate::state_machine::meta::{Chain, Meta};
 use crate::state_machine::snapshot::StateWriter;
 use crate::store::StoreError;
@@ -52,7 +54,7 @@ impl FirstState {
         (disk, data_dir, staged): (&SharedDisk, &Path, &SnapshotDir),
         mut state: State,
         version: ClusterVersion,
-        bump: u64,
+        (bump, blank): (u64, Option<Revision>),
     ) -> Result<Self, StoreError> {
         let revision = state.revision.saturating_add(bump);
         if revision.max(state.last.index.0) > POSITION_MAX {
@@ -67,6 +69,7 @@ impl FirstState {
             compacted: if bump > 0 { revision } else { state.compacted },
             chain: Chain(state.state_hash),
             version,
+            follow: Arc::new(FollowState::with_blank(blank.filter(|_| bump == 0))),
             ..Meta::default()
         };
         Arc::make_mut(&mut state.auth).renew_secret();

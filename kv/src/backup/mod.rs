@@ -25,6 +25,7 @@
 
 mod error;
 mod first_state;
+mod hash;
 mod losses;
 mod new_member;
 pub(crate) mod space;
@@ -34,7 +35,11 @@ mod summary;
 pub use crate::store::StoreError;
 pub use error::BackupError;
 pub(crate) use first_state::FirstState;
+#[doc(hidden)]
+pub use hash::etcd_hash;
 pub use losses::DamagedVersion;
+#[doc(hidden)]
+pub use new_member::restore_database;
 pub use new_member::{check_data_dir, restore, restore_despite_loss, restore_state};
 pub use space::check_space;
 pub use state::{State, Version, Versions, read};

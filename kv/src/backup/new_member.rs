@@ -91,10 +91,27 @@ pub fn restore_state(
     data_dir: &Path,
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
+    restore_database(disk, path, (state, None), versions, data_dir, bump)
+}
+
+/// Does the same with the state in etcd's database, and its [blank](crate::follow::FollowState::blank).
+///
+/// # Errors
+/// As for [`restore`].
+#[doc(hidden)]
+pub fn restore_database(
+    disk: &SharedDisk,
+    path: &Path,
+    (state, blank): (State, Option<crate::command::Revision>),
+    versions: impl IntoIterator<Item = Result<Version, BackupError>>,
+    data_dir: &Path,
+    bump: u64,
+) -> Result<(Backup, Origin), BackupError> {
     let (_lock, staged) = stage(disk, data_dir)?;
     let (summary, mut counter, at) = (Backup::without_keys(&state), Counter::default(), in_state(path));
     let mut first =
-        FirstState::begin((disk, data_dir, &staged), state, ClusterVersion::NEWEST, bump).map_err(&at)?;
+        FirstState::begin((disk, data_dir, &staged), state, ClusterVersion::NEWEST, (bump, blank))
+            .map_err(&at)?;
     let mut last = Position::default();
     for version in versions {
         let version = version?;

@@ -121,7 +121,18 @@ pub fn read<R: Read>(from: R) -> Result<(State, Versions<R>), StoreError> {
 impl<R: Read> Versions<R> {
     pub(super) fn open(mut from: R) -> Result<(Head, Self), StoreError> {
         let (head, input) = StateReader::open(&mut from)?;
+
         Ok((head, Self { from, input, block: None, has_ended: false, losses: None }))
+    }
+
+    /// The same for a state that is to be a backup.
+    pub(crate) fn open_whole(from: R) -> Result<(Head, Self), StoreError> {
+        let (head, versions) = Self::open(from)?;
+        if head.meta.follow.is_loading(head.meta.revision) {
+            let why = "its cluster was loading a snapshot of its source, so it lacks keys; save another one";
+            return Err(StoreError::corrupt("read a backup", why));
+        }
+        Ok((head, versions))
     }
 
     /// Returns a version whose value is lost as a deletion, instead of an error. [`lost`](Self::lost) lists them.

@@ -122,7 +122,7 @@ pub(super) fn open(
 ) -> Result<(Backup, State, Versions<SnapshotReader>), BackupError> {
     let (label, reader) = open_backup(disk, path)?;
     let at = in_state(path);
-    let (head, versions) = Versions::open(reader).map_err(&at)?;
+    let (head, versions) = Versions::open_whole(reader).map_err(&at)?;
     let (sessions, state) = (head.sessions.len() as u64, State::from(head));
     if state.last != label.meta.last {
         let what = format!("its header names entry {}, but its state is at {}", label.meta.last, state.last);
@@ -186,7 +186,7 @@ pub fn visit<T>(
     visitor: impl FnOnce(Contents<'_>) -> T,
 ) -> Result<T, BackupError> {
     let at = in_state(path);
-    let (head, versions) = Versions::open(open_backup(disk, path)?.1).map_err(&at)?;
+    let (head, versions) = Versions::open_whole(open_backup(disk, path)?.1).map_err(&at)?;
     let versions = &mut versions.map(|version| version.map_err(&at));
     Ok(visitor(Contents { timeline: head.meta.timeline.clone(), state: head.into(), versions }))
 }
@@ -201,7 +201,7 @@ pub fn visit_despite_loss<T>(
     visitor: impl FnOnce(Contents<'_>) -> T,
 ) -> Result<(T, Vec<DamagedVersion>), BackupError> {
     let at = in_state(path);
-    let (head, all) = Versions::open(open_backup(disk, path)?.1).map_err(&at)?;
+    let (head, all) = Versions::open_whole(open_backup(disk, path)?.1).map_err(&at)?;
     let mut all = all.despite_loss();
     let versions = &mut all.by_ref().map(|version| version.map_err(&at));
     let visited = visitor(Contents { timeline: head.meta.timeline.clone(), state: head.into(), versions });

@@ -93,7 +93,7 @@ impl NewState {
         progress: Progress<'_>,
     ) -> Result<Origin, StoreError> {
         let bump = if raft::mutant!("recover-same-revision") { 0 } else { REVISION_BUMP };
-        let mut first = FirstState::begin(place, self.state.clone(), self.version, bump)?;
+        let mut first = FirstState::begin(place, self.state.clone(), self.version, (bump, None))?;
         let (mut values, mut last_file, mut rows) = (ValueReader::new(&self.versions.blocks), None, 0_u64);
         self.visit(|row, linked| {
             rows += 1;

@@ -74,7 +74,8 @@ pub(super) fn repair(
             survivor.note(text);
         }
         for log in survivor.logs() {
-            let state = (reader.applied().index, reader.revision());
+            let state =
+                (reader.applied().index, if reader.has_single_steps() { reader.revision() } else { 0 });
             salvage::from_log(
                 &mut wanted,
                 state,

@@ -71,6 +71,8 @@ pub use service::{
     MemberChangeError, MemberHealth, MemberState, Monitor, Proof, Quotas, RangePages, RangeParts,
     RequestPermit, SavedState, UpgradeError, ValueDamage, Watch, WatchEnd, WatchPermit, with_member_names,
 };
+#[doc(hidden)]
+pub use service::{Agent, Follow, FollowView, LeaseFacts};
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]
 /// counts. This is enough for a transaction with many small operations.

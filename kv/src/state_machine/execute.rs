@@ -83,6 +83,9 @@ pub(crate) fn execute(
     if let Err(error) = access::check(auth, shared, caller, &operation) {
         return Ok(Outcome::refused(error.into()));
     }
+    if let Some(why) = meta.follow.refusal(&operation) {
+        return Ok(Outcome::refused(Refusal::because(why)));
+    }
     if let Err(limit) = limits::check_keys(&operation) {
         return Ok(Outcome::refused(Refusal::Unreadable { reason: limit.to_string() }));
     }
@@ -165,6 +168,7 @@ pub(crate) fn read(
     assert!(!operation.changes(), "a read may not change anything");
     let Published { revision, compacted, ref auth, .. } = view.published;
     access::check(auth, shared, caller, operation).map_err(Refusal::from)?;
+    view.published.check_whole()?;
     let mut run = Run::new(&view.versions, shared, (revision, compacted), ranges_bytes_max);
     let Operation::Txn(txn) = operation else { unreachable!("only a transaction may change nothing") };
     let result = run.txn(txn)?;

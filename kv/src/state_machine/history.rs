@@ -25,6 +25,9 @@ impl KvReader {
             if requested < now.compacted && !raft::mutant!("watch-compacted") {
                 return Err(Refusal::RevisionCompacted { requested, oldest: now.compacted });
             }
+            if requested < now.follow.gap_end && after != now.revision {
+                return Err(Refusal::RevisionCompacted { requested, oldest: now.follow.gap_end });
+            }
             Ok(now.compacted)
         })?;
         Ok(History { view })
@@ -45,7 +48,9 @@ impl History {
 
     /// Whether all changes after a revision are in memory.
     pub(crate) fn is_in_memory(&self, after: Revision) -> bool {
-        after >= self.view.versions.saved
+        let has_gap =
+            after.saturating_add(1) < self.view.published.follow.gap_end && !raft::mutant!("gap-watched");
+        after >= self.view.versions.saved && !has_gap
     }
 
     /// The number of changes after one revision, up to another. All of them must be in memory.

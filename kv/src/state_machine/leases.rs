@@ -75,6 +75,8 @@ pub(crate) enum Renewed {
     /// Its time is over, and it is about to be revoked.
     TooLate,
     NoLease,
+    /// Another store decides how long it lives.
+    Paused,
 }
 
 /// All leases.
@@ -91,6 +93,7 @@ pub(crate) struct Leases {
     by_deadline: BTreeSet<(u64, LeaseId)>,
     by_checkpoint: BTreeSet<(u64, LeaseId)>,
     schedule: Schedule,
+    is_paused: bool,
     /// Called when the leader has something to do sooner than it knows.
     alarm: Option<Alarm>,
 }
@@ -168,6 +171,33 @@ impl Leases {
         self.dirty.insert(id);
         self.set_deadline(id, now_ms.saturating_add(ttl_ms));
         self.schedule_checkpoint(id, now_ms.saturating_add(checkpoints::first_idle_ms_max(ttl_ms)));
+    }
+
+    /// Adds a lease, or changes its time to live.
+    pub(crate) fn set_ttl(&mut self, id: LeaseId, ttl_ms: u64, now_ms: u64) {
+        let Some(lease) = self.open.get_mut(&id) else { return self.grant(id, ttl_ms, now_ms) };
+        if lease.ttl_ms != ttl_ms {
+            self.hash ^= hash(id, std::mem::replace(&mut lease.ttl_ms, ttl_ms)) ^ hash(id, ttl_ms);
+            self.dirty.insert(id);
+        }
+    }
+
+    /// While the cluster takes no writes, no lease is renewed or expires. Afterwards each has its full time again.
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        if std::mem::replace(&mut self.is_paused, is_paused)
+            && !is_paused
+            && !raft::mutant!("ttl-not-restarted")
+        {
+            while let Some((_, id)) = self.by_checkpoint.first().copied() {
+                self.set_checkpoint(id, None);
+            }
+            self.term = Term::default();
+        }
+        self.wake();
+    }
+
+    pub(crate) const fn is_paused(&self) -> bool {
+        self.is_paused
     }
 
     /// Removes a lease, whose keys must have been removed. Returns its checkpoint.
@@ -275,6 +305,9 @@ impl Leases {
 
     /// Gives a lease its full time again.
     pub(crate) fn keep_alive(&mut self, id: LeaseId, now_ms: u64) -> Renewed {
+        if self.is_paused {
+            return Renewed::Paused;
+        }
         self.renewed_ms = self.renewed_ms.max(now_ms);
         let now_ms = self.renewed_ms;
         let Some(lease) = self.open.get(&id) else { return Renewed::NoLease };
@@ -307,6 +340,7 @@ impl Leases {
     pub(crate) fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
         let mut expired = Vec::new();
         while expired.len() < max
+            && !self.is_paused
             && let Some((at, id)) = self.by_deadline.first().copied()
             && at <= now_ms
         {
@@ -332,12 +366,15 @@ impl Leases {
 
     /// When the next [`CheckpointEntry`] is due, if the last applied entry has the cluster time `applied_ms`.
     pub(crate) fn next_proposal_ms(&self, applied_ms: u64) -> Option<u64> {
-        self.schedule.next_ms(applied_ms, self.by_checkpoint.first().map(|(at, _)| *at))
+        // Renewals that wait are still answered.
+        let next_ms = self.schedule.next_ms(applied_ms, self.by_checkpoint.first().map(|(at, _)| *at));
+        next_ms.filter(|_| !self.is_paused || self.schedule.has_renewals())
     }
 
     /// The entry to propose now. Report its outcome to [`proposal_ended`](Self::proposal_ended) before taking the next one.
     pub(crate) fn take_proposal(&mut self, now_ms: u64) -> Proposal {
-        self.schedule.take(self.term, now_ms, |id| self.open.get(&id)?.deadline_ms())
+        self.schedule
+            .take(self.term, now_ms, |id| self.open.get(&id)?.deadline_ms().filter(|_| !self.is_paused))
     }
 
     /// The entry was applied in its term, or not. Answers the renewals that wait for it.
@@ -361,7 +398,7 @@ impl Leases {
 
     /// The earliest deadline, in cluster time.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
-        self.by_deadline.first().map(|(at, _)| *at)
+        self.by_deadline.first().map(|(at, _)| *at).filter(|_| !self.is_paused)
     }
 
     /// Calls `alarm` when a deadline or an entry is due sooner than before.

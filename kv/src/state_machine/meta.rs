@@ -1,11 +1,13 @@
 //! The metadata of the state: its position in the log, its revisions, and the hash that shows whether two nodes agree.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use raft::core::{Configuration, LogId};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{LeaseId, Revision};
+use crate::command::{LeaseId, Refusal, Response, Revision};
+use crate::follow::FollowState;
 use crate::store::StoreError;
 use crate::store::row::RowRef;
 use crate::timeline::Timeline;
@@ -17,6 +19,8 @@ const FORMAT: u8 = 3;
 const FORMAT_WITH_VERSION: u8 = 4;
 /// The same once a revision has a time. The timeline comes last.
 const FORMAT_WITH_TIMELINE: u8 = 5;
+/// The same once the cluster has had a source or a standby. That state comes after the timeline.
+const FORMAT_WITH_SOURCE: u8 = 6;
 
 /// The replicated state that is neither a key nor a session. Stored as one row, and at the start of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +45,9 @@ pub(crate) struct Meta {
     /// The times of revisions. They are encoded after the other fields, if at all.
     #[serde(skip)]
     pub(crate) timeline: Timeline,
+    /// Whether the cluster follows another store. It is encoded last, if at all.
+    #[serde(skip)]
+    pub(crate) follow: Arc<FollowState>,
 }
 
 impl Default for Meta {
@@ -57,6 +64,7 @@ impl Default for Meta {
             chain: Chain::default(),
             version: ClusterVersion::OLDEST,
             timeline: Timeline::default(),
+            follow: Arc::default(),
         }
     }
 }
@@ -73,6 +81,9 @@ impl Meta {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = match self.version {
             ClusterVersion::V2 => postcard::to_extend(self, vec![FORMAT]),
+            version if *self.follow != FollowState::default() => {
+                postcard::to_extend(&(version, self, &self.timeline, &*self.follow), vec![FORMAT_WITH_SOURCE])
+            }
             version if self.timeline.len() == 0 || raft::mutant!("times-lost") => {
                 postcard::to_extend(&(version, self), vec![FORMAT_WITH_VERSION])
             }
@@ -84,6 +95,18 @@ impl Meta {
         }
     }
 
+    fn decode_body(body: &[u8], version: ClusterVersion, format: u8) -> Option<Self> {
+        let (mut meta, mut rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
+        if format >= FORMAT_WITH_TIMELINE {
+            (meta.timeline, rest) = postcard::take_from_bytes(rest).ok()?;
+        }
+        if format >= FORMAT_WITH_SOURCE {
+            (meta.follow, rest) =
+                postcard::take_from_bytes(rest).map(|(it, rest)| (Arc::new(it), rest)).ok()?;
+        }
+        rest.is_empty().then_some(Self { version, ..meta })
+    }
+
     /// Decodes the output of `encode`, of a cluster version up to `supported`. `context` names the operation in errors.
     pub(crate) fn decode(bytes: &[u8], supported: ClusterVersion, context: &str) -> Result<Self, StoreError> {
         let damaged = |what: &str| StoreError::corrupt(context, format!("the state's metadata is {what}"));
@@ -91,7 +114,7 @@ impl Meta {
         let has_format = |format| format!("the state's metadata has format {format}");
         let (version, body) = match bytes.split_first() {
             Some((&FORMAT, body)) => (ClusterVersion::V2, body),
-            Some((&(FORMAT_WITH_VERSION | FORMAT_WITH_TIMELINE), body)) => {
+            Some((&(FORMAT_WITH_VERSION | FORMAT_WITH_TIMELINE | FORMAT_WITH_SOURCE), body)) => {
                 postcard::take_from_bytes(body).map_err(|_| damaged("malformed"))?
             }
             Some((&format, _)) if format < FORMAT => {
@@ -103,16 +126,8 @@ impl Meta {
         if version > supported {
             return Err(unknown(written_later(format!("the state has cluster version {version}"))));
         }
-        let decoded = match bytes.first() {
-            Some(&FORMAT_WITH_TIMELINE) => postcard::take_from_bytes(body),
-            _ => postcard::take_from_bytes(body).map(|(meta, rest)| ((meta, Timeline::default()), rest)),
-        };
-        let meta = match decoded {
-            Ok(((meta, timeline), [])) if version >= ClusterVersion::OLDEST => {
-                Self { version, timeline, ..meta }
-            }
-            _ => return Err(damaged("malformed")),
-        };
+        let meta = Self::decode_body(body, version, bytes.first().copied().unwrap_or(FORMAT));
+        let meta = meta.filter(|_| version >= ClusterVersion::OLDEST).ok_or_else(|| damaged("malformed"))?;
         if meta.compacted > meta.revision {
             let Self { compacted, revision, .. } = meta;
             let what = format!("the compacted revision {compacted} is newer than revision {revision}");
@@ -170,6 +185,31 @@ impl Chain {
         self.word(row.stamp.version);
         self.word(row.stamp.lease.map_or(0, LeaseId::get));
         self.bytes(row.value);
+    }
+}
+
+/// A number for each kind of response, for the state hash.
+pub(super) fn outcome_code(response: &Response) -> u64 {
+    match response {
+        Response::SessionOpened { session } => 0x100 + session.0,
+        Response::Session => 1,
+        Response::Done { .. } => 2,
+        Response::Refused(refusal) => match refusal {
+            Refusal::SessionExpired { .. } => 10,
+            Refusal::ResponseForgotten { .. } => 11,
+            Refusal::SessionFull { .. } => 12,
+            Refusal::RevisionCompacted { .. } => 13,
+            Refusal::RevisionInFuture { .. } => 14,
+            Refusal::DuplicateKey { .. } => 15,
+            Refusal::Unreadable { .. } => 16,
+            Refusal::AlreadyCompacted { .. } => 18,
+            Refusal::LeaseNotFound { .. } => 19,
+            Refusal::LeaseExists { .. } => 20,
+            Refusal::KeyNotFound { .. } => 21,
+            Refusal::Alarm => 22,
+            Refusal::AnswerTooLarge => 23,
+            Refusal::Auth(error) => 0x40 + *error as u64,
+        },
     }
 }
 

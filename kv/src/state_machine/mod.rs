@@ -12,6 +12,9 @@
 //! | `sessions` | client sessions, which make commands apply exactly once (§6.3) |
 //! | `leases` | leases, which remove their keys when they end |
 //! | `access` | whether a user may carry out an operation |
+//! | `follow` | copying the revisions of another store, and reading them for one |
+//! | `sequel` | operations on a few keys of a backup |
+//! | `etcd_hash` | the hash of the history that etcd computes too |
 //! | `cost` | estimates the answer and the rows of a command before it is proposed |
 //! | `meta` | the state other than keys and sessions, and the state hash |
 //! | `mark` | keeping other releases away from data that they do not understand |
@@ -36,7 +39,9 @@ mod cleanup;
 pub(crate) mod copies;
 pub(crate) mod cost;
 mod deciding;
+pub(crate) mod etcd_hash;
 mod execute;
+mod follow;
 pub(crate) mod history;
 mod import;
 mod install;
@@ -53,6 +58,7 @@ mod reader;
 pub(crate) mod reading;
 pub(crate) mod repair;
 pub(crate) mod salvage;
+mod sequel;
 mod sessions;
 pub(crate) mod snapshot;
 mod statistics;
@@ -77,15 +83,18 @@ pub(crate) use range::Page;
 pub use range::ReadError;
 pub use reader::{HistoryHash, KvReader, StoreStats};
 pub use repair::ValueStats;
+#[doc(hidden)]
+pub use sequel::Sequel;
 pub use sessions::SessionLimits;
 
 use crate::auth::Auth;
 use crate::command::{Caller, Command, CommandBody, Operation, Refusal, Response};
+use crate::follow::Step;
 use crate::limits::TXN_RANGES_BYTES_MAX;
 use crate::store::StoreError;
 use crate::store::blocks::BlockWriter;
 use crate::store::directory::StoreDir;
-use crate::store::row::Position;
+use crate::store::row::{Position, Row};
 use crate::store::values::FileList;
 use crate::store::versions::Versions;
 use crate::timeline::Mark;
@@ -97,7 +106,7 @@ use import::SnapshotImport;
 use install::Install;
 use leases::{CheckpointEntry, Leases};
 use mark::VersionMark;
-use meta::Meta;
+use meta::{Meta, outcome_code};
 use open::Loaded;
 use sessions::{Admission, SMALL_RESPONSE_BYTES, Sessions};
 use snapshot::SnapshotOfState;
@@ -131,6 +140,7 @@ enum Action<'a> {
     Raise(ClusterVersion),
     LeaseCheckpoints(CheckpointEntry),
     TimeMark(Mark),
+    Follow(Step),
 }
 
 /// The replicated key-value state.
@@ -180,7 +190,8 @@ impl KvStateMachine {
         let Loaded { meta, sessions, leases, auth, versions } = loaded;
         let (index, revision) = (meta.applied.index.0, meta.revision);
         tracing::debug!(target: STORAGE, index, revision, is_lost = lost.is_some(), "opened the store");
-        let leases = Leases::new(leases, &versions.index, meta.revision);
+        let mut leases = Leases::new(leases, &versions.index, meta.revision);
+        leases.set_paused(!meta.follow.takes_writes());
         let published = Published::of(&meta, sessions.len(), leases.hash(), auth.clone());
         let shared = Shared::new(published, versions, leases);
         let hashes = Arc::new(StateHashes::default());
@@ -313,6 +324,11 @@ impl KvStateMachine {
                 self.meta.chain.word(mark.unix_ms);
                 self.meta.chain.word(self.meta.timeline.len() as u64);
             }
+            Action::Follow(step) => {
+                if !self.apply_step(versions, step) {
+                    response = Response::Refused(Refusal::because("the step comes too late"));
+                }
+            }
         }
         self.meta.chain.word(outcome_code(&response));
         self.meta.chain.word(self.sessions.len() as u64);
@@ -343,6 +359,9 @@ impl KvStateMachine {
         }
         if let Some(mark) = Mark::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V3) {
             return Ok(Action::TimeMark(mark));
+        }
+        if let Some(step) = Step::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V4) {
+            return Ok(Action::Follow(step));
         }
         let what = match (Command::decode(payload), decode_raise(payload)) {
             (Ok(command), _) => return Ok(Action::Command(command)),
@@ -441,14 +460,7 @@ impl KvStateMachine {
         if !changes.is_empty() {
             self.meta.revision += 1;
         }
-        for row in changes {
-            self.meta.chain.row((&row).into());
-            self.unsaved_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
-            let (before, lease) = (versions.insert(&row), row.stamp.lease);
-            if before != lease && !(lease.is_none() && raft::mutant!("ttl-keeps-key")) {
-                self.shared.leases().attach(row.key, before, lease);
-            }
-        }
+        changes.into_iter().for_each(|row| self.insert(versions, row));
         match lease {
             Some(LeaseChange::Grant { lease, ttl_ms }) => {
                 tracing::trace!(target: STORAGE, lease = lease.get(), ttl_ms, "granted a lease");
@@ -486,6 +498,16 @@ impl KvStateMachine {
         Ok((response, is_complete))
     }
 
+    /// Adds the newest version of a key.
+    fn insert(&mut self, versions: &Versions, row: Row) {
+        self.meta.chain.row((&row).into());
+        self.unsaved_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        let (before, lease) = (versions.insert(&row), row.stamp.lease);
+        if before != lease && !(lease.is_none() && raft::mutant!("ttl-keeps-key")) {
+            self.shared.leases().attach(row.key, before, lease);
+        }
+    }
+
     fn published(&self) -> Published {
         Published::of(&self.meta, self.sessions.len(), self.shared.leases().hash(), self.auth.clone())
     }
@@ -505,7 +527,8 @@ impl KvStateMachine {
         self.sessions = Sessions::restore(self.limits, loaded.sessions);
         (self.auth, self.is_auth_dirty) = (loaded.auth, false);
         self.unsaved_bytes = 0;
-        let leases = Leases::new(loaded.leases, &loaded.versions.index, self.meta.revision);
+        let mut leases = Leases::new(loaded.leases, &loaded.versions.index, self.meta.revision);
+        leases.set_paused(!self.meta.follow.takes_writes());
         self.shared.leases().replace(leases);
         let replaced = {
             let published = self.published();
@@ -643,30 +666,5 @@ impl StateMachine for KvStateMachine {
         if let Err(error) = self.store_dir.save_index(&index) {
             tracing::warn!(%error, "cannot save the index of the store; the next start takes longer");
         }
-    }
-}
-
-/// A number for each kind of response, for the state hash.
-fn outcome_code(response: &Response) -> u64 {
-    match response {
-        Response::SessionOpened { session } => 0x100 + session.0,
-        Response::Session => 1,
-        Response::Done { .. } => 2,
-        Response::Refused(refusal) => match refusal {
-            Refusal::SessionExpired { .. } => 10,
-            Refusal::ResponseForgotten { .. } => 11,
-            Refusal::SessionFull { .. } => 12,
-            Refusal::RevisionCompacted { .. } => 13,
-            Refusal::RevisionInFuture { .. } => 14,
-            Refusal::DuplicateKey { .. } => 15,
-            Refusal::Unreadable { .. } => 16,
-            Refusal::AlreadyCompacted { .. } => 18,
-            Refusal::LeaseNotFound { .. } => 19,
-            Refusal::LeaseExists { .. } => 20,
-            Refusal::KeyNotFound { .. } => 21,
-            Refusal::Alarm => 22,
-            Refusal::AnswerTooLarge => 23,
-            Refusal::Auth(error) => 0x40 + *error as u64,
-        },
     }
 }

@@ -7,14 +7,15 @@ use std::sync::{Arc, MutexGuard};
 use bytes::Bytes;
 use raft::core::{Index, LogId};
 
-use super::execute;
 use super::leases::Leases;
 use super::mark::VersionMark;
 use super::range::{self, Page, ReadError, State};
 use super::snapshot;
 use super::view::{Pinned, Shared};
+use super::{etcd_hash, execute};
 use crate::auth::Auth;
 use crate::command::{AuthError, Caller, Operation, OperationResult, Range, RangeResult, Refusal, Revision};
+use crate::follow::FollowState;
 use crate::limits::PAGE_BYTES_MAX;
 use crate::store::versions::Staged;
 use crate::store::{Store, StoreError};
@@ -155,6 +156,9 @@ impl KvReader {
         self.pass_gate(caller)?;
         self.shared.pin(|now| {
             now.auth.rights(caller)?.read(&range.range)?;
+            // A restart by a probe would only begin the loading again.
+            now.check_whole()
+                .or_else(|refusal| if *caller == Caller::Cluster { Ok(()) } else { Err(refusal) })?;
             range::readable_revision(range.revision, now.compacted, now.revision)
         })
     }
@@ -181,6 +185,17 @@ impl KvReader {
     #[must_use]
     pub fn timeline(&self) -> Timeline {
         self.shared.lock().published.timeline.clone()
+    }
+
+    /// Whether the cluster follows another store, with the newest and the oldest readable revision.
+    pub(crate) fn follow(&self) -> (Arc<FollowState>, Revision, Revision) {
+        let published = &self.shared.lock().published;
+        (Arc::clone(&published.follow), published.revision, published.compacted)
+    }
+
+    /// Whether each entry so far has raised the revision by one at most.
+    pub(crate) fn has_single_steps(&self) -> bool {
+        self.shared.lock().published.follow.turn == 0
     }
 
     /// The newest revision.
@@ -229,7 +244,7 @@ impl KvReader {
     }
 
     /// Returns a hash over the history up to a revision, or up to the newest. Nodes with equal histories have equal
-    /// hashes, if they are compacted equally. It reads the whole store.
+    /// hashes, if they are compacted equally. From cluster version 4 on, it is the number that etcd's `HashKV` gives. It reads the whole store.
     ///
     /// # Errors
     /// As for [`range`](Self::range).
@@ -237,7 +252,10 @@ impl KvReader {
         let view = self.shared.pin(|now| Ok::<_, StoreError>(now.compacted))?;
         let (newest, compacted) = (view.published.revision, view.published.compacted);
         let revision = range::readable_revision(revision, compacted, newest)?;
-        let hash = snapshot::hash(&view.versions, compacted, revision)?;
+        let hash = match view.published.version >= ClusterVersion::V4 {
+            true => etcd_hash::of(&view, revision)?.into(),
+            false => snapshot::hash(&view.versions, compacted, revision)?,
+        };
         Ok(HistoryHash { hash, revision, compacted })
     }
 

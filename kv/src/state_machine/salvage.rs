@@ -14,6 +14,7 @@ use raft::disk::{Disk, File, OpenMode, SharedDisk};
 
 use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
+use crate::follow::{Changes, Step};
 use crate::store::values::{self, FileList, Place, Remains, Table, TableCopies};
 
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
@@ -125,7 +126,8 @@ fn restore_from(disk: &dyn Disk, place: &Place, value: &WantedValue) -> io::Resu
     Ok(value.restore_record(bytes.into()))
 }
 
-/// Looks through a log for the puts that wrote the values. `state` is any later entry, with the revision after it.
+/// Looks through a log for the puts that wrote the values. `state` is any later entry, with the revision after it, or with 0 if
+/// an entry may have several revisions.
 ///
 /// An entry does not say which revision it made. So a put counts if it has the value's key, length and checksum, and comes early
 /// enough. If several different ones do, or the value ends with its own checksum, none is taken.
@@ -170,6 +172,14 @@ pub(crate) fn from_log<E>(
 /// All puts that an entry may have carried out.
 fn puts(entry: &Entry) -> Vec<Put> {
     let Payload::Command(payload) = &entry.payload else { return Vec::new() };
+    if let Some(Step::Copy(batch)) = Step::decode(payload) {
+        return batch
+            .revisions
+            .iter()
+            .flat_map(Changes::puts)
+            .map(|kv| Put::new(kv.key.clone(), kv.value.clone()))
+            .collect();
+    }
     let Ok(Command { body: CommandBody::Operate { operation, .. }, .. }) = Command::decode(payload) else {
         return Vec::new();
     };

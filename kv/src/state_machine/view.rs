@@ -17,7 +17,8 @@ use super::leases::Leases;
 use super::meta::Meta;
 use super::operation_counts::OperationCounts;
 use crate::auth::Auth;
-use crate::command::Revision;
+use crate::command::{Refusal, Revision};
+use crate::follow::{FollowState, LOADING};
 use crate::store::versions::Versions;
 use crate::timeline::Timeline;
 use crate::version::ClusterVersion;
@@ -38,6 +39,7 @@ pub(crate) struct Published {
     pub(crate) alarms: BTreeSet<u64>,
     pub(crate) version: ClusterVersion,
     pub(crate) timeline: Timeline,
+    pub(crate) follow: Arc<FollowState>,
 }
 
 impl Published {
@@ -54,7 +56,14 @@ impl Published {
             alarms: meta.alarms.clone(),
             version: meta.version,
             timeline: meta.timeline.clone(),
+            follow: Arc::clone(&meta.follow),
         }
+    }
+
+    /// Refuses to show keys that are partly old and partly new.
+    pub(crate) fn check_whole(&self) -> Result<(), Refusal> {
+        let is_loading = self.follow.is_loading(self.revision) && !raft::mutant!("loading-served");
+        if is_loading { Err(Refusal::because(LOADING)) } else { Ok(()) }
     }
 }
 

@@ -6,6 +6,8 @@ mod forwarding;
 mod healing;
 mod member_api;
 mod recovery;
+mod small_node;
+mod takeover;
 mod value_files;
 
 use std::collections::BTreeSet;
@@ -61,10 +63,26 @@ impl StoreSteps<'_> {
                 if let Some(disaster) = disaster {
                     Box::pin(self.recovery(disaster)).await?;
                 }
-                Box::pin(self.healing()).await?;
+                self.operator().await?;
             }
-            Stage::Operator => Box::pin(self.healing()).await?,
+            Stage::Operator => self.operator().await?,
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Must come last in a run, because it pauses the run's nodes.
+    async fn operator(&self) -> Result<(), Failure> {
+        let (moves, others): (Vec<_>, Vec<_>) =
+            self.context.operator.iter().copied().partition(|step| step.act.has_two_sites());
+        if !self.context.operator.is_empty() {
+            self.cluster.machines().for_each(|node| _ = self.cluster.machine(node).pause());
+        }
+        if !others.is_empty() {
+            Box::pin(self.healing(&others)).await?;
+        }
+        for step in moves {
+            Box::pin(takeover::run(&self.context, step)).await?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use super::{root, rust_files};
 /// All coverage points in the source, with the files that contain them.
 fn coverage_points() -> BTreeMap<String, Vec<String>> {
     let mut points: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (path, text) in rust_files(&["raft/src", "kv/src", "kv/client/src"]) {
+    for (path, text) in rust_files(&["raft/src", "kv/src", "kv/client/src", "kv/etcd/src"]) {
         if path.ends_with("raft/src/coverage.rs") {
             continue;
         }

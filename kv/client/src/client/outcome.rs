@@ -82,6 +82,18 @@ impl ClientReason {
         }
     }
 
+    /// The explanation, if the cluster's state forbids the request: for example a write while it follows another store.
+    #[must_use]
+    pub fn refused_because(&self) -> Option<&str> {
+        match self {
+            Self::Refused(Refusal::Unreadable { reason: text })
+            | Self::Server { reason: ServerReason::Invalid(text), .. } => {
+                text.strip_prefix(crate::command::REFUSED)
+            }
+            _ => None,
+        }
+    }
+
     /// The node's reason, if the request or its last attempt needed a damaged value.
     #[must_use]
     pub fn damaged_value(&self) -> Option<&ServerReason> {

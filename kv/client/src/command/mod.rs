@@ -609,8 +609,9 @@ pub enum Refusal {
     /// The caller may not do this, or a change of users and roles is not possible.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// This version cannot apply the command, because it exceeds a limit.
-    #[error("this version cannot apply the command: {reason}")]
+    /// This version cannot apply the command, because it exceeds a limit. Or the cluster is in a state that forbids it: see
+    /// [`ClientReason::refused_because`](crate::client::ClientReason::refused_because).
+    #[error("{}{reason}", if .reason.starts_with(REFUSED) { "" } else { "this version cannot apply the command: " })]
     Unreadable {
         /// The cause.
         reason: String,
@@ -619,6 +620,19 @@ pub enum Refusal {
     /// [`TXN_RANGES_BYTES_MAX`](crate::limits::TXN_RANGES_BYTES_MAX).
     #[error("the transaction was done, but its answer is too large; read the ranges one by one")]
     AnswerTooLarge,
+}
+
+/// The start of the text of a refusal that has no variant of its own, because released enums cannot grow.
+#[doc(hidden)]
+pub const REFUSED: &str = "refused: ";
+
+impl Refusal {
+    /// A refusal for the state that the cluster is in.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn because(why: &str) -> Self {
+        Self::Unreadable { reason: format!("{REFUSED}{why}") }
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use raft::core::{Reason, RequestError};
 use serde::{Deserialize, Serialize};
 
 use super::Reply;
-use crate::command::{AuthError, LeaseId};
+use crate::command::{AuthError, LeaseId, REFUSED};
 use crate::limits::LimitError;
 
 /// Done, not done, or unknown (rule 14). If the store refuses a request, for example because it names a compacted
@@ -34,7 +34,7 @@ pub enum ServerReason {
         what: String,
     },
     /// The request is invalid.
-    #[error("invalid request: {0}")]
+    #[error("{}{}", if .0.starts_with(REFUSED) { "" } else { "invalid request: " }, .0)]
     Invalid(String),
     /// The time of the lease is over, and it is being revoked.
     #[error("lease {lease} is about to end")]
@@ -57,6 +57,13 @@ pub enum ServerReason {
 }
 
 impl ServerReason {
+    /// A refusal for the state that the cluster is in.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refused(why: &str) -> Self {
+        Self::Invalid(format!("{REFUSED}{why}"))
+    }
+
     /// The request needs a damaged value. It is [temporary](Self::is_temporary) if the value may still be repaired.
     #[must_use]
     pub fn damaged_value(what: impl std::fmt::Display, is_temporary: bool) -> Self {

@@ -36,6 +36,8 @@ struct Pass {
     saved_at_ms: Option<u64>,
     versions: Versions<SnapshotReader>,
     keys: Tree,
+    /// Until it is written. See [`Survey::blank`](super::import::Survey::blank).
+    blank: Option<Revision>,
     /// Of the last pair in `keys`. An empty store is at revision 1.
     revision: Revision,
     pages: Pages,
@@ -44,13 +46,22 @@ struct Pass {
 impl Pass {
     fn new(saved: &SavedState, saved_at_ms: Option<u64>) -> Result<Self, StoreError> {
         let (state, versions) = saved.read()?;
-        Ok(Self { state, saved_at_ms, versions, keys: Tree::default(), revision: 1, pages: Pages::new() })
+        Ok(Self {
+            state,
+            saved_at_ms,
+            versions,
+            keys: Tree::default(),
+            blank: saved.blank(),
+            revision: 1,
+            pages: Pages::new(),
+        })
     }
 
     /// Writes until there are pages of at least `bytes`. Returns the layout if the last page is among them.
     fn advance(&mut self, bytes: usize) -> Result<Option<Layout>, StoreError> {
         while self.pages.written.len() < bytes.max(1) {
             let Some(version) = self.versions.next() else {
+                self.add_blank(self.state.revision);
                 self.mark_revision();
                 let buckets =
                     buckets(&self.state, self.saved_at_ms, std::mem::take(&mut self.keys), &mut self.pages);
@@ -60,11 +71,21 @@ impl Pass {
             if version.kv.version == 0 && raft::mutant!("backup-resurrects") {
                 continue;
             }
+            self.add_blank(version.kv.mod_revision - 1);
             self.revision = version.kv.mod_revision;
             let (key, value) = pair(version);
             self.keys.push(&mut self.pages, &key, &value);
         }
         Ok(None)
+    }
+
+    fn add_blank(&mut self, through: Revision) {
+        if let Some(revision) =
+            self.blank.take_if(|blank| *blank <= through).filter(|blank| *blank > self.revision)
+        {
+            self.keys.push(&mut self.pages, &position(revision, 0), &[]);
+            self.revision = revision;
+        }
     }
 
     /// `etcdutl` takes the revision from the last pair, and adds `--bump-revision` to that. But no key has the revision after a

@@ -1,6 +1,6 @@
 //! Restores a cluster from a database.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ pub fn visit<T>(
 ) -> Result<T, BackupError> {
     let import = Import::open(disk, path)?;
     let mut versions = import.versions()?;
-    Ok(visitor(Contents::new(import.state()?, &mut versions)))
+    Ok(visitor(Contents::new(import.survey()?.state, &mut versions)))
 }
 
 /// Does for such a file what [`kv::backup::restore`] does for others.
@@ -120,34 +120,37 @@ fn restore_import(
     bump: u64,
 ) -> Result<(Backup, Origin), BackupError> {
     backup::check_space(disk, data_dir, import.bytes, || import.versions())?;
-    let (state, versions) = (import.state()?, import.versions()?);
-    // Some versions of etcd kept keys whose lease had ended. They must not belong to a later lease with the same id.
-    let leases: BTreeSet<_> = state.leases.keys().copied().collect();
-    let versions = versions.map(|version| {
-        version.map(|Version { order, kv }| {
-            let lease = kv.lease.filter(|lease| leases.contains(lease));
-            Version { order, kv: KeyValue { lease, ..kv } }
-        })
-    });
-    let (found, origin) = backup::restore_state(disk, import.path(), state, versions, data_dir, bump)?;
+    let survey = import.survey()?;
+    let (state, versions) = (survey.state.clone(), import.restored_versions(&survey)?);
+    let (found, origin) =
+        backup::restore_database(disk, import.path(), (state, survey.blank), versions, data_dir, bump)?;
     Ok((Backup { bytes: import.bytes, ..found }, origin))
 }
 
 /// A file whose checksum is right, if it has one.
-struct Import {
-    database: Database,
-    bytes: u64,
+pub(crate) struct Import {
+    pub(super) database: Database,
+    pub(super) bytes: u64,
     /// Signs tokens in the restored cluster. It is the same for all members, and nobody without the file knows it.
-    secret: Bytes,
+    pub(super) secret: Bytes,
+}
+
+/// What one pass over a file finds.
+pub(crate) struct Survey {
+    pub(crate) state: State,
+    /// The revision of the last pair without a key, which `etcdutl snapshot restore --bump-revision` writes.
+    pub(crate) blank: Option<Revision>,
+    /// The revisions of the current versions whose lease has ended, by key. Some versions of etcd kept such keys.
+    pub(super) orphans: BTreeMap<Bytes, Revision>,
 }
 
 /// An error of a file that is intact but cannot be used.
-fn unusable(path: &Path, reason: impl Into<String>) -> BackupError {
+pub(super) fn unusable(path: &Path, reason: impl Into<String>) -> BackupError {
     BackupError::State { path: path.to_owned(), source: StoreError::corrupt("read a backup of etcd", reason) }
 }
 
 impl Import {
-    fn open(disk: &SharedDisk, path: &Path) -> Result<Self, BackupError> {
+    pub(crate) fn open(disk: &SharedDisk, path: &Path) -> Result<Self, BackupError> {
         let import = Self::open_copy(disk, path)?;
         if !has_checksum(import.bytes) {
             let reason = "it has no checksum; save it with `etcdctl snapshot save`, or give --skip-hash-check if it is a \
@@ -157,7 +160,7 @@ impl Import {
         Ok(import)
     }
 
-    fn open_copy(disk: &SharedDisk, path: &Path) -> Result<Self, BackupError> {
+    pub(super) fn open_copy(disk: &SharedDisk, path: &Path) -> Result<Self, BackupError> {
         let database = Database::open(disk, path)?;
         let io = |error| BackupError::State {
             path: path.to_owned(),
@@ -190,7 +193,7 @@ impl Import {
     }
 
     fn inspect(&self) -> Result<Backup, BackupError> {
-        match Backup::of(&self.state()?, self.versions()?) {
+        match Backup::of(&self.survey()?.state, self.versions()?) {
             Ok(found) => Ok(Backup { bytes: self.bytes, ..found }),
             Err(BackupError::State { source, .. }) => {
                 Err(BackupError::State { path: self.path().to_owned(), source })
@@ -199,77 +202,105 @@ impl Import {
         }
     }
 
-    fn path(&self) -> &Path {
+    pub(super) fn path(&self) -> &Path {
         &self.database.path
     }
 
     /// Reads the pairs of a bucket with `parse`, which returns `None` for a malformed one.
-    fn read<'a, T>(
-        &'a self,
+    pub(super) fn read<T, P: Fn(Pair) -> Option<T>>(
+        &self,
         bucket: &'static str,
-        parse: impl Fn(Pair) -> Option<T> + 'a,
-    ) -> Result<impl Iterator<Item = Result<T, BackupError>> + 'a, BackupError> {
-        let malformed = move || unusable(self.path(), format!("the bucket `{bucket}` has a malformed pair"));
-        let pairs = self.database.pairs(bucket)?;
-        Ok(pairs.map(move |pair| parse(pair?).ok_or_else(malformed)))
+        parse: P,
+    ) -> Result<impl Iterator<Item = Result<T, BackupError>> + use<T, P>, BackupError> {
+        let (path, pairs) = (self.path().to_owned(), self.database.pairs(bucket)?);
+        let malformed = move || unusable(&path, format!("the bucket `{bucket}` has a malformed pair"));
+        Ok(pairs.map(move |pair| parse(pair?).ok_or_else(&malformed)))
     }
 
-    /// Leaves out the keys that are too long. [`state`](Self::state) makes sure that they are deleted.
-    fn versions(&self) -> Result<impl Iterator<Item = Result<Version, BackupError>> + '_, BackupError> {
-        Ok(self.all_versions()?.filter(|version| !version.as_ref().is_ok_and(is_too_long)))
+    /// Leaves out the keys that are too long. [`survey`](Self::survey) makes sure that they are deleted.
+    pub(crate) fn versions(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Version, BackupError>> + use<>, BackupError> {
+        let versions = self.read(KEY, stored)?.filter_map(|pair| pair.map(Stored::version).transpose());
+        Ok(versions.filter(|version| !version.as_ref().is_ok_and(is_too_long)))
     }
 
-    /// The last revision that has changed a key which is too long for raftkv. Fails if such a key still exists.
-    fn last_long_key(&self) -> Result<Option<Revision>, BackupError> {
+    /// The same, but orphans have no lease. They must not belong to a later one with the same id.
+    pub(super) fn restored_versions<'a>(
+        &self,
+        survey: &'a Survey,
+    ) -> Result<impl Iterator<Item = Result<Version, BackupError>> + use<'a>, BackupError> {
+        let adopt = |mut version: Version| {
+            let is_orphan = survey.orphans.get(&version.kv.key) == Some(&version.kv.mod_revision);
+            version.kv.lease.take_if(|_| is_orphan);
+            version
+        };
+        Ok(self.versions()?.map(move |version| version.map(adopt)))
+    }
+
+    /// Fails if a key exists that is too long for raftkv.
+    pub(crate) fn survey(&self) -> Result<Survey, BackupError> {
+        let mut survey = Survey { state: self.state()?, blank: None, orphans: BTreeMap::new() };
         // By their hashes, because one key can have megabytes.
-        let (mut existing, mut last) = (BTreeMap::new(), None);
-        for version in self.all_versions()? {
-            let Some(Version { kv, .. }) = Some(version?).filter(is_too_long) else { continue };
-            let hash = Sha256::digest(&kv.key);
-            last = Some(kv.mod_revision);
-            match kv.version {
-                0 => existing.remove(&hash),
-                _ => existing.insert(hash, (kv.key.len(), kv.key.first_chunk::<SHOWN_BYTES>().copied())),
-            };
+        let mut long_keys = BTreeMap::new();
+        for pair in self.read(KEY, stored)? {
+            match pair? {
+                Stored::Blank(revision) => survey.blank = Some(revision),
+                Stored::Marker => {}
+                Stored::Version(version) if is_too_long(&version) => {
+                    let (Version { kv, .. }, state) = (version, &mut survey.state);
+                    // The history is incomplete where it had such a key.
+                    state.compacted =
+                        state.compacted.max(kv.mod_revision.saturating_add(1).min(state.revision));
+                    match kv.version {
+                        0 => long_keys.remove(&Sha256::digest(&kv.key)),
+                        _ => long_keys.insert(
+                            Sha256::digest(&kv.key),
+                            (kv.key.len(), kv.key.first_chunk::<SHOWN_BYTES>().copied()),
+                        ),
+                    };
+                }
+                Stored::Version(Version { kv, .. })
+                    if kv.lease.is_some_and(|it| !survey.state.leases.contains_key(&it)) =>
+                {
+                    survey.orphans.insert(Bytes::copy_from_slice(&kv.key), kv.mod_revision);
+                }
+                Stored::Version(Version { kv, .. }) => _ = survey.orphans.remove(&kv.key),
+            }
         }
-        let Some((bytes, start)) = existing.values().next() else { return Ok(last) };
+        let Some((bytes, start)) = long_keys.values().next() else { return Ok(survey) };
         let reason = format!(
             "a key has {bytes} bytes; keys need 1 to {KEY_BYTES_MAX}. It begins with \"{}\". Delete all such keys in etcd \
              (there are {}), and save a new backup",
             start.as_ref().map_or(&[][..], |start| start).escape_ascii(),
-            existing.len()
+            long_keys.len()
         );
         Err(unusable(self.path(), reason))
     }
 
-    fn all_versions(&self) -> Result<impl Iterator<Item = Result<Version, BackupError>> + '_, BackupError> {
-        // `etcdutl snapshot restore --bump-revision` writes a pair without a value at the new revision. It stays there.
-        let read = |pair: Pair| if pair.value.is_empty() { Some(None) } else { version(pair).map(Some) };
-        Ok(self.read(KEY, read)?.filter_map(Result::transpose))
+    /// A number in the bucket `meta` or `auth`; 0 if it is missing.
+    pub(super) fn number(&self, bucket: &'static str, name: &[u8]) -> Result<u64, BackupError> {
+        let pairs: Vec<Pair> = self.database.pairs(bucket)?.collect::<Result<_, _>>()?;
+        let value = pairs.iter().find(|pair| pair.key == name).and_then(|pair| pair.value.first_chunk::<8>());
+        Ok(value.map_or(0, |value| u64::from_be_bytes(*value)))
     }
 
     fn state(&self) -> Result<State, BackupError> {
-        let meta = self.read(META, |pair| Some((pair.key, pair.value)))?;
-        let meta: BTreeMap<Bytes, Bytes> = meta.collect::<Result<_, _>>()?;
-        let number = |name: &[u8]| {
-            let value = meta.get(name).and_then(|value| value.first_chunk::<8>());
-            value.map_or(0, |value| u64::from_be_bytes(*value))
-        };
-        let compacted = number(COMPACTION_BEGUN).max(number(COMPACTION_DONE));
+        let compacted = self.number(META, COMPACTION_BEGUN)?.max(self.number(META, COMPACTION_DONE)?);
         let newest = self.database.last_key(KEY)?;
         let newest = newest.and_then(|key| key.first_chunk::<8>().map(|newest| u64::from_be_bytes(*newest)));
         let leases = self.read(LEASE, |pair| {
             let Lease { id, ttl } = Lease::decode(pair.value).ok()?;
-            Some((lease(id)?, self::number(ttl).saturating_mul(1000)))
+            Some((lease(id)?, number(ttl).saturating_mul(1000)))
         })?;
-        // An empty store is at revision 1.
-        let revision = newest.unwrap_or_default().max(compacted).max(1);
-        // The history is incomplete where it had such a key.
-        let complete_from = self.last_long_key()?.map_or(0, |last| last.saturating_add(1).min(revision));
         Ok(State {
-            last: LogId { index: Index(number(INDEX).max(1)), term: Term(number(TERM).max(1)) },
-            revision,
-            compacted: compacted.max(complete_from),
+            last: LogId {
+                index: Index(self.number(META, INDEX)?.max(1)),
+                term: Term(self.number(META, TERM)?.max(1)),
+            },
+            // An empty store is at revision 1.
+            revision: newest.unwrap_or_default().max(compacted).max(1),
+            compacted,
             cluster_time_ms: 0,
             state_hash: 0,
             leases: leases.collect::<Result<_, _>>()?,
@@ -323,6 +354,29 @@ fn granted(permissions: Vec<authpb::Permission>) -> Vec<Permission> {
 
 const fn is_too_long(version: &Version) -> bool {
     version.kv.key.len() > KEY_BYTES_MAX
+}
+
+/// A pair in the bucket `key`.
+enum Stored {
+    Version(Version),
+    /// See [`Survey::blank`].
+    Blank(Revision),
+    /// The deletion of no key, with which an export holds its revision.
+    Marker,
+}
+
+impl Stored {
+    fn version(self) -> Option<Version> {
+        if let Self::Version(version) = self { Some(version) } else { None }
+    }
+}
+
+fn stored(pair: Pair) -> Option<Stored> {
+    match pair.key.split_first_chunk::<8>()? {
+        _ if !pair.value.is_empty() => version(pair).map(Stored::Version),
+        (_, [_, _, _, _, _, _, _, _, _, DELETION]) => Some(Stored::Marker),
+        (revision, _) => Some(Stored::Blank(u64::from_be_bytes(*revision))),
+    }
 }
 
 fn version(pair: Pair) -> Option<Version> {

@@ -22,14 +22,20 @@ mod export;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod import;
+mod logged;
+#[doc(hidden)]
+pub mod migrate;
 mod pages;
 mod reader;
+mod wal;
 mod writer;
 
 pub(crate) use export::Export;
+pub(crate) use import::Import;
 pub use import::{
     has_checksum, inspect, inspect_copy, is_database, restore, restore_copy, saved_at_ms, visit,
 };
+pub(crate) use pages::fnv1a as key_hash;
 
 /// The size of the SHA-256 checksum at the end of a backup.
 const CHECKSUM_BYTES: usize = 32;

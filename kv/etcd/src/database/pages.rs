@@ -32,7 +32,7 @@ pub(super) const BUCKET_BYTES: usize = 16;
 pub(super) const HEADER_BYTES: usize = 56;
 
 /// The checksum of a header.
-pub(super) fn fnv1a(bytes: &[u8]) -> u64 {
+pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3)
     })

@@ -1,6 +1,7 @@
 //! Reads a database.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv::backup::BackupError;
@@ -17,10 +18,11 @@ const PAGE_BYTES_MAX: u64 = 64 << 10;
 /// How many pages a damaged file may make the reader descend.
 const DEPTH_MAX: usize = 64;
 
-/// An open database file.
+/// An open database file. Cheap to clone.
+#[derive(Clone)]
 pub(super) struct Database {
     pub(super) path: PathBuf,
-    file: Box<dyn File>,
+    file: Arc<dyn File>,
     header: Header,
     /// How many pages the file holds, whatever its header says.
     pages: u64,
@@ -126,7 +128,7 @@ impl Database {
         let header = headers.max_by_key(|header| header.transaction);
         let header = header.ok_or_else(|| damaged(path, 0, "it has no valid header"))?;
         let pages = file.len().map_err(at)? / header.page_bytes;
-        Ok(Self { path: path.to_owned(), file, header, pages })
+        Ok(Self { path: path.to_owned(), file: file.into(), header, pages })
     }
 
     pub(super) fn file(&self) -> &dyn File {
@@ -173,12 +175,12 @@ impl Database {
         Ok(None)
     }
 
-    fn pairs_from(&self, root: Option<Page>) -> Pairs<'_> {
-        Pairs { database: self, open: root.into_iter().map(|page| (page, 0)).collect(), visited: 0 }
+    fn pairs_from(&self, root: Option<Page>) -> Pairs {
+        Pairs { database: self.clone(), open: root.into_iter().map(|page| (page, 0)).collect(), visited: 0 }
     }
 
     /// All pairs of a bucket in order. There are none if the bucket does not exist.
-    pub(super) fn pairs(&self, bucket: &str) -> Result<Pairs<'_>, BackupError> {
+    pub(super) fn pairs(&self, bucket: &str) -> Result<Pairs, BackupError> {
         Ok(self.pairs_from(self.bucket(bucket)?))
     }
 
@@ -198,15 +200,15 @@ impl Database {
 }
 
 /// The pairs of a bucket in order.
-pub(super) struct Pairs<'a> {
-    database: &'a Database,
+pub(super) struct Pairs {
+    database: Database,
     /// The pages from the root to the current leaf, each with the number of its next element.
     open: Vec<(Page, usize)>,
     /// How many pages were read. In a tree, that is at most once each.
     visited: u64,
 }
 
-impl Pairs<'_> {
+impl Pairs {
     /// The next pair, or `None` if another page must be looked at first.
     fn step(&mut self) -> Result<Option<Pair>, BackupError> {
         let depth = self.open.len();
@@ -238,7 +240,7 @@ impl Pairs<'_> {
     }
 }
 
-impl Iterator for Pairs<'_> {
+impl Iterator for Pairs {
     type Item = Result<Pair, BackupError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -256,7 +258,7 @@ impl Iterator for Pairs<'_> {
     }
 }
 
-fn unreadable(path: &Path, error: std::io::Error) -> BackupError {
+pub(super) fn unreadable(path: &Path, error: std::io::Error) -> BackupError {
     BackupError::State { path: path.to_owned(), source: StoreError::io("read a backup", error) }
 }
 

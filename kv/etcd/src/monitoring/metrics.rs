@@ -33,6 +33,7 @@ use tonic::{Code, Status};
 use super::peers::{Peers, show_ids};
 use crate::ETCD_VERSION;
 use crate::messages::header::member_id;
+use crate::proto::raftkvpb::FollowReport;
 use crate::services::upgrade::commit;
 use etcd_proto::DESCRIPTORS;
 
@@ -193,6 +194,44 @@ fn of_concerns(concerns: &[Concern]) -> MetricFamily {
         "What needs a person: second_cluster, empty_member, list_differs, data_set_aside, backups_failing.";
     let count = |kind: &ConcernKind| concerns.iter().filter(|concern| concern.kind == *kind).count() as u64;
     gauges("raftkv_concerns", help, "kind", ConcernKind::ALL.iter().map(|kind| (kind.name(), count(kind))))
+}
+
+fn of_following(report: &FollowReport) -> [MetricFamily; 6] {
+    let (contact, hashes) = (report.contact.unwrap_or_default(), report.hashes);
+    let seconds = |age_ms: Option<u64>| age_ms.map_or(-1.0, |age_ms| age_ms as f64 / 1e3);
+    [
+        (
+            "raftkv_takes_writes",
+            "Whether this cluster takes writes, and not its source or its standby.",
+            f64::from(u8::from(report.takes_writes)),
+        ),
+        (
+            "raftkv_source_lag_revisions",
+            "By how many revisions the side that takes no writes is behind.",
+            contact.lag as f64,
+        ),
+        (
+            "raftkv_source_contact_age_seconds",
+            "The time since the source has answered; -1 if it has not.",
+            seconds(report.contact.map(|it| it.age_ms)),
+        ),
+        (
+            "raftkv_source_hash_age_seconds",
+            "The time since the hashes of both sides were compared; -1 if they were not.",
+            seconds(hashes.map(|it| it.age_ms)),
+        ),
+        (
+            "raftkv_source_hash_differs",
+            "Whether the hashes differed then.",
+            f64::from(u8::from(hashes.is_some_and(|it| !it.equal))),
+        ),
+        (
+            "raftkv_source_problems",
+            "The number of problems with the source that `raftkv status` lists.",
+            report.problems.len() as f64,
+        ),
+    ]
+    .map(|(name, help, value)| family(name, help, MetricType::GAUGE, value))
 }
 
 fn of_memory(memory: &Memory) -> [MetricFamily; 3] {
@@ -356,6 +395,7 @@ impl Metrics {
         families
             .extend(of_totals(&api.monitor().totals().await).chain(of_damage(api.monitor().value_damage())));
         families.push(of_concerns(&api.monitor().concerns()));
+        families.extend(of_following(&crate::follow::report(api).await));
         families.extend(of_memory(api.quotas().memory()));
         // The id depends on the cluster.
         if cluster != 0 {

@@ -19,6 +19,7 @@ use super::auth::Auth;
 use super::cluster::Cluster;
 use super::condition::Condition;
 use super::election::Election;
+use super::follow::Follow;
 use super::grpc::requests::{self, Early, Received, RequestBody};
 use super::grpc::responses::{self, REPORT_BYTES};
 use super::grpc::traffic::Traffic;
@@ -44,6 +45,7 @@ use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::condition_server::ConditionServer;
+use crate::proto::raftkvpb::follow_server::FollowServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
 use crate::proto::raftkvpb::journal_server::JournalServer;
 use crate::proto::raftkvpb::peers_server::PeersServer;
@@ -225,6 +227,7 @@ async fn dispatch_generated(
         Some("etcdserverpb.Maintenance") => call!(MaintenanceServer::new(Maintenance(api, resources))),
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("raftkvpb.Condition") => call!(ConditionServer::new(Condition(api))),
+        Some("raftkvpb.Follow") => call!(FollowServer::new(Follow(api))),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Journal") => call!(JournalServer::new(Journal(api))),
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),

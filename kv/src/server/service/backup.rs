@@ -12,7 +12,7 @@ use raft::core::{Entry, Index, Payload, Reason};
 use raft::node::RaftHandle;
 use raft::snapshot::{ChunkReader, SnapshotError, SnapshotFile, SnapshotReader};
 
-use crate::backup::{self, State, Versions};
+use crate::backup::{State, Versions};
 use crate::command::{Command, CommandBody, Response};
 use crate::store::StoreError;
 use crate::wire::{BackupBegun, ServerReason};
@@ -21,6 +21,7 @@ use super::Service;
 use super::open_backups::{BACKUPS_MAX, IDLE_MAX};
 use super::parts::Data;
 use crate::client::ClientError;
+use crate::follow::Step;
 use crate::server::local::{Attached, run_on};
 
 impl Service {
@@ -115,7 +116,7 @@ impl Data<'_> {
         }
         let file = raft.snapshot_from(applied).await;
         let file = file.map_err(|reason| self.local_error(reason.into()))?;
-        Ok(SavedState { raft: raft.clone(), file })
+        Ok(SavedState { raft: raft.clone(), file, blank: reader.follow().0.blank })
     }
 }
 
@@ -123,16 +124,25 @@ impl Data<'_> {
 pub struct SavedState {
     raft: RaftHandle<Response>,
     file: SnapshotFile,
+    blank: Option<crate::command::Revision>,
 }
 
 impl SavedState {
+    /// See [`FollowState::blank`](crate::follow::FollowState::blank).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn blank(&self) -> Option<crate::command::Revision> {
+        self.blank
+    }
+
     /// Reads the state from its beginning. This and the versions block, so use them on a thread for such work.
     ///
     /// # Errors
     /// The file is damaged, or the disk failed.
     pub fn read(&self) -> Result<(State, Versions<SnapshotReader>), StoreError> {
         let reader = self.raft.snapshot_frames(&self.file).and_then(ChunkReader::into_state);
-        backup::read(reader.map_err(|error| StoreError::io("open a snapshot", error.into()))?)
+        let reader = reader.map_err(|error| StoreError::io("open a snapshot", error.into()))?;
+        Versions::open_whole(reader).map(|(head, versions)| (head.into(), versions))
     }
 }
 
@@ -141,6 +151,7 @@ fn has_writes(raft: &RaftHandle<Response>, mut after: Index, through: Index) -> 
     let is_write = |entry: &Entry| match &entry.payload {
         Payload::Command(bytes) => {
             matches!(Command::decode(bytes), Ok(Command { body: CommandBody::Operate { .. }, .. }))
+                || matches!(Step::decode(bytes), Some(Step::Copy(_)))
         }
         _ => false,
     };

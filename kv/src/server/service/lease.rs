@@ -18,6 +18,7 @@ use super::{Api, Running, Service};
 use crate::auth::Rights;
 use crate::client::{ClientError, Consistency};
 use crate::command::{Access, AuthError, LeaseId};
+use crate::follow::NO_WRITES;
 use crate::server::forward::wrong_answer;
 use crate::server::local::{Attached, run_on};
 use crate::server::usage::Meter;
@@ -49,6 +50,7 @@ impl Service {
             Renewed::Yes | Renewed::NoLease => Ok(()),
             Renewed::Pending(renewal) => Ok(renewal.replicated().await?),
             Renewed::TooLate => Err(ServerReason::LeaseEnding { lease }),
+            Renewed::Paused => Err(ServerReason::refused(NO_WRITES)),
         }
     }
 
@@ -66,7 +68,7 @@ impl Service {
         let left_ms = leases.left_ms(lease, now_ms);
         Ok(Reply::Lease(leases.get(lease).map(|(ttl_ms, keys)| LeaseReport {
             ttl_ms,
-            left_ms,
+            left_ms: if leases.is_paused() { ttl_ms } else { left_ms },
             keys: if with_keys { keys.cloned().collect() } else { Vec::new() },
         })))
     }

@@ -11,6 +11,7 @@ mod addresses;
 mod backup;
 mod concerns;
 mod damage;
+mod follow;
 mod lease;
 mod limits;
 mod members;
@@ -62,10 +63,11 @@ pub(crate) use addresses::without_repeats;
 pub use backup::SavedState;
 pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
+pub use follow::{Agent, FollowView, LeaseFacts};
 pub(crate) use limits::{InFlight, Limiter, Permit};
 pub(crate) use members::{check_changes, next_id};
 pub use overview::{BackupState, MemberHealth};
-pub use parts::{Access, Cluster, Data, Monitor, Quotas};
+pub use parts::{Access, Cluster, Data, Follow, Monitor, Quotas};
 pub use quorum_check::MemberChangeError;
 pub(crate) use quotas::WATCHES_PER_REQUEST;
 pub use quotas::{ConnectionQuota, RequestPermit, WatchPermit};
@@ -110,6 +112,7 @@ pub(crate) struct Service {
     pub(crate) heals: std::sync::atomic::AtomicBool,
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
+    agent: OnceLock<Weak<dyn Agent>>,
 }
 
 /// A request that this member works on.
@@ -189,6 +192,7 @@ impl Service {
                 concerns: std::sync::Mutex::default(),
                 heals: false.into(),
                 client: OnceLock::new(),
+                agent: OnceLock::new(),
             }
         })
     }

@@ -39,4 +39,7 @@ parts! {
     monitor -> Monitor;
     /// The limits on requests, and what a connection may hold.
     quotas -> Quotas;
+    /// Following another store.
+    #[doc(hidden)]
+    follow -> Follow;
 }

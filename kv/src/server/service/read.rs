@@ -151,7 +151,7 @@ impl Data<'_> {
         let local_error = |reason| self.local_error(reason);
         service.local.options.requests.check(&operation).map_err(|limit| local_error(limit.into()))?;
 
-        let reader = self.up_to_date(consistency).await?.reader.clone();
+        let reader = self.reader_of_keys(consistency).await?.clone();
         let operation = Arc::new(operation);
         meter.enter(Stage::Queue);
         let mut room = Room::for_range(self.0).await;
@@ -213,7 +213,13 @@ impl Api {
             .requests
             .check_read(keys)
             .map_err(|limit| self.local_error(limit.into()))?;
-        Ok(&self.up_to_date(consistency).await?.reader)
+        self.reader_of_keys(consistency).await
+    }
+
+    async fn reader_of_keys(&self, consistency: Consistency) -> Result<&KvReader, ClientError> {
+        let node = self.up_to_date(consistency).await?;
+        self.confirm_with_source(node, consistency).await.map_err(|reason| self.local_error(reason))?;
+        Ok(&node.reader)
     }
 
     /// Reads a page of a range for a client that goes to another member if this one cannot answer now.
@@ -226,6 +232,7 @@ impl Api {
     ) -> Result<RangeResult, ReadFailure> {
         self.service.local.options.requests.check_read(&range.range).map_err(ServerReason::from)?;
         let node = self.service.confirm(consistency, timeout).await?;
+        self.confirm_with_source(node, consistency).await?;
         self.read(&node.reader, range, page, &mut meter).await
     }
 

@@ -26,7 +26,7 @@ use raft::transport::PeerRequest;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::{Service, survey};
+use super::{Service, follow, survey};
 use crate::server::local::{Attached, run_on};
 use crate::server::tasks::value_requests;
 use crate::version::{ClusterVersion, encode_raise};
@@ -261,6 +261,10 @@ pub(crate) async fn answer_calls(
     while let Some(request) = requests.recv().await {
         if request.request.starts_with(survey::MAGIC) {
             tokio::spawn(survey::answer(service.clone(), request));
+            continue;
+        }
+        if request.request.starts_with(follow::MAGIC) {
+            tokio::spawn(follow::answer(service.clone(), request));
             continue;
         }
         if request.request.starts_with(value_requests::MAGIC) {

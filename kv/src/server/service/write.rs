@@ -84,11 +84,23 @@ impl Service {
             Ok(Running::Proposal { proposed: raft.propose_start(payload, body.growth())?, _permit })
         };
         let must_verify = self.must_verify(body);
-        if !must_verify && let Some(permit) = self.writes.proposals.try_acquire() {
+        let compaction = match body {
+            CommandBody::Operate { operation: Operation::Compact { revision }, .. } => {
+                self.agent.get().map(|_| *revision)
+            }
+            _ => None,
+        };
+        if !must_verify
+            && compaction.is_none()
+            && let Some(permit) = self.writes.proposals.try_acquire()
+        {
             return start(self, body, Copies::default(), permit);
         }
         let (service, body) = (Arc::clone(self), body.clone());
         Ok(Running::new(async move {
+            if let Some(revision) = compaction {
+                service.before_compaction(revision).await;
+            }
             let copies = match must_verify {
                 true => service.local.in_time(timeout, service.read_deciding(&body)).await??,
                 false => Copies::default(),

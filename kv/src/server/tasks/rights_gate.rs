@@ -17,6 +17,7 @@ use raft::core::{Configuration, Entry, Index, LogId, NodeId, Payload};
 use raft::node::RaftHandle;
 
 use crate::command::{Command, CommandBody, Operation, Response};
+use crate::follow::{Event, Step};
 use crate::server::local::{Attached, Local, run_on};
 #[cfg(doc)]
 use crate::state_machine::KvReader;
@@ -114,4 +115,5 @@ fn changes_users(entry: &Entry) -> bool {
     let Payload::Command(payload) = &entry.payload else { return false };
     let body = Command::decode(payload).map(|command| command.body);
     matches!(body, Ok(CommandBody::Operate { operation: Operation::Auth(_), .. }))
+        || matches!(Step::decode(payload), Some(Step::InTurn(_, Event::Users(..))))
 }

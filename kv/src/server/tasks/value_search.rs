@@ -20,12 +20,12 @@ const LOG_BYTES: u64 = 1 << 20;
 /// After this time, a file that cannot be read is kept aside, so that the member can write snapshots again.
 pub(super) const UNREADABLE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// An entry, and the revision after it.
+/// An entry, and the revision after it. That is 0 if an entry may have several revisions.
 pub(super) type Point = (Index, Revision);
 
 /// The point of a member's state. In this order, the entry is not earlier than the revision.
 pub(super) fn point_of(reader: &KvReader) -> Point {
-    let revision = reader.revision();
+    let revision = Some(reader.revision()).filter(|_| reader.has_single_steps()).unwrap_or(0);
     (reader.applied().index, revision)
 }
 

@@ -127,6 +127,10 @@ impl Schedule {
         self.due.contains_key(&id)
     }
 
+    pub(super) fn has_renewals(&self) -> bool {
+        !self.renewed.is_empty()
+    }
+
     pub(super) fn is_proposed(&self, id: LeaseId) -> bool {
         self.proposed.contains(&id)
     }
@@ -139,7 +143,7 @@ impl Schedule {
     /// When the next entry is due. `applied_ms` is the time of the last one of any kind, and `earliest_ms` the earliest
     /// checkpoint.
     pub(super) fn next_ms(&self, applied_ms: u64, earliest_ms: Option<u64>) -> Option<u64> {
-        if !self.renewed.is_empty() {
+        if self.has_renewals() {
             return Some(0);
         }
         // The next leader does not count the time since the last entry. That must be a small part of what a lease has

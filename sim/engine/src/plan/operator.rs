@@ -11,6 +11,9 @@ const RUNS_PER_MILLE: u32 = 80;
 
 const STEPS: usize = 4;
 
+/// How many of 1,000 operators go on with two sites.
+const TWO_SITES_PER_MILLE: u32 = 500;
+
 /// One thing that an operator does. The next one begins when the cluster is whole again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperatorStep {
@@ -61,11 +64,28 @@ pub enum Act {
     LoseAll,
     /// One member of a cluster that works is recovered while no member has self-healing.
     RecoverWithoutHealing,
+    /// A cluster takes over from another one at its addresses, and gives back, several times.
+    TakeOver,
+    /// Two sites are each other's standby in turn, until one is lost.
+    PromoteStandby,
+}
+
+impl Act {
+    /// Whether the step has two clusters of its own.
+    pub const fn has_two_sites(self) -> bool {
+        matches!(self, Self::TakeOver | Self::PromoteStandby)
+    }
 }
 
 pub(super) fn steps(seed: u64, scenario: &Scenario) -> Vec<OperatorStep> {
     let mut random = Random::stream(seed, "operator");
     let has_steps = scenario.operator || (!scenario.harsh && random.chance(RUNS_PER_MILLE));
-    let step = |_| OperatorStep { act: *random.pick(Act::value_variants()), seed: random.next_u64() };
-    (0..if has_steps { STEPS } else { 0 }).map(step).collect()
+    let acts: Vec<Act> = Act::value_variants().iter().copied().filter(|act| !act.has_two_sites()).collect();
+    let step = |_| OperatorStep { act: *random.pick(&acts), seed: random.next_u64() };
+    let mut steps: Vec<_> = (0..if has_steps { STEPS } else { 0 }).map(step).collect();
+    if has_steps && random.chance(TWO_SITES_PER_MILLE) {
+        let act = *random.pick(&[Act::TakeOver, Act::TakeOver, Act::PromoteStandby]);
+        steps.push(OperatorStep { act, seed: random.next_u64() });
+    }
+    steps
 }

@@ -32,20 +32,15 @@ use pods::{PODS, Pods};
 const PATIENCE_NS: u64 = 6 * SECOND;
 
 impl StoreSteps<'_> {
-    /// Must come last in a run, because it pauses the run's nodes.
-    pub(super) async fn healing(&self) -> Result<(), Failure> {
-        if self.context.operator.is_empty() {
-            return Ok(());
-        }
+    pub(super) async fn healing(&self, steps: &[OperatorStep]) -> Result<(), Failure> {
         self.note("a self-healing cluster starts, of the pods p0 to p2");
-        self.cluster.machines().for_each(|node| _ = self.cluster.machine(node).pause());
         let mut operator = Operator {
             context: &self.context,
             pods: Pods::new(&self.context),
             random: Random::new(0),
             size: 3,
         };
-        let result = Box::pin(operator.run()).await;
+        let result = Box::pin(operator.run(steps)).await;
         (0..PODS).for_each(|pod| operator.pods.stop(pod));
         result
     }
@@ -61,12 +56,12 @@ struct Operator<'a> {
 }
 
 impl Operator<'_> {
-    async fn run(&mut self) -> Result<(), Failure> {
+    async fn run(&mut self, steps: &[OperatorStep]) -> Result<(), Failure> {
         self.start_all();
         self.settle().await?;
         // A founder without any entry has nothing to recover from.
         self.pass(SECOND).await?;
-        for &OperatorStep { act, seed } in self.context.operator.iter() {
+        for &OperatorStep { act, seed } in steps {
             self.random = Random::new(seed);
             if self.size > 3 && matches!(act, Act::AbandonRecovery | Act::ShortList | Act::OldVolume) {
                 self.shrink().await?;
@@ -106,6 +101,7 @@ impl Operator<'_> {
             Act::OldVolume => self.old_volume().await,
             Act::LoseAll => self.lose_all().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
+            Act::TakeOver | Act::PromoteStandby => unreachable!("{act:?} has clusters of its own"),
         }
     }
 

@@ -31,10 +31,9 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::scenario::NetworkScenario;
 use crate::simulation::SECOND;
+pub(super) use crate::steps::small_node::DATA_DIR;
 
 pub(super) const PODS: usize = 5;
-
-pub(super) const DATA_DIR: &str = "/data";
 
 /// The time until a process that has exited is started again.
 const RESTART_NS: u64 = 2 * SECOND;

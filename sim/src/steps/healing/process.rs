@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -19,20 +18,16 @@ use kv::state_machine::KvOptions;
 use kv::store::StoreKind;
 use kv::wire::Contact;
 use raft::clock::timeout;
-use raft::core::{Config, Member, NodeId};
+use raft::core::{Member, NodeId};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 use raft::net::{BoxStream, Remote};
-use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
-use raft::wal::WalOptions;
+use raft::node::{Environment, StopReason};
 
 use super::pods::{DATA_DIR, Pods, Volume, name};
-use crate::constants::draw;
-use crate::context::RunContext;
-use crate::env::blocking::SimBlocking;
 use crate::env::disk::SimDisk;
-use crate::random::derive;
 use crate::simulation::MILLISECOND;
+use crate::steps::small_node;
 
 /// Only there to be given the member's API.
 struct NoFrontEnd;
@@ -182,16 +177,7 @@ impl Pods {
     }
 
     fn environment(&self, pod: usize, seed: u64, disk: &SimDisk) -> Environment {
-        let RunContext { time, scenario, .. } = &self.context;
-        let (delays, slowness) = (scenario.job_delays.clone(), Arc::new(AtomicU32::new(1)));
-        let blocking =
-            SimBlocking::new(time.clone(), self.trace.clone(), 0, seed, delays, slowness, Arc::new(|_| {}));
-        Environment {
-            clock: Arc::new(self.clock()),
-            net: Arc::new(self.network.of_host(pod)),
-            disk: Arc::new(disk.clone()),
-            blocking: Arc::new(blocking),
-        }
+        small_node::environment(&self.context, (&self.network, &self.trace), pod, seed, disk)
     }
 
     pub(super) fn setup(&self, pod: usize, seed: u64) -> NodeSetup {
@@ -199,43 +185,12 @@ impl Pods {
         let context =
             Contact { client: client.clone(), name: name(self.state.lock().pods[pod].name) }.to_context();
         let members = [(id, Member { context, ..Member::at(&peer) })].into();
-        let mut raft =
-            NodeOptions::new(core_config(id, derive(seed, "node")), DATA_DIR.into(), peer, members);
-        raft.tick = Duration::from_millis(40);
-        raft.wal = WalOptions { segment_bytes: 4 << 10, recycled_max: 1 };
-        raft.space =
-            SpaceOptions { low_bytes: 64 << 10, critical_bytes: 32 << 10, ballast_bytes: 0, check_ticks: 50 };
-        (raft.peer.connect_timeout, raft.peer.backoff_max) = (Duration::from_millis(500), raft.tick * 5);
-        raft.peer.read_idle_max = Duration::from_secs(3);
-        // New members soon need a snapshot.
-        (raft.checkpoint_bytes, raft.snapshot_entries, raft.snapshot_log_bytes) = (
-            draw("the pods' checkpoint_bytes", 2 << 10, &[512]),
-            draw("the pods' snapshot_entries", 50, &[5, 500]),
-            0,
-        );
-        (raft.retain_log_bytes, raft.keep_log_bytes, raft.keep_log_ticks) = (1 << 10, 0, 0);
+        let raft = small_node::options(id, seed, peer, members);
         let state = self.state.lock();
         let Volume { disk, store, .. } = &state.pods[pod].volume;
         let disk = disk.clone();
         store.powered_like(move || disk.is_off());
         let kv = KvOptions::new(raft.data_dir.join("store"), StoreKind::Memory(store.clone()));
         NodeSetup { raft, kv, server: ServerOptions::new(id, client, BTreeMap::new()) }
-    }
-}
-
-fn core_config(id: NodeId, seed: u64) -> Config {
-    Config {
-        id,
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 2,
-        append_bytes_max: draw("the pods' append_bytes_max", 8 << 10, &[256]),
-        inflight_messages_max: draw("the pods' inflight_messages_max", 8, &[1]),
-        inflight_bytes_max: 64 << 10,
-        log_bytes_max: 1 << 20,
-        uncommitted_bytes_max: u64::MAX,
-        unapplied_bytes_max: u64::MAX,
-        failover_ticks: draw("the pods' failover_ticks", 2, &[0, 5]),
-        reads_pending_max: 64,
-        seed,
     }
 }

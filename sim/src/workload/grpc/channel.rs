@@ -26,7 +26,7 @@ pub(super) const NOT_CONNECTED: &str = "the connection was refused";
 #[derive(Clone)]
 pub struct Channel {
     net: SimNet,
-    node: u8,
+    address: String,
     metadata: HeaderMap,
 }
 
@@ -53,7 +53,12 @@ impl Channel {
     /// Like [`new`](Self::new), without the certificate that clients have in runs with users.
     pub fn anonymous(context: &RunContext, client: u16, node: u8) -> Self {
         let host = usize::from(context.scenario.machines()) + usize::from(client) - 1;
-        Self { net: context.network.of_host(host), node, metadata: HeaderMap::new() }
+        Self::to(context.network.of_host(host), format!("n{node}:client"))
+    }
+
+    /// From any host to any address.
+    pub fn to(net: SimNet, address: String) -> Self {
+        Self { net, address, metadata: HeaderMap::new() }
     }
 
     /// Adds metadata to each call, such as `token`, `hasleader` or `grpc-timeout`.
@@ -72,9 +77,9 @@ impl Channel {
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
-        let Self { net, node, metadata: mut headers } = self.with(frame::PATH, parts.uri.path());
+        let Self { net, address, metadata: mut headers } = self.with(frame::PATH, parts.uri.path());
         headers.extend(parts.headers);
-        let stream = net.connect(&format!("n{node}:client")).await;
+        let stream = net.connect(&address).await;
         let (from, mut to) = tokio::io::split(stream.map_err(|_| Status::unavailable(NOT_CONNECTED))?);
         let sending = Sending(tokio::spawn(async move { frame::send(&mut to, &headers, body).await }));
         let mut from = BufReader::with_capacity(1 << 10, from);

@@ -23,10 +23,11 @@ type Overview = [(Member, Result<MemberHealth, String>)];
 pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
     let mut options = TopOptions::default();
     options.rows_max = ROWS_MAX;
-    let (overview, why, top) = futures_util::future::join3(
+    let (overview, why, top, follow) = futures_util::future::join4(
         api.monitor().overview(),
         api.monitor().why(),
         api.monitor().top(options),
+        crate::follow::report(api),
     )
     .await;
     let reports = || overview.iter().filter_map(|(_, health)| Some(&health.as_ref().ok()?.report));
@@ -49,6 +50,8 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         "leader": leader.map(|leader| leader.id.to_string()),
         "term": term,
         "has_alarm": !api.monitor().known_alarms().is_empty(),
+        "following": printable(&follow.summary),
+        "source_problems": follow.problems.iter().map(printable).collect::<Value>(),
         "quorum": quorum(&overview, leader),
         "members": members.collect::<Value>(),
         "events": events.collect::<Value>(),

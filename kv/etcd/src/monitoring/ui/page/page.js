@@ -127,6 +127,7 @@ function showAnswer(state, source) {
   const problem = own?.refusal ? "refuses" : own?.state?.leader === null ? "knows no leader" : "does not answer";
   const reason = source === home ? "" : `, because ${location.host} ${problem}`;
   showText("cluster", `cluster ${state.cluster_id ?? state.cluster} · cluster version ${state.cluster_version}`);
+  showText("following", state.following ?? "");
   showText("source", `${time(state.now_ms ?? Date.now())}, as seen by ${nameOf(state, state.member)}${reason}`);
   byId("source").className = reason ? "warn" : "";
 }

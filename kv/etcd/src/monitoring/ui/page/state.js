@@ -5,6 +5,8 @@
  * @property {string | null} cluster
  * @property {string} [cluster_id] The id as all commands show it. `cluster` is the one in etcd's API.
  * @property {number | null} cluster_version
+ * @property {string} [following] Which side takes writes, if the cluster has a source or a standby. Release 0.2.0 sends none.
+ * @property {string[]} [source_problems]
  * @property {string} member The id of the member that collected this.
  * @property {number | null} now_ms Its wall clock.
  * @property {string | null} leader

@@ -45,6 +45,7 @@ export function judge(state) {
   const details = state.members.flatMap((member) => problemsOf(state, member));
   const backup = newestBackup(state);
   if (backup?.isOverdue) details.push(`The last backup is overdue: one is due every ${duration(backup.interval_s)}.`);
+  details.push(...(state.source_problems ?? []).map((problem) => `The source: ${problem}.`));
   if (state.has_alarm) details.push("An alarm is raised; `etcdctl alarm disarm` clears it.");
   /** @type {(headline: string) => Verdict} */
   const bad = (headline) => ({ tone: "bad", headline, details });

@@ -1,0 +1,241 @@
+//! `raftkv cut` and `raftkv promote`: ask the cluster to change the side that takes writes, and say which one does afterwards.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use etcd::proto::raftkvpb::follow_client::FollowClient;
+use etcd::proto::raftkvpb::switch_request::Action;
+use etcd::proto::raftkvpb::switch_response::Outcome;
+use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, SwitchRequest, SwitchResponse};
+use futures_util::future::select_ok;
+use raft::clock::{Clock, RealClock, sleep};
+use serde_json::{Value, json};
+use tonic::Code;
+
+use crate::cli::{CutArgs, CutCommand, GlobalArgs, StandbyArgs, SwitchArgs};
+use crate::commands::login::{channel, log_in, with_token};
+use crate::failure::{Failure, NEGATIVE};
+use crate::output::{print, print_json, terminal};
+
+/// How long the cluster may take for its checks and the switch, and then to agree on the outcome.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub(crate) async fn cut(args: &CutArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let action = match args.command {
+        None => Action::Cut,
+        Some(CutCommand::Back) => Action::Back,
+        Some(CutCommand::Finish) => Action::Finish,
+    };
+    let request = SwitchRequest {
+        action: action.into(),
+        skip_address_check: args.skip_address_check,
+        ..Default::default()
+    };
+    switch(request, args.switch, global.clone()).await
+}
+
+pub(crate) async fn promote(args: &StandbyArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let request =
+        SwitchRequest { action: Action::Promote.into(), accept_loss: args.accept_loss, ..Default::default() };
+    switch(request, args.switch, global.clone()).await
+}
+
+/// The report of the first of these endpoints that has one, and that endpoint.
+pub(crate) async fn report(
+    endpoints: &[String],
+    confirmed: bool,
+    global: &GlobalArgs,
+) -> Result<(FollowReport, String), Failure> {
+    let ask = |endpoint: &String| {
+        let endpoint = endpoint.clone();
+        Box::pin(async move {
+            let mut client = FollowClient::new(channel(global, &endpoint, global.timeout)?);
+            match client.report(FollowReportRequest { confirmed }).await {
+                Ok(report) => Ok((report.into_inner(), endpoint)),
+                Err(status) if status.code() == Code::Unimplemented => Err(Failure::NotDone(format!(
+                    "{endpoint} is not raftkv 0.3.0 or later; give --endpoints the members' own addresses, not those of their fronts"
+                ))),
+                Err(status) => Err(Failure::NotDone(format!(
+                    "no majority of the cluster answers ({endpoint}: {})",
+                    status.message()
+                ))),
+            }
+        })
+    };
+    if endpoints.is_empty() {
+        return Err(Failure::NotDone("no endpoint is given".to_owned()));
+    }
+    select_ok(endpoints.iter().map(ask)).await.map(|(answer, _)| answer)
+}
+
+/// A report as a part of a command's JSON.
+pub(crate) fn json(report: &FollowReport) -> Value {
+    json!({
+        "phase": report.phase,
+        "takes_writes": report.takes_writes,
+        "lag": report.contact.map(|it| it.lag),
+        "source_revision": report.contact.map(|it| it.revision),
+        "contact_age_ms": report.contact.map(|it| it.age_ms),
+        "hashes": report.hashes.map(|it| json!({ "revision": it.revision, "equal": it.equal, "age_ms": it.age_ms })),
+        "failure": Some(&report.failure).filter(|failure| !failure.is_empty()),
+        "problems": report.problems,
+    })
+}
+
+fn is_switching(report: &FollowReport) -> bool {
+    matches!(&*report.phase, "cutting" | "returning")
+}
+
+/// Whether the cluster is where the action leads.
+fn has_arrived(action: Action, report: &FollowReport) -> bool {
+    match action {
+        Action::Cut => matches!(&*report.phase, "mirroring" | "took_over") && report.takes_writes,
+        Action::Back => report.phase == "following",
+        Action::Finish | Action::Promote => report.phase == "took_over" && report.takes_writes,
+    }
+}
+
+fn side(report: &FollowReport) -> &'static str {
+    match (report.takes_writes, report.fenced_by) {
+        (true, _) => "raftkv takes writes",
+        (false, 0) if is_switching(report) => "neither side takes writes until the switch ends",
+        (false, 0) => "the source takes writes",
+        (false, _) => "this cluster takes no writes",
+    }
+}
+
+async fn ask(request: SwitchRequest, endpoint: &str, global: &GlobalArgs) -> Result<SwitchResponse, Failure> {
+    let mut client = FollowClient::new(channel(global, endpoint, SWITCH_TIMEOUT)?);
+    match client.switch(with_token(global, request)).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status)
+            if matches!(
+                status.code(),
+                Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated
+            ) =>
+        {
+            Err(Failure::NotDone(format!(
+                "{}; give a user with the role `root` with --user or RAFTKV_USER",
+                status.message()
+            )))
+        }
+        Err(status) => {
+            let lines = vec![format!("{endpoint} has not answered: {}", status.message())];
+            Ok(SwitchResponse { outcome: Outcome::Interrupted.into(), lines, pause_ms: 0 })
+        }
+    }
+}
+
+async fn switch(
+    mut request: SwitchRequest,
+    args: SwitchArgs,
+    mut global: GlobalArgs,
+) -> Result<ExitCode, Failure> {
+    let (deadline, mut told) = (RealClock.now() + args.wait, Vec::new());
+    loop {
+        let (before, endpoint) = report(&global.endpoints, true, &global).await?;
+        if has_arrived(request.action(), &before) {
+            let lines = vec!["there is nothing to do".to_owned()];
+            return show(
+                &SwitchResponse { outcome: Outcome::Done.into(), lines, pause_ms: 0 },
+                &before,
+                &global,
+            );
+        }
+        (request.turn, request.dry_run) = (before.turn, args.dry_run);
+        let response = ask(request, &endpoint, &global).await?;
+        let why = response.lines.join("; ");
+        match response.outcome() {
+            Outcome::NotYet if RealClock.now() < deadline => {
+                if std::mem::replace(&mut told, response.lines.clone()) != response.lines && !global.json {
+                    eprintln!("waiting: {}", terminal::message(&why));
+                }
+                sleep(&RealClock, PAUSE).await;
+                // The source's users may have arrived meanwhile.
+                global.token = log_in(&global).await?;
+            }
+            Outcome::NotYet | Outcome::Refused => {
+                let state = if before.summary.is_empty() { side(&before) } else { &before.summary };
+                return Err(Failure::NotDone(format!("{why}. Nothing has changed: {state}")));
+            }
+            Outcome::Ready | Outcome::NeedsConsent => return show(&response, &before, &global),
+            Outcome::Done | Outcome::Interrupted => return conclude(request, response, &global).await,
+        }
+    }
+}
+
+/// Finds out what has become of a switch that may have begun.
+async fn conclude(
+    request: SwitchRequest,
+    mut response: SwitchResponse,
+    global: &GlobalArgs,
+) -> Result<ExitCode, Failure> {
+    let (deadline, why) = (RealClock.now() + SETTLE_TIMEOUT, response.lines.join("; "));
+    let after = loop {
+        match report(&global.endpoints, true, global).await {
+            Ok((after, _)) if !is_switching(&after) => break after,
+            _ if RealClock.now() < deadline => sleep(&RealClock, PAUSE).await,
+            _ if response.outcome() == Outcome::Done => {
+                return Err(Failure::PartlyDone(
+                    "the switch is done, but no majority of the cluster answers any more".to_owned(),
+                ));
+            }
+            _ => {
+                return Err(Failure::PartlyDone(format!(
+                    "{why}. No majority of the cluster answers, so clients may be held; start its members, and `raftkv status` \
+                     says which side takes writes"
+                )));
+            }
+        }
+    };
+    if has_arrived(request.action(), &after) && after.turn > request.turn {
+        if response.outcome() != Outcome::Done {
+            response = SwitchResponse { outcome: Outcome::Done.into(), ..Default::default() };
+        }
+        return show(&response, &after, global);
+    }
+    Err(
+        match (after.turn == request.turn, Some(&after.failure).filter(|it| !it.is_empty()).unwrap_or(&why)) {
+            (true, _) => Failure::PartlyDone(format!(
+                "{why}. So far {}, but the switch may still begin; check `raftkv status`",
+                side(&after)
+            )),
+            (false, why) if after.phase == "took_over" => {
+                Failure::NotDone(format!("the way back has ended: {why}. Now {}", side(&after)))
+            }
+            (false, why) => {
+                Failure::NotDone(format!("the switch was called off: {why}. Now {}", side(&after)))
+            }
+        },
+    )
+}
+
+fn show(response: &SwitchResponse, report: &FollowReport, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    let (outcome, headline) = match response.outcome() {
+        Outcome::Ready => {
+            ("ready", format!("ready; {} until the command runs without --dry-run", side(report)))
+        }
+        Outcome::NeedsConsent => {
+            ("needs_consent", "nothing has changed; to go on as below, add --accept-loss".to_owned())
+        }
+        _ if response.pause_ms > 0 => {
+            ("done", format!("{}, after a pause of {} ms", side(report), response.pause_ms))
+        }
+        _ => ("done", side(report).to_owned()),
+    };
+    if global.json {
+        let mut all = json(report);
+        (all["outcome"], all["pause_ms"], all["notes"]) =
+            (outcome.into(), response.pause_ms.into(), response.lines.clone().into());
+        print_json(&all)?;
+    } else {
+        print(headline.as_bytes())?;
+        response
+            .lines
+            .iter()
+            .try_for_each(|line| print(format!("- {}", terminal::message(line)).as_bytes()))?;
+    }
+    Ok(if response.outcome() == Outcome::NeedsConsent { ExitCode::from(NEGATIVE) } else { ExitCode::SUCCESS })
+}

@@ -1,0 +1,66 @@
+//! Reaches the store that `--source` names.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd::follow::{Endpoint, Source};
+use raft::clock::RealClock;
+
+use crate::cli::SourceArgs;
+use crate::config::{Scheme, check_address, read_text, split_url};
+use crate::failure::Failure;
+use crate::net::{Connector, NodeNet};
+use crate::tls::TlsFiles;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// etcd closes a connection that is probed more often than every five seconds.
+const PROBE_AFTER: Duration = Duration::from_secs(10);
+/// Large enough for a snapshot between two sites.
+const WINDOW_BYTES: u32 = 8 << 20;
+
+/// The scheme and the address in a URL of a flag.
+pub(crate) fn parse_url<'a>(flag: &str, url: &'a str) -> Result<(Scheme, &'a str), Failure> {
+    let (Some(scheme), address) = split_url(url) else {
+        return Err(Failure::NotDone(format!(
+            "{flag} needs URLs that begin with http:// or https://, not {url:?}"
+        )));
+    };
+    check_address(flag, address)?;
+    Ok((scheme, address))
+}
+
+pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
+    let (ca, cert, key) = (args.source_cacert.clone(), args.source_cert.clone(), args.source_key.clone());
+    let files = TlsFiles { ca, cert, key, ..TlsFiles::default() };
+    let credentials = files.ca.is_some().then(|| raftkv_tls::Credentials::load(files.into())).transpose();
+    let net = NodeNet { credentials: credentials.map_err(|error| Failure::NotDone(error.to_string()))? };
+    net.credentials.iter().for_each(raftkv_tls::Credentials::follow);
+    let endpoint = |url: &String| {
+        let (scheme, address) = parse_url("--source", url)?;
+        match (scheme, &net.credentials) {
+            (Scheme::Https, None) => return Err(Failure::NotDone(format!("{url} needs --source-cacert"))),
+            (Scheme::Http, Some(_)) => {
+                return Err(Failure::NotDone(format!("{url} means no TLS, but --source-cacert asks for it")));
+            }
+            _ => {}
+        }
+        // The connector adds TLS.
+        let server = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
+        let server = server.map_err(|error| Failure::NotDone(format!("{url}: {error}")))?;
+        let server = server
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(PROBE_AFTER)
+            .keep_alive_timeout(PROBE_AFTER);
+        let server =
+            server.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(4 * WINDOW_BYTES);
+        Ok(Endpoint::new(url, server.connect_with_connector_lazy(Connector(net.clone(), address.to_owned()))))
+    };
+    let source =
+        Source::new(args.source.iter().map(endpoint).collect::<Result<_, _>>()?, Arc::new(RealClock));
+    Ok(Arc::new(match args.source_user.clone().zip(args.source_password_file.as_deref()) {
+        Some((name, file)) => {
+            source.with_user(name, read_text(file)?.trim_end_matches(['\r', '\n']).to_owned())
+        }
+        None => source,
+    }))
+}

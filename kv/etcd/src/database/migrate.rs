@@ -1,0 +1,150 @@
+//! Makes the data directory of a new member from etcd's, with the same revisions and the same history, and verifies it.
+
+use std::path::{Path, PathBuf};
+
+use kv::backup::{self, Backup, BackupError, State, Version};
+use kv::command::Revision;
+use raft::disk::SharedDisk;
+use raft::disk::remove::{self, Replacement};
+use raft::snapshot::{files, restore_dir};
+
+use super::import::{Import, unusable};
+use super::{INDEX, META, logged, wal};
+
+/// The files of a member of etcd that has stopped.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// Its `member/snap/db`.
+    pub database: PathBuf,
+    /// Its `member/wal`.
+    pub log: PathBuf,
+}
+
+/// What is read.
+#[derive(Clone, Copy, Debug)]
+pub enum From<'a> {
+    /// The member with the newest log among these, which must be of one cluster.
+    Members(&'a [Member]),
+    /// A file from `etcdctl snapshot save`.
+    Snapshot(&'a Path),
+}
+
+/// What the new member has.
+#[derive(Clone, Debug)]
+pub struct Migrated {
+    /// Its state.
+    pub backup: Backup,
+    /// The number that `HashKV` gives for it.
+    pub hash: u32,
+    /// The database that was read.
+    pub database: PathBuf,
+    /// How many revisions were only in the log.
+    pub revisions_from_log: u64,
+    /// How many members etcd's cluster has.
+    pub members: usize,
+    /// How many keys had a lease that has ended. They have none now, so the hash is not etcd's.
+    pub orphans: usize,
+}
+
+/// Creates the data directory. It must be empty. `scratch` is another empty directory. `progress` gets the name of each step.
+///
+/// # Errors
+/// See [`BackupError`]. etcd's files are only read. After an error, no member can start from the directory.
+pub fn migrate(
+    disk: &SharedDisk,
+    from: From<'_>,
+    (data_dir, scratch): (&Path, &Path),
+    progress: &mut dyn FnMut(&str),
+) -> Result<Migrated, BackupError> {
+    backup::check_data_dir(disk, data_dir)?;
+    progress("reading the database");
+    let (import, entries) = match from {
+        From::Snapshot(path) => (Import::open(disk, path)?, Vec::new()),
+        From::Members(members) => newest(disk, members)?,
+    };
+    let mut survey = import.survey()?;
+    let saved = survey.state.revision;
+    let added = logged::replay(&import, &mut survey, &entries, (disk, scratch))?;
+    let versions = || Ok(import.restored_versions(&survey)?.chain(added.iter().cloned().map(Ok)));
+    let (state, blank) = (&survey.state, survey.blank);
+    progress("hashing its history");
+    let hash = backup::etcd_hash(state, blank, |visit| {
+        versions()?.try_for_each(|it| it.map(|version| visit(&version)))
+    })?;
+    progress("writing the data directory");
+    backup::check_space(disk, data_dir, import.bytes, versions)?;
+    let (backup, _) =
+        backup::restore_database(disk, import.path(), (state.clone(), blank), versions()?, data_dir, 0)?;
+    progress("verifying it");
+    let found = hash_of_directory(disk, data_dir, state, blank);
+    if found.as_ref().ok() != Some(&hash) {
+        discard(disk, data_dir)?;
+        return Err(unusable(
+            data_dir,
+            format!("the data directory has the hash {}, but etcd's data has {hash}", found?),
+        ));
+    }
+    let (members, database) = (import.database.pairs("members")?.count(), import.path().to_owned());
+    Ok(Migrated {
+        backup,
+        hash,
+        database,
+        revisions_from_log: state.revision - saved,
+        members,
+        orphans: survey.orphans.len(),
+    })
+}
+
+/// Removes the state that [`migrate`] has written.
+///
+/// # Errors
+/// The disk has failed.
+pub fn discard(disk: &SharedDisk, data_dir: &Path) -> Result<(), BackupError> {
+    let removed = remove::tree(&**disk, &restore_dir(data_dir), Replacement::Source);
+    removed.map_err(|source| BackupError::Directory { path: data_dir.to_owned(), source })
+}
+
+fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Entry>), BackupError> {
+    let mut newest: Option<(Import, wal::Tail)> = None;
+    for Member { database, log } in members {
+        let import = Import::open_copy(disk, database)?;
+        let tail = wal::read(disk, log, import.number(META, INDEX)?)?;
+        match &newest {
+            Some((other, known)) if known.cluster != tail.cluster => {
+                return Err(unusable(
+                    database,
+                    format!("it is of another cluster than {}", other.path().display()),
+                ));
+            }
+            Some((_, known)) if known.last >= tail.last => {}
+            _ => newest = Some((import, tail)),
+        }
+    }
+    newest
+        .map(|(import, tail)| (import, tail.entries))
+        .ok_or_else(|| unusable(Path::new(""), "no directory of etcd is given"))
+}
+
+/// Reads back what was written.
+fn hash_of_directory(
+    disk: &SharedDisk,
+    data_dir: &Path,
+    state: &State,
+    blank: Option<Revision>,
+) -> Result<u32, BackupError> {
+    let path = files(disk, &restore_dir(data_dir))?
+        .pop()
+        .ok_or_else(|| unusable(data_dir, "its state is missing"))?;
+    let versions = |visit: &mut dyn FnMut(&Version)| {
+        backup::visit(disk, &path, |found| {
+            let head = |state: &State| {
+                (state.revision, state.compacted, state.leases.clone(), state.auth.users().clone())
+            };
+            if head(&found.state) != head(state) {
+                return Err(unusable(&path, "it has other revisions, leases or users"));
+            }
+            found.versions.map(|version| version.map(|version| visit(&version))).collect::<Result<(), _>>()
+        })?
+    };
+    backup::etcd_hash(state, blank, versions)
+}

@@ -1,0 +1,153 @@
+//! Reads etcd's write-ahead log.
+//!
+//! A file is named `SEQUENCE-INDEX.wal`, after its first entry. It has frames: a length of 8 bytes in little endian, a [`Record`], and
+//! padding to a multiple of 8 bytes, whose size is in the length's highest byte. Each record has the CRC-32C of all data up to its own.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use kv::backup::BackupError;
+use prost::Message;
+use raft::disk::{OpenMode, SharedDisk};
+
+use super::reader::{damaged, unreadable};
+
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+/// Has the checksum at the end of the file before.
+const CHECKSUM: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
+const SECTOR_BYTES: usize = 512;
+
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    crc: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct Metadata {
+    #[prost(uint64, tag = "2")]
+    cluster: u64,
+}
+
+#[derive(Message)]
+struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+}
+
+/// An entry of etcd's Raft log.
+#[derive(Message)]
+pub(super) struct Entry {
+    /// 0 unless it changes the members.
+    #[prost(int32, tag = "1")]
+    pub(super) kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) index: u64,
+    #[prost(bytes = "vec", tag = "4")]
+    pub(super) data: Vec<u8>,
+}
+
+/// The end of a log.
+#[derive(Default)]
+pub(super) struct Tail {
+    pub(super) cluster: u64,
+    /// The term and the index of the last entry.
+    pub(super) last: (u64, u64),
+    /// The entries that the database lacks. The log may not know yet that they are committed.
+    pub(super) entries: Vec<Entry>,
+    /// The index up to which the member has taken a snapshot, or received one.
+    snapshot: u64,
+    crc: u32,
+}
+
+/// Reads the log in `dir`, whose entries up to `applied` are in the database.
+pub(super) fn read(disk: &SharedDisk, dir: &Path, applied: u64) -> Result<Tail, BackupError> {
+    let first_index =
+        |name: &str| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
+    let mut names = disk.list(dir).map_err(|error| unreadable(dir, error))?;
+    names.retain(|name| first_index(name).is_some());
+    names.sort();
+    let first = names.iter().rposition(|name| first_index(name) <= Some(applied)).unwrap_or(0);
+    let mut tail = Tail::default();
+    for (number, name) in names.iter().enumerate().skip(first) {
+        let path = dir.join(name);
+        let content = disk.open(&path, OpenMode::Read).and_then(|file| {
+            let mut content = vec![0; usize::try_from(file.len()?).map_err(std::io::Error::other)?];
+            file.read_at(&mut content, 0).map(|_| content)
+        });
+        let content = Bytes::from(content.map_err(|error| unreadable(&path, error))?);
+        let added = tail.add_file(&content, applied, number + 1 == names.len());
+        added.map_err(|(at, why)| damaged(&path, at as u64, why))?;
+    }
+    let is_whole = (applied + 1..).zip(&tail.entries).all(|(index, entry)| entry.index == index);
+    if names.is_empty() || !is_whole || tail.snapshot > applied + tail.entries.len() as u64 {
+        let why = format!(
+            "the log does not continue the database, which ends with entry {applied}; start etcd once, and stop it"
+        );
+        return Err(damaged(dir, 0, &why));
+    }
+    Ok(tail)
+}
+
+impl Tail {
+    fn add_file(&mut self, file: &Bytes, applied: u64, is_last: bool) -> Result<(), (usize, &'static str)> {
+        let mut at = 0;
+        while let Some(head) = file
+            .get(at..)
+            .and_then(<[u8]>::first_chunk)
+            .map(|head| u64::from_le_bytes(*head))
+            .filter(|it| *it > 0)
+        {
+            let (start, padding) = (at + 8, if head >> 63 == 1 { (head >> 56) as usize & 7 } else { 0 });
+            let end = usize::try_from(head & (u64::MAX >> 8))
+                .map_or(usize::MAX, |bytes| start.saturating_add(bytes));
+            let record = file.get(start..end).and_then(|bytes| Record::decode(file.slice_ref(bytes)).ok());
+            match record.and_then(|record| self.add(record, applied)) {
+                Some(()) => at = end + padding,
+                None if is_last && is_torn(file, start, end.saturating_add(padding)) => break,
+                None => return Err((at, "a record of the log has a wrong checksum")),
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if the record is damaged.
+    fn add(&mut self, Record { kind, crc, data }: Record, applied: u64) -> Option<()> {
+        let expected = match kind {
+            CHECKSUM if self.crc == 0 => crc,
+            _ => crc32c::crc32c_append(self.crc, &data),
+        };
+        self.crc = Some(crc).filter(|crc| *crc == expected)?;
+        match kind {
+            METADATA => self.cluster = Metadata::decode(data).ok()?.cluster,
+            SNAPSHOT => self.snapshot = self.snapshot.max(Snapshot::decode(data).ok()?.index),
+            ENTRY => {
+                let entry = Entry::decode(data).ok()?;
+                // A later leader has replaced these.
+                self.entries.truncate(self.entries.partition_point(|old| old.index < entry.index));
+                self.last = (entry.term, entry.index);
+                self.entries.extend(Some(entry).filter(|entry| entry.index > applied));
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+/// Whether a record was being written at a crash: the file ends within it, or one of its sectors is still empty.
+fn is_torn(file: &[u8], start: usize, end: usize) -> bool {
+    let Some(record) = file.get(start..end) else {
+        return file.len() - start < 16 << 20 && end - start < 1 << 31;
+    };
+    let (first, rest) = record.split_at(record.len().min(SECTOR_BYTES - start % SECTOR_BYTES));
+    std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(|part| part.iter().all(|byte| *byte == 0))
+}

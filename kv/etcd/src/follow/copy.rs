@@ -1,0 +1,228 @@
+//! Watches all keys of the source, and proposes each revision as it was.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream};
+use kv::command::{KeyValue, Revision};
+use kv::follow::{Batch, Change, Changes, Step};
+use tonic::{Code, Streaming};
+
+use super::{Follower, Problem, Session};
+use crate::messages::convert::{lease, number};
+use crate::messages::header::signed;
+use crate::proto::etcdserverpb::watch_client::WatchClient;
+use crate::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use crate::proto::mvccpb;
+
+pub(super) const JOB: &str = "copy";
+
+/// An entry ends before it gets larger, unless it has only one revision.
+pub(super) const ENTRY_BYTES: usize = 512 << 10;
+
+/// After this time without events, the source is asked whether there should be some.
+const SILENCE: Duration = Duration::from_secs(2);
+
+/// etcd reads all later revisions again for each thousand that it sends. So a snapshot is cheaper than a watch from further back.
+const WATCHED_MAX: Revision = 100_000;
+
+/// Turns the source's versions into entries.
+pub(super) struct Copier<'a> {
+    follower: &'a Follower,
+    /// Is asked about leases, unless they come from a snapshot.
+    session: Option<&'a Session>,
+    /// Its revisions are complete.
+    batch: Batch,
+    bytes: usize,
+    /// The revision of the last version.
+    open: Option<Changes>,
+    /// Further changes for revisions within a gap.
+    pub(super) additions: BTreeMap<Revision, Vec<Change>>,
+}
+
+impl<'a> Copier<'a> {
+    /// Continues after the revision that `first` names.
+    pub(super) const fn new(follower: &'a Follower, session: Option<&'a Session>, first: Batch) -> Self {
+        Self { follower, session, batch: first, bytes: 0, open: None, additions: BTreeMap::new() }
+    }
+
+    /// Adds the next version. Without an order, it follows the one before it.
+    pub(super) async fn add(&mut self, order: Option<u32>, kv: KeyValue) -> Result<(), Problem> {
+        let revision = kv.mod_revision;
+        if self.open.as_ref().is_none_or(|open| open.revision != revision) {
+            self.close(revision).await?;
+        }
+        let open = self.open.get_or_insert_with(|| Changes { revision, changes: Vec::new() });
+        let order = order.unwrap_or_else(|| u32::try_from(open.changes.len()).unwrap_or(u32::MAX));
+        open.changes.push(Change::Version { order, kv });
+        Ok(())
+    }
+
+    /// All revisions before `next` are complete.
+    pub(super) async fn close(&mut self, next: Revision) -> Result<(), Problem> {
+        if let Some(mut open) = self.open.take() {
+            open.changes.extend(self.additions.remove(&open.revision).unwrap_or_default());
+            self.push(open).await?;
+        }
+        while let Some((revision, changes)) =
+            self.additions.first_entry().filter(|it| *it.key() < next).map(|it| it.remove_entry())
+        {
+            self.push(Changes { revision, changes }).await?;
+        }
+        Ok(())
+    }
+
+    async fn push(&mut self, mut changes: Changes) -> Result<(), Problem> {
+        let bytes_max = raft::drawn!(ENTRY_BYTES, 200);
+        if self.bytes + changes.bytes() > bytes_max {
+            self.flush(0).await?;
+        }
+        if changes.bytes() > bytes_max {
+            raft::sometimes!("follow/revision-condensed");
+            changes = self.follower.api.follow().condensed(changes).await?;
+        }
+        self.bytes += changes.bytes();
+        self.batch.revisions.push(changes);
+        Ok(())
+    }
+
+    /// Proposes the complete revisions, and waits until they are applied. The cluster then has at least revision `through`.
+    pub(super) async fn flush(&mut self, through: Revision) -> Result<(), Problem> {
+        let through = self.batch.revisions.last().map_or(through, |last| last.revision.max(through));
+        if through <= self.batch.after {
+            return Ok(());
+        }
+        let next = Batch {
+            after: through,
+            gap_end: self.batch.gap_end,
+            blank: self.batch.blank,
+            ..Batch::default()
+        };
+        let mut batch = Batch { through, ..std::mem::replace(&mut self.batch, next) };
+        self.bytes = 0;
+        if let Some(fault) = batch.fault() {
+            return Err(
+                format!("cannot copy the source: {fault}; compact the source beyond that revision").into()
+            );
+        }
+        if let Some(session) = self.session {
+            // An id can be used again with another time to live.
+            let named: BTreeSet<_> =
+                batch.revisions.iter().flat_map(Changes::puts).filter_map(|kv| kv.lease).collect();
+            let found = super::leases::times_to_live(session, named).await?;
+            batch.leases = found.into_iter().filter_map(|(lease, ttl_ms)| Some((lease, ttl_ms?))).collect();
+        }
+        match self.follower.api.follow().propose(&Step::Copy(batch)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                Err(format!("revision {through} was copied twice, and the second copy was ignored").into())
+            }
+            Err(why) => Err(format!("cannot copy revision {through}: {why}").into()),
+        }
+    }
+}
+
+fn version(event: mvccpb::Event) -> KeyValue {
+    let (is_put, kv) = (event.r#type() == mvccpb::event::EventType::Put, event.kv.unwrap_or_default());
+    KeyValue {
+        key: kv.key,
+        value: kv.value,
+        create_revision: number(kv.create_revision),
+        mod_revision: number(kv.mod_revision),
+        version: if is_put { number(kv.version) } else { 0 },
+        lease: lease(kv.lease),
+    }
+}
+
+impl Follower {
+    pub(super) async fn copy(&self) -> Result<(), Problem> {
+        let result = self.copy_until_failure().await;
+        // The source may come back with another history.
+        self.notes().hashes.take_if(|(_, is_equal, _)| *is_equal);
+        result
+    }
+
+    async fn copy_until_failure(&self) -> Result<(), Problem> {
+        loop {
+            let view = self.api.follow().confirmed().await?;
+            let (session, own) = (self.session().await?, view.revision);
+            self.note_contact(session.revision);
+            let Some(lag) = session.revision.checked_sub(own) else {
+                let theirs = session.revision;
+                return Err(format!(
+                    "the source is back at revision {theirs}, but this cluster has copied revision {own} from it; keep this cluster \
+                     if the source has lost data, and otherwise start it anew with empty data directories"
+                )
+                .into());
+            };
+            let must_load = view.state.users.is_none()
+                || view.state.is_loading(own)
+                || lag > raft::drawn!(WATCHED_MAX, 20);
+            if must_load || *self.wants_snapshot.borrow() || session.compacted(own).await?.is_some() {
+                Box::pin(self.load(&session, &view)).await?;
+                continue;
+            }
+            let mut wants_snapshot = self.wants_snapshot.subscribe();
+            tokio::select! {
+                biased;
+                _ = wants_snapshot.wait_for(|wants| *wants).map(drop) => {}
+                ended = Box::pin(self.watch(&session, own)) => ended?,
+            }
+        }
+    }
+
+    /// Returns when a compaction has overtaken the watch.
+    async fn watch(&self, session: &Session, after: Revision) -> Result<(), Problem> {
+        let first = after + if raft::mutant!("revision-skipped") { 2 } else { 1 };
+        let mut responses = open_watch(session, first).await?;
+        let (mut copier, mut expected) =
+            (Copier::new(self, Some(session), Batch { after, ..Batch::default() }), 0);
+        loop {
+            // What has arrived meanwhile goes into one entry.
+            let response = match responses.message().now_or_never() {
+                Some(response) => response,
+                None => {
+                    copier.flush(0).await?;
+                    self.note_success(JOB);
+                    session.wait(SILENCE, responses.message()).await
+                }
+            };
+            let response = match response {
+                Err(status) if status.code() == Code::DeadlineExceeded && copier.batch.after >= expected => {
+                    expected = self.session().await?.revision;
+                    continue;
+                }
+                response => response?.ok_or("the source has ended the watch")?,
+            };
+            expected = 0;
+            if response.compact_revision > 0 {
+                return copier.flush(0).await;
+            }
+            if response.canceled {
+                return Err(format!("the source has refused the watch: {}", response.cancel_reason).into());
+            }
+            for event in response.events {
+                copier.add(None, version(event)).await?;
+            }
+            if !response.fragment {
+                copier.close(0).await?;
+            }
+        }
+    }
+}
+
+async fn open_watch(session: &Session, first: Revision) -> Result<Streaming<pb::WatchResponse>, Problem> {
+    let all = Bytes::from_static(b"\0");
+    let create = pb::WatchCreateRequest {
+        key: all.clone(),
+        range_end: all,
+        start_revision: signed(first),
+        fragment: true,
+        ..Default::default()
+    };
+    let requests =
+        stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
+    let mut client = WatchClient::new(session.endpoint.clone()).max_decoding_message_size(usize::MAX);
+    Ok(session.call(client.watch(requests.chain(stream::pending()))).await?)
+}

@@ -1,0 +1,126 @@
+//! Says which side takes writes, and how the other one is doing.
+
+use std::time::Duration;
+
+use kv::follow::Phase;
+use kv::server::{Api, FollowView};
+use prost::Message;
+
+use super::{Follower, REPORT, message};
+use crate::proto::raftkvpb::{FollowReport, HashComparison, SourceContact};
+
+/// How long the leader may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The leader's report, or else what this member knows.
+pub(crate) async fn report(api: &Api) -> FollowReport {
+    let (follow, view) = (api.follow(), api.follow().view().unwrap_or_default());
+    let mut own = FollowReport { has_source: follow.has_agent(), ..of_state(&view) };
+    if own.has_source || super::copies(&view) || super::mirrors(&view) {
+        let answer = tokio::select! {
+            biased;
+            answer = follow.ask(None, message(REPORT, 0)) => answer,
+            () = api.sleep(TIMEOUT) => Err("the leader does not answer".to_owned()),
+        };
+        match answer.and_then(|answer| FollowReport::decode(answer).map_err(|error| error.to_string())) {
+            Ok(leaders) if leaders.turn >= own.turn => return leaders,
+            Ok(_) => {}
+            Err(why) => own.problems.push(why),
+        }
+    }
+    with_summary(own, &view, None)
+}
+
+fn of_state(view: &FollowView) -> FollowReport {
+    let phase = match view.state.phase {
+        Phase::Own => "own",
+        Phase::Following => "following",
+        Phase::Cutting(_) => "cutting",
+        Phase::Mirroring => "mirroring",
+        Phase::Returning => "returning",
+        Phase::TookOver => "took_over",
+    };
+    FollowReport {
+        phase: phase.to_owned(),
+        turn: view.state.turn,
+        revision: view.revision,
+        takes_writes: view.state.takes_writes(),
+        fenced_by: view.state.fence.map_or(0, |fence| fence.by),
+        failure: view.state.failure.clone(),
+        ..FollowReport::default()
+    }
+}
+
+fn with_summary(report: FollowReport, view: &FollowView, activity: Option<&str>) -> FollowReport {
+    let (lag, failure) = (report.contact.map(|contact| contact.lag), &report.failure);
+    let behind = lag.map_or_else(String::new, |lag| format!(", {lag} revisions behind"));
+    let mut parts = vec![match view.state.phase {
+        _ if report.fenced_by != 0 => {
+            format!("this cluster takes no writes: its standby {:x} has closed it", report.fenced_by)
+        }
+        Phase::Own if !report.has_source => return report,
+        Phase::Own if view.revision > 1 => {
+            "this cluster takes writes; it has keys of its own, so it does not follow its source".to_owned()
+        }
+        Phase::Own => "this cluster is empty, and does not follow its source yet".to_owned(),
+        Phase::Following => format!("the source takes writes; this cluster follows it{behind}"),
+        Phase::Cutting(_) => "a switch to this cluster is under way".to_owned(),
+        Phase::Mirroring => {
+            format!("this cluster takes writes; the source is kept current for the way back{behind}")
+        }
+        Phase::Returning => "a switch back to the source is under way".to_owned(),
+        Phase::TookOver if !report.has_source => return report,
+        Phase::TookOver if !failure.is_empty() => {
+            format!("this cluster takes writes; the way back has ended: {failure}")
+        }
+        Phase::TookOver => "this cluster takes writes; it has taken over from its source".to_owned(),
+    }];
+    parts.extend(activity.map(|activity| format!("it {activity}")));
+    parts.extend(report.hashes.map(|HashComparison { revision, equal, age_ms }| {
+        format!(
+            "the hashes {} at revision {revision}, {} s ago",
+            if equal { "were equal" } else { "DIFFERED" },
+            age_ms / 1_000
+        )
+    }));
+    let mut problems = report.problems.clone();
+    match view.state.phase {
+        _ if failure.is_empty() => {}
+        Phase::TookOver => {
+            problems.push("`raftkv cut back` is not possible any more; remove --source".to_owned())
+        }
+        _ => parts.push(format!("the last switch was called off: {failure}")),
+    }
+    if report.hashes.is_some_and(|hashes| !hashes.equal) {
+        problems.push(
+            "this cluster is no true copy of its source; start it anew with empty data directories"
+                .to_owned(),
+        );
+    }
+    FollowReport { summary: parts.join("; "), problems, ..report }
+}
+
+impl Follower {
+    pub(super) fn report(&self) -> FollowReport {
+        let (view, notes) = (self.view(), self.notes());
+        let age_ms = |at| u64::try_from(self.since(at).as_millis()).unwrap_or(u64::MAX);
+        let mut report = FollowReport { has_source: true, ..of_state(&view) };
+        if super::copies(&view) || super::mirrors(&view) {
+            report.contact = notes.contact.map(|(revision, at)| {
+                let mirrored = Some(revision.max(*self.mirrored.borrow())).filter(|_| super::mirrors(&view));
+                let lag = mirrored
+                    .map_or(revision.saturating_sub(view.revision), |it| view.revision.saturating_sub(it));
+                let revision = mirrored.unwrap_or(revision);
+                SourceContact { revision, lag, age_ms: age_ms(at) }
+            });
+            report.hashes = notes.hashes.map(|(revision, equal, at)| HashComparison {
+                revision,
+                equal,
+                age_ms: age_ms(at),
+            });
+        }
+        report.problems =
+            notes.problems.values().cloned().collect::<std::collections::BTreeSet<_>>().into_iter().collect();
+        with_summary(report, &view, notes.activity.as_deref())
+    }
+}

@@ -1,0 +1,367 @@
+//! Calls to the source.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response};
+use kv::command::{LeaseId, Revision};
+use prost::Message;
+use raft::clock::{self, BoxFuture, SharedClock};
+use sha2::{Digest, Sha256};
+use tonic::body::Body;
+use tonic::codegen::{Service, StdError};
+use tonic::{Code, Status};
+
+use crate::messages::convert::{lease, lease_number, number};
+use crate::messages::header::signed;
+use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::{self as pb};
+
+/// How long a call may take that does little.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member of the source may take to answer, before the next one is asked.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a job cannot go on now, for the operator.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Problem(pub(super) String);
+
+impl From<String> for Problem {
+    fn from(why: String) -> Self {
+        Self(why)
+    }
+}
+
+impl From<&str> for Problem {
+    fn from(why: &str) -> Self {
+        Self(why.to_owned())
+    }
+}
+
+impl From<Status> for Problem {
+    fn from(status: Status) -> Self {
+        Self(format!("a call to the source has failed: {}", cause(&status)))
+    }
+}
+
+/// The library's own message for a failed connection names no cause.
+fn cause(status: &Status) -> String {
+    let last = std::iter::successors(status.source(), |error| (*error).source()).last();
+    last.map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
+type Call = dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Status>> + Send + Sync;
+
+/// The way to one member of the source.
+#[derive(Clone)]
+pub struct Endpoint {
+    name: Arc<str>,
+    call: Arc<Call>,
+    token: Arc<Mutex<Option<HeaderValue>>>,
+}
+
+impl Endpoint {
+    /// The member behind a gRPC channel, which connects by itself. `name` is for messages.
+    pub fn new<C>(name: &str, channel: C) -> Self
+    where
+        C: Service<Request<Body>, Response = Response<Body>, Future: Send, Error: Into<StdError>>,
+        C: Clone + Send + Sync + 'static,
+    {
+        let call = move |request| -> BoxFuture<'static, _> {
+            let (mut channel, status) = (channel.clone(), |error: C::Error| Status::from_error(error.into()));
+            Box::pin(async move {
+                std::future::poll_fn(|cx| channel.poll_ready(cx).map_err(status)).await?;
+                channel.call(request).await.map_err(status)
+            })
+        };
+        Self { name: name.into(), call: Arc::new(call), token: Arc::default() }
+    }
+
+    fn set_token(&self, token: Option<HeaderValue>) {
+        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
+    }
+}
+
+impl Service<Request<Body>> for Endpoint {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let token = self.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        request.headers_mut().extend(token.map(|token| (http::HeaderName::from_static("token"), token)));
+        // A member that is cut off then ends its streams.
+        request.headers_mut().insert("hasleader", HeaderValue::from_static("true"));
+        (self.call)(request)
+    }
+}
+
+/// A store with etcd's API.
+pub struct Source {
+    endpoints: Vec<Endpoint>,
+    /// The endpoint that has answered last.
+    preferred: AtomicUsize,
+    login: Option<pb::AuthenticateRequest>,
+    clock: SharedClock,
+}
+
+/// A member of the source that has just answered.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pub(super) endpoint: Endpoint,
+    clock: SharedClock,
+    /// The source's cluster id.
+    pub(super) cluster: u64,
+    /// Includes all that the source had acknowledged when the session began.
+    pub(crate) revision: Revision,
+    /// False if the source is raftkv and takes no writes, so that another store may have newer ones.
+    pub(super) is_current: bool,
+}
+
+impl Source {
+    /// The store at these endpoints. A [`Front`](super::Front) stands before the first one.
+    #[must_use]
+    pub fn new(endpoints: Vec<Endpoint>, clock: SharedClock) -> Self {
+        Self { endpoints, preferred: AtomicUsize::new(0), login: None, clock }
+    }
+
+    /// Logs in as a user with the role `root`, if the source asks for one.
+    #[must_use]
+    pub fn with_user(self, name: String, password: String) -> Self {
+        Self { login: Some(pb::AuthenticateRequest { name, password }), ..self }
+    }
+
+    pub(super) fn clock(&self) -> SharedClock {
+        Arc::clone(&self.clock)
+    }
+
+    /// Any member that answers. It must be of this cluster, unless that is 0.
+    pub(crate) async fn session(&self, cluster: u64) -> Result<Session, Problem> {
+        let (first, mut failures) = (self.preferred.load(Ordering::Relaxed), Vec::new());
+        for at in (0..self.endpoints.len()).map(|step| (first + step) % self.endpoints.len()) {
+            match self.session_at(at, cluster).await {
+                Ok(session) => {
+                    self.preferred.store(at, Ordering::Relaxed);
+                    return Ok(session);
+                }
+                Err(Problem(why)) => failures.push(why),
+            }
+        }
+        failures.sort();
+        Err(failures.join("; ").into())
+    }
+
+    pub(super) async fn session_at(&self, at: usize, cluster: u64) -> Result<Session, Problem> {
+        let endpoint = self.endpoints.get(at).ok_or("the source has no endpoint")?;
+        let mut session = Session {
+            endpoint: endpoint.clone(),
+            clock: self.clock(),
+            cluster,
+            revision: 0,
+            is_current: true,
+        };
+        let mut header = session.header().await;
+        if header.as_ref().is_err_and(needs_login) {
+            endpoint.set_token(None);
+            header = match self.log_in(&session).await {
+                Ok(()) => session.header().await,
+                Err(status) => Err(status),
+            };
+        }
+        if header.as_ref().is_err_and(|status| status.message().ends_with(kv::follow::NOT_CURRENT)) {
+            session.is_current = false;
+            header = session.header().await;
+        }
+        let header = header.map_err(|status| {
+            let advice = if needs_login(&status) {
+                "; give a user with the role `root` with --source-user"
+            } else {
+                ""
+            };
+            format!("the source at {} does not answer: {}{advice}", endpoint.name, cause(&status))
+        })?;
+        if cluster != 0 && header.cluster_id != cluster {
+            let found = header.cluster_id;
+            return Err(format!(
+                "{} is in cluster {found:x}, but the source is cluster {cluster:x}",
+                endpoint.name
+            )
+            .into());
+        }
+        Ok(Session { cluster: header.cluster_id, revision: number(header.revision), ..session })
+    }
+
+    async fn log_in(&self, session: &Session) -> Result<(), Status> {
+        let Some(login) = self.login.clone() else { return Ok(()) };
+        match session.within(CALL_TIMEOUT, session.auth().authenticate(login)).await {
+            Ok(answer) => session.endpoint.set_token(answer.token.parse().ok()),
+            Err(status) if status.message().ends_with("authentication is not enabled") => {}
+            Err(status) => return Err(status),
+        }
+        Ok(())
+    }
+}
+
+fn needs_login(status: &Status) -> bool {
+    let texts = ["user name is empty", "revision of auth store is old", "authentication is not enabled"];
+    matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
+        || texts.iter().any(|text| status.message().ends_with(text))
+}
+
+/// The cheapest read.
+fn probe(revision: Revision, serializable: bool) -> pb::RangeRequest {
+    let key = Bytes::from_static(b"\0");
+    pb::RangeRequest { key, count_only: true, revision: signed(revision), serializable, ..Default::default() }
+}
+
+/// What the source says about a lease.
+pub(super) struct SourceLease {
+    pub(super) ttl_ms: u64,
+    /// Only if they were asked for.
+    pub(super) keys: usize,
+}
+
+impl Session {
+    pub(super) fn kv(&self) -> KvClient<Endpoint> {
+        KvClient::new(self.endpoint.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    pub(super) fn lease(&self) -> LeaseClient<Endpoint> {
+        LeaseClient::new(self.endpoint.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    fn auth(&self) -> AuthClient<Endpoint> {
+        AuthClient::new(self.endpoint.clone())
+    }
+
+    pub(super) async fn wait<T>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let answer = clock::timeout(&*self.clock, timeout, Box::pin(call)).await;
+        answer.unwrap_or_else(|_| {
+            Err(Status::deadline_exceeded(format!("no answer within {} s", timeout.as_secs())))
+        })
+    }
+
+    pub(super) async fn within<T>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        self.wait(timeout, call).await.map(tonic::Response::into_inner)
+    }
+
+    pub(super) async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        self.within(CALL_TIMEOUT, call).await
+    }
+
+    async fn header(&self) -> Result<pb::ResponseHeader, Status> {
+        Ok(self
+            .within(ANSWER_TIMEOUT, self.kv().range(probe(0, !self.is_current)))
+            .await?
+            .header
+            .unwrap_or_default())
+    }
+
+    /// The newest revision.
+    pub(super) async fn newest(&self) -> Result<Revision, Problem> {
+        Ok(number(self.header().await?.revision))
+    }
+
+    pub(super) async fn is_compacted(&self, revision: Revision) -> Result<bool, Problem> {
+        match self.call(self.kv().range(probe(revision, true))).await {
+            Err(status) if status.code() == Code::OutOfRange => {
+                Ok(status.message().ends_with("has been compacted"))
+            }
+            answer => Ok(answer.map(|_| false)?),
+        }
+    }
+
+    /// The oldest readable revision, if it is above `known`. The API has no cheap call for it, so this searches.
+    pub(super) async fn compacted(&self, known: Revision) -> Result<Option<Revision>, Problem> {
+        let (mut compacted, mut readable) = (known.max(1), self.revision);
+        if compacted >= readable || !self.is_compacted(compacted).await? {
+            return Ok(None);
+        }
+        while readable - compacted > 1 {
+            let middle = compacted.midpoint(readable);
+            *(if self.is_compacted(middle).await? { &mut compacted } else { &mut readable }) = middle;
+        }
+        Ok(Some(readable))
+    }
+
+    pub(super) async fn leases(&self) -> Result<BTreeSet<LeaseId>, Problem> {
+        let listed = self.call(self.lease().lease_leases(pb::LeaseLeasesRequest {})).await?;
+        Ok(listed.leases.into_iter().filter_map(|it| lease(it.id)).collect())
+    }
+
+    /// `None` if it has ended.
+    pub(super) async fn look_up(&self, lease: LeaseId, keys: bool) -> Result<Option<SourceLease>, Problem> {
+        let request = pb::LeaseTimeToLiveRequest { id: lease_number(Some(lease)), keys };
+        let found = self.call(self.lease().lease_time_to_live(request)).await?;
+        let ttl_ms = number(found.granted_ttl).saturating_mul(1_000);
+        Ok((ttl_ms > 0).then_some(SourceLease { ttl_ms, keys: found.keys.len() }))
+    }
+
+    /// Grants a lease unless it exists. Either way, the request passes through the source's log.
+    pub(super) async fn grant(&self, lease: LeaseId, ttl_ms: u64) -> Result<(), Problem> {
+        let request =
+            pb::LeaseGrantRequest { id: lease_number(Some(lease)), ttl: signed(ttl_ms.div_ceil(1_000)) };
+        match self.call(self.lease().lease_grant(request)).await {
+            Err(status) if !status.message().ends_with("lease already exists") => Err(status.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the revision afterwards, if the lease existed.
+    pub(super) async fn revoke(&self, lease: LeaseId) -> Result<Option<Revision>, Problem> {
+        match self
+            .call(self.lease().lease_revoke(pb::LeaseRevokeRequest { id: lease_number(Some(lease)) }))
+            .await
+        {
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            answer => Ok(Some(number(answer?.header.unwrap_or_default().revision))),
+        }
+    }
+
+    /// A number that changes with the users and roles, and whether it also covers their passwords. etcd 3.4 does not count changes.
+    pub(super) async fn users(&self) -> Result<(u64, bool), Problem> {
+        let status = self.call(self.auth().auth_status(pb::AuthStatusRequest {})).await;
+        if !status.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
+            let status = status?;
+            return Ok((status.auth_revision << 1 | u64::from(status.enabled), true));
+        }
+        let users = self.call(self.auth().user_list(pb::AuthUserListRequest {})).await?.users;
+        let (mut all, has_none) = (Sha256::new(), users.is_empty());
+        for name in users {
+            let user = self.call(self.auth().user_get(pb::AuthUserGetRequest { name: name.clone() })).await?;
+            all.update(format!("{name:?} {:?}", user.roles));
+        }
+        for role in self.call(self.auth().role_list(pb::AuthRoleListRequest {})).await?.roles {
+            let found =
+                self.call(self.auth().role_get(pb::AuthRoleGetRequest { role: role.clone() })).await?;
+            all.update(
+                [role.into_bytes(), pb::AuthRoleGetResponse { header: None, ..found }.encode_to_vec()]
+                    .concat(),
+            );
+        }
+        Ok((all.finalize().first_chunk().map_or(0, |start| u64::from_le_bytes(*start)), has_none))
+    }
+}

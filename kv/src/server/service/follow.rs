@@ -1,0 +1,309 @@
+//! What the task that [follows](crate::follow) a source needs of its member.
+
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::clock::{self, BoxFuture};
+use raft::core::{NodeId, Reason, RoleName, Term};
+use raft::transport::PeerRequest;
+use serde::{Deserialize, Serialize};
+
+use super::parts::Follow;
+use super::{Api, Service};
+use crate::client::Consistency;
+use crate::command::{Caller, LeaseId, Response, Revision};
+use crate::follow::{Changes, FollowState, NOT_CURRENT, Phase, Replay, Step};
+use crate::server::local::{Attached, REQUEST_TIMEOUT, run_on};
+use crate::state_machine::{KvReader, ReadError};
+use crate::version::ClusterVersion;
+use crate::wire::ServerReason;
+
+/// The first bytes of a [`Call`]. The last one is its format.
+pub(super) const MAGIC: &[u8] = b"raftkv/follow\x01";
+
+/// How long a read waits for the source, and a compaction for the way back.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+const STARTING: &str = "this member is starting";
+
+/// The task that talks to the source. Each member with a source has one.
+pub trait Agent: Send + Sync {
+    /// Answers a message that a member has [sent](Follow::ask).
+    fn answer(self: Arc<Self>, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;
+
+    /// Completes with a revision that includes all writes which the source had acknowledged at the call.
+    fn source_revision(self: Arc<Self>) -> BoxFuture<'static, Revision>;
+
+    /// Completes when this member knows that the source has got this revision on the way back.
+    fn mirrored(self: Arc<Self>, revision: Revision) -> BoxFuture<'static, ()>;
+}
+
+/// A request of one member to another.
+#[derive(Serialize, Deserialize)]
+enum Call {
+    /// The answer is empty if the step has no effect.
+    Propose(Step),
+    Agent(Bytes),
+}
+
+/// What a member has applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FollowView {
+    /// The replicated state.
+    pub state: Arc<FollowState>,
+    /// The newest revision.
+    pub revision: Revision,
+    /// The oldest readable revision.
+    pub compacted: Revision,
+    /// The term, if this member leads.
+    pub leads: Option<Term>,
+}
+
+/// A lease, as the leader knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseFacts {
+    /// Its time to live.
+    pub ttl_ms: u64,
+    /// At least the time that its clients were promised.
+    pub left_ms: u64,
+    /// Whether it has keys.
+    pub has_keys: bool,
+}
+
+impl<'a> Follow<'a> {
+    fn node(self) -> Result<&'a Attached, String> {
+        self.0.service.local.node().ok_or_else(|| STARTING.to_owned())
+    }
+
+    /// Gives this member its agent. Only the first call counts.
+    pub fn set_agent(self, agent: Weak<dyn Agent>) {
+        let _ = self.service.agent.set(agent);
+    }
+
+    /// Whether this member has a source.
+    #[must_use]
+    pub fn has_agent(self) -> bool {
+        self.service.agent.get().is_some()
+    }
+
+    /// `None` while the member starts.
+    #[must_use]
+    pub fn view(self) -> Option<FollowView> {
+        let node = self.node().ok()?;
+        let ((state, revision, compacted), now) = (node.reader.follow(), *node.leadership.borrow());
+        Some(FollowView {
+            state,
+            revision,
+            compacted,
+            leads: (now.role == RoleName::Leader).then_some(now.term),
+        })
+    }
+
+    /// Waits for a view that `is_wanted`.
+    pub async fn until(self, mut is_wanted: impl FnMut(&FollowView) -> bool) -> FollowView {
+        let node = loop {
+            match self.node() {
+                Ok(node) => break node,
+                Err(_) => self.sleep(Duration::from_millis(20)).await,
+            }
+        };
+        let mut leadership = node.leadership.clone();
+        loop {
+            let mut applied = pin!(node.watches.applied().notified());
+            // From here on no notification is missed.
+            applied.as_mut().enable();
+            leadership.mark_unchanged();
+            if let Some(view) = self.view().filter(&mut is_wanted) {
+                return view;
+            }
+            tokio::select! {
+                biased;
+                () = applied => {}
+                Ok(()) = leadership.changed() => {}
+            }
+        }
+    }
+
+    /// The view after everything that was committed before the call.
+    ///
+    /// # Errors
+    /// No majority answers.
+    pub async fn confirmed(self) -> Result<FollowView, String> {
+        self.up_to_date(Consistency::Linearizable).await.map_err(|error| error.to_string())?;
+        self.view().ok_or_else(|| STARTING.to_owned())
+    }
+
+    /// All members, learners too.
+    #[must_use]
+    pub fn members(self) -> Vec<NodeId> {
+        self.node()
+            .map(|node| node.membership.borrow().configuration.members().into_iter().collect())
+            .unwrap_or_default()
+    }
+
+    /// How many clients this member serves at most.
+    #[must_use]
+    pub fn connections_max(self) -> usize {
+        self.service.local.options.limits.connections_max
+    }
+
+    /// All leases.
+    #[must_use]
+    pub fn leases(self) -> std::collections::BTreeMap<LeaseId, LeaseFacts> {
+        let Ok(node) = self.node() else { return Default::default() };
+        let (now_ms, leadership) = (self.service.local.stamp(), *node.leadership.borrow());
+        let leases = node.reader.leases();
+        let knows_deadlines = leadership.role == RoleName::Leader && leases.is_led_in(leadership.term);
+        let facts = |lease| {
+            let (ttl_ms, keys) = leases.get(lease)?;
+            let left_ms = if knows_deadlines { leases.left_ms(lease, now_ms) } else { ttl_ms };
+            Some((lease, LeaseFacts { ttl_ms, left_ms, has_keys: keys.len() > 0 }))
+        };
+        leases.stored().into_keys().filter_map(facts).collect()
+    }
+
+    /// The time to live of one lease, in milliseconds.
+    #[must_use]
+    pub fn lease_ttl_ms(self, lease: LeaseId) -> Option<u64> {
+        Some(self.node().ok()?.reader.leases().get(lease)?.0)
+    }
+
+    async fn read<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&KvReader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, String> {
+        let reader = self.node()?.reader.clone();
+        let result =
+            run_on(&self.service.local.worker, move || read(&reader)).await.map_err(|it| it.to_string())?;
+        result.map_err(|error| self.read_failed(error).to_string())
+    }
+
+    /// This member's revisions after one, up to about `bytes_max`.
+    ///
+    /// # Errors
+    /// Revision `after` is compacted, or a value is damaged.
+    pub async fn replays(self, after: Revision, bytes_max: usize) -> Result<Vec<Replay>, String> {
+        self.read(move |reader| reader.replays(after, bytes_max)).await
+    }
+
+    /// The shortest form of the source's revision that follows this member's newest.
+    ///
+    /// # Errors
+    /// The member stops.
+    pub async fn condensed(self, changes: Changes) -> Result<Changes, String> {
+        self.read(move |reader| reader.condensed(changes)).await
+    }
+
+    /// Proposes a step on this member. Returns whether it had an effect.
+    ///
+    /// # Errors
+    /// This member does not lead, or the entry is refused. It may still be applied.
+    pub async fn propose(self, step: &Step) -> Result<bool, String> {
+        let node = self.node()?;
+        let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
+        allowed.map_err(|error| error.to_string())?;
+        let applied =
+            node.raft.propose_start(step.encode(), step.growth()).map_err(|reason| match reason {
+                Reason::TooLarge { .. } => format!("{reason}; raise --max-request-bytes"),
+                _ => reason.to_string(),
+            })?;
+        let response = applied.await.map_err(|_| Reason::Stopped.to_string())?;
+        Ok(!matches!(response.map_err(|error| error.to_string())?, Response::Refused(_)))
+    }
+
+    /// Like [`propose`](Self::propose), on any member.
+    ///
+    /// # Errors
+    /// As for that, or the leader does not answer.
+    pub async fn submit(self, step: Step) -> Result<bool, String> {
+        Ok(!self.call(None, Call::Propose(step)).await?.is_empty())
+    }
+
+    /// Sends a message to the agent of a member, by default the leader.
+    ///
+    /// # Errors
+    /// It has no agent, does not answer in time, or answers with an error.
+    pub async fn ask(self, member: Option<NodeId>, message: Bytes) -> Result<Bytes, String> {
+        self.call(member, Call::Agent(message)).await
+    }
+
+    async fn call(self, member: Option<NodeId>, call: Call) -> Result<Bytes, String> {
+        let node = self.node()?;
+        let member = member.or(node.leadership.borrow().leader).ok_or("the cluster has no leader")?;
+        if member == node.raft.id() {
+            return self.answer(call).await;
+        }
+        let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
+        allowed.map_err(|error| error.to_string())?;
+        let request = postcard::to_extend(&call, MAGIC.to_vec()).map_err(|error| error.to_string())?;
+        let asked = node.raft.ask(member, request.into());
+        let answer = clock::timeout(&*self.service.local.clock, 3 * REQUEST_TIMEOUT, asked).await;
+        let answer = answer.ok().and_then(Result::ok).and_then(|answer| postcard::from_bytes(&answer).ok());
+        answer.unwrap_or_else(|| Err(format!("member {} does not answer", member.0)))
+    }
+
+    async fn answer(self, call: Call) -> Result<Bytes, String> {
+        match call {
+            Call::Propose(step) => Ok(if self.propose(&step).await? { "done".into() } else { Bytes::new() }),
+            Call::Agent(message) => match self.service.agent() {
+                Some(agent) => agent.answer(message).await,
+                None => Err(format!("member {} runs without --source", self.service.local.options.id.0)),
+            },
+        }
+    }
+}
+
+/// Answers another member's request, which begins with [`MAGIC`].
+pub(super) async fn answer(service: Weak<Service>, request: PeerRequest) {
+    let call = request.request.strip_prefix(MAGIC).and_then(|call| postcard::from_bytes(call).ok());
+    let Some((service, call)) = service.upgrade().zip(call) else { return };
+    if let Ok(answer) = postcard::to_stdvec(&Api::new(&service).follow().answer(call).await) {
+        request.answer(answer.into());
+    }
+}
+
+impl Service {
+    fn agent(&self) -> Option<Arc<dyn Agent>> {
+        self.agent.get()?.upgrade()
+    }
+
+    /// Completes when a compaction cannot remove what the way back still needs, or has waited too long for that.
+    pub(super) async fn before_compaction(&self, revision: Revision) {
+        let Some((node, agent)) = self.local.node().zip(self.agent()) else { return };
+        let (state, newest, _) = node.reader.follow();
+        if state.phase == Phase::Mirroring {
+            let _ = clock::timeout(&*self.local.clock, PATIENCE, agent.mirrored(revision.min(newest))).await;
+        }
+    }
+}
+
+impl Api {
+    /// Extends a confirmed read of keys to the source, if this cluster follows one.
+    pub(super) async fn confirm_with_source(
+        &self,
+        node: &Attached,
+        consistency: Consistency,
+    ) -> Result<(), ServerReason> {
+        // Probes ask whether this cluster works.
+        if consistency == Consistency::Serializable || self.caller == Caller::Cluster {
+            return Ok(());
+        }
+        let state = node.reader.follow().0;
+        if !state.is_copy() || raft::mutant!("copy-unconfirmed") {
+            return Ok(());
+        }
+        let refusal = || ServerReason::refused(NOT_CURRENT);
+        let agent = self.service.agent().filter(|_| state.fence.is_none()).ok_or_else(refusal)?;
+        let confirmed = Box::pin(async {
+            let wanted = tokio::select! {
+                biased;
+                _ = self.follow().until(|view| !view.state.is_copy()) => return,
+                wanted = agent.source_revision() => wanted,
+            };
+            self.follow().until(|view| view.revision >= wanted || !view.state.is_copy()).await;
+        });
+        clock::timeout(&*self.service.local.clock, PATIENCE, confirmed).await.map_err(|_| refusal())
+    }
+}

@@ -1,0 +1,520 @@
+//! Checks [following and switching](etcd::follow), with a second cluster as the source (docs/adr/0030).
+//!
+//! An operator switches several times, while machines crash, pause and are cut off, mostly during the pause of a switch. The operator
+//! errs too. Besides the rules about what clients see (`ledger`):
+//!
+//! - Without a fault, a switch succeeds, and the way back stays open.
+//! - A command that must be refused changes nothing.
+//! - Both sides have equal hashes and the same users.
+//! - A promotion without the source loses only what its plan names, and uses no revision again.
+
+mod clients;
+mod ledger;
+mod sites;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use etcd::proto::etcdserverpb::auth_client::AuthClient;
+use etcd::proto::etcdserverpb::kv_client::KvClient;
+use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use etcd::proto::etcdserverpb::{self as pb};
+use etcd::proto::raftkvpb::follow_client::FollowClient;
+use etcd::proto::raftkvpb::switch_request::Action;
+use etcd::proto::raftkvpb::switch_response::Outcome;
+use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, SwitchRequest, SwitchResponse};
+use kv::follow::Phase;
+use madsim::runtime::Handle;
+
+use crate::context::RunContext;
+use crate::plan::{Act, OperatorStep};
+use crate::random::Random;
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
+use crate::workload::grpc::{self, Channel};
+use clients::{Client, put, revision};
+use sites::{ALL, CLIENTS, Layout, NEW, OLD, PASSWORD, Sites, name, own_address};
+
+const SUCCEEDS: &str = "a switch succeeds when nothing fails";
+const REFUSED: &str = "a switch that would lose writes is refused";
+const EQUAL: &str = "both sides of a switch are equal";
+const FORCED: &str = "a forced promotion keeps to its plan";
+
+const ROUNDS: usize = 5;
+
+pub(super) async fn run(
+    context: &RunContext,
+    OperatorStep { act, seed }: OperatorStep,
+) -> Result<(), Failure> {
+    let (mut random, has_fronts) = (Random::new(seed), act == Act::TakeOver);
+    let layout = Layout {
+        has_fronts,
+        lacks_front: has_fronts && random.chance(50),
+        is_local: has_fronts && random.chance(400),
+    };
+    context.note(&format!("the operator's step: {act:?}, with {layout:?}"));
+    let sites = Sites::new(context, layout, Random::new(random.next_u64()));
+    let client = Client { sites: sites.clone(), ledger: Arc::default(), is_over: Arc::default(), random };
+    let (mut operator, host) =
+        (Operator { sites, client, users: 0 }, Handle::current().create_node().name("c").build());
+    let result = Box::pin(operator.run(&host)).await;
+    Handle::current().kill(host.id());
+    ALL.for_each(|host| operator.sites.stop(host));
+    result
+}
+
+struct Operator {
+    sites: Sites,
+    client: Client,
+    /// How many users the operator has added, besides `root`.
+    users: usize,
+}
+
+impl Operator {
+    fn random(&mut self) -> &mut Random {
+        &mut self.client.random
+    }
+
+    fn note(&self, text: &str) {
+        self.sites.context.note(text);
+    }
+
+    fn member_of(&mut self, site: Range<usize>) -> Channel {
+        let host = self.random().range(site);
+        self.sites.channel(own_address(host))
+    }
+
+    async fn pass(&self, duration_ns: u64) -> Result<(), Failure> {
+        self.sites.context.time.sleep(duration_ns).await;
+        self.sites.context.invariants.broken().map_or(Ok(()), Err)
+    }
+
+    /// Repeats an attempt until it returns something. Its error says what it waits for.
+    async fn until<T>(
+        &mut self,
+        rule: &str,
+        mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, String>,
+    ) -> Result<T, Failure> {
+        let end_ns = self.sites.context.time.now_ns() + HEAL_NS_MAX;
+        loop {
+            match attempt(self).await {
+                Ok(found) => return Ok(found),
+                Err(why) if self.sites.context.time.now_ns() >= end_ns => {
+                    return Err(Failure::new(rule, why));
+                }
+                Err(_) => self.pass(200 * MILLISECOND).await?,
+            }
+        }
+    }
+
+    async fn run(&mut self, host: &madsim::runtime::NodeHandle) -> Result<(), Failure> {
+        let first = if self.sites.layout.has_fronts { OLD } else { ALL };
+        first.for_each(|host| self.sites.start(host));
+        self.fill().await?;
+        NEW.for_each(|host| self.sites.start(host));
+        self.client.start(host);
+        self.wait_for_phase(NEW, &["following"]).await?;
+        let is_whole = match self.sites.layout.has_fronts {
+            true => Box::pin(self.cuts()).await?,
+            false => Box::pin(self.promotions()).await?,
+        };
+        self.client.is_over.store(true, Ordering::Relaxed);
+        self.client.ledger.lock().check()?;
+        if is_whole {
+            self.expect_equal().await?;
+        }
+        match self.sites.layout.has_fronts {
+            true => Ok(()),
+            false => Box::pin(self.lose_site()).await,
+        }
+    }
+
+    /// Gives the old cluster a history, and in some runs users.
+    async fn fill(&mut self) -> Result<(), Failure> {
+        if self.random().chance(400) {
+            self.until(SUCCEEDS, async |this| {
+                let (mut auth, (name, password)) =
+                    (AuthClient::new(this.member_of(OLD)), ("root".to_owned(), PASSWORD.to_owned()));
+                let _ = this
+                    .client
+                    .call(auth.user_add(pb::AuthUserAddRequest {
+                        name: name.clone(),
+                        password,
+                        ..Default::default()
+                    }))
+                    .await;
+                let _ = this
+                    .client
+                    .call(
+                        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.clone(), role: name }),
+                    )
+                    .await;
+                this.client
+                    .call(auth.auth_enable(pb::AuthEnableRequest {}))
+                    .await
+                    .map_err(|status| status.to_string())
+            })
+            .await?;
+        }
+        self.until(SUCCEEDS, async |this| {
+            this.write_and_compact(OLD).await;
+            this.client
+                .ledger
+                .lock()
+                .lasting_since
+                .ok_or_else(|| "the old cluster takes no writes".to_owned())
+        })
+        .await
+        .map(drop)
+    }
+
+    async fn write_and_compact(&mut self, site: Range<usize>) {
+        for _ in 0..self.random().between(1, 15) {
+            let channel = self.member_of(site.clone());
+            self.client.churn(channel).await;
+        }
+        let newest = self.client.ledger.lock().newest;
+        let (channel, revision) = (self.member_of(site), newest - self.random().below(4) as i64);
+        if self.random().chance(800) {
+            self.client.compact(channel, revision.max(1)).await;
+        }
+    }
+
+    async fn report(&mut self, site: Range<usize>) -> Result<FollowReport, String> {
+        let mut client = FollowClient::new(self.member_of(site));
+        self.client
+            .call(client.report(FollowReportRequest { confirmed: true }))
+            .await
+            .map_err(|status| status.to_string())
+    }
+
+    async fn wait_for_phase(&mut self, site: Range<usize>, phases: &[&str]) -> Result<FollowReport, Failure> {
+        self.until(SUCCEEDS, async |this| {
+            let report = this.report(site.clone()).await?;
+            if phases.contains(&&*report.phase) {
+                Ok(report)
+            } else {
+                Err(format!("it does not become {phases:?}: {report:?}"))
+            }
+        })
+        .await
+    }
+
+    /// One attempt of the operator's command.
+    async fn command(
+        &mut self,
+        site: Range<usize>,
+        action: Action,
+        accept_loss: bool,
+    ) -> Result<SwitchResponse, String> {
+        let turn = self.report(site.clone()).await?.turn;
+        let request = SwitchRequest { action: action.into(), turn, accept_loss, ..Default::default() };
+        let mut client = FollowClient::new(self.member_of(site));
+        let response = grpc::within(&self.sites.context, 30 * SECOND, Box::pin(client.switch(request)))
+            .await
+            .map_err(|it| it.to_string())?;
+        self.note(&format!(
+            "{action:?} in turn {turn}: {:?} after {} ms, {:?}",
+            response.outcome(),
+            response.pause_ms,
+            response.lines.first()
+        ));
+        Ok(response)
+    }
+
+    /// Repeats a command until the site is in one of the phases. The first attempts meet faults, if `has_faults`.
+    async fn switch(
+        &mut self,
+        site: Range<usize>,
+        action: Action,
+        phases: &[&str],
+        has_faults: bool,
+    ) -> Result<FollowReport, Failure> {
+        if has_faults {
+            let faults = tokio::spawn(disturb(
+                self.sites.clone(),
+                site.clone(),
+                Random::new(self.random().next_u64()),
+            ));
+            while !faults.is_finished() {
+                let _ = self.command(site.clone(), action, false).await;
+                self.pass(300 * MILLISECOND).await?;
+            }
+        }
+        self.until(SUCCEEDS, async |this| {
+            let answer = this.command(site.clone(), action, false).await;
+            let report = this.report(site.clone()).await?;
+            if phases.contains(&&*report.phase) {
+                Ok(report)
+            } else {
+                Err(format!("{action:?}: {answer:?}; {report:?}"))
+            }
+        })
+        .await
+    }
+
+    /// A command that must change nothing.
+    async fn expect_refusal(&mut self, site: Range<usize>, action: Action, why: &str) -> Result<(), Failure> {
+        for _ in 0..10 {
+            match self.command(site.clone(), action, true).await.map(|response| response.outcome()) {
+                Ok(Outcome::Done) => {
+                    return Err(Failure::new(REFUSED, format!("{action:?} was done, although {why}")));
+                }
+                Ok(Outcome::Refused) => break,
+                _ => self.pass(500 * MILLISECOND).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// What happens to a site while it follows the other one.
+    async fn follow(&mut self, copy: Range<usize>, source: Range<usize>) -> Result<(), Failure> {
+        let duration_ns = self.random().below(2 * SECOND);
+        self.pass(duration_ns).await?;
+        match self.random().below(6) {
+            0 | 1 => {
+                self.note("a compaction overtakes the copy");
+                let links = || {
+                    copy.clone()
+                        .flat_map(|one| source.clone().flat_map(move |other| [(one, other), (other, one)]))
+                };
+                links().for_each(|(from, to)| self.sites.network.cut(from, to));
+                self.write_and_compact(source.clone()).await;
+                links().for_each(|(from, to)| self.sites.network.reset(from, to, true));
+                self.sites.network.heal_all();
+                if self.random().chance(500) {
+                    disturb(self.sites.clone(), copy, Random::new(self.random().next_u64())).await;
+                }
+            }
+            2 => {
+                let (mut auth, name) =
+                    (AuthClient::new(self.member_of(source)), format!("user{}", self.random().next_u64()));
+                let added = self
+                    .client
+                    .call(auth.user_add(pb::AuthUserAddRequest {
+                        name,
+                        password: "-".into(),
+                        ..Default::default()
+                    }))
+                    .await;
+                self.users += usize::from(added.is_ok());
+            }
+            3 => self.expect_refusal(copy, Action::Back, "there was no cut").await?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether the old cluster is still kept equal.
+    async fn cuts(&mut self) -> Result<bool, Failure> {
+        if self.sites.layout.lacks_front {
+            self.pass(3 * SECOND).await?;
+            return self
+                .expect_refusal(NEW, Action::Cut, "clients reach the source without a front")
+                .await
+                .map(|()| true);
+        }
+        let mut was_disturbed = false;
+        for _ in 0..ROUNDS {
+            self.follow(NEW, OLD).await?;
+            let [there, back] = [(); 2].map(|()| self.random().chance(500));
+            self.switch(NEW, Action::Cut, &["mirroring", "took_over"], there).await?;
+            self.expect_users(NEW).await?;
+            let has_foreign_write = self.serve_clients().await?;
+            if has_foreign_write {
+                self.expect_refusal(NEW, Action::Back, "something else has written to the source").await?;
+                return self.wait_for_phase(NEW, &["took_over"]).await.map(|_| false);
+            }
+            was_disturbed |= there || back;
+            let report = self.switch(NEW, Action::Back, &["following", "took_over"], back).await?;
+            if report.phase == "took_over" {
+                return if was_disturbed {
+                    Ok(false)
+                } else {
+                    Err(Failure::new(SUCCEEDS, format!("the way back has ended: {}", report.failure)))
+                };
+            }
+        }
+        Ok(true)
+    }
+
+    /// What happens while the new cluster takes writes. Returns whether the operator has written to the hidden source.
+    async fn serve_clients(&mut self) -> Result<bool, Failure> {
+        let duration_ns = self.random().below(4 * SECOND);
+        self.pass(duration_ns).await?;
+        match self.random().below(12) {
+            0 => {
+                self.note("the operator writes to the hidden source");
+                let mut kv = KvClient::new(self.member_of(OLD));
+                return Ok(self.client.call(kv.put(put("foreign", "", 0))).await.is_ok());
+            }
+            1..4 => {
+                let leader = self.sites.leader(NEW);
+                let host = self.random().range(NEW);
+                if leader != Some(host) {
+                    self.note(&format!(
+                        "{} starts with an empty volume, and reaches no other member",
+                        name(host)
+                    ));
+                    let own = self.sites.swap_volume(host, None);
+                    NEW.for_each(|other| self.sites.network.cut(host, other));
+                    self.sites.start(host);
+                    self.pass(SECOND).await?;
+                    self.sites.swap_volume(host, Some(own));
+                    self.sites.network.heal_all();
+                    self.sites.start(host);
+                }
+            }
+            4 => self.expect_refusal(NEW, Action::Promote, "this cluster takes writes already").await?,
+            _ => {}
+        }
+        Ok(false)
+    }
+
+    async fn promotions(&mut self) -> Result<bool, Failure> {
+        let (mut copy, mut source) = (NEW, OLD);
+        for _ in 0..ROUNDS {
+            self.follow(copy.clone(), source.clone()).await?;
+            let has_faults = self.random().chance(500);
+            self.switch(copy.clone(), Action::Promote, &["took_over"], has_faults).await?;
+            self.expect_users(copy.clone()).await?;
+            (copy, source) = (source, copy);
+            self.wait_for_phase(copy.clone(), &["following"]).await?;
+        }
+        Ok(true)
+    }
+
+    async fn expect_users(&mut self, site: Range<usize>) -> Result<(), Failure> {
+        let listed = self
+            .until(SUCCEEDS, async |this| {
+                let mut auth = AuthClient::new(this.member_of(site.clone()));
+                this.client
+                    .call(auth.user_list(pb::AuthUserListRequest {}))
+                    .await
+                    .map_err(|status| status.to_string())
+            })
+            .await?;
+        let found = listed.users.iter().filter(|name| *name != "root").count();
+        if found < self.users {
+            Err(Failure::new(EQUAL, format!("{} users were added, but {found} are left", self.users)))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The clients have stopped, so all leases end, and then nothing changes any more.
+    async fn expect_equal(&mut self) -> Result<(), Failure> {
+        self.until(EQUAL, async |this| {
+            let mut found = Vec::new();
+            for site in [OLD, NEW] {
+                let channel = this.member_of(site);
+                let hash = this
+                    .client
+                    .call(MaintenanceClient::new(channel.clone()).hash_kv(pb::HashKvRequest { revision: 0 }))
+                    .await;
+                let leased = pb::RangeRequest {
+                    key: "l0".into(),
+                    range_end: "l:".into(),
+                    serializable: true,
+                    count_only: true,
+                    ..Default::default()
+                };
+                let leased = this
+                    .client
+                    .call(KvClient::new(channel).range(leased))
+                    .await
+                    .map_err(|status| status.to_string())?
+                    .count;
+                found.push(
+                    hash.map(|it| (it.hash_revision, it.compact_revision.max(1), it.hash, leased))
+                        .map_err(|status| status.to_string())?,
+                );
+            }
+            if found[0] == found[1] && found[0].3 == 0 {
+                Ok(())
+            } else {
+                Err(format!("revision, compaction, hash and keys of leases: {found:?}"))
+            }
+        })
+        .await
+    }
+
+    /// The site that takes writes is cut off, takes some more, and is lost.
+    async fn lose_site(&mut self) -> Result<(), Failure> {
+        let (copy, source) = if ROUNDS.is_multiple_of(2) { (NEW, OLD) } else { (OLD, NEW) };
+        let kept = self.until(FORCED, async |this| this.report(copy.clone()).await).await?.revision;
+        copy.clone().for_each(|one| source.clone().for_each(|other| self.sites.network.cut(other, one)));
+        self.write_and_compact(source.clone()).await;
+        source.for_each(|host| self.sites.stop(host));
+        let plan = self
+            .until(FORCED, async |this| {
+                let response = this.command(copy.clone(), Action::Promote, false).await?;
+                if response.outcome() == Outcome::NeedsConsent {
+                    Ok(response.lines.join("; "))
+                } else {
+                    Err(format!("{response:?}"))
+                }
+            })
+            .await?;
+        let written = self
+            .until(FORCED, async |this| {
+                this.command(copy.clone(), Action::Promote, true).await?;
+                let mut kv = KvClient::new(this.member_of(copy.clone()));
+                this.client.call(kv.put(put("after", "", 0))).await.map_err(|status| status.to_string())
+            })
+            .await?;
+        let (first, newest) = (revision(written.header), self.client.ledger.lock().newest);
+        if first <= newest.max(kept.cast_signed() + 1) || !plan.contains(&format!("up to revision {kept};")) {
+            return Err(Failure::new(
+                FORCED,
+                format!(
+                    "the copy had {kept} of {newest} revisions, and goes on with {first}; the plan: {plan}"
+                ),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Brings one to three faults on the machines, most of them when `site` begins a switch or loads a snapshot. Then heals them all.
+async fn disturb(sites: Sites, site: Range<usize>, mut random: Random) {
+    let (time, network) = (&sites.context.time, &sites.network);
+    let is_delicate = |host| {
+        let view = sites.view(host).unwrap_or_default();
+        matches!(view.state.phase, Phase::Cutting(_) | Phase::Returning)
+            || view.state.is_loading(view.revision)
+    };
+    for _ in 0..random.between(1, 3) {
+        let end_ns =
+            time.now_ns() + random.below(if random.clone().chance(750) { 4 * SECOND } else { SECOND / 2 });
+        while time.now_ns() < end_ns && !site.clone().any(is_delicate) {
+            time.sleep(MILLISECOND).await;
+        }
+        time.sleep(random.exponential(4 * sites.context.scenario.network.latency.typical_ns())).await;
+        let host =
+            sites.leader(site.clone()).filter(|_| random.chance(400)).unwrap_or_else(|| random.range(ALL));
+        let (others, fault) = (random.pick(&[OLD, NEW, ALL, 0..CLIENTS + 1]).clone(), random.below(5));
+        sites.context.note(&format!("fault {fault} hits {}, towards the hosts {others:?}", name(host)));
+        match fault {
+            0 => sites.stop(host),
+            1 => sites.set_paused(host, true),
+            2 => others.for_each(|other| network.reset(host, other, true)),
+            3 => others.filter(|other| *other != host).for_each(|other| network.cut(other, host)),
+            _ => others.filter(|other| *other != host).for_each(|other| {
+                [(host, other), (other, host)].into_iter().for_each(|(from, to)| network.cut(from, to))
+            }),
+        }
+        time.sleep(random.exponential(700 * MILLISECOND).min(6 * SECOND)).await;
+        if random.chance(700) {
+            sites.set_paused(host, false);
+            sites.start(host);
+        }
+    }
+    sites.context.note("the faults end");
+    network.heal_all();
+    for host in ALL {
+        sites.set_paused(host, false);
+        sites.start(host);
+    }
+}
