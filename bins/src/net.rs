@@ -47,8 +47,8 @@ pub(crate) struct NodeNet {
     pub(crate) credentials: Option<Arc<Credentials>>,
 }
 
-impl Net for NodeNet {
-    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
+impl NodeNet {
+    fn connect_for(&self, address: &str, is_http2: bool) -> BoxFuture<'static, io::Result<BoxStream>> {
         let (credentials, address) = (self.credentials.clone(), address.to_owned());
         Box::pin(async move {
             let (stream, host) = match socket_path(&address) {
@@ -56,10 +56,17 @@ impl Net for NodeNet {
                 None => (TCP.connect(&address).await?, address.as_str()),
             };
             match credentials.filter(|_| !address.starts_with("unix://")) {
+                Some(credentials) if is_http2 => credentials.connect_http2(stream, host).await,
                 Some(credentials) => credentials.connect(stream, host).await,
                 None => Ok(stream),
             }
         })
+    }
+}
+
+impl Net for NodeNet {
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
+        self.connect_for(address, false)
     }
 
     fn listen(&self, addresses: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use raft::clock::BoxFuture;
-use raft::net::{BoxStream, Net};
+use raft::net::BoxStream;
 use tonic::codegen::Service;
 
 use super::NodeNet;
@@ -24,7 +24,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let stream = self.0.connect(&self.1);
+        let stream = self.0.connect_for(&self.1, true);
         Box::pin(async move { stream.await.map(TokioIo::new) })
     }
 }

@@ -1,12 +1,12 @@
 //! Tests with etcd's own code: its clients (`bins/tests/clients`), its end-to-end tests (`bins/tests/etcd-e2e`) and
-//! its robustness suite (`bins/tests/robustness`).
+//! its robustness suite (`bins/tests/robustness`), which also has the move from a real etcd.
 //!
 //! `RAFTKV` names another program to test than the checkout's.
 
 use std::path::PathBuf;
 
 use crate::shell::{self, Result, Run, fresh_dir, program, root};
-use crate::tools::go;
+use crate::tools::{self, go};
 
 /// These rounds have each fault at least once, and both kinds of cluster with and without TLS and users.
 const ROUNDS_IN_CI: usize = 4;
@@ -32,7 +32,7 @@ pub(crate) fn lint() -> Result {
         return Err(format!("run `gofmt -w` on:\n{unformatted}").into());
     }
     go("go -C bins/tests/clients/go vet ./... go.etcd.io/etcd/server/v3/embed")?.run()?;
-    go("go -C bins/tests/robustness vet .")?.run()
+    go("go -C bins/tests/robustness vet ./...")?.run()
 }
 
 pub(crate) fn suites(names: &[String]) -> Result {
@@ -43,6 +43,38 @@ pub(crate) fn suites(names: &[String]) -> Result {
 /// Fails if a result differs from `bins/tests/etcd-e2e/expected-failures`.
 pub(crate) fn etcd_e2e(arguments: &[String]) -> Result {
     go("bash bins/tests/etcd-e2e/run")?.args(arguments).env("RAFTKV", raftkv()?).run()
+}
+
+/// Both sections of the page, and `raftkv migrate`. CI takes etcd 3.4, which needs no build. With `full`, etcd 3.7 follows, and a
+/// release build moves 1 GB.
+pub(crate) fn takeover(arguments: &[String]) -> Result {
+    let (dir, harness) = (fresh_dir("target/takeover")?, root().join("target/takeover-harness"));
+    go("go -C bins/tests/robustness build -o")?.arg(&harness).arg("./takeover").run()?;
+    let (old, new) = (tools::etcd()?.join("etcd"), root().join("target/etcd/etcd"));
+    let mut runs =
+        vec![(&old, "-migrate"), (&old, "-setup=systemd -users -cuts=1"), (&old, "-setup=kubeadm")];
+    let mut raftkv = raftkv()?;
+    match arguments {
+        [] => {}
+        [full] if full == "full" => {
+            go("bins/performance/build-etcd")?.run()?;
+            if std::env::var_os("RAFTKV").is_none() {
+                shell::command("cargo build --locked --release -p raftkv").run()?;
+                raftkv = root().join("target/release/raftkv");
+            }
+            runs.extend(
+                ["-migrate", "-setup=systemd -users", "-megabytes=1000 -cuts=10 -burst=32"]
+                    .map(|flags| (&new, flags)),
+            );
+        }
+        _ => return Err("the only argument is `full`".into()),
+    }
+    for (etcd, flags) in runs {
+        let mut run = program(&harness);
+        run.path_from(&tools::kubernetes()?).env("TMPDIR", &dir);
+        run.arg("-raftkv").arg(&raftkv).arg("-etcd").arg(etcd).args(flags.split(' ')).run()?;
+    }
+    Ok(std::fs::remove_dir_all(dir)?)
 }
 
 /// The flags of a round. The lists have different lengths, so that their values meet in ever new combinations.

@@ -79,6 +79,11 @@ const REAL_TIME: &[Task] = &[
     task_with("upgrade", releases::upgrade, "[FILTER]: rolling upgrades from the releases"),
     task_with("helm", suites::helm, "[FILTER]: the Helm chart, on a real kube-apiserver"),
     task_with("clients", clients::suites, "[go|python|java|kubernetes ..]: etcd's clients; CI runs go"),
+    task_with(
+        "takeover",
+        clients::takeover,
+        "[full]: move from a real etcd and back, as docs/moving.md says",
+    ),
     task_with("robustness", clients::robustness, "[ROUNDS [FLAG..]]: etcd's robustness suite"),
 ];
 

@@ -7,7 +7,14 @@ use std::process::Command;
 use crate::shell::{Result, Run, command, root};
 
 pub(crate) fn install_all() -> Result {
-    let results = [browser(), python(), linters().map(drop), kubernetes().map(drop), go("go").map(drop)];
+    let results = [
+        browser(),
+        python(),
+        linters().map(drop),
+        kubernetes().map(drop),
+        etcd().map(drop),
+        go("go").map(drop),
+    ];
     let errors: Vec<_> = results.into_iter().filter_map(|it| Some(it.err()?.to_string())).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n").into()) }
 }
@@ -25,12 +32,17 @@ pub(crate) fn linters() -> Result<PathBuf> {
     conda("linters", "shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0 nodejs=24.16.0 eslint=9.39.2 typescript=5.9.3")
 }
 
-/// The directory with `helm` and `kube-apiserver`.
+/// The directory with `helm`, `kube-apiserver` and `kubeadm`.
 pub(crate) fn kubernetes() -> Result<PathBuf> {
-    match (find("helm"), find("kube-apiserver")) {
-        (Some(dir), Some(_)) => Ok(dir),
+    match (find("helm"), find("kube-apiserver"), find("kubeadm")) {
+        (Some(dir), Some(_), Some(_)) => Ok(dir),
         _ => conda("kubernetes", "kubernetes-helm=4.2.0 kubernetes-server=1.34.3"),
     }
+}
+
+/// The directory with the oldest etcd that raftkv follows.
+pub(crate) fn etcd() -> Result<PathBuf> {
+    conda("etcd", "etcd=3.4.16")
 }
 
 /// A command that finds `go` and `gofmt`. Go downloads the modules by itself.

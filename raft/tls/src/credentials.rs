@@ -383,12 +383,29 @@ impl Credentials {
     /// # Errors
     /// One side refuses the other, or the stream breaks.
     pub async fn connect(&self, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
+        self.connect_for(Vec::new(), stream, address).await
+    }
+
+    /// Like [`connect`](Self::connect), and asks for HTTP/2 (RFC 7301). etcd serves gRPC only then.
+    ///
+    /// # Errors
+    /// As for that.
+    pub async fn connect_http2(&self, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
+        self.connect_for(vec![b"h2".to_vec()], stream, address).await
+    }
+
+    async fn connect_for(
+        &self,
+        protocols: Vec<Vec<u8>>,
+        stream: BoxStream,
+        address: &str,
+    ) -> io::Result<BoxStream> {
         let connector = self.loaded.read().unwrap_or_else(PoisonError::into_inner).connector.clone();
         let Some(connector) = connector else { return Ok(stream) };
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(|error| io::Error::other(error.to_string()))?;
-        Ok(Box::new(Opened(connector.connect(name, stream).await.map_err(explain)?)))
+        Ok(Box::new(Opened(connector.with_alpn(protocols).connect(name, stream).await.map_err(explain)?)))
     }
 }
 

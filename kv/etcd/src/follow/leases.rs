@@ -131,8 +131,9 @@ impl Follower {
 
     pub(super) async fn keep_alive(&self) -> Result<(), Problem> {
         loop {
-            let own = self.api.follow().leases().into_keys();
-            let due = self.due(own.chain(self.renewals().keys().copied().collect::<Vec<_>>()));
+            // Those that have ended here are renewed until they have ended there.
+            let known: Vec<_> = self.renewals().keys().copied().collect();
+            let due = self.due(self.api.follow().leases().into_keys().chain(known));
             if !due.is_empty() {
                 self.renew(&self.session().await?, due).await?;
             }

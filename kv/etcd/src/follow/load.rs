@@ -190,7 +190,8 @@ impl Follower {
             for run in page.kvs.split(|kv| kept.contains(&(kv.mod_revision, key_hash(&kv.key)))) {
                 let Some((first, last)) = run.first().zip(run.last()) else { continue };
                 let change = Change::delete(first.key.clone(), &last.key, own);
-                if bytes > raft::drawn!(ENTRY_BYTES, 200) / 2 && revision < gap_end {
+                // A watch may begin at the end of the gap, and must not see these.
+                if bytes > raft::drawn!(ENTRY_BYTES, 200) / 2 && revision + 1 < gap_end {
                     (revision, bytes) = (revision + 1, 0);
                 }
                 bytes += change.bytes();

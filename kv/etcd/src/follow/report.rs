@@ -51,7 +51,8 @@ fn of_state(view: &FollowView) -> FollowReport {
     }
 }
 
-fn with_summary(report: FollowReport, view: &FollowView, activity: Option<&str>) -> FollowReport {
+fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&str>) -> FollowReport {
+    report.takes_writes &= !(report.has_source && view.state.phase == Phase::Own && view.revision <= 1);
     let (lag, failure) = (report.contact.map(|contact| contact.lag), &report.failure);
     let behind = lag.map_or_else(String::new, |lag| format!(", {lag} revisions behind"));
     let mut parts = vec![match view.state.phase {
@@ -62,7 +63,9 @@ fn with_summary(report: FollowReport, view: &FollowView, activity: Option<&str>)
         Phase::Own if view.revision > 1 => {
             "this cluster takes writes; it has keys of its own, so it does not follow its source".to_owned()
         }
-        Phase::Own => "this cluster is empty, and does not follow its source yet".to_owned(),
+        Phase::Own => {
+            "this cluster is empty and takes no writes; it does not follow its source yet".to_owned()
+        }
         Phase::Following => format!("the source takes writes; this cluster follows it{behind}"),
         Phase::Cutting(_) => "a switch to this cluster is under way".to_owned(),
         Phase::Mirroring => {

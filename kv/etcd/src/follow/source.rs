@@ -29,6 +29,9 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member of the source may take to answer, before the next one is asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Ends the message about a source that answers, but not to this caller.
+pub(super) const LOGIN_ADVICE: &str = "give a user with the role `root` with --source-user";
+
 /// Why a job cannot go on now, for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -173,24 +176,26 @@ impl Source {
             is_current: true,
         };
         let mut header = session.header().await;
-        if header.as_ref().is_err_and(needs_login) {
-            endpoint.set_token(None);
-            header = match self.log_in(&session).await {
-                Ok(()) => session.header().await,
-                Err(status) => Err(status),
+        // The source gives these two refusals in any order.
+        for _ in 0..2 {
+            header = match header {
+                Err(status) if is_not_current(&status) => {
+                    session.is_current = false;
+                    session.header().await
+                }
+                Err(status) if needs_login(&status) => {
+                    self.log_in(&session).await.and(session.header().await)
+                }
+                other => other,
             };
-        }
-        if header.as_ref().is_err_and(|status| status.message().ends_with(kv::follow::NOT_CURRENT)) {
-            session.is_current = false;
-            header = session.header().await;
         }
         let header = header.map_err(|status| {
-            let advice = if needs_login(&status) {
-                "; give a user with the role `root` with --source-user"
-            } else {
-                ""
-            };
-            format!("the source at {} does not answer: {}{advice}", endpoint.name, cause(&status))
+            match needs_login(&status) || status.message().contains("authentication failed") {
+                true => {
+                    format!("the source at {} refuses: {}; {LOGIN_ADVICE}", endpoint.name, status.message())
+                }
+                false => format!("the source at {} does not answer: {}", endpoint.name, cause(&status)),
+            }
         })?;
         if cluster != 0 && header.cluster_id != cluster {
             let found = header.cluster_id;
@@ -205,13 +210,21 @@ impl Source {
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
         let Some(login) = self.login.clone() else { return Ok(()) };
-        match session.within(CALL_TIMEOUT, session.auth().authenticate(login)).await {
+        // Other calls go on with the old token, which this one must not have.
+        let mut anonymous = AuthClient::new(Endpoint { token: Arc::default(), ..session.endpoint.clone() });
+        match session.call(anonymous.authenticate(login)).await {
             Ok(answer) => session.endpoint.set_token(answer.token.parse().ok()),
-            Err(status) if status.message().ends_with("authentication is not enabled") => {}
+            Err(status) if status.message().ends_with("authentication is not enabled") => {
+                session.endpoint.set_token(None)
+            }
             Err(status) => return Err(status),
         }
         Ok(())
     }
+}
+
+fn is_not_current(status: &Status) -> bool {
+    status.message().ends_with(kv::follow::NOT_CURRENT)
 }
 
 fn needs_login(status: &Status) -> bool {
@@ -315,7 +328,11 @@ impl Session {
     /// `None` if it has ended.
     pub(super) async fn look_up(&self, lease: LeaseId, keys: bool) -> Result<Option<SourceLease>, Problem> {
         let request = pb::LeaseTimeToLiveRequest { id: lease_number(Some(lease)), keys };
-        let found = self.call(self.lease().lease_time_to_live(request)).await?;
+        let found = match self.call(self.lease().lease_time_to_live(request)).await {
+            // The source follows another store, and does not have the lease.
+            Err(status) if is_not_current(&status) => return Ok(None),
+            found => found?,
+        };
         let ttl_ms = number(found.granted_ttl).saturating_mul(1_000);
         Ok((ttl_ms > 0).then_some(SourceLease { ttl_ms, keys: found.keys.len() }))
     }

@@ -388,6 +388,7 @@ impl Follower {
     async fn promote(&self, request: SwitchRequest, view: &FollowView) -> Result<SwitchResponse, Obstacle> {
         let session = match self.session().await {
             Ok(session) => session,
+            Err(Problem(why)) if why.contains(super::source::LOGIN_ADVICE) => return refuse(why),
             Err(Problem(why)) => return self.promote_alone(request, view, why).await,
         };
         match session.report().await? {

@@ -75,9 +75,8 @@ impl Follower {
                 (Some(fence), report) => {
                     report.is_some_and(|it| it.phase == "took_over" && it.turn == fence.turn + 1)
                 }
-                // Two sites that name each other wait for the first write.
                 (None, Some(report)) if report.has_source && report.turn == 0 && report.revision == 1 => {
-                    false
+                    return Err("the source is empty and has a source itself; start the side that is to take writes without --source".into());
                 }
                 (None, _) => {
                     leases::expect_no_mark(&session).await?;

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::parts::Follow;
 use super::{Api, Service};
 use crate::client::Consistency;
-use crate::command::{Caller, LeaseId, Response, Revision};
-use crate::follow::{Changes, FollowState, NOT_CURRENT, Phase, Replay, Step};
-use crate::server::local::{Attached, REQUEST_TIMEOUT, run_on};
+use crate::command::{Caller, CommandBody, LeaseId, Operation, Response, Revision};
+use crate::follow::{Changes, FollowState, NO_WRITES, NOT_CURRENT, Phase, Replay, Step};
+use crate::server::local::{Attached, run_on};
 use crate::state_machine::{KvReader, ReadError};
 use crate::version::ClusterVersion;
 use crate::wire::ServerReason;
@@ -25,6 +25,10 @@ pub(super) const MAGIC: &[u8] = b"raftkv/follow\x01";
 
 /// How long a read waits for the source, and a compaction for the way back.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+/// A call to another member may take a minute.
+const PING_PAUSE: Duration = Duration::from_millis(200);
+const PINGS_MAX: usize = 300;
 
 const STARTING: &str = "this member is starting";
 
@@ -46,6 +50,7 @@ enum Call {
     /// The answer is empty if the step has no effect.
     Propose(Step),
     Agent(Bytes),
+    Ping,
 }
 
 /// What a member has applied.
@@ -237,16 +242,30 @@ impl<'a> Follow<'a> {
         }
         let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
         allowed.map_err(|error| error.to_string())?;
-        let request = postcard::to_extend(&call, MAGIC.to_vec()).map_err(|error| error.to_string())?;
-        let asked = node.raft.ask(member, request.into());
-        let answer = clock::timeout(&*self.service.local.clock, 3 * REQUEST_TIMEOUT, asked).await;
-        let answer = answer.ok().and_then(Result::ok).and_then(|answer| postcard::from_bytes(&answer).ok());
+        let send = async |call: &Call| {
+            let request = postcard::to_extend(call, MAGIC.to_vec()).ok()?;
+            node.raft.ask(member, request.into()).await.ok()
+        };
+        // The transport gives up on a member that answers nothing for a while.
+        let pings = async {
+            for _ in 0..PINGS_MAX {
+                self.sleep(PING_PAUSE).await;
+                send(&Call::Ping).await;
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = send(&call) => answer,
+            () = pings => None,
+        };
+        let answer = answer.and_then(|answer| postcard::from_bytes(&answer).ok());
         answer.unwrap_or_else(|| Err(format!("member {} does not answer", member.0)))
     }
 
     async fn answer(self, call: Call) -> Result<Bytes, String> {
         match call {
             Call::Propose(step) => Ok(if self.propose(&step).await? { "done".into() } else { Bytes::new() }),
+            Call::Ping => Ok(Bytes::new()),
             Call::Agent(message) => match self.service.agent() {
                 Some(agent) => agent.answer(message).await,
                 None => Err(format!("member {} runs without --source", self.service.local.options.id.0)),
@@ -269,13 +288,44 @@ impl Service {
         self.agent.get()?.upgrade()
     }
 
-    /// Completes when a compaction cannot remove what the way back still needs, or has waited too long for that.
-    pub(super) async fn before_compaction(&self, revision: Revision) {
-        let Some((node, agent)) = self.local.node().zip(self.agent()) else { return };
-        let (state, newest, _) = node.reader.follow();
-        if state.phase == Phase::Mirroring {
-            let _ = clock::timeout(&*self.local.clock, PATIENCE, agent.mirrored(revision.min(newest))).await;
+    /// Whether this cluster is empty, and is about to follow this member's source.
+    pub(super) fn awaits_source(&self, node: &Attached) -> bool {
+        let is_empty =
+            |(state, revision, _): (Arc<FollowState>, _, _)| state.phase == Phase::Own && revision == 1;
+        self.agent.get().is_some() && is_empty(node.reader.follow()) && !raft::mutant!("empty-copy-writes")
+    }
+
+    /// Whether the source may have keys and leases that this cluster will get.
+    pub(super) fn copies_source(&self, node: &Attached) -> bool {
+        matches!(node.reader.follow().0.phase, Phase::Following | Phase::Cutting(_))
+            || self.awaits_source(node)
+    }
+
+    /// Whether a command needs [`admit_beside_source`](Self::admit_beside_source).
+    pub(super) fn concerns_source(&self, body: &CommandBody) -> bool {
+        let (Some(node), Some(_), CommandBody::Operate { operation, .. }) =
+            (self.local.node(), self.agent.get(), body)
+        else {
+            return false;
+        };
+        matches!(operation, Operation::Compact { .. }) || self.awaits_source(node)
+    }
+
+    /// Refuses a write that would keep this cluster from following. Delays a compaction until the way back has passed its revision,
+    /// but not for long.
+    pub(super) async fn admit_beside_source(&self, body: &CommandBody) -> Result<(), ServerReason> {
+        let node = self.local.ready()?;
+        node.catch_up().await?;
+        if self.awaits_source(node) {
+            return Err(ServerReason::refused(NO_WRITES));
         }
+        let (state, newest, _) = node.reader.follow();
+        if let CommandBody::Operate { operation: Operation::Compact { revision }, .. } = body
+            && let Some(agent) = self.agent().filter(|_| state.phase == Phase::Mirroring)
+        {
+            let _ = clock::timeout(&*self.local.clock, PATIENCE, agent.mirrored(newest.min(*revision))).await;
+        }
+        Ok(())
     }
 }
 
@@ -291,7 +341,8 @@ impl Api {
             return Ok(());
         }
         let state = node.reader.follow().0;
-        if !state.is_copy() || raft::mutant!("copy-unconfirmed") {
+        let is_copy = || node.reader.follow().0.is_copy() || self.service.awaits_source(node);
+        if !(state.is_copy() || self.service.awaits_source(node)) || raft::mutant!("copy-unconfirmed") {
             return Ok(());
         }
         let refusal = || ServerReason::refused(NOT_CURRENT);
@@ -299,10 +350,10 @@ impl Api {
         let confirmed = Box::pin(async {
             let wanted = tokio::select! {
                 biased;
-                _ = self.follow().until(|view| !view.state.is_copy()) => return,
+                _ = self.follow().until(|_| !is_copy()) => return,
                 wanted = agent.source_revision() => wanted,
             };
-            self.follow().until(|view| view.revision >= wanted || !view.state.is_copy()).await;
+            self.follow().until(|view| view.revision >= wanted || !is_copy()).await;
         });
         clock::timeout(&*self.service.local.clock, PATIENCE, confirmed).await.map_err(|_| refusal())
     }

@@ -18,7 +18,7 @@ use super::{Api, Running, Service};
 use crate::auth::Rights;
 use crate::client::{ClientError, Consistency};
 use crate::command::{Access, AuthError, LeaseId};
-use crate::follow::NO_WRITES;
+use crate::follow::{NO_WRITES, NOT_CURRENT};
 use crate::server::forward::wrong_answer;
 use crate::server::local::{Attached, run_on};
 use crate::server::usage::Meter;
@@ -45,7 +45,12 @@ impl Service {
 
     /// Gives a lease its full time again, if it exists.
     async fn renew(&self, lease: LeaseId, now_ms: u64) -> Result<(), ServerReason> {
-        let renewed = self.local.ready()?.reader.leases().keep_alive(lease, now_ms);
+        let node = self.local.ready()?;
+        let renewed = if self.awaits_source(node) {
+            Renewed::Paused
+        } else {
+            node.reader.leases().keep_alive(lease, now_ms)
+        };
         match renewed {
             Renewed::Yes | Renewed::NoLease => Ok(()),
             Renewed::Pending(renewal) => Ok(renewal.replicated().await?),
@@ -55,7 +60,8 @@ impl Service {
     }
 
     fn answer_about_leases(&self, request: LeaseRequest, now_ms: u64) -> Outcome {
-        let leases = self.local.ready()?.reader.leases();
+        let node = self.local.ready()?;
+        let (may_lack, leases) = (self.copies_source(node), node.reader.leases());
         let (lease, with_keys) = match request {
             LeaseRequest::List => {
                 let mut listed: Vec<LeaseId> = leases.stored().into_keys().collect();
@@ -65,6 +71,9 @@ impl Service {
             LeaseRequest::Show { lease, with_keys } => (lease, with_keys),
             LeaseRequest::KeepAlive { lease } => (lease, false),
         };
+        if may_lack && !leases.contains(lease) {
+            return Err(ServerReason::refused(NOT_CURRENT).into());
+        }
         let left_ms = leases.left_ms(lease, now_ms);
         Ok(Reply::Lease(leases.get(lease).map(|(ttl_ms, keys)| LeaseReport {
             ttl_ms,

@@ -84,22 +84,17 @@ impl Service {
             Ok(Running::Proposal { proposed: raft.propose_start(payload, body.growth())?, _permit })
         };
         let must_verify = self.must_verify(body);
-        let compaction = match body {
-            CommandBody::Operate { operation: Operation::Compact { revision }, .. } => {
-                self.agent.get().map(|_| *revision)
-            }
-            _ => None,
-        };
+        let must_ask = self.concerns_source(body);
         if !must_verify
-            && compaction.is_none()
+            && !must_ask
             && let Some(permit) = self.writes.proposals.try_acquire()
         {
             return start(self, body, Copies::default(), permit);
         }
         let (service, body) = (Arc::clone(self), body.clone());
         Ok(Running::new(async move {
-            if let Some(revision) = compaction {
-                service.before_compaction(revision).await;
+            if must_ask {
+                service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
             }
             let copies = match must_verify {
                 true => service.local.in_time(timeout, service.read_deciding(&body)).await??,

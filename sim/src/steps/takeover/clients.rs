@@ -75,6 +75,13 @@ impl Client {
         self.sites.context.time.sleep(self.random.below(max_ns)).await;
     }
 
+    /// The way back replays most revisions one after the other, so it keeps up only with a few for each round trip.
+    async fn pause_between_writes(&mut self, max_ns: u64) {
+        let scenario = &self.sites.context.scenario;
+        let write_ns = scenario.network.latency.typical_ns() + scenario.job_delays.wal.typical_ns();
+        self.pause(max_ns + 80 * write_ns).await;
+    }
+
     fn channel(&mut self) -> Channel {
         let hosts = if self.sites.layout.has_fronts && self.random.chance(900) { OLD } else { ALL };
         self.sites.channel(self.sites.layout.advertised(self.random.range(hosts)))
@@ -88,7 +95,7 @@ impl Client {
     }
 
     async fn use_register(&mut self, process: &mut u64) -> Result<(), Failure> {
-        self.pause(120 * MILLISECOND).await;
+        self.pause_between_writes(120 * MILLISECOND).await;
         // The search stays short with few operations of unknown outcome on each key.
         let key = format!("r{}-{}", self.now_ns() / (4 * SECOND), self.random.below(2));
         let (value, mut kv) = (format!("{:x}", self.random.next_u64()), KvClient::new(self.channel()));
@@ -188,7 +195,7 @@ impl Client {
 
     /// Writes several keys at once, deletes ranges, and compacts.
     async fn disturb(&mut self) -> Result<(), Failure> {
-        self.pause(400 * MILLISECOND).await;
+        self.pause_between_writes(400 * MILLISECOND).await;
         let channel = self.channel();
         self.churn(channel).await;
         if self.random.chance(100) {

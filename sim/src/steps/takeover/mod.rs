@@ -109,9 +109,9 @@ impl Operator {
     }
 
     async fn run(&mut self, host: &madsim::runtime::NodeHandle) -> Result<(), Failure> {
-        let first = if self.sites.layout.has_fronts { OLD } else { ALL };
-        first.for_each(|host| self.sites.start(host));
+        OLD.for_each(|host| self.sites.start(host));
         self.fill().await?;
+        OLD.filter(|_| !self.sites.layout.has_fronts).for_each(|host| self.sites.restart_with_source(host));
         NEW.for_each(|host| self.sites.start(host));
         self.client.start(host);
         self.wait_for_phase(NEW, &["following"]).await?;

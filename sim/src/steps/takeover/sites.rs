@@ -73,6 +73,8 @@ struct Machine {
     volume: Volume,
     process: Option<NodeHandle>,
     api: Option<Api>,
+    /// The old members get one only for the way back of a standby.
+    has_source: bool,
 }
 
 /// Clones share their state.
@@ -99,7 +101,7 @@ impl Sites {
                 store: MemoryDisk::default(),
                 is_stray: false,
             };
-            Machine { volume, process: None, api: None }
+            Machine { volume, process: None, api: None, has_source: false }
         };
         let machines = ALL.map(machine).collect();
         Self {
@@ -150,7 +152,7 @@ impl Sites {
     pub(super) fn stop(&self, host: usize) {
         let mut state = self.state.lock();
         let (seed, is_silent) = (state.0.next_u64(), state.0.chance(300));
-        let Machine { volume, process, api } = &mut state.1[host];
+        let Machine { volume, process, api, .. } = &mut state.1[host];
         let Some(process) = process.take() else { return };
         let (image, api) = (volume.disk.power_loss_image(seed), api.take());
         volume.disk.power_off();
@@ -161,6 +163,12 @@ impl Sites {
         Handle::current().resume(process.id());
         Handle::current().kill(process.id());
         self.network.crash(host, is_silent);
+    }
+
+    pub(super) fn restart_with_source(&self, host: usize) {
+        self.stop(host);
+        self.state.lock().1[host].has_source = true;
+        self.start(host);
     }
 
     pub(super) fn set_paused(&self, host: usize, is_paused: bool) {
@@ -188,7 +196,7 @@ impl Sites {
             drop(former);
             services(api)
         });
-        if NEW.contains(&host) || !self.layout.has_fronts {
+        if NEW.contains(&host) || self.state.lock().1[host].has_source {
             let following = self.following(host, &environment).await;
             setup.server.net =
                 following.front.as_ref().map(|front| front.feed(environment.net.clone(), own_address(host)));

@@ -46,7 +46,7 @@ pub(super) struct State {
     /// Whether a lease may have been granted that would not expire soon.
     pub(super) has_long_leases: bool,
     /// The answers to HashKV and their nodes, by the compacted and the hashed revision.
-    pub(super) hashes: BTreeMap<(i64, i64), (u32, u8)>,
+    pub(super) hashes: [BTreeMap<(i64, i64), (u32, u8)>; 2],
 }
 
 impl Shared {

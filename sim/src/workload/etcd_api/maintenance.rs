@@ -1,5 +1,6 @@
 //! What operators ask a member: its status, its members, hashes, health, alarms, and a change of the leader.
 
+use crate::workload::view::KvView;
 use etcd::proto::etcdserverpb::alarm_request::AlarmAction;
 use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
@@ -87,6 +88,11 @@ async fn status(errand: &mut Errand) -> Option<()> {
     errand.call("Defragment", client(errand).defragment(pb::DefragmentRequest {})).await.map(drop)
 }
 
+fn hashes_like_etcd(errand: &Errand) -> Option<bool> {
+    let view = (errand.shared.setup.views)(errand.node)?;
+    Some(KvView::of(&*view).reader.cluster_version() >= ClusterVersion::V4)
+}
+
 /// Asks some members for the hash of one revision.
 async fn hashes(errand: &mut Errand) -> Option<()> {
     let mut wanted = errand.committed().saturating_sub(errand.random.below(4)).cast_signed();
@@ -97,12 +103,14 @@ async fn hashes(errand: &mut Errand) -> Option<()> {
     for _ in 0..3 {
         let (request, allowed) =
             (pb::HashKvRequest { revision: wanted }, [COMPACTED, "is a future revision"]);
+        let before = hashes_like_etcd(errand);
         let found = errand.try_call("HashKV", &allowed, client(errand).hash_kv(request)).await.ok()?;
         let (compacted, at) = (found.compact_revision, found.hash_revision);
         errand
             .require(HASHES, wanted == 0 || at == wanted, || format!("revision {wanted} is hashed as {at}"));
-        {
-            let hashes = &mut errand.shared.state.lock().hashes;
+        // Cluster version 4 has another hash function.
+        if let Some(function) = before.filter(|_| before == hashes_like_etcd(errand)) {
+            let hashes = &mut errand.shared.state.lock().hashes[usize::from(function)];
             hashes.entry((compacted, at)).or_insert((found.hash, errand.node));
             for ((_, other), (hash, node)) in hashes.range((compacted, 0)..=(compacted, i64::MAX)) {
                 errand.require(HASHES, (*hash == found.hash) == (*other == at), || {

@@ -1,0 +1,300 @@
+package main
+
+// Clients that know nothing of a switch, and what must hold for them.
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+var areUsersEnabled bool
+
+func urls(machines []*machine, host string, port int) (all []string) {
+	for _, m := range machines {
+		all = append(all, m.url(host, port))
+	}
+	return all
+}
+
+func connect(user string, endpoints ...string) (client *clientv3.Client) {
+	config := clientv3.Config{Endpoints: endpoints, TLS: clientTLS, Logger: zap.NewNop(), DialTimeout: 5 * time.Second}
+	if areUsersEnabled {
+		config.Username, config.Password = user, password
+	}
+	retry("connecting to "+endpoints[0], func(context.Context) (err error) {
+		client, err = clientv3.New(config)
+		return err
+	})
+	return client
+}
+
+func expectAnswer(endpoints ...string) {
+	client := connect("root", endpoints...)
+	defer client.Close()
+	retry("a read at "+endpoints[0], func(ctx context.Context) error {
+		_, err := client.Get(ctx, "none")
+		return err
+	})
+}
+
+// leaderOf returns the index of the machine on which a program leads.
+func leaderOf(machines []*machine, program string) int {
+	all := map[string][]string{"etcd": urls(machines, "127.0.0.1", 12379), "raftkv": urls(machines, "10.0.0.1", 23800)}[program]
+	client := connect("root", all...)
+	defer client.Close()
+	return max(0, slices.IndexFunc(all, func(url string) bool {
+		status := must(client.Status(context.Background(), url))
+		return status.Leader == status.Header.MemberId
+	}))
+}
+
+// prepare gives etcd its data and its users.
+func prepare(machines []*machine) {
+	all, ctx := urls(machines, "10.0.0.1", 2379), context.Background()
+	expectAnswer(all...)
+	client := connect("root", all...)
+	defer client.Close()
+	for batch := range *megabyte {
+		var puts []clientv3.Op
+		for number := range 100 {
+			// Half of each value compresses.
+			value := make([]byte, 10_000)
+			must(rand.Read(value[:5_000]))
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("data/", batch, "/", number), string(value)))
+		}
+		retry("filling etcd", func(ctx context.Context) error {
+			_, err := client.Txn(ctx).Then(puts...).Commit()
+			return err
+		})
+	}
+	if !*hasUsers {
+		return
+	}
+	must(client.RoleAdd(ctx, "root"))
+	must(client.RoleAdd(ctx, "app"))
+	must(client.RoleGrantPermission(ctx, "app", "app/", "app0", clientv3.PermissionType(clientv3.PermReadWrite)))
+	for user, role := range map[string]string{"root": "root", "apiserver": "root", "app": "app"} {
+		must(client.UserAdd(ctx, user, password))
+		must(client.UserGrantRole(ctx, user, role))
+	}
+	must(client.AuthEnable(ctx))
+	areUsersEnabled = true
+}
+
+type load struct {
+	client *clientv3.Client
+	stop   atomic.Bool
+	done   sync.WaitGroup
+
+	lock sync.Mutex
+	// The revision of each put that was acknowledged, and of each one that the watcher has seen.
+	acknowledged, watched map[string]int64
+	lastWrite             time.Time
+	pause                 time.Duration
+	// For the key of each lease: until when it was promised, and when its deletion was seen.
+	promised, ended map[string]time.Time
+	objects         int
+}
+
+func startLoad(machines []*machine, api *apiServer) *load {
+	all := urls(machines, "10.0.0.1", 2379)
+	l := &load{client: connect("app", all...), acknowledged: map[string]int64{}, watched: map[string]int64{},
+		promised: map[string]time.Time{}, ended: map[string]time.Time{}, lastWrite: time.Now()}
+	watcher := connect("root", all...)
+	go l.watch(watcher, must(watcher.Get(context.Background(), "none")).Header.Revision+1)
+	l.repeat(5*time.Millisecond, l.write)
+	for holder := range 4 {
+		l.repeat(100*time.Millisecond, func(number int) { l.holdLease(fmt.Sprint("app/lease/", holder, "/", number), number%4) })
+	}
+	l.repeat(100*time.Millisecond, func(int) {
+		if api.write(context.Background()) == nil {
+			l.locked(func() { l.objects++ })
+		}
+	})
+	return l
+}
+
+func (l *load) locked(do func()) {
+	l.lock.Lock()
+	defer l.lock.Unlock()
+	do()
+}
+
+func (l *load) repeat(pause time.Duration, do func(number int)) {
+	l.done.Go(func() {
+		for number := 0; !l.stop.Load(); number++ {
+			do(number)
+			time.Sleep(pause)
+		}
+	})
+}
+
+func (l *load) write(number int) {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	key := fmt.Sprint("app/write/", number)
+	if done, err := l.client.Put(ctx, key, key); err == nil {
+		l.locked(func() {
+			l.acknowledged[key], l.pause, l.lastWrite = done.Header.Revision, max(l.pause, time.Since(l.lastWrite)), time.Now()
+		})
+	}
+}
+
+// longestPause returns the longest time without an acknowledged write, while a function runs and just after it.
+func (l *load) longestPause(during func()) (pause time.Duration) {
+	l.locked(func() { l.pause = 0 })
+	during()
+	time.Sleep(time.Second)
+	l.locked(func() { pause = max(l.pause, time.Since(l.lastWrite)) })
+	return pause
+}
+
+// holdLease renews a lease with a key so many times, and lets it expire.
+func (l *load) holdLease(key string, renewals int) {
+	const ttl = 5
+	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	defer cancel()
+	sent := time.Now()
+	lease, err := l.client.Grant(ctx, ttl)
+	if err != nil {
+		return
+	}
+	if _, err := l.client.Put(ctx, key, "", clientv3.WithLease(lease.ID)); err != nil {
+		return
+	}
+	l.locked(func() { l.promised[key] = sent.Add(ttl * time.Second) })
+	for range renewals {
+		time.Sleep(time.Second)
+		sent = time.Now()
+		if _, err := l.client.KeepAliveOnce(ctx, lease.ID); err == nil {
+			l.locked(func() { l.promised[key] = sent.Add(ttl * time.Second) })
+		}
+	}
+}
+
+// watch follows all keys. Go's client resumes by itself, unless its token is refused.
+func (l *load) watch(client *clientv3.Client, next int64) {
+	for {
+		for response := range client.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
+			if err := response.Err(); err != nil && !(areUsersEnabled && strings.Contains(err.Error(), "auth token")) {
+				fail("the watch has ended before revision %d: %v", next, err)
+			}
+			for i, event := range response.Events {
+				revision, key := event.Kv.ModRevision, string(event.Kv.Key)
+				if revision != next && (i == 0 || revision != next-1) {
+					fail("the watch waits for revision %d, but gets %d", next, revision)
+				}
+				next = revision + 1
+				l.locked(func() {
+					if event.Type == clientv3.EventTypePut {
+						l.watched[key] = revision
+					} else {
+						l.ended[key] = time.Now()
+					}
+				})
+			}
+		}
+		// Any other call gets a new token.
+		_, _ = client.Get(context.Background(), "none")
+	}
+}
+
+// check stops the clients, waits until their leases have expired, and judges what they have seen.
+func (l *load) check() {
+	l.stop.Store(true)
+	l.done.Wait()
+	retry("the watcher sees everything", func(context.Context) (err error) {
+		l.locked(func() {
+			for key, revision := range l.acknowledged {
+				if l.watched[key] != revision {
+					err = fmt.Errorf("%s was acknowledged at revision %d, but watched at %d", key, revision, l.watched[key])
+				}
+			}
+			for key, until := range l.promised {
+				if ended, hasEnded := l.ended[key]; !hasEnded {
+					err = fmt.Errorf("the lease of %s does not expire", key)
+				} else if ended.Before(until) {
+					fail("the lease of %s has ended %v early", key, until.Sub(ended))
+				}
+			}
+		})
+		return err
+	})
+	if len(l.promised) < *cuts || l.objects < *cuts {
+		fail("only %d leases and %d objects were written", len(l.promised), l.objects)
+	}
+	fmt.Printf("%d puts, %d leases and %d objects of Kubernetes; no gap, no early expiry, no new list\n", len(l.acknowledged), len(l.promised), l.objects)
+}
+
+// expectAllWrites reads what was acknowledged, at the old addresses.
+func (l *load) expectAllWrites() {
+	found, ctx := map[string]int64{}, context.Background()
+	for _, pair := range must(l.client.Get(ctx, "app/write/", clientv3.WithPrefix())).Kvs {
+		found[string(pair.Value)] = pair.ModRevision
+	}
+	for key, revision := range l.acknowledged {
+		if found[key] != revision {
+			fail("%s was acknowledged at revision %d, but has revision %d", key, revision, found[key])
+		}
+	}
+	if _, err := l.client.Get(ctx, "data/0/0"); areUsersEnabled && !errors.Is(err, rpctypes.ErrPermissionDenied) {
+		fail("a user without a permission gets: %v", err)
+	}
+}
+
+func expectEqualHashes(machines []*machine) {
+	all := append(urls(machines, "127.0.0.1", 12379), urls(machines, "10.0.0.1", 23800)...)
+	var hashes []string
+	retry("all six members have the same hash", func(ctx context.Context) error {
+		hashes = nil
+		for _, url := range all {
+			client := connect("root", url)
+			found, err := client.HashKV(ctx, url, 0)
+			if _ = client.Close(); err != nil {
+				return err
+			}
+			hashes = append(hashes, fmt.Sprintf("hash %d at revision %d, compacted at %d", found.Hash, found.Header.Revision, found.CompactRevision))
+		}
+		if len(slices.Compact(slices.Clone(hashes))) > 1 {
+			return errors.New(strings.Join(hashes, "; "))
+		}
+		return nil
+	})
+	fmt.Println("all six members have the", hashes[0])
+}
+
+// measureWayBack lets many clients write for two seconds, and measures how fast etcd gets their revisions.
+func measureWayBack(machines []*machine) {
+	own, hidden, ctx := connect("root", urls(machines, "10.0.0.1", 23800)...), connect("root", machines[0].url("127.0.0.1", 12379)), context.Background()
+	newest := func(client *clientv3.Client) int64 { return must(client.Get(ctx, "none")).Header.Revision }
+	first, began := newest(own), time.Now()
+	var writers sync.WaitGroup
+	for writer := range *burst {
+		writers.Go(func() {
+			for time.Since(began) < 2*time.Second {
+				must(own.Put(ctx, fmt.Sprint("burst/", writer), strings.Repeat("x", 1_000)))
+			}
+		})
+	}
+	writers.Wait()
+	last, from, ended := newest(own), newest(hidden), time.Now()
+	retry("etcd catches up", func(context.Context) error {
+		if newest(hidden) < last {
+			return errors.New("it is behind")
+		}
+		return nil
+	})
+	fmt.Printf("raftkv took %.0f writes per second; etcd then caught up with %.0f per second\n",
+		float64(last-first)/ended.Sub(began).Seconds(), float64(last-from)/time.Since(ended).Seconds())
+}
