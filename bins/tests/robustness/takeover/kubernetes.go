@@ -24,7 +24,7 @@ func startAPIServer(machines []*machine) *apiServer {
 	must(0, os.WriteFile(file("tokens"), []byte("t,admin,1,system:masters\n"), 0o600))
 	words := []string{"kube-apiserver", "--etcd-servers=" + strings.Join(urls(machines, "10.0.0.1", 2379), ","),
 		"--etcd-cafile=" + file("ca.crt"), "--etcd-certfile=" + file("apiserver.crt"), "--etcd-keyfile=" + file("apiserver.key"),
-		"--etcd-compaction-interval=15s", "--bind-address=127.48.1.2", "--advertise-address=127.48.1.2", "--secure-port=6443",
+		"--etcd-compaction-interval=20s", "--bind-address=127.48.1.2", "--advertise-address=127.48.1.2", "--secure-port=6443",
 		"--tls-cert-file=" + file("server.crt"), "--tls-private-key-file=" + file("server.key"), "--endpoint-reconciler-type=none",
 		"--service-account-issuer=test", "--service-cluster-ip-range=10.0.0.0/24", "--service-account-key-file=" + file("server.crt"),
 		"--service-account-signing-key-file=" + file("server.key"), "--token-auth-file=" + file("tokens")}

@@ -160,9 +160,20 @@ kubernetesVersion: v1.34.3
 	kubeadm.Env = append(os.Environ(), "KUBEADM_INIT_DRYRUN_DIR="+filepath.Join(root, "kubeadm"))
 	all := "--initial-cluster=cp1=https://10.0.0.1:2380,cp2=https://10.0.0.2:2380,cp3=https://10.0.0.3:2380"
 	manifest := regexp.MustCompile(`--initial-cluster=.*`).ReplaceAllString(string(must(kubeadm.Output())), all)
-	// etcd 3.4 and 3.5 lack these flags. The default quota is too small for the largest run.
-	manifest = regexp.MustCompile(`--feature-gates=.*`).ReplaceAllString(manifest, "--quota-backend-bytes=8000000000")
-	return regexp.MustCompile(`.*--watch-progress-notify-interval=.*\n`).ReplaceAllString(manifest, "")
+	// etcd 3.4 and 3.5 lack this flag. The default quota is too small for the largest run.
+	return regexp.MustCompile(`--feature-gates=.*`).ReplaceAllString(manifest, "--quota-backend-bytes=8000000000")
+}
+
+var isBefore36 = sync.OnceValue(func() bool {
+	return regexp.MustCompile(`etcd Version: 3\.[45]\.`).Match(must(exec.Command(*etcd, "--version").Output()))
+})
+
+// forVersion gives a flag or a variable the name that it has in this version of etcd.
+func forVersion(setting string) string {
+	if !isBefore36() {
+		return setting
+	}
+	return strings.NewReplacer("--watch-progress", "--experimental-watch-progress", "ETCD_WATCH_PROGRESS", "ETCD_EXPERIMENTAL_WATCH_PROGRESS").Replace(setting)
 }
 
 // startEtcd gives etcd the flags of its manifest, as variables if it stands for a unit of systemd. Further variables replace those.
@@ -170,13 +181,16 @@ func (m *machine) startEtcd(further ...string) {
 	words, env := []string{*etcd}, []string{}
 	for _, flag := range arguments(m.adapt(string(must(os.ReadFile(m.manifest()))))) {
 		name, value, _ := strings.Cut(flag[2:], "=")
-		if *setup == "systemd" {
+		if *setup != "systemd" {
+			words = append(words, forVersion(flag))
+		} else if !strings.Contains(name, "progress") {
 			env = append(env, "ETCD_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))+"="+value)
-		} else {
-			words = append(words, flag)
 		}
 	}
-	m.etcdProcess = startProcess(fmt.Sprint("etcd", m.number), words, append(env, further...))
+	for _, variable := range further {
+		env = append(env, forVersion(variable))
+	}
+	m.etcdProcess = startProcess(fmt.Sprint("etcd", m.number), words, env)
 }
 
 // move takes the steps of the page for one machine.

@@ -24,6 +24,9 @@ var (
 	burst    = flag.Int("burst", 0, "afterwards, so many clients write at full speed, and the rate of the way back is measured")
 )
 
+// Each side serves for longer than this, so that watches of quiet keys are told of a recent revision.
+const progressInterval = 5 * time.Second
+
 func must[T any](value T, err error) T {
 	if err != nil {
 		fail("%v", err)
@@ -81,7 +84,7 @@ func testCuts(page page) {
 	began := time.Now()
 	operator.succeed("cut --dry-run")
 	fmt.Printf("raftkv has caught up after %.1f s\n", time.Since(began).Seconds())
-	time.Sleep(3 * time.Second)
+	time.Sleep(progressInterval + time.Second)
 	lists := api.lists()
 
 	pauses := map[string][]time.Duration{}
@@ -93,7 +96,7 @@ func testCuts(page page) {
 			if victim == "" {
 				pauses[command] = append(pauses[command], pause)
 			}
-			time.Sleep(2 * time.Second)
+			time.Sleep(progressInterval)
 			operator.succeed("status")
 		}
 	}

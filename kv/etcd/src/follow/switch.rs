@@ -30,10 +30,11 @@ const LAG_MAX: Duration = Duration::from_millis(500);
 /// etcd 3.4 does not tell when a password changes, so the users must have been copied within this time.
 const USERS_AGE_MAX: Duration = Duration::from_secs(30);
 
-const AT_THE_FRONT: [&str; 4] = [
+const AT_THE_FRONT: [&str; 5] = [
     "connections to the front are closed once, and new ones wait until the switch is over",
     "a request that is under way fails, and may or may not have been done",
-    "watches resume without a gap, and no lease ends earlier than it would have",
+    "watches resume without a gap, unless the last revision that they were told of is compacted",
+    "no lease ends earlier than it would have",
     "the ids of the cluster and its members change, and clients with a password log in again",
 ];
 const AT_A_STANDBY: [&str; 3] = [
