@@ -21,6 +21,7 @@ mod local;
 mod membership;
 mod memory;
 mod metrics;
+mod moving;
 mod packed;
 mod recovery;
 mod released;

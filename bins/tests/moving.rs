@@ -1,0 +1,156 @@
+//! `migrate`, `promote` and `cut` without etcd's program. `cargo xtask takeover` runs them with it.
+
+use std::future::ready;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::common::single::{Single, http};
+use crate::common::{code, eventually, raftkv, run, stderr, stdout};
+
+/// The files of etcd 3.7 after a kill, without their empty ends. Its database has revision 5, and its log three more puts.
+const KILLED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kv/etcd/tests/etcd-3.7-killed");
+const FILES: [&str; 2] = ["member/snap/db", "member/wal/0000000000000000-0000000000000000.wal"];
+/// What `etcdctl endpoint hashkv` has said after etcd's next start.
+const HASH_OF_ETCD: u32 = 2_224_277_431;
+
+fn copy_of_etcd(dir: &Path) -> PathBuf {
+    for file in FILES {
+        let path = dir.join("etcd").join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::copy(Path::new(KILLED).join(file), path).unwrap();
+    }
+    dir.join("etcd")
+}
+
+/// The result, or the error's message.
+fn migrate(from: &Path, data_dir: &Path) -> Result<Value, String> {
+    let (from, data_dir) = (from.to_str().unwrap(), data_dir.to_str().unwrap());
+    let output = raftkv(&["migrate", "--json", "--from", from, "--data-dir", data_dir], "");
+    match code(&output) {
+        0 => Ok(serde_json::from_slice(&output.stdout).unwrap()),
+        2 => Err(stderr(&output) + &stdout(&output)),
+        other => panic!("exit code {other}: {}", stderr(&output)),
+    }
+}
+
+/// The exit code, and all that the command prints.
+fn ask(node: &Single, command: &str) -> (i32, String) {
+    let words: Vec<_> = command.split(' ').chain(["--endpoints", &node.client, "--timeout", "60"]).collect();
+    let output = raftkv(&words, "");
+    (code(&output), stdout(&output) + &stderr(&output))
+}
+
+#[track_caller]
+fn expect(node: &Single, command: &str, wanted: i32, text: &str) {
+    let (code, output) = ask(node, command);
+    assert!(code == wanted && output.contains(text), "`{command}`: exit code {code}: {output}");
+}
+
+fn wait_for(node: &Single, command: &str, text: &str) {
+    run(eventually(text, || ready(ask(node, command).1.contains(text))));
+}
+
+fn hash(node: &Single) -> Value {
+    serde_json::from_str::<Value>(&node.post("maintenance/hashkv", "", "{}").body).unwrap()["hash"].clone()
+}
+
+fn source(node: &Single) -> String {
+    format!("--source=http://{}", node.client)
+}
+
+#[test]
+fn a_killed_etcd_is_migrated_with_its_log_and_its_hash() {
+    let mut node = Single::new();
+    let (from, data_dir) = (copy_of_etcd(node.dir.path()), PathBuf::from(node.path("data")));
+    assert!(migrate(&from, &from.join("new")).unwrap_err().contains("outside of"));
+    assert!(migrate(&from.join("member"), &data_dir).unwrap_err().contains("its --data-dir"));
+    let running = std::fs::File::open(from.join(FILES[0])).unwrap();
+    running.lock().unwrap();
+    assert!(migrate(&from, &data_dir).unwrap_err().contains("etcd still runs"));
+    running.unlock().unwrap();
+
+    let found = migrate(&from, &data_dir).unwrap();
+    let facts = ["revision", "compacted", "revisions_from_log", "keys", "leases", "hash"].map(|it| &found[it]);
+    assert_eq!(json!(facts), json!([8, 3, 3, 3, 1, HASH_OF_ETCD]));
+    assert!(migrate(&from, &data_dir).unwrap_err().contains("empty"));
+    for file in FILES {
+        assert_eq!(std::fs::read(from.join(file)).unwrap(), std::fs::read(Path::new(KILLED).join(file)).unwrap());
+    }
+    node.start(&[]);
+    run(eventually("the hash is etcd's", || ready(hash(&node) == HASH_OF_ETCD)));
+    // The lease of this old version has ended.
+    let old = node.post("kv/range", "", r#"{"key": "YQ==", "revision": 3}"#).body;
+    assert!(old.contains(r#""lease":"1353510637686"#), "{old}");
+}
+
+#[test]
+fn a_damaged_log_of_etcd_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (from, log) = (copy_of_etcd(dir.path()), dir.path().join("etcd").join(FILES[1]));
+    let whole = std::fs::read(&log).unwrap();
+    let end = whole.iter().rposition(|byte| *byte != 0).unwrap();
+    let mut refusals = 0;
+    for at in (0..end).step_by(13) {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 0x10;
+        std::fs::write(&log, damaged).unwrap();
+        match migrate(&from, &dir.path().join(at.to_string())) {
+            // Padding has no checksum, and the last records only say what is committed.
+            Ok(found) => assert_eq!(found["hash"], HASH_OF_ETCD, "byte {at}"),
+            Err(why) => refusals += usize::from(why.contains("member/wal")),
+        }
+    }
+    assert!(refusals > end / 13 / 2, "{refusals}");
+}
+
+#[test]
+fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
+    let mut first = Single::started(&[]);
+    expect(&first, "put k 1", 0, "");
+    let mut second = Single::started(&[&source(&first)]);
+    first.start(&[&source(&second)]);
+    wait_for(&second, "status", "the hashes were equal");
+    expect(&second, "put k 9", 2, "takes no writes");
+    expect(&first, "put k 2", 0, "");
+    expect(&second, "get k", 0, "2");
+    let metrics = http(&second.metrics, "GET /metrics", "", "").body;
+    assert!(metrics.contains("\nraftkv_takes_writes 0") && metrics.contains("\nraftkv_source_lag"), "{metrics}");
+    expect(&second, "cut", 2, "Nothing has changed");
+    expect(&second, "promote --dry-run", 0, "the source takes writes until");
+    expect(&second, "promote", 0, "takes writes, after a pause");
+    expect(&first, "put k 9", 2, "takes no writes");
+    expect(&second, "put k 3", 0, "");
+    wait_for(&first, "status", "this cluster follows it");
+    expect(&first, "promote", 0, "takes writes, after a pause");
+    expect(&first, "get k", 0, "3");
+    wait_for(&second, "status", "the hashes were equal");
+    assert_eq!(hash(&first), hash(&second));
+
+    first.process = None;
+    second.start(&[&source(&first)]);
+    expect(&second, "promote", 1, "up to revision 4");
+    expect(&second, "put k 9", 2, "takes no writes");
+    expect(&second, "promote --accept-loss", 0, "the revision jumps");
+    expect(&second, "get k", 0, "3");
+    expect(&second, "put k 4", 0, "");
+}
+
+#[test]
+fn flags_that_cannot_work_are_refused() {
+    let node = Single::new();
+    let (front, data_dir) = (format!("http://{}", node.spare), node.path("data"));
+    let urls = [("client", &node.client), ("peer", &node.peer)].map(|(kind, at)| format!("--listen-{kind}-urls=http://{at}"));
+    for (flags, text) in [
+        (format!("--front={front}"), "--source"),
+        (format!("--source={}", node.spare), "begin with http://"),
+        (format!("--source=https://{}", node.spare), "needs --source-cacert"),
+        (format!("--source={front} --front={front}"), "pass its clients to itself"),
+        (format!("--source={front} --front=https://{}", node.metrics), "needs the scheme"),
+        (format!("--source={front} --source-user=root"), "--source-password-file"),
+    ] {
+        let start = ["serve", "--stop-with-stdin", "--data-dir", &data_dir, &urls[0], &urls[1]];
+        let output = raftkv(&start.into_iter().chain(flags.split(' ')).collect::<Vec<_>>(), "");
+        assert!(code(&output) == 2 && stderr(&output).contains(text), "{flags}: {}", stderr(&output));
+    }
+}
