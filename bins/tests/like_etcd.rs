@@ -216,10 +216,7 @@ fn the_data_directory_of_etcd_is_refused_and_left_alone() {
     let refused = raftkv(&["serve", &data_dir, "--initial-cluster-state=existing"], "");
     let message = stderr(&refused);
     assert_eq!((code(&refused), message.lines().count()), (2, 1), "{message}");
-    assert!(
-        message.contains("holds the data of etcd") && message.contains("etcdctl snapshot save"),
-        "{message}"
-    );
+    assert!(message.contains("holds the data of etcd") && message.contains("raftkv migrate"), "{message}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is written there");
 }
 

@@ -71,11 +71,15 @@ fn a_killed_etcd_is_migrated_with_its_log_and_its_hash() {
     running.unlock().unwrap();
 
     let found = migrate(&from, &data_dir).unwrap();
-    let facts = ["revision", "compacted", "revisions_from_log", "keys", "leases", "hash"].map(|it| &found[it]);
+    let facts =
+        ["revision", "compacted", "revisions_from_log", "keys", "leases", "hash"].map(|it| &found[it]);
     assert_eq!(json!(facts), json!([8, 3, 3, 3, 1, HASH_OF_ETCD]));
     assert!(migrate(&from, &data_dir).unwrap_err().contains("empty"));
     for file in FILES {
-        assert_eq!(std::fs::read(from.join(file)).unwrap(), std::fs::read(Path::new(KILLED).join(file)).unwrap());
+        assert_eq!(
+            std::fs::read(from.join(file)).unwrap(),
+            std::fs::read(Path::new(KILLED).join(file)).unwrap()
+        );
     }
     node.start(&[]);
     run(eventually("the hash is etcd's", || ready(hash(&node) == HASH_OF_ETCD)));
@@ -115,7 +119,10 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
     expect(&first, "put k 2", 0, "");
     expect(&second, "get k", 0, "2");
     let metrics = http(&second.metrics, "GET /metrics", "", "").body;
-    assert!(metrics.contains("\nraftkv_takes_writes 0") && metrics.contains("\nraftkv_source_lag"), "{metrics}");
+    assert!(
+        metrics.contains("\nraftkv_takes_writes 0") && metrics.contains("\nraftkv_source_lag"),
+        "{metrics}"
+    );
     expect(&second, "cut", 2, "Nothing has changed");
     expect(&second, "promote --dry-run", 0, "the source takes writes until");
     expect(&second, "promote", 0, "takes writes, after a pause");
@@ -127,6 +134,8 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
     wait_for(&second, "status", "the hashes were equal");
     assert_eq!(hash(&first), hash(&second));
 
+    assert!(http(&second.client, "GET /ui/state", "", "").body.contains("this cluster follows it"));
+
     first.process = None;
     second.start(&[&source(&first)]);
     expect(&second, "promote", 1, "up to revision 4");
@@ -137,10 +146,37 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
 }
 
 #[test]
+fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
+    let mut first = Single::started(&[]);
+    expect(&first, "put k 1", 0, "");
+    let lease = ask(&first, "lease grant 600.5").1;
+    let mut second = Single::started(&[&source(&first)]);
+    wait_for(&second, "status", "the hashes were equal");
+    second.start(&[&source(&first), "--force-new-cluster"]);
+    expect(&second, "put k 9", 2, "takes no writes");
+    expect(&second, "status", 1, "it was recovered while another store took them");
+    expect(&second, "promote", 1, "--accept-loss");
+    expect(&second, "promote --accept-loss", 0, "takes writes");
+    expect(&second, &format!("lease ttl {} --json", lease.trim()), 0, "601000");
+    expect(&second, "put k 2", 0, "");
+
+    let third = Single::started(&[&source(&first)]);
+    expect(&third, "promote", 0, "takes writes, after a pause");
+    drop(third);
+    first.start(&[]);
+    expect(&first, "put k 9", 2, "takes no writes");
+    expect(&first, "promote", 1, "has closed this cluster");
+    expect(&first, "promote --accept-loss", 0, "takes writes");
+    expect(&first, "put k 2", 0, "");
+}
+
+#[test]
 fn flags_that_cannot_work_are_refused() {
     let node = Single::new();
     let (front, data_dir) = (format!("http://{}", node.spare), node.path("data"));
-    let urls = [("client", &node.client), ("peer", &node.peer)].map(|(kind, at)| format!("--listen-{kind}-urls=http://{at}"));
+    let urls =
+        [("listen-client", &node.client), ("advertise-client", &node.client), ("listen-peer", &node.peer)]
+            .map(|(kind, at)| format!("--{kind}-urls=http://{at}"));
     for (flags, text) in [
         (format!("--front={front}"), "--source"),
         (format!("--source={}", node.spare), "begin with http://"),
@@ -149,7 +185,7 @@ fn flags_that_cannot_work_are_refused() {
         (format!("--source={front} --front=https://{}", node.metrics), "needs the scheme"),
         (format!("--source={front} --source-user=root"), "--source-password-file"),
     ] {
-        let start = ["serve", "--stop-with-stdin", "--data-dir", &data_dir, &urls[0], &urls[1]];
+        let start = ["serve", "--stop-with-stdin", "--data-dir", &data_dir, &urls[0], &urls[1], &urls[2]];
         let output = raftkv(&start.into_iter().chain(flags.split(' ')).collect::<Vec<_>>(), "");
         assert!(code(&output) == 2 && stderr(&output).contains(text), "{flags}: {}", stderr(&output));
     }

@@ -211,6 +211,12 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         }
         lines.push(("may be lost", format!("writes after revision {safe} that reached none of these logs")));
     }
+    lines.extend(plan.is_copy.then(|| {
+        (
+            "closed",
+            "another store takes the writes; the new cluster takes none until `raftkv promote`".to_owned(),
+        )
+    }));
     lines.extend(
         plan.destroyed.map(|entry| ("lost", format!("entries up to {} were in damaged files", entry.index))),
     );
@@ -258,6 +264,7 @@ fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
         "safe": point(plan.safe),
         "kept": point(plan.last),
         "complete": plan.is_complete && plan.skipped.is_empty(),
+        "closed": plan.is_copy,
         "lost_up_to_index": plan.destroyed.map(|entry| entry.index.0),
         "lost_values": plan.lost.iter().map(damaged_version).collect::<Value>(),
         "skipped_entries": plan.skipped.iter().map(|index| index.0).collect::<Value>(),

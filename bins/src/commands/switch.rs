@@ -101,7 +101,7 @@ fn side(report: &FollowReport) -> &'static str {
     match (report.takes_writes, report.fenced_by) {
         (true, _) => "raftkv takes writes",
         (false, 0) if is_switching(report) => "neither side takes writes until the switch ends",
-        (false, 0) => "the source takes writes",
+        (false, 0) if report.phase != "stranded" => "the source takes writes",
         (false, _) => "this cluster takes no writes",
     }
 }

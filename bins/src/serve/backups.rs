@@ -368,7 +368,7 @@ struct Verified {
 fn verify(path: &Path) -> Result<Verified, Failure> {
     let in_file = |error| failed(format!("{}: {error}", path.display()));
     let (_, reader) = open_backup(&(Arc::new(RealDisk) as SharedDisk), path).map_err(failed)?;
-    let (state, versions) = kv::backup::read(reader).map_err(in_file)?;
+    let (state, versions) = kv::backup::read_whole(reader).map_err(in_file)?;
     let mut versions = versions.despite_loss();
     versions.try_for_each(|version| version.map(drop)).map_err(in_file)?;
     let lost = versions.lost().iter().filter(|version| version.is_current).cloned().collect();

@@ -13,7 +13,6 @@ use raft::disk::{OpenMode, SharedDisk};
 use raft::snapshot::{Origin, SnapshotDir, SnapshotWriter, restore_dir};
 
 use super::state::State;
-use crate::command::Revision;
 use crate::follow::FollowState;
 use crate::state_machine::meta::{Chain, Meta};
 use crate::state_machine::snapshot::StateWriter;
@@ -54,7 +53,7 @@ impl FirstState {
         (disk, data_dir, staged): (&SharedDisk, &Path, &SnapshotDir),
         mut state: State,
         version: ClusterVersion,
-        (bump, blank): (u64, Option<Revision>),
+        (bump, follow): (u64, FollowState),
     ) -> Result<Self, StoreError> {
         let revision = state.revision.saturating_add(bump);
         if revision.max(state.last.index.0) > POSITION_MAX {
@@ -69,7 +68,7 @@ impl FirstState {
             compacted: if bump > 0 { revision } else { state.compacted },
             chain: Chain(state.state_hash),
             version,
-            follow: Arc::new(FollowState::with_blank(blank.filter(|_| bump == 0))),
+            follow: Arc::new(follow),
             ..Meta::default()
         };
         Arc::make_mut(&mut state.auth).renew_secret();

@@ -42,7 +42,7 @@ pub use losses::DamagedVersion;
 pub use new_member::restore_database;
 pub use new_member::{check_data_dir, restore, restore_despite_loss, restore_state};
 pub use space::check_space;
-pub use state::{State, Version, Versions, read};
+pub use state::{State, Version, Versions, read, read_whole};
 pub use summary::{Backup, Contents, inspect, inspect_despite_loss, visit, visit_despite_loss};
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.

@@ -109,8 +109,9 @@ pub fn restore_database(
 ) -> Result<(Backup, Origin), BackupError> {
     let (_lock, staged) = stage(disk, data_dir)?;
     let (summary, mut counter, at) = (Backup::without_keys(&state), Counter::default(), in_state(path));
+    let follow = crate::follow::FollowState::with_blank(blank.filter(|_| bump == 0));
     let mut first =
-        FirstState::begin((disk, data_dir, &staged), state, ClusterVersion::NEWEST, (bump, blank))
+        FirstState::begin((disk, data_dir, &staged), state, ClusterVersion::NEWEST, (bump, follow))
             .map_err(&at)?;
     let mut last = Position::default();
     for version in versions {

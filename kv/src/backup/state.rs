@@ -118,6 +118,14 @@ pub fn read<R: Read>(from: R) -> Result<(State, Versions<R>), StoreError> {
     Ok((head.into(), versions))
 }
 
+/// Like [`read`], but refuses a state that cannot be restored, because its cluster was loading a snapshot of its source.
+///
+/// # Errors
+/// That, or as for [`read`].
+pub fn read_whole<R: Read>(from: R) -> Result<(State, Versions<R>), StoreError> {
+    Versions::open_whole(from).map(|(head, versions)| (head.into(), versions))
+}
+
 impl<R: Read> Versions<R> {
     pub(super) fn open(mut from: R) -> Result<(Head, Self), StoreError> {
         let (head, input) = StateReader::open(&mut from)?;

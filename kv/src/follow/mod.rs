@@ -10,6 +10,8 @@
 //!                 └───────────────── Demote ─────────────────── Returning
 //! ```
 //!
+//! A [recovery](crate::recovery) leaves the source, but never changes which side takes writes: it leads to `TookOver` or `Stranded`.
+//!
 //! Each change of the phase begins a new *turn*. An [`Event`] names the turn in which it was decided, and has no effect in another.
 //! So of a promotion and its cancellation, exactly one happens. A [`Batch`] names the revision that it continues. So a retry is
 //! harmless, and a gap shows.
@@ -62,6 +64,8 @@ pub enum Phase {
     Returning,
     /// This cluster takes writes, and has left its source.
     TookOver,
+    /// This cluster was recovered from one that took no writes. It takes none either, until [`Event::Force`].
+    Stranded,
 }
 
 /// How a source is closed to writes.
@@ -151,10 +155,22 @@ impl FollowState {
         Self { blank, ..Self::default() }
     }
 
+    /// The state of the cluster that is recovered from this one. Its revision jumps, so it can neither follow nor replay.
+    pub(crate) fn recovered(&self) -> Self {
+        let (phase, failure) = match self.phase {
+            _ if raft::mutant!("recovered-copy-writes") => return Self::default(),
+            _ if !self.takes_writes() => (Phase::Stranded, ""),
+            Phase::Own => return Self::default(),
+            Phase::Mirroring => (Phase::TookOver, "this cluster was recovered"),
+            _ => (Phase::TookOver, ""),
+        };
+        Self { phase, turn: self.turn + 1, failure: failure.to_owned(), ..Self::default() }
+    }
+
     /// Whether another store may have newer writes.
     #[must_use]
     pub const fn is_copy(&self) -> bool {
-        matches!(self.phase, Phase::Following | Phase::Cutting(_)) || self.fence.is_some()
+        matches!(self.phase, Phase::Following | Phase::Cutting(_) | Phase::Stranded) || self.fence.is_some()
     }
 
     /// Whether clients may write. Otherwise leases are neither renewed nor expired.
@@ -213,10 +229,11 @@ impl FollowState {
     }
 
     fn carry_out(&mut self, event: &Event, revision: Revision) -> Option<()> {
-        use Phase::{Cutting, Following, Mirroring, Own, Returning, TookOver};
+        use Phase::{Cutting, Following, Mirroring, Own, Returning, Stranded, TookOver};
         let is_whole = !self.is_loading(revision) && self.users.is_some();
         self.phase = match (self.phase, event) {
             (Following | Cutting(_), Event::Compact(_) | Event::Leases(_)) => return Some(()),
+            (Mirroring | Returning, Event::Compact(_)) => return Some(()),
             (Following, Event::Users(_, identity)) => {
                 self.users = Some(*identity);
                 return Some(());
@@ -232,6 +249,7 @@ impl FollowState {
             (Cutting(Via::Fronts), Event::Promote(last)) if *last == revision => Mirroring,
             (Cutting(Via::Fence), Event::Promote(last)) if *last == revision => TookOver,
             (Following, Event::Force) if is_whole => TookOver,
+            (Stranded, Event::Force) => TookOver,
             (Own | TookOver, Event::Force) => {
                 self.lift(self.fence?);
                 TookOver

@@ -76,6 +76,24 @@ fn a_fence_that_arrives_after_its_end_has_no_effect() {
 }
 
 #[test]
+fn a_recovery_never_changes_which_side_takes_writes() {
+    let mut states = vec![FollowState::default(), following()];
+    for event in [Event::Cut(Via::Fronts), Event::Promote(1), Event::Return, Event::Finish(String::new())] {
+        states.push(then(&states[states.len() - 1], event, 1).unwrap());
+    }
+    states.push(states[0].after(&Step::Fence(Fence { by: 7, turn: 1 }), 1).unwrap());
+    for state in states {
+        let recovered = state.recovered().recovered();
+        assert_eq!(recovered.takes_writes(), state.takes_writes(), "{state:?}");
+        assert_eq!(then(&recovered, Event::Follow(7), 9), None);
+        assert_eq!(
+            then(&recovered, Event::Force, 9).is_some_and(|it| it.takes_writes()),
+            !state.takes_writes()
+        );
+    }
+}
+
+#[test]
 fn the_format_does_not_change() {
     let (lease, why) = (LeaseId::new(5).unwrap(), || "x".to_owned());
     let mut all = changes(3, &["k"]);
@@ -108,5 +126,9 @@ fn the_format_does_not_change() {
     let mut state = then(&following(), Event::Cut(Via::Fence), 1).unwrap();
     state.lift(Fence { by: 1, turn: 2 });
     let bytes = steps.iter().flat_map(Step::encode).chain(postcard::to_stdvec(&state).unwrap());
-    assert_eq!(bytes.map(|byte| format!("{byte:02x}")).collect::<String>(), "GOLDEN");
+    assert_eq!(
+        bytes.map(|byte| format!("{byte:02x}")).collect::<String>(),
+        "0a0002030101040105060103030000016b017602030100010201610262000202050a0201020a0301020a010100070a010101080a0101020105000a01\
+         01030001000000090a010104010a010105020a0101060a0101070a010108020a01010901780a01010a017802010207000100000000010102"
+    );
 }

@@ -125,6 +125,8 @@ pub struct Plan {
     /// The entries that are left out: they are damaged on every survivor, damage hides whether they were truncated, or their effect
     /// depends on a lost value.
     pub skipped: Vec<Index>,
+    /// Whether another store takes the writes, so that the new cluster takes none until it is [promoted](crate::follow).
+    pub is_copy: bool,
 }
 
 /// An entry of the log, and the revision after it.
@@ -243,6 +245,11 @@ pub enum RecoveryError {
         "values or entries are damaged on every survivor, and their loss was not accepted; nothing was changed"
     )]
     Loss,
+    /// The cluster was [following](crate::follow) a source, and has only a part of its snapshot.
+    #[error(
+        "the cluster was loading a snapshot of its source, so it lacks keys; start its members with empty data directories, or restore a backup"
+    )]
+    Loading,
     /// The identity file and its copy are damaged.
     #[error("the identity file in {} and its copy are damaged; restore it from a copy of this directory, or recover without it", .path.display())]
     NoIdentity {
@@ -307,6 +314,10 @@ impl Recovery {
     pub fn prepare(dirs: &[DataDir], progress: Progress<'_>) -> Result<Self, RecoveryError> {
         let mut survivors = survivor::read_all(dirs, progress)?;
         let rebuilt = rebuild::best(&mut survivors, progress)?;
+        let (follow, revision, _) = rebuilt.reader.follow();
+        if follow.is_loading(revision) {
+            return Err(RecoveryError::Loading);
+        }
         let chosen = survivors.remove(rebuilt.survivor);
         let mut all: Vec<&Survivor> = survivors.iter().collect();
         all.insert(rebuilt.survivor, &chosen);
@@ -367,6 +378,7 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result
     let mut halves = configurations.iter().flat_map(|it| [&it.voters, &it.voters_outgoing]);
     let needs_witness = |voters: &BTreeSet<NodeId>| voters.difference(&witnesses).count() <= voters.len() / 2;
     Ok(Plan {
+        is_copy: !rebuilt.reader.follow().0.takes_writes(),
         cluster: chosen.record.cluster,
         configuration: configurations.last().cloned().unwrap_or_default(),
         survivors: survivors.iter().map(report).collect(),

@@ -11,6 +11,7 @@ use raft::snapshot::{Origin, SnapshotDir};
 use super::Progress;
 use crate::backup::space::StateSize;
 use crate::backup::{FirstState, REVISION_BUMP, State};
+use crate::follow::FollowState;
 use crate::state_machine::KvReader;
 use crate::store::StoreError;
 use crate::store::blocks::ValueReader;
@@ -24,6 +25,7 @@ const REPORTED_ROWS: u64 = 1 << 10;
 
 pub(super) struct NewState {
     state: State,
+    follow: FollowState,
     version: ClusterVersion,
     versions: Versions,
     files: FileList,
@@ -45,6 +47,7 @@ impl NewState {
         };
         Self {
             state,
+            follow: reader.follow().0.recovered(),
             version: reader.cluster_version(),
             versions: reader.versions().0,
             files: reader.value_files().1,
@@ -93,7 +96,8 @@ impl NewState {
         progress: Progress<'_>,
     ) -> Result<Origin, StoreError> {
         let bump = if raft::mutant!("recover-same-revision") { 0 } else { REVISION_BUMP };
-        let mut first = FirstState::begin(place, self.state.clone(), self.version, (bump, None))?;
+        let mut first =
+            FirstState::begin(place, self.state.clone(), self.version, (bump, self.follow.clone()))?;
         let (mut values, mut last_file, mut rows) = (ValueReader::new(&self.versions.blocks), None, 0_u64);
         self.visit(|row, linked| {
             rows += 1;

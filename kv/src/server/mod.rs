@@ -210,7 +210,7 @@ impl Server {
         tokio::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
         tokio::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));
         if let Some(keep) = local.options.auto_compaction {
-            tokio::spawn(compaction::run(Arc::downgrade(local), keep));
+            tokio::spawn(compaction::run(Arc::downgrade(&self.service), keep));
         }
         watches
     }

@@ -183,30 +183,29 @@ func (l *load) holdLease(key string, renewals int) {
 	}
 }
 
-// watch follows all keys. Go's client resumes by itself, unless its token is refused.
+// watch follows all keys. Go's client resumes by itself.
 func (l *load) watch(client *clientv3.Client, next int64) {
-	for {
-		for response := range client.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
-			if err := response.Err(); err != nil && !(areUsersEnabled && strings.Contains(err.Error(), "auth token")) {
-				fail("the watch has ended before revision %d: %v", next, err)
-			}
-			for i, event := range response.Events {
-				revision, key := event.Kv.ModRevision, string(event.Kv.Key)
-				if revision != next && (i == 0 || revision != next-1) {
-					fail("the watch waits for revision %d, but gets %d", next, revision)
-				}
-				next = revision + 1
-				l.locked(func() {
-					if event.Type == clientv3.EventTypePut {
-						l.watched[key] = revision
-					} else {
-						l.ended[key] = time.Now()
-					}
-				})
-			}
+	for response := range client.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
+		if err := response.Err(); areUsersEnabled && errors.Is(err, rpctypes.ErrLeaderChanged) {
+			// Its login has met an election of etcd, after a restart or a kill.
+			l.watch(client, next)
+		} else if err != nil {
+			fail("the watch has ended before revision %d: %v", next, err)
 		}
-		// Any other call gets a new token.
-		_, _ = client.Get(context.Background(), "none")
+		for i, event := range response.Events {
+			revision, key := event.Kv.ModRevision, string(event.Kv.Key)
+			if revision != next && (i == 0 || revision != next-1) {
+				fail("the watch waits for revision %d, but gets %d", next, revision)
+			}
+			next = revision + 1
+			l.locked(func() {
+				if event.Type == clientv3.EventTypePut {
+					l.watched[key] = revision
+				} else {
+					l.ended[key] = time.Now()
+				}
+			})
+		}
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -213,6 +214,23 @@ func (m *machine) move(p page) {
 	}
 	m.raftkvProcess = startProcess(fmt.Sprint("raftkv", m.number), words, env)
 	// The first fronts work before raftkv has a majority.
+	expectAnswer(m.url("10.0.0.1", 2379))
+}
+
+// finish stops etcd, and lets raftkv itself listen at the addresses of its front.
+func (m *machine) finish() {
+	m.etcdProcess.kill()
+	old, fronts := m.raftkvProcess, m.adapt(",https://127.0.0.1:2379,https://10.0.0.1:2379")
+	old.signal(syscall.SIGTERM)
+	words := slices.DeleteFunc(slices.Clone(old.words), regexp.MustCompile(`^--(front|source)`).MatchString)
+	if *setup == "systemd" {
+		config := words[len(words)-1]
+		listen := fmt.Sprintf("client_listen = %q\n", strings.ReplaceAll(m.url("10.0.0.1", 23800)+fronts, "https://", ""))
+		must(0, os.WriteFile(config, append([]byte(listen), must(os.ReadFile(config))...), 0o600))
+	} else {
+		words[slices.IndexFunc(words, regexp.MustCompile(`^--listen-client-urls`).MatchString)] += fronts
+	}
+	m.raftkvProcess = startProcess(old.name, words, nil)
 	expectAnswer(m.url("10.0.0.1", 2379))
 }
 

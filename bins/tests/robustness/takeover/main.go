@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -97,7 +98,9 @@ func testCuts(page page) {
 				pauses[command] = append(pauses[command], pause)
 			}
 			time.Sleep(progressInterval)
-			operator.succeed("status")
+			if status := operator.succeed("status"); !regexp.MustCompile(`\d+ revisions behind`).MatchString(status) {
+				fail("`raftkv status` shows no lag: %s", status)
+			}
 		}
 	}
 	operator.succeed("cut")
@@ -112,7 +115,7 @@ func testCuts(page page) {
 	expectEqualHashes(machines)
 	operator.succeed("cut finish")
 	for _, m := range machines {
-		m.etcdProcess.kill()
+		m.finish()
 	}
 	load.expectAllWrites()
 	for _, command := range []string{"cut", "cut back"} {
@@ -138,10 +141,11 @@ func switchSides(o *operator, machines []*machine, command, victim string) {
 		fail("`raftkv %s` has not begun: %s", command, output)
 	}
 	fmt.Printf("the leader of %s was killed: %s\n", victim, strings.SplitN(output, "\n", 2)[0])
-	if !strings.Contains(output, "takes writes") {
+	process.start()
+	side := regexp.MustCompile(`(?:^|Now )(raftkv|the source) takes writes`).FindStringSubmatch(output)
+	if side == nil || !strings.Contains(o.succeed("status"), strings.Replace(side[1], "raftkv", "this cluster", 1)+" takes writes;") {
 		fail("the command does not say which side takes writes")
 	}
-	process.start()
 	retry("`raftkv "+command+"` after the kill", func(context.Context) error {
 		if output, err := o.run(command); err != nil {
 			return fmt.Errorf("%w: %s", err, output)

@@ -74,16 +74,16 @@ func (o *operator) run(command string) (string, error) {
 	return regexp.MustCompile(`(?m)^waiting: .*\n`).ReplaceAllString(string(output), ""), err
 }
 
-func (o *operator) succeed(command string) {
-	if command == "status" || command == "cut --dry-run" {
-		// A member may just have started.
-		retry("`raftkv "+command+"`", func(context.Context) error {
-			if output, err := o.run(command); err != nil {
-				return errors.New(output)
-			}
+func (o *operator) succeed(command string) (output string) {
+	retry("`raftkv "+command+"`", func(context.Context) (err error) {
+		if output, err = o.run(command); err == nil {
 			return nil
-		})
-	} else if output, err := o.run(command); err != nil {
-		fail("`raftkv %s`: %v: %s", command, err, output)
-	}
+		}
+		// These change nothing, and a member may just have started.
+		if command != "status" && command != "cut --dry-run" {
+			fail("`raftkv %s`: %v: %s", command, err, output)
+		}
+		return errors.New(output)
+	})
+	return output
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kv::backup::BackupError;
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key};
 use raft::disk::{OpenMode, SharedDisk};
 
 use super::reader::{damaged, unreadable};
@@ -110,9 +111,18 @@ impl Tail {
             let (start, padding) = (at + 8, if head >> 63 == 1 { (head >> 56) as usize & 7 } else { 0 });
             let end = usize::try_from(head & (u64::MAX >> 8))
                 .map_or(usize::MAX, |bytes| start.saturating_add(bytes));
+            if head.wrapping_add(padding as u64) % 8 != 0 {
+                return Err((at, "a record of the log has a wrong length"));
+            }
             let record = file.get(start..end).and_then(|bytes| Record::decode(file.slice_ref(bytes)).ok());
             match record.and_then(|record| self.add(record, applied)) {
                 Some(()) => at = end + padding,
+                None if first_record(&file[start..])
+                    .and_then(|record| self.add(record, applied))
+                    .is_some() =>
+                {
+                    return Err((at, "a record of the log has a wrong length"));
+                }
                 None if is_last && is_torn(file, start, end.saturating_add(padding)) => break,
                 None => return Err((at, "a record of the log has a wrong checksum")),
             }
@@ -141,6 +151,19 @@ impl Tail {
         }
         Some(())
     }
+}
+
+/// The record at the start of these bytes, by the lengths of its own fields.
+fn first_record(mut bytes: &[u8]) -> Option<Record> {
+    let mut record = Record::default();
+    for field in 1..=3 {
+        let mut rest = bytes;
+        if let Some((_, kind)) = decode_key(&mut rest).ok().filter(|(found, _)| *found == field) {
+            record.merge_field(field, kind, &mut rest, DecodeContext::default()).ok()?;
+            bytes = rest;
+        }
+    }
+    Some(record).filter(|record| record.kind != 0)
 }
 
 /// Whether a record was being written at a crash: the file ends within it, or one of its sectors is still empty.

@@ -48,11 +48,13 @@ struct Knowledge {
     /// The latest turn that a member in this process has applied.
     turn: u64,
     phase: Phase,
-    /// Whether the cluster has keys without ever having followed. A restore or a recovery has then replaced it.
+    /// Whether the cluster has keys without ever having followed. A restore has then replaced it.
     has_own_keys: bool,
     /// At some time since the start, the source was the side that takes writes.
     is_cleared: bool,
     is_marked: bool,
+    /// The turn of a switch after which the source takes writes.
+    abandoned: u64,
     /// The cluster's id in etcd's API, and that of the member.
     member: (u64, u64),
 }
@@ -61,11 +63,16 @@ impl Knowledge {
     fn mode(&self) -> Mode {
         match self.phase {
             Phase::Cutting(_) if raft::mutant!("alarm-as-fence") => Mode::Pass,
+            Phase::Cutting(_) | Phase::Returning if self.abandoned == self.turn => Mode::Pass,
             Phase::Cutting(_) | Phase::Returning => Mode::Hold,
             Phase::Mirroring | Phase::TookOver => Mode::Serve,
-            Phase::Own | Phase::Following if self.is_cleared || raft::mutant!("front-forgets") => Mode::Pass,
+            Phase::Own | Phase::Following | Phase::Stranded
+                if self.is_cleared || raft::mutant!("front-forgets") =>
+            {
+                Mode::Pass
+            }
             Phase::Own if self.is_marked && self.has_own_keys => Mode::Serve,
-            Phase::Own | Phase::Following => Mode::Hold,
+            Phase::Own | Phase::Following | Phase::Stranded => Mode::Hold,
         }
     }
 }
@@ -139,8 +146,9 @@ impl Front {
 
     async fn ask_source(&self) {
         let (mut knowledge, mut told) = (self.knowledge.subscribe(), String::new());
-        let is_unsure =
-            |it: &Knowledge| it.mode() == Mode::Hold && matches!(it.phase, Phase::Own | Phase::Following);
+        let is_unsure = |it: &Knowledge| {
+            it.mode() == Mode::Hold && matches!(it.phase, Phase::Own | Phase::Following | Phase::Stranded)
+        };
         while knowledge.wait_for(is_unsure).await.is_ok() {
             let found = async { leases::find_mark(&self.source.session(0).await?).await }.await;
             self.learn(|it| {
@@ -229,10 +237,14 @@ impl Front {
 
     /// Completes when the front knows of a turn that holds clients, and no connection to the source is left.
     pub(super) async fn drained(&self, turn: u64) {
-        drop(self.knowledge.subscribe().wait_for(|it| it.turn >= turn).await);
+        drop(self.knowledge.subscribe().wait_for(|it| it.turn >= turn && it.abandoned != turn).await);
         if !raft::mutant!("alarm-as-fence") {
             self.passing.closed().await;
         }
+    }
+
+    pub(super) fn abandon(&self, turn: u64) {
+        self.learn(|it| it.abandoned = turn);
     }
 
     /// How many clients are connected to the source.
@@ -333,6 +345,10 @@ impl Follower {
             |view: &kv::server::FollowView| view.state.phase == Phase::Own && view.revision > 1;
         let tell = |view: &kv::server::FollowView, is_confirmed: bool| {
             front.learn(|it| {
+                // The turns of a recovered or restored cluster say nothing about those before.
+                if ![0, self.cluster()].contains(&it.member.0) {
+                    *it = Knowledge::default();
+                }
                 it.member = (self.cluster(), self.api.monitor().member_state().member);
                 if view.state.turn >= it.turn {
                     (it.turn, it.phase, it.has_own_keys) =

@@ -134,7 +134,8 @@ impl Follower {
             // Those that have ended here are renewed until they have ended there.
             let known: Vec<_> = self.renewals().keys().copied().collect();
             let due = self.due(self.api.follow().leases().into_keys().chain(known));
-            if !due.is_empty() {
+            if !due.is_empty() && !self.abandoned.try_lock().is_ok_and(|turn| *turn == self.view().state.turn)
+            {
                 self.renew(&self.session().await?, due).await?;
             }
             self.note_success(JOB);

@@ -37,7 +37,9 @@ const PAGE_KEYS: u64 = 4_096;
 
 impl From<BackupError> for Problem {
     fn from(error: BackupError) -> Self {
-        Self(format!("cannot use the source's snapshot: {error}"))
+        // The cause can name a key, and anyone may read the problems.
+        tracing::error!("cannot use the source's snapshot: {}", error.to_string().escape_debug());
+        "cannot use the source's snapshot; the leader's log says why".into()
     }
 }
 

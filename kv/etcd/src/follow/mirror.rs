@@ -22,7 +22,9 @@ use crate::proto::etcdserverpb::{self as pb, compare, request_op};
 pub(super) const JOB: &str = "mirror";
 
 /// How many transactions may be under way.
-const WINDOW_MAX: usize = 32;
+const WINDOW_MAX: usize = 64;
+/// etcd handles requests that arrive together in any order, and one that overtakes the revision before it must be sent again.
+const SPACING: Duration = Duration::from_millis(1);
 /// A revision with more steps that has emptied a lease is replayed by revoking that. etcd limits the steps of a transaction.
 const STEPS_MAX: usize = 8;
 /// How often leases and compactions are passed on, and how many leases are checked then.
@@ -155,7 +157,7 @@ impl Follower {
             let mut rest = replays.as_slice();
             while !rest.is_empty() && self.clock.now() < upkeep {
                 let (done, is_all) = self.replay_some(&session, rest, before, window).await?;
-                window = if is_all { (window + 1).min(WINDOW_MAX) } else { done + 1 };
+                window = if is_all { (2 * window).min(WINDOW_MAX) } else { (done + 1).max(window / 2) };
                 (at, before) = (rest[done - 1].changes.revision, witness(&rest[done - 1].changes));
                 rest = &rest[done..];
                 self.mirrored.send_replace(at);
@@ -221,7 +223,10 @@ impl Follower {
             }
         }
         let count = sent.len();
-        let answers = join_all(sent.into_iter().map(|(replay, txn)| async move {
+        let answers = join_all(sent.into_iter().zip(0..).map(|((replay, txn), place)| async move {
+            if place > 0 {
+                self.sleep(place * SPACING).await;
+            }
             (replay.changes.revision, session.call(session.kv().txn(txn)).await)
         }));
         let mut done = 0;
@@ -270,10 +275,13 @@ impl Follower {
         }
     }
 
-    /// The source must have the revision up to which this cluster is compacted.
+    /// Compacts the side that has more history. The source may go on compacting by itself.
     pub(super) async fn mirror_compaction(&self, session: &Session) -> Result<(), Problem> {
+        let mut session = session.clone();
+        session.revision = *self.mirrored.borrow();
+        self.copy_compaction(&session, self.view().state.turn).await?;
         let revision = self.view().compacted;
-        if revision <= 1 || revision > *self.mirrored.borrow() || session.is_compacted(revision - 1).await? {
+        if revision <= 1 || revision > session.revision || session.is_compacted(revision - 1).await? {
             return Ok(());
         }
         match session

@@ -106,6 +106,8 @@ struct Follower {
     granted: tokio::sync::Mutex<leases::Granted>,
     /// Held while this member carries out a switch.
     switching: tokio::sync::Mutex<()>,
+    /// The turn of a switch to which this member does not consent any more. Held while it decides or consents.
+    abandoned: tokio::sync::Mutex<u64>,
 }
 
 /// What a leader has seen in its term.
@@ -147,6 +149,10 @@ fn mirrors(view: &FollowView) -> bool {
     matches!(view.state.phase, Phase::Mirroring | Phase::Returning)
 }
 
+fn is_switching(view: &FollowView) -> bool {
+    matches!(view.state.phase, Phase::Cutting(_) | Phase::Returning)
+}
+
 impl Follower {
     fn new(api: &Api, setup: Setup) -> Self {
         Self {
@@ -160,6 +166,7 @@ impl Follower {
             renewals: Mutex::default(),
             granted: tokio::sync::Mutex::default(),
             switching: tokio::sync::Mutex::new(()),
+            abandoned: tokio::sync::Mutex::new(0),
         }
     }
 
@@ -167,16 +174,16 @@ impl Follower {
         let leads =
             |when: fn(&FollowView) -> bool| move |view: &FollowView| view.leads.filter(|_| when(view));
         let is_idle = |view: &FollowView| matches!(view.state.phase, Phase::Own | Phase::TookOver);
-        let is_switching =
-            |view: &FollowView| matches!(view.state.phase, Phase::Cutting(_) | Phase::Returning);
+
         let hides_source =
             |view: &FollowView| mirrors(view) || view.state.phase == Phase::Cutting(Via::Fronts);
         let follows = |view: &FollowView| {
             view.leads.filter(|_| view.state.phase == Phase::Following).zip(Some(view.state.turn))
         };
-        let jobs: [BoxFuture<'_, Infallible>; 10] = [
+        let jobs: [BoxFuture<'_, Infallible>; 11] = [
             Box::pin(self.forget_earlier_terms()),
             Box::pin(self.inform_front()),
+            Box::pin(self.outlast_switches()),
             Box::pin(self.job(
                 upkeep::BEGIN,
                 move |view| leads(is_idle)(view).zip(Some(view.state.fence)),
@@ -221,8 +228,12 @@ impl Follower {
                 loop {
                     let began = self.clock.now();
                     let Err(Problem(why)) = work().await else { return std::future::pending().await };
-                    self.note_problem(name, why);
-                    backoff = if self.since(began) > 10 * BACKOFF_MAX {
+                    // Tokens expire, and the next session logs in again.
+                    let is_routine = why == source::TOKEN_EXPIRED;
+                    if !is_routine {
+                        self.note_problem(name, why);
+                    }
+                    backoff = if is_routine || self.since(began) > 10 * BACKOFF_MAX {
                         BACKOFF_MIN
                     } else {
                         (2 * backoff).min(BACKOFF_MAX)

@@ -39,6 +39,7 @@ fn of_state(view: &FollowView) -> FollowReport {
         Phase::Mirroring => "mirroring",
         Phase::Returning => "returning",
         Phase::TookOver => "took_over",
+        Phase::Stranded => "stranded",
     };
     FollowReport {
         phase: phase.to_owned(),
@@ -72,6 +73,9 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
             format!("this cluster takes writes; the source is kept current for the way back{behind}")
         }
         Phase::Returning => "a switch back to the source is under way".to_owned(),
+        Phase::Stranded => {
+            "this cluster takes no writes: it was recovered while another store took them".to_owned()
+        }
         Phase::TookOver if !report.has_source => return report,
         Phase::TookOver if !failure.is_empty() => {
             format!("this cluster takes writes; the way back has ended: {failure}")
@@ -88,6 +92,9 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
     }));
     let mut problems = report.problems.clone();
     match view.state.phase {
+        Phase::Stranded => problems.push(
+            "to follow again, start its members with empty data directories; to go on with its data, run `raftkv promote`".to_owned(),
+        ),
         _ if failure.is_empty() => {}
         Phase::TookOver => {
             problems.push("`raftkv cut back` is not possible any more; remove --source".to_owned())

@@ -32,6 +32,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ends the message about a source that answers, but not to this caller.
 pub(super) const LOGIN_ADVICE: &str = "give a user with the role `root` with --source-user";
 
+pub(super) const TOKEN_EXPIRED: &str = "the login at the source has just expired; try again";
+
 /// Why a job cannot go on now, for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -51,6 +53,9 @@ impl From<&str> for Problem {
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
+        if status.message().ends_with("invalid auth token") {
+            return TOKEN_EXPIRED.into();
+        }
         Self(format!("a call to the source has failed: {}", cause(&status)))
     }
 }

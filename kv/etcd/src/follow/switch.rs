@@ -4,6 +4,7 @@
 //! all writes. The other side gets the last revisions and the leases, and a second entry lets it take writes. If a step fails or takes
 //! too long, the second entry calls the switch off instead. A new leader does that too.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
@@ -51,7 +52,7 @@ enum Obstacle {
 
 impl From<Problem> for Obstacle {
     fn from(Problem(why): Problem) -> Self {
-        Self::Refused(why)
+        if why == super::source::TOKEN_EXPIRED { Self::NotYet(why) } else { Self::Refused(why) }
     }
 }
 
@@ -73,9 +74,10 @@ pub(crate) async fn switch(api: &Api, request: SwitchRequest) -> SwitchResponse 
     if !follow.has_agent() {
         return match follow
             .view()
-            .filter(|view| view.state.fence.is_some() && request.action() == Action::Promote)
+            .and_then(|view| reopening(&view))
+            .filter(|_| request.action() == Action::Promote)
         {
-            Some(view) => force(api, request, vec![unfencing(&view)]).await,
+            Some(loss) => force(api, request, vec![loss]).await,
             None => response(Outcome::Refused, ["this member runs without --source"]),
         };
     }
@@ -84,11 +86,17 @@ pub(crate) async fn switch(api: &Api, request: SwitchRequest) -> SwitchResponse 
     answer.unwrap_or_else(|why| response(Outcome::Interrupted, [why]))
 }
 
-fn unfencing(view: &FollowView) -> String {
-    let (by, revision) = (view.state.fence.map_or(0, |fence| fence.by), view.revision);
-    format!(
-        "the standby {by:x} has closed this cluster to writes at revision {revision}; all that it has written since is lost here"
-    )
+/// What is lost if a cluster that neither follows nor takes writes is promoted.
+fn reopening(view: &FollowView) -> Option<String> {
+    match view.state.fence {
+        Some(fence) => Some(format!(
+            "the standby {:x} has closed this cluster to writes at revision {}; all that it has written since is lost here",
+            fence.by, view.revision
+        )),
+        None => (view.state.phase == Phase::Stranded).then(|| {
+            "this cluster was recovered while another store took the writes; all that it had not copied by then is lost here".to_owned()
+        }),
+    }
 }
 
 /// Takes writes without the other side's consent, if the operator accepts the plan.
@@ -130,7 +138,7 @@ impl Follower {
         match (request.action(), view.state.phase) {
             (Action::Cut, Phase::Following) => Box::pin(self.cut(request, &view)).await,
             (Action::Promote, Phase::Following) => Box::pin(self.promote(request, &view)).await,
-            (Action::Promote, _) if view.state.fence.is_some() => match self.setup.source.session(0).await {
+            (Action::Promote, _) if reopening(&view).is_some() => match self.setup.source.session(0).await {
                 Ok(other)
                     if other.is_current
                         && view.state.fence.is_some_and(|fence| fence.by == other.cluster) =>
@@ -139,7 +147,7 @@ impl Follower {
                         "the standby that has taken over still answers; wait until this cluster follows it",
                     )
                 }
-                _ => Ok(force(&self.api, request, vec![unfencing(&view)]).await),
+                _ => Ok(force(&self.api, request, Vec::from_iter(reopening(&view))).await),
             },
             (Action::Back, Phase::Mirroring) => Box::pin(self.go_back(request)).await,
             (Action::Finish, Phase::Mirroring) => {
@@ -272,6 +280,10 @@ impl Follower {
 
     /// Afterwards, all that this member has sent or passed to the source is in the source's log, and nothing more follows.
     pub(super) async fn drain(&self, turn: u64) -> Result<(), Problem> {
+        let abandoned = self.abandoned.lock().await;
+        if *abandoned == turn {
+            return Err("it has given up on this switch".into());
+        }
         let drained = async {
             self.api.follow().until(|view| view.state.turn >= turn).await;
             if let Some(front) = &self.setup.front {
@@ -282,6 +294,33 @@ impl Follower {
             .await
             .map_err(|_| "it has not closed its connections in time")?;
         self.set_mark(&self.own_session().await?, turn).await
+    }
+
+    /// A member that is cut off from the others during a switch learns from the source how it has ended. Without a mark there, the
+    /// source takes writes, and no cut succeeds before this member has set one.
+    pub(super) async fn outlast_switches(&self) -> Infallible {
+        loop {
+            let turn = self.api.follow().until(super::is_switching).await.state.turn;
+            let asking = async {
+                loop {
+                    self.sleep(PAUSE_MAX).await;
+                    let mut abandoned = self.abandoned.lock().await;
+                    let found = async { leases::find_mark(&self.session().await?).await }.await;
+                    if matches!(found, Ok(None)) && !raft::mutant!("front-holds-for-ever") {
+                        raft::sometimes!("follow/abandoned");
+                        *abandoned = turn;
+                        self.setup.front.iter().for_each(|front| front.abandon(turn));
+                        break;
+                    }
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                _ = self.api.follow().until(|view| view.state.turn != turn) => {}
+                () = asking => {}
+            }
+        }
     }
 
     /// Sends a message to all members. Returns them.
@@ -400,6 +439,9 @@ impl Follower {
             }
             Some(report) if !report.takes_writes && report.fenced_by != self.cluster() => {
                 return refuse(format!("the source takes no writes itself: {}", report.summary));
+            }
+            Some(report) if report.phase == "mirroring" => {
+                return refuse("the source has a way back itself; run `raftkv cut finish` there first");
             }
             Some(_) => self.expect_copy(&session, view).await?,
         }

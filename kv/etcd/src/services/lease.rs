@@ -118,7 +118,8 @@ impl Lease {
                 header,
                 id,
                 ttl: seconds(left_ms),
-                granted_ttl: seconds(ttl_ms),
+                // Rounded up, because a standby copies the lease from this answer.
+                granted_ttl: header::signed(ttl_ms.div_ceil(1_000)),
                 keys,
             },
             None => pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },

@@ -142,7 +142,7 @@ impl SavedState {
     pub fn read(&self) -> Result<(State, Versions<SnapshotReader>), StoreError> {
         let reader = self.raft.snapshot_frames(&self.file).and_then(ChunkReader::into_state);
         let reader = reader.map_err(|error| StoreError::io("open a snapshot", error.into()))?;
-        Versions::open_whole(reader).map(|(head, versions)| (head.into(), versions))
+        crate::backup::read_whole(reader)
     }
 }
 

@@ -311,21 +311,25 @@ impl Service {
         matches!(operation, Operation::Compact { .. }) || self.awaits_source(node)
     }
 
-    /// Refuses a write that would keep this cluster from following. Delays a compaction until the way back has passed its revision,
-    /// but not for long.
+    /// Refuses a write that would keep this cluster from following, and delays a compaction.
     pub(super) async fn admit_beside_source(&self, body: &CommandBody) -> Result<(), ServerReason> {
         let node = self.local.ready()?;
         node.catch_up().await?;
         if self.awaits_source(node) {
             return Err(ServerReason::refused(NO_WRITES));
         }
-        let (state, newest, _) = node.reader.follow();
-        if let CommandBody::Operate { operation: Operation::Compact { revision }, .. } = body
-            && let Some(agent) = self.agent().filter(|_| state.phase == Phase::Mirroring)
-        {
-            let _ = clock::timeout(&*self.local.clock, PATIENCE, agent.mirrored(newest.min(*revision))).await;
+        if let CommandBody::Operate { operation: Operation::Compact { revision }, .. } = body {
+            self.delay_compaction(node, *revision).await;
         }
         Ok(())
+    }
+
+    /// Waits until the way back has passed a revision, but not for long.
+    pub(in crate::server) async fn delay_compaction(&self, node: &Attached, revision: Revision) {
+        let (state, newest, _) = node.reader.follow();
+        if let Some(agent) = self.agent().filter(|_| state.phase == Phase::Mirroring) {
+            let _ = clock::timeout(&*self.local.clock, PATIENCE, agent.mirrored(newest.min(revision))).await;
+        }
     }
 }
 
@@ -346,7 +350,11 @@ impl Api {
             return Ok(());
         }
         let refusal = || ServerReason::refused(NOT_CURRENT);
-        let agent = self.service.agent().filter(|_| state.fence.is_none()).ok_or_else(refusal)?;
+        let agent = self
+            .service
+            .agent()
+            .filter(|_| state.fence.is_none() && state.phase != Phase::Stranded)
+            .ok_or_else(refusal)?;
         let confirmed = Box::pin(async {
             let wanted = tokio::select! {
                 biased;

@@ -8,8 +8,8 @@ use raft::clock::{self, Monotonic};
 
 use crate::command::{Caller, CommandBody, Operation, Revision};
 
-use crate::server::local::Local;
 use crate::server::options::AutoCompaction;
+use crate::server::service::Service;
 
 /// How often the history is compacted to a number of revisions.
 const PAUSE: Duration = Duration::from_secs(300);
@@ -34,16 +34,16 @@ impl Past {
 }
 
 /// Compacts the history from time to time while this node leads.
-pub(crate) async fn run(local: Weak<Local>, keep: AutoCompaction) {
+pub(crate) async fn run(service: Weak<Service>, keep: AutoCompaction) {
     let mut past = Past::default();
     let pause = match keep {
         AutoCompaction::Revisions(_) => raft::drawn!(PAUSE, 300),
         AutoCompaction::Period(period) => period / STEPS,
     };
     loop {
-        let Some(strong) = local.upgrade() else { return };
-        let clock = Arc::clone(&strong.clock);
-        if let Some(node) = strong.node() {
+        let Some(strong) = service.upgrade() else { return };
+        let clock = Arc::clone(&strong.local.clock);
+        if let Some(node) = strong.local.node() {
             let now = node.reader.revision();
             let oldest = match keep {
                 AutoCompaction::Revisions(revisions) => now.checked_sub(revisions),
@@ -59,10 +59,14 @@ pub(crate) async fn run(local: Weak<Local>, keep: AutoCompaction) {
     }
 }
 
-async fn compact(local: &Local, revision: Revision) {
-    if local.leading().is_err() {
+async fn compact(service: &Service, revision: Revision) {
+    let local = &service.local;
+    let Some(node) =
+        local.node().filter(|node| local.leading().is_ok() && node.reader.follow().0.takes_writes())
+    else {
         return;
-    }
+    };
+    service.delay_compaction(node, revision).await;
     let (caller, operation) = (Caller::Cluster, Operation::Compact { revision });
     match local.propose_at(local.stamp(), &CommandBody::Operate { stamp: None, caller, operation }) {
         // If it fails, the next one deletes more.

@@ -5,6 +5,8 @@
 //!
 //! - Without a fault, a switch succeeds, and the way back stays open.
 //! - A command that must be refused changes nothing.
+//! - A member that is cut off during a switch passes its clients through again, if the source takes writes.
+//! - A copy that is recovered takes no writes until it is promoted.
 //! - Both sides have equal hashes and the same users.
 //! - A promotion without the source loses only what its plan names, and uses no revision again.
 
@@ -40,6 +42,8 @@ const SUCCEEDS: &str = "a switch succeeds when nothing fails";
 const REFUSED: &str = "a switch that would lose writes is refused";
 const EQUAL: &str = "both sides of a switch are equal";
 const FORCED: &str = "a forced promotion keeps to its plan";
+
+const PASSES: &str = "a front that is cut off passes clients to a source that takes writes";
 
 const ROUNDS: usize = 5;
 
@@ -231,7 +235,9 @@ impl Operator {
         phases: &[&str],
         has_faults: bool,
     ) -> Result<FollowReport, Failure> {
-        if has_faults {
+        if has_faults && self.sites.layout.has_fronts && self.random().chance(150) {
+            self.cut_off_during(action).await?;
+        } else if has_faults {
             let faults = tokio::spawn(disturb(
                 self.sites.clone(),
                 site.clone(),
@@ -256,15 +262,47 @@ impl Operator {
 
     /// A command that must change nothing.
     async fn expect_refusal(&mut self, site: Range<usize>, action: Action, why: &str) -> Result<(), Failure> {
-        for _ in 0..10 {
-            match self.command(site.clone(), action, true).await.map(|response| response.outcome()) {
-                Ok(Outcome::Done) => {
-                    return Err(Failure::new(REFUSED, format!("{action:?} was done, although {why}")));
-                }
-                Ok(Outcome::Refused) => break,
-                _ => self.pass(500 * MILLISECOND).await?,
-            }
+        let is_done = self
+            .until(REFUSED, async |this| match this.command(site.clone(), action, true).await?.outcome() {
+                outcome @ (Outcome::Done | Outcome::Refused) => Ok(outcome == Outcome::Done),
+                outcome => Err(format!("{action:?} is {outcome:?}, but {why}")),
+            })
+            .await?;
+        if is_done {
+            Err(Failure::new(REFUSED, format!("{action:?} was done, although {why}")))
+        } else {
+            Ok(())
         }
+    }
+
+    /// A new member loses the others as soon as it knows of a switch.
+    async fn cut_off_during(&mut self, action: Action) -> Result<(), Failure> {
+        let (sites, host) = (self.sites.clone(), self.random().range(NEW));
+        let cutting = tokio::spawn(async move {
+            while !sites
+                .view(host)
+                .is_some_and(|view| matches!(view.state.phase, Phase::Cutting(_) | Phase::Returning))
+            {
+                sites.context.time.sleep(MILLISECOND).await;
+            }
+            sites.context.note(&format!("{} is cut off from the other members", name(host)));
+            NEW.filter(|other| *other != host)
+                .flat_map(|other| [(host, other), (other, host)])
+                .for_each(|(from, to)| sites.network.cut(from, to));
+        });
+        let _ = self.command(NEW, action, false).await;
+        cutting.abort();
+        if self.wait_for_phase(NEW, &["following", "mirroring", "took_over"]).await?.phase == "following" {
+            self.until(PASSES, async |this| {
+                let mut kv = KvClient::new(this.sites.channel(format!("{}:front", name(host))));
+                this.client
+                    .call(kv.put(put("passed", "", 0)))
+                    .await
+                    .map_err(|status| format!("{}: {status}", name(host)))
+            })
+            .await?;
+        }
+        self.sites.network.heal_all();
         Ok(())
     }
 
@@ -367,6 +405,12 @@ impl Operator {
                 }
             }
             4 => self.expect_refusal(NEW, Action::Promote, "this cluster takes writes already").await?,
+            5 => {
+                self.note("the hidden source compacts by itself");
+                let (source, revision) =
+                    (self.member_of(OLD), self.sites.view(OLD.start).unwrap_or_default().revision);
+                self.client.compact(source, revision.max(1).cast_signed()).await;
+            }
             _ => {}
         }
         Ok(false)
@@ -440,13 +484,27 @@ impl Operator {
         .await
     }
 
-    /// The site that takes writes is cut off, takes some more, and is lost.
+    /// The site that takes writes is cut off, takes some more, and is lost. The copy may lose its majority too.
     async fn lose_site(&mut self) -> Result<(), Failure> {
-        let (copy, source) = if ROUNDS.is_multiple_of(2) { (NEW, OLD) } else { (OLD, NEW) };
+        let (mut copy, source) = if ROUNDS.is_multiple_of(2) { (NEW, OLD) } else { (OLD, NEW) };
         let kept = self.until(FORCED, async |this| this.report(copy.clone()).await).await?.revision;
         copy.clone().for_each(|one| source.clone().for_each(|other| self.sites.network.cut(other, one)));
         self.write_and_compact(source.clone()).await;
         source.for_each(|host| self.sites.stop(host));
+        let mut promise = format!("up to revision {kept};");
+        if let Some(survivor) = self.sites.leader(copy.clone()).filter(|_| self.random().chance(400)) {
+            std::mem::replace(&mut copy, survivor..survivor + 1).for_each(|host| self.sites.stop(host));
+            let recovered = self.sites.recover(survivor, self.client.random.next_u64());
+            recovered.map_err(|error| Failure::new(FORCED, format!("the recovery fails: {error}")))?;
+            self.sites.start(survivor);
+            if self.until(FORCED, async |this| this.report(copy.clone()).await).await?.takes_writes {
+                return Err(Failure::new(
+                    FORCED,
+                    "a copy takes writes after a recovery, without a promotion",
+                ));
+            }
+            promise = "all that it had not copied".to_owned();
+        }
         let plan = self
             .until(FORCED, async |this| {
                 let response = this.command(copy.clone(), Action::Promote, false).await?;
@@ -465,7 +523,7 @@ impl Operator {
             })
             .await?;
         let (first, newest) = (revision(written.header), self.client.ledger.lock().newest);
-        if first <= newest.max(kept.cast_signed() + 1) || !plan.contains(&format!("up to revision {kept};")) {
+        if first <= newest.max(kept.cast_signed() + 1) || !plan.contains(&promise) {
             return Err(Failure::new(
                 FORCED,
                 format!(

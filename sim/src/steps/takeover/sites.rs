@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use etcd::follow::{Endpoint, Front, Setup, Source};
+use kv::recovery::{DataDir, Recovery, RecoveryError};
 use kv::server::{Api, FollowView, Node, NodeSetup, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{MemoryDisk, StoreKind};
@@ -183,6 +184,18 @@ impl Sites {
         let empty =
             || Volume { disk: SimDisk::new(random.next_u64()), store: MemoryDisk::default(), is_stray: true };
         std::mem::replace(&mut machines[host].volume, volume.unwrap_or_else(empty))
+    }
+
+    /// What `raftkv recover --apply` does on a machine that has stopped.
+    pub(super) fn recover(&self, host: usize, seed: u64) -> Result<(), RecoveryError> {
+        self.context.note(&format!("the operator recovers from {}", name(host)));
+        let volume = self.state.lock().1[host].volume.clone();
+        let dir =
+            DataDir::new(Arc::new(volume.disk.clone()), DATA_DIR.into(), self.setup(host, seed, &volume).kv);
+        Recovery::prepare(&[dir], &mut |_| {})?.apply(seed, &mut |_| {})?;
+        // The store is not on the simulated disk, so it does not go with the member's files.
+        self.state.lock().1[host].volume.store = MemoryDisk::default();
+        Ok(())
     }
 
     /// What `raftkv serve` does. Returns why it has ended.
