@@ -185,6 +185,12 @@ impl FollowState {
         revision < self.gap_end
     }
 
+    /// Whether the keys and users at this revision are a state that the source has had. An old site has one before its first snapshot.
+    #[must_use]
+    pub const fn is_whole(&self, revision: Revision) -> bool {
+        !self.is_loading(revision) && (self.users.is_some() || revision > 1)
+    }
+
     /// Why an operation is refused, if it is.
     pub(crate) fn refusal(&self, operation: &Operation) -> Option<&'static str> {
         match operation {
@@ -230,7 +236,7 @@ impl FollowState {
 
     fn carry_out(&mut self, event: &Event, revision: Revision) -> Option<()> {
         use Phase::{Cutting, Following, Mirroring, Own, Returning, Stranded, TookOver};
-        let is_whole = !self.is_loading(revision) && self.users.is_some();
+        let is_whole = self.is_whole(revision);
         self.phase = match (self.phase, event) {
             (Following | Cutting(_), Event::Compact(_) | Event::Leases(_)) => return Some(()),
             (Mirroring | Returning, Event::Compact(_)) => return Some(()),
@@ -245,7 +251,7 @@ impl FollowState {
                 self.fence.into_iter().for_each(|fence| self.lift(fence));
                 Following
             }
-            (Following, Event::Cut(via)) if is_whole => Cutting(*via),
+            (Following, Event::Cut(via)) if is_whole && self.users.is_some() => Cutting(*via),
             (Cutting(Via::Fronts), Event::Promote(last)) if *last == revision => Mirroring,
             (Cutting(Via::Fence), Event::Promote(last)) if *last == revision => TookOver,
             (Following, Event::Force) if is_whole => TookOver,

@@ -157,6 +157,7 @@ impl Follower {
         let left = |lease| renewals.get(&lease).map(|(at, ttl)| ttl.saturating_sub(self.since(*at)));
         own.into_iter()
             .filter(|(lease, it)| left(*lease) < Some(Duration::from_millis(it.left_ms)))
+            .filter(|_| !raft::mutant!("return-unrenewed"))
             .map(|(lease, _)| lease)
             .collect()
     }

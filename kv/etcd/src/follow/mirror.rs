@@ -234,6 +234,7 @@ impl Follower {
             match answer {
                 Ok(answer) if !answer.succeeded => {}
                 Ok(answer) if number(answer.header.unwrap_or_default().revision) == revision => done += 1,
+                Ok(_) if raft::mutant!("foreign-write-unnoticed") => done += 1,
                 Ok(_) => {
                     return Err(Halt::Diverged(format!(
                         "revision {revision} has got another number: {FOREIGN}"

@@ -472,7 +472,7 @@ impl Follower {
             ));
         }
         let revision = self.view().revision;
-        if view.state.users.is_none() || view.state.is_loading(revision) {
+        if !view.state.is_whole(revision) {
             return refuse(format!(
                 "{why}, and this cluster has only a part of its snapshot; restore a backup"
             ));
@@ -523,11 +523,7 @@ impl Follower {
             if !self.mirror_leases(&session, usize::MAX).await? {
                 return Err("a lease has another time to live in the source; wait until it has ended".into());
             }
-            self.renew(
-                &session,
-                self.too_short().into_iter().filter(|_| !raft::mutant!("return-unrenewed")).collect(),
-            )
-            .await?;
+            self.renew(&session, self.too_short()).await?;
             let is_last = session.newest().await? == last;
             is_last
                 .then_some(Event::Demote(last))
