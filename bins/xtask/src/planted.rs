@@ -2,8 +2,9 @@
 //!
 //! Otherwise a passing test or simulation would prove nothing. `raftkv-sim mutants --saved` judges the plans.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use crate::shell::{Result, Run, between, command, program};
 
@@ -54,30 +55,42 @@ fn tests(only: &[String]) -> Result {
     if cited.is_empty() {
         return Err("docs/planted-bugs.md names no test for these bugs".into());
     }
-    let (mut passing, mut failed) = (BTreeSet::new(), 0);
-    for (bug, citation) in &cited {
-        let verdict = find(&tests, citation).and_then(|test| {
-            if !passing.contains(citation) && !outcome(test, citation, "")?.contains(" 1 passed;") {
-                return Err("it does not pass without the bug".into());
-            }
-            passing.insert(citation);
-            if outcome(test, citation, bug)?.contains(" 1 failed;") {
-                Ok(())
-            } else {
-                Err("it does not fail".into())
-            }
-        });
-        let test = citation.script.unwrap_or(citation.function);
-        match verdict {
-            Ok(()) => println!("{bug} is shown by {test}"),
-            Err(error) => {
-                println!("{bug} is NOT shown by {test}: {error}");
-                failed += 1;
-            }
-        }
-    }
-    println!("tests: {} passed, {failed} failed", cited.len() - failed);
+    let mut bugs: BTreeMap<&Citation<'_>, Vec<&str>> = BTreeMap::new();
+    cited.iter().for_each(|(bug, citation)| bugs.entry(citation).or_default().push(bug));
+    let queue = Mutex::new(bugs.into_iter());
+    let next = || queue.lock().ok()?.next();
+    let work =
+        || std::iter::from_fn(next).map(|(citation, bugs)| shown(&tests, citation, &bugs)).sum::<usize>();
+    // `cargo test` runs at least as many at a time.
+    let passed = std::thread::scope(|scope| {
+        let other = scope.spawn(work);
+        work() + other.join().unwrap_or(0)
+    });
+    let failed = cited.len() - passed;
+    println!("tests: {passed} passed, {failed} failed");
     if failed == 0 { Ok(()) } else { Err(format!("{failed} tests do not show their bugs").into()) }
+}
+
+/// How many of these bugs make a test fail that passes without them.
+fn shown(tests: &[Test], citation: &Citation<'_>, bugs: &[&str]) -> usize {
+    let expect =
+        |bug: &str, text: &str, otherwise: &str| match outcome(find(tests, citation)?, citation, bug)? {
+            output if output.contains(text) => Result::Ok(()),
+            _ => Err(otherwise.into()),
+        };
+    let passes =
+        expect("", " 1 passed;", "it does not pass without the bug").map_err(|error| error.to_string());
+    let test = citation.script.unwrap_or(citation.function);
+    let is_shown = |bug: &&&str| {
+        let verdict =
+            passes.clone().map_err(Into::into).and_then(|()| expect(bug, " 1 failed;", "it does not fail"));
+        match &verdict {
+            Ok(()) => println!("{bug} is shown by {test}"),
+            Err(error) => println!("{bug} is NOT shown by {test}: {error}"),
+        }
+        verdict.is_ok()
+    };
+    bugs.iter().filter(is_shown).count()
 }
 
 /// The bug of a row, with each test that the row cites.

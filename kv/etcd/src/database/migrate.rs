@@ -136,14 +136,14 @@ fn hash_of_directory(
         .pop()
         .ok_or_else(|| unusable(data_dir, "its state is missing"))?;
     let versions = |visit: &mut dyn FnMut(&Version)| {
-        backup::visit(disk, &path, |found| {
+        backup::visit(disk, &path, |mut found| {
             let head = |state: &State| {
                 (state.revision, state.compacted, state.leases.clone(), state.auth.users().clone())
             };
             if head(&found.state) != head(state) {
                 return Err(unusable(&path, "it has other revisions, leases or users"));
             }
-            found.versions.map(|version| version.map(|version| visit(&version))).collect::<Result<(), _>>()
+            (&mut found.versions).try_for_each(|version| version.map(|version| visit(&version)))
         })?
     };
     backup::etcd_hash(state, blank, versions)

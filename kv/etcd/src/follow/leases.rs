@@ -200,10 +200,10 @@ impl Follower {
     ) -> Result<Option<u64>, Problem> {
         let own_ms = self.api.follow().lease_ttl_ms(lease);
         let wanted_ms = own_ms.map_or(ENDED_TTL_MS, |ttl_ms| ttl_ms.next_multiple_of(1_000).max(TTL_MS_MIN));
-        if let Some(theirs) = session.look_up(lease, false).await? {
-            if theirs.ttl_ms == wanted_ms || own_ms.is_none() || !revoke_if_empty(session, lease).await? {
-                return Ok(Some(own_ms.unwrap_or(0)).filter(|own_ms| theirs.ttl_ms >= *own_ms));
-            }
+        if let Some(theirs) = session.look_up(lease, false).await?
+            && (theirs.ttl_ms == wanted_ms || own_ms.is_none() || !revoke_if_empty(session, lease).await?)
+        {
+            return Ok(Some(own_ms.unwrap_or(0)).filter(|own_ms| theirs.ttl_ms >= *own_ms));
         }
         self.renewals().insert(lease, (self.clock.now(), Duration::from_millis(wanted_ms)));
         session.grant(lease, wanted_ms).await?;
