@@ -2,11 +2,12 @@
 
 use std::future::ready;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::common::single::{Single, http};
-use crate::common::{code, eventually, raftkv, run, stderr, stdout};
+use crate::common::{Cluster, RAFTKV, code, eventually, raftkv, run, stderr, stdout};
 
 /// The files of etcd 3.7 after a kill, without their empty ends. Its database has revision 5, and its log three more puts.
 const KILLED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kv/etcd/tests/etcd-3.7-killed");
@@ -89,7 +90,7 @@ fn a_killed_etcd_is_migrated_with_its_log_and_its_hash() {
 }
 
 #[test]
-fn a_damaged_log_of_etcd_is_refused() {
+fn a_damaged_or_foreign_log_of_etcd_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (from, log) = (copy_of_etcd(dir.path()), dir.path().join("etcd").join(FILES[1]));
     let whole = std::fs::read(&log).unwrap();
@@ -106,6 +107,20 @@ fn a_damaged_log_of_etcd_is_refused() {
         }
     }
     assert!(refusals > end / 13 / 2, "{refusals}");
+    // It ends after its first two records, and so before the database.
+    std::fs::write(&log, &whole[..56]).unwrap();
+    assert!(
+        migrate(&from, &dir.path().join("short")).unwrap_err().contains("does not continue the database")
+    );
+
+    std::fs::write(&log, whole).unwrap();
+    let (database, id) = (from.join(FILES[0]), format!("{:x}", 7_383_792_418_829_112_008_u64));
+    let mut other = std::fs::read(&database).unwrap();
+    while let Some(at) = other.windows(id.len()).position(|found| found == id.as_bytes()) {
+        other[at] = b'f';
+    }
+    std::fs::write(database, other).unwrap();
+    assert!(migrate(&from, &dir.path().join("other")).unwrap_err().contains("has no member"));
 }
 
 #[test]
@@ -154,20 +169,58 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     wait_for(&second, "status", "the hashes were equal");
     second.start(&[&source(&first), "--force-new-cluster"]);
     expect(&second, "put k 9", 2, "takes no writes");
-    expect(&second, "status", 1, "it was recovered while another store took them");
+    expect(&second, "status", 1, "it was recovered while another store took the writes");
     expect(&second, "promote", 1, "--accept-loss");
     expect(&second, "promote --accept-loss", 0, "takes writes");
     expect(&second, &format!("lease ttl {} --json", lease.trim()), 0, "601000");
     expect(&second, "put k 2", 0, "");
 
-    let third = Single::started(&[&source(&first)]);
+    let [third, fourth] = [(); 2].map(|()| Single::started(&[&source(&first)]));
+    wait_for(&fourth, "status", "the hashes were equal");
     expect(&third, "promote", 0, "takes writes, after a pause");
-    drop(third);
+    let probe = |node: &Single, path: &str| http(&node.metrics, &format!("GET {path}"), "", "").status;
+    assert_eq!([&first, &third, &fourth].map(|node| probe(node, "/readyz/takes_writes")), [503, 200, 503]);
+    assert_eq!(probe(&fourth, "/readyz"), 200);
+    wait_for(&fourth, "status", "the source takes no writes itself");
+    // Without an end of the watch, this has no whole response.
+    let watched = first.post("watch", "", r#"{"create_request": {"key": "aw=="}}"#).body;
+    assert!(watched.contains("server stopped"), "{watched}");
+    drop((third, fourth));
     first.start(&[]);
     expect(&first, "put k 9", 2, "takes no writes");
     expect(&first, "promote", 1, "has closed this cluster");
     expect(&first, "promote --accept-loss", 0, "takes writes");
     expect(&first, "put k 2", 0, "");
+}
+
+#[test]
+fn status_warns_of_a_front_whose_clients_do_not_reach_this_cluster() {
+    let (mut old, mut node) = (Single::started(&[]), Single::started(&[]));
+    expect(&node, "put k 1", 0, "");
+    let flags = [source(&old), format!("--front=http://{}", node.spare)];
+    node.start(&[&flags[0], &flags[1]]);
+    wait_for(&node, "status", "the fronts pass their clients to the source");
+    old.process = None;
+    node.start(&[&flags[0], &flags[1]]);
+    expect(&node, "status", 1, "front holds its clients");
+}
+
+#[test]
+fn a_leader_without_a_source_is_replaced() {
+    let (old, mut cluster) = (Single::started(&[]), Cluster::configured());
+    for id in [1, 2] {
+        let mut command = Command::new(RAFTKV);
+        command.env("RAFTKV_SOURCE", format!("http://{}", old.client));
+        cluster.start_with(id, command);
+    }
+    cluster.start(3);
+    let status = || stdout(&cluster.raftkv(&["status"]));
+    run(eventually("it follows", || ready(status().contains("the hashes were equal"))));
+    run(eventually("member 3 leads", || {
+        ready(cluster.raftkv(&["leader", "transfer", "3"]).status.success())
+    }));
+    expect(&old, "put k copied", 0, "");
+    run(eventually("it follows again", || ready(stdout(&cluster.raftkv(&["get", "k"])).contains("copied"))));
 }
 
 #[test]

@@ -78,7 +78,7 @@ pub(crate) struct SwitchArgs {
 pub(crate) struct CutArgs {
     #[command(subcommand)]
     pub(crate) command: Option<CutCommand>,
-    /// Do not check that each address that the source advertises leads to a front of this cluster
+    /// Do not check that each address that the source advertises leads to a front of this cluster, with the same TLS
     #[arg(long)]
     pub(crate) skip_address_check: bool,
     #[command(flatten)]

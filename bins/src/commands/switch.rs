@@ -93,6 +93,7 @@ fn has_arrived(action: Action, report: &FollowReport) -> bool {
     match action {
         Action::Cut => matches!(&*report.phase, "mirroring" | "took_over") && report.takes_writes,
         Action::Back => report.phase == "following",
+        Action::Finish if !report.failure.is_empty() => false,
         Action::Finish | Action::Promote => report.phase == "took_over" && report.takes_writes,
     }
 }

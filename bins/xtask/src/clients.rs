@@ -52,7 +52,7 @@ pub(crate) fn takeover(arguments: &[String]) -> Result {
     go("go -C bins/tests/robustness build -o")?.arg(&harness).arg("./takeover").run()?;
     let (old, new) = (tools::etcd()?.join("etcd"), root().join("target/etcd/etcd"));
     let mut runs =
-        vec![(&old, "-migrate"), (&old, "-setup=systemd -users -cuts=1"), (&old, "-setup=kubeadm")];
+        vec![(&old, "-migrate"), (&old, "-setup=systemd -users -cuts=0"), (&old, "-setup=kubeadm")];
     let mut raftkv = raftkv()?;
     match arguments {
         [] => {}

@@ -11,6 +11,7 @@
 //! ```
 //!
 //! A [recovery](crate::recovery) leaves the source, but never changes which side takes writes: it leads to `TookOver` or `Stranded`.
+//! A source that loses revisions leads to `Stranded` too.
 //!
 //! Each change of the phase begins a new *turn*. An [`Event`] names the turn in which it was decided, and has no effect in another.
 //! So of a promotion and its cancellation, exactly one happens. A [`Batch`] names the revision that it continues. So a retry is
@@ -27,7 +28,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raft::core::Growth;
+use raft::core::{Growth, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Auth;
@@ -48,6 +49,9 @@ pub const NOT_CURRENT: &str = "this cluster is a copy of another store, and cann
 /// See [`NO_WRITES`].
 pub const LOADING: &str = "this cluster is loading a snapshot of the store that it follows; try again later";
 
+/// Ends the error of a member that cannot take its part.
+pub const NO_SOURCE: &str = "runs without --source";
+
 /// Which side takes writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
@@ -64,7 +68,7 @@ pub enum Phase {
     Returning,
     /// This cluster takes writes, and has left its source.
     TookOver,
-    /// This cluster was recovered from one that took no writes. It takes none either, until [`Event::Force`].
+    /// This cluster cannot follow its source any more. It keeps what it has, and takes no writes until [`Event::Force`].
     Stranded,
 }
 
@@ -105,6 +109,8 @@ pub struct FollowState {
     pub blank: Option<Revision>,
     /// Set while a standby forbids writes.
     pub fence: Option<Fence>,
+    /// The client URLs of the source at the last cut, each with the member whose front stands there.
+    pub fronts: Vec<(NodeId, String)>,
     /// For each standby, the turn up to which it has given up its fences. A request for one can arrive late.
     lifted: BTreeMap<u64, u64>,
 }
@@ -147,6 +153,10 @@ pub enum Event {
     CallOff(String),
     /// Ends the way back, for this reason or at the operator's wish.
     Finish(String),
+    /// See [`FollowState::fronts`].
+    Fronts(Vec<(NodeId, String)>),
+    /// Stops following, for this reason.
+    Strand(String),
 }
 
 impl FollowState {
@@ -159,7 +169,9 @@ impl FollowState {
     pub(crate) fn recovered(&self) -> Self {
         let (phase, failure) = match self.phase {
             _ if raft::mutant!("recovered-copy-writes") => return Self::default(),
-            _ if !self.takes_writes() => (Phase::Stranded, ""),
+            _ if !self.takes_writes() => {
+                (Phase::Stranded, "it was recovered while another store took the writes")
+            }
             Phase::Own => return Self::default(),
             Phase::Mirroring => (Phase::TookOver, "this cluster was recovered"),
             _ => (Phase::TookOver, ""),
@@ -171,6 +183,12 @@ impl FollowState {
     #[must_use]
     pub const fn is_copy(&self) -> bool {
         matches!(self.phase, Phase::Following | Phase::Cutting(_) | Phase::Stranded) || self.fence.is_some()
+    }
+
+    /// Whether the cluster neither takes writes nor copies those of another store.
+    #[must_use]
+    pub const fn is_closed(&self) -> bool {
+        self.fence.is_some() || matches!(self.phase, Phase::Stranded)
     }
 
     /// Whether clients may write. Otherwise leases are neither renewed nor expired.
@@ -244,6 +262,11 @@ impl FollowState {
                 self.users = Some(*identity);
                 return Some(());
             }
+            (Following, Event::Fronts(fronts)) => {
+                self.fronts.clone_from(fronts);
+                return Some(());
+            }
+            (Following, Event::Strand(_)) if is_whole => Stranded,
             (Own | TookOver, Event::Follow(source)) => {
                 let is_empty = self.phase == Own && revision == 1;
                 self.fence.map_or(is_empty, |fence| fence.by == *source).then_some(())?;
@@ -265,11 +288,15 @@ impl FollowState {
             (Cutting(_), Event::CallOff(_)) => Following,
             (Returning, Event::CallOff(_)) => Mirroring,
             (Mirroring | Returning, Event::Finish(_)) => TookOver,
+            (TookOver, Event::Finish(why)) if why.is_empty() && !self.failure.is_empty() => TookOver,
             _ => return None,
         };
         self.turn += 1;
+        if self.phase == TookOver {
+            self.fronts.clear();
+        }
         self.failure = match event {
-            Event::CallOff(why) | Event::Finish(why) => why.clone(),
+            Event::CallOff(why) | Event::Finish(why) | Event::Strand(why) => why.clone(),
             _ => String::new(),
         };
         Some(())

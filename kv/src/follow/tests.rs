@@ -118,6 +118,8 @@ fn the_format_does_not_change() {
         Event::Demote(2),
         Event::CallOff(why()),
         Event::Finish(why()),
+        Event::Fronts(vec![(NodeId(1), why())]),
+        Event::Strand(why()),
     ];
     let others =
         [Step::Copy(copy), Step::Fence(Fence { by: 1, turn: 2 }), Step::Lift(Fence { by: 1, turn: 2 })];

@@ -118,8 +118,12 @@ impl Shared {
     /// Says that new changes are visible.
     pub(super) fn announce(&self) {
         if let Some(alarm) = self.alarm.get() {
-            let users_revision = self.lock().published.auth.revision();
-            alarm(users_revision);
+            // Watches wake when this number changes.
+            let rights = {
+                let published = &self.lock().published;
+                published.auth.revision() << 1 | u64::from(published.follow.is_closed())
+            };
+            alarm(rights);
         }
     }
 

@@ -62,7 +62,7 @@ struct Alarm {
     changed: Notify,
     /// For others that wait for changes.
     applied: Notify,
-    /// For those that wait for changes of users and roles, and the last revision of these.
+    /// For those that wait for changes of users and roles or for the closing of the cluster, and a number that changes with these.
     users_changed: Notify,
     users_revision: AtomicU64,
     /// An oversized page was read.
@@ -135,7 +135,7 @@ impl WatchHub {
         &self.inner.alarm.applied
     }
 
-    /// Notifies its waiters after a change of users and roles.
+    /// Notifies its waiters after a change of users and roles, and when the cluster is closed or opened.
     pub(crate) fn users_changed(&self) -> &Notify {
         &self.inner.alarm.users_changed
     }

@@ -155,8 +155,15 @@ func (l *load) write(number int) {
 func (l *load) longestPause(during func()) (pause time.Duration) {
 	l.locked(func() { l.pause = 0 })
 	during()
-	time.Sleep(time.Second)
-	l.locked(func() { pause = max(l.pause, time.Since(l.lastWrite)) })
+	after := time.Now().Add(time.Second)
+	retry("the writer goes on", func(context.Context) (err error) {
+		l.locked(func() {
+			if pause = l.pause; l.lastWrite.Before(after) {
+				err = errors.New("no write is acknowledged")
+			}
+		})
+		return err
+	})
 	return pause
 }
 
@@ -230,10 +237,26 @@ func (l *load) check() {
 		})
 		return err
 	})
-	if len(l.promised) < *cuts || l.objects < *cuts {
+	if len(l.promised) <= *cuts || l.objects <= *cuts {
 		fail("only %d leases and %d objects were written", len(l.promised), l.objects)
 	}
 	fmt.Printf("%d puts, %d leases and %d objects of Kubernetes; no gap, no early expiry, no new list\n", len(l.acknowledged), len(l.promised), l.objects)
+}
+
+// writeNested puts more keys in one revision than a transaction of etcd may have steps.
+func (l *load) writeNested() {
+	groups := make([]clientv3.Op, 5)
+	for group := range groups {
+		var puts []clientv3.Op
+		for number := range 100 {
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("app/nested/", group, "/", number), ""))
+		}
+		groups[group] = clientv3.OpTxn(nil, puts, nil)
+	}
+	retry("a nested transaction", func(ctx context.Context) error {
+		_, err := l.client.Txn(ctx).Then(groups...).Commit()
+		return err
+	})
 }
 
 // expectAllWrites reads what was acknowledged, at the old addresses.

@@ -4,12 +4,15 @@ package main
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -85,6 +88,9 @@ func testCuts(page page) {
 	began := time.Now()
 	operator.succeed("cut --dry-run")
 	fmt.Printf("raftkv has caught up after %.1f s\n", time.Since(began).Seconds())
+	if *setup == "kubeadm" {
+		expectTLSCompared(operator, machines[2].raftkvProcess)
+	}
 	time.Sleep(progressInterval + time.Second)
 	lists := api.lists()
 
@@ -103,7 +109,10 @@ func testCuts(page page) {
 			}
 		}
 	}
-	operator.succeed("cut")
+	if warns := strings.Contains(operator.succeed("cut"), "must restart"); warns != (*hasUsers && isBefore36()) {
+		fail("the warning about logins with an old token: %v", warns)
+	}
+	load.writeNested()
 	if *burst > 0 {
 		measureWayBack(machines)
 	}
@@ -118,11 +127,30 @@ func testCuts(page page) {
 		m.finish()
 	}
 	load.expectAllWrites()
-	for _, command := range []string{"cut", "cut back"} {
+	for _, command := range slices.Sorted(maps.Keys(pauses)) {
 		all := slices.Sorted(slices.Values(pauses[command]))
 		fmt.Printf("%s without a fault: writes paused for %d ms in the median, and %d ms at most\n",
 			command, all[len(all)/2].Milliseconds(), all[len(all)-1].Milliseconds())
 	}
+}
+
+// expectTLSCompared restarts a member so that it asks clients for no certificate. The cut must refuse that.
+func expectTLSCompared(o *operator, member *process) {
+	restart := func(words []string) {
+		member.signal(syscall.SIGTERM)
+		member.words = words
+		member.start()
+	}
+	right := member.words
+	restart(slices.DeleteFunc(slices.Clone(right), regexp.MustCompile(`^--(trusted-ca-file|client-cert-auth)`).MatchString))
+	retry("the cut is refused", func(context.Context) error {
+		if output, _ := o.run("cut --dry-run"); !strings.Contains(output, "without a certificate can connect to this member") {
+			return errors.New(output)
+		}
+		return nil
+	})
+	restart(right)
+	o.succeed("cut --dry-run")
 }
 
 // switchSides runs a command. A victim is killed while the fronts hold their clients, and the command is then repeated.

@@ -109,6 +109,12 @@ fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Ent
     for Member { database, log } in members {
         let import = Import::open_copy(disk, database)?;
         let tail = wal::read(disk, log, import.number(META, INDEX)?)?;
+        let id = format!("{:x}", tail.member);
+        let is_named = import.read("members", |pair| Some(pair.key == id))?.collect::<Result<Vec<_>, _>>()?;
+        if !is_named.is_empty() && !is_named.contains(&true) {
+            let why = format!("it has no member {id}, but the log in {} is that member's", log.display());
+            return Err(unusable(database, why));
+        }
         match &newest {
             Some((other, known)) if known.cluster != tail.cluster => {
                 return Err(unusable(

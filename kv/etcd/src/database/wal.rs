@@ -33,6 +33,8 @@ struct Record {
 
 #[derive(Message)]
 struct Metadata {
+    #[prost(uint64, tag = "1")]
+    member: u64,
     #[prost(uint64, tag = "2")]
     cluster: u64,
 }
@@ -61,6 +63,7 @@ pub(super) struct Entry {
 #[derive(Default)]
 pub(super) struct Tail {
     pub(super) cluster: u64,
+    pub(super) member: u64,
     /// The term and the index of the last entry.
     pub(super) last: (u64, u64),
     /// The entries that the database lacks. The log may not know yet that they are committed.
@@ -90,9 +93,11 @@ pub(super) fn read(disk: &SharedDisk, dir: &Path, applied: u64) -> Result<Tail, 
         added.map_err(|(at, why)| damaged(&path, at as u64, why))?;
     }
     let is_whole = (applied + 1..).zip(&tail.entries).all(|(index, entry)| entry.index == index);
-    if names.is_empty() || !is_whole || tail.snapshot > applied + tail.entries.len() as u64 {
+    let ends_early = tail.last.1.max(tail.snapshot) < applied;
+    if names.is_empty() || !is_whole || ends_early || tail.snapshot > applied + tail.entries.len() as u64 {
         let why = format!(
-            "the log does not continue the database, which ends with entry {applied}; start etcd once, and stop it"
+            "the log does not continue the database, which ends with entry {applied}; start etcd once, and stop it. If a file of the log is lost, \
+             `raftkv snapshot restore --skip-hash-check` takes the database alone"
         );
         return Err(damaged(dir, 0, &why));
     }
@@ -138,7 +143,9 @@ impl Tail {
         };
         self.crc = Some(crc).filter(|crc| *crc == expected)?;
         match kind {
-            METADATA => self.cluster = Metadata::decode(data).ok()?.cluster,
+            METADATA => {
+                Metadata { member: self.member, cluster: self.cluster } = Metadata::decode(data).ok()?
+            }
             SNAPSHOT => self.snapshot = self.snapshot.max(Snapshot::decode(data).ok()?.index),
             ENTRY => {
                 let entry = Entry::decode(data).ok()?;

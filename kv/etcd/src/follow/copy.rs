@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use kv::command::{KeyValue, Revision};
-use kv::follow::{Batch, Change, Changes, Step};
+use kv::follow::{Batch, Change, Changes, Event, Step};
 use tonic::{Code, Streaming};
 
 use super::{Follower, Problem, Session};
@@ -150,11 +150,12 @@ impl Follower {
             self.note_contact(session.revision);
             let Some(lag) = session.revision.checked_sub(own) else {
                 let theirs = session.revision;
-                return Err(format!(
-                    "the source is back at revision {theirs}, but this cluster has copied revision {own} from it; keep this cluster \
-                     if the source has lost data, and otherwise start it anew with empty data directories"
-                )
-                .into());
+                let why = format!("the source has gone back from revision {own} to {theirs}");
+                if session.is_current && view.state.is_whole(own) && !raft::mutant!("rollback-followed") {
+                    // Otherwise its new revisions would soon be taken to continue the old ones.
+                    self.decide(view.state.turn, Event::Strand(why.clone())).await?;
+                }
+                return Err(why.into());
             };
             let must_load = view.state.users.is_none()
                 || view.state.is_loading(own)

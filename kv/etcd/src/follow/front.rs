@@ -247,6 +247,22 @@ impl Front {
         self.learn(|it| it.abandoned = turn);
     }
 
+    /// What the operator may not expect of the front now.
+    pub(super) fn problem(&self) -> Option<&'static str> {
+        let known = *self.knowledge.borrow();
+        match (known.mode(), known.phase) {
+            (Mode::Pass, _) if known.has_own_keys => Some(
+                "the fronts pass their clients to the source, whose writes this cluster does not get; to follow it, start this cluster \
+                 with empty data directories",
+            ),
+            (Mode::Hold, Phase::Own | Phase::Stranded) => Some(
+                "the leader's front holds its clients, and its log says why; if the source is gone for good, replace --front and \
+                 --source by the front's URLs in --listen-client-urls",
+            ),
+            _ => None,
+        }
+    }
+
     /// How many clients are connected to the source.
     pub(super) fn passed(&self) -> usize {
         self.passing.receiver_count()

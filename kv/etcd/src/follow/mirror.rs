@@ -27,6 +27,8 @@ const WINDOW_MAX: usize = 64;
 const SPACING: Duration = Duration::from_millis(1);
 /// A revision with more steps that has emptied a lease is replayed by revoking that. etcd limits the steps of a transaction.
 const STEPS_MAX: usize = 8;
+/// The default of etcd's `--max-txn-ops`.
+const LEVELS_STEPS_MAX: usize = 128;
 /// How often leases and compactions are passed on, and how many leases are checked then.
 const UPKEEP_PAUSE: Duration = Duration::from_secs(1);
 const LEASE_CHECKS_MAX: usize = 256;
@@ -82,14 +84,25 @@ fn transaction(replay: &Replay, before: Option<pb::Compare>) -> pb::TxnRequest {
     };
     pb::TxnRequest {
         compare: before.into_iter().chain([has_revision(replay.key.clone(), replay.key_revision)]).collect(),
-        success: replay
-            .changes
-            .changes
-            .iter()
-            .map(|change| pb::RequestOp { request: step(change) })
-            .collect(),
+        success: nested(
+            replay.changes.changes.iter().map(|change| pb::RequestOp { request: step(change) }).collect(),
+        ),
         failure: Vec::new(),
     }
+}
+
+/// The same steps within etcd's default limit, which counts those of a transaction and of all that contain it.
+fn nested(mut steps: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
+    let depth =
+        (1..8).find(|depth| (LEVELS_STEPS_MAX / depth).pow(*depth as u32) >= steps.len()).unwrap_or(8);
+    for _ in 1..depth {
+        let group = |steps: &[_]| {
+            let txn = pb::TxnRequest { success: steps.to_vec(), ..Default::default() };
+            pb::RequestOp { request: Some(request_op::Request::RequestTxn(txn)) }
+        };
+        steps = steps.chunks(LEVELS_STEPS_MAX / depth).map(group).collect();
+    }
+    steps
 }
 
 /// Whether the source would refuse the transaction again.

@@ -53,6 +53,9 @@ pub(crate) use switch::switch;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// Says what differs.
+pub type CompareTls = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
 /// What a member needs to follow a source.
 #[derive(Clone)]
 pub struct Setup {
@@ -60,6 +63,8 @@ pub struct Setup {
     pub source: Arc<Source>,
     /// The member's front, if it stands at an address of the source.
     pub front: Option<Arc<Front>>,
+    /// Checks that the front's clients would get the same TLS from this member as from the source.
+    pub compare_tls: Option<CompareTls>,
     /// Reaches the fronts of the other members, without TLS.
     pub net: SharedNet,
     /// The member's disk.
@@ -117,6 +122,8 @@ struct Notes {
     contact: Option<(Revision, Monotonic)>,
     /// The revision at which the hashes were compared, whether they were equal, and when.
     hashes: Option<(Revision, bool, Monotonic)>,
+    /// How long the source took for its last hash.
+    hashing: Duration,
     /// When the users were copied.
     users_copied: Option<Monotonic>,
     /// What a long job is doing.
@@ -132,6 +139,7 @@ const REPORT: u8 = 1;
 const SWITCH: u8 = 2;
 const PREPARE: u8 = 3;
 const DRAIN: u8 = 4;
+const COMPARE_TLS: u8 = 5;
 
 fn message(kind: u8, number: u64) -> Bytes {
     let mut message = vec![kind];
@@ -180,7 +188,7 @@ impl Follower {
         let follows = |view: &FollowView| {
             view.leads.filter(|_| view.state.phase == Phase::Following).zip(Some(view.state.turn))
         };
-        let jobs: [BoxFuture<'_, Infallible>; 11] = [
+        let jobs: [BoxFuture<'_, Infallible>; 12] = [
             Box::pin(self.forget_earlier_terms()),
             Box::pin(self.inform_front()),
             Box::pin(self.outlast_switches()),
@@ -195,6 +203,11 @@ impl Follower {
                 self.job(upkeep::COMPARE, leads(|view| copies(view) || mirrors(view)), || self.compare()),
             ),
             Box::pin(self.job("hand over", leads(|view| copies(view) || mirrors(view)), || self.hand_over())),
+            Box::pin(self.job(
+                "take over",
+                |view| (view.leads.is_none() && (copies(view) || mirrors(view))).then_some(()),
+                || self.replace_idle_leader(),
+            )),
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),
             Box::pin(self.job(
                 leases::JOB,
@@ -332,6 +345,10 @@ impl Agent for Follower {
                 }
                 PREPARE => self.prepare(message.try_get_u64() == Ok(1)).await.map(|()| Vec::new()),
                 DRAIN => self.drain(message.try_get_u64().map_err(|_| unknown())?).await.map(|()| Vec::new()),
+                COMPARE_TLS => match &self.setup.compare_tls {
+                    Some(compare) => compare().await.map(|()| Vec::new()).map_err(Problem),
+                    None => Ok(Vec::new()),
+                },
                 _ => return Err(unknown()),
             };
             answer.map(Bytes::from).map_err(|Problem(why)| why)

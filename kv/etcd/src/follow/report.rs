@@ -73,9 +73,7 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
             format!("this cluster takes writes; the source is kept current for the way back{behind}")
         }
         Phase::Returning => "a switch back to the source is under way".to_owned(),
-        Phase::Stranded => {
-            "this cluster takes no writes: it was recovered while another store took them".to_owned()
-        }
+        Phase::Stranded => format!("this cluster takes no writes, and follows no source: {failure}"),
         Phase::TookOver if !report.has_source => return report,
         Phase::TookOver if !failure.is_empty() => {
             format!("this cluster takes writes; the way back has ended: {failure}")
@@ -97,13 +95,13 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
         ),
         _ if failure.is_empty() => {}
         Phase::TookOver => {
-            problems.push("`raftkv cut back` is not possible any more; remove --source".to_owned())
+            problems.push("`raftkv cut back` is not possible any more; run `raftkv cut finish`".to_owned())
         }
         _ => parts.push(format!("the last switch was called off: {failure}")),
     }
     if report.hashes.is_some_and(|hashes| !hashes.equal) {
         problems.push(
-            "this cluster is no true copy of its source; start it anew with empty data directories"
+            "this cluster is no true copy of its source; save a backup if the source may have lost data, and start it anew with empty data directories"
                 .to_owned(),
         );
     }
@@ -131,6 +129,9 @@ impl Follower {
         }
         report.problems =
             notes.problems.values().cloned().collect::<std::collections::BTreeSet<_>>().into_iter().collect();
+        report
+            .problems
+            .extend(self.setup.front.as_ref().and_then(|front| front.problem()).map(str::to_owned));
         with_summary(report, &view, notes.activity.as_deref())
     }
 }

@@ -213,6 +213,16 @@ impl Source {
         Ok(Session { cluster: header.cluster_id, revision: number(header.revision), ..session })
     }
 
+    /// Early releases of etcd 3.4 do. Go's client sends its old token with each login.
+    pub(super) async fn refuses_login_with_old_token(&self, session: &Session) -> bool {
+        let Some(login) = self.login.clone() else { return false };
+        let token = Arc::new(Mutex::new(Some(HeaderValue::from_static("old"))));
+        let answer = session
+            .call(AuthClient::new(Endpoint { token, ..session.endpoint.clone() }).authenticate(login))
+            .await;
+        answer.is_err_and(|status| status.message().ends_with("invalid auth token"))
+    }
+
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
         let Some(login) = self.login.clone() else { return Ok(()) };
         // Other calls go on with the old token, which this one must not have.

@@ -10,13 +10,13 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use kv::backup::REVISION_BUMP;
 use kv::command::Revision;
-use kv::follow::{Event, Phase, Step, Via};
+use kv::follow::{Event, NO_SOURCE, Phase, Step, Via};
 use kv::server::{Api, FollowView};
 use prost::Message;
 use raft::clock;
 use raft::core::NodeId;
 
-use super::{DRAIN, Follower, PREPARE, Problem, SWITCH, Session, leases};
+use super::{COMPARE_TLS, DRAIN, Follower, PREPARE, Problem, SWITCH, Session, leases};
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
@@ -38,6 +38,8 @@ const AT_THE_FRONT: [&str; 5] = [
     "no lease ends earlier than it would have",
     "the ids of the cluster and its members change, and clients with a password log in again",
 ];
+const LOCKED_OUT: &str = "this etcd refuses a login that carries an old token, so clients with a password must restart after \
+    `raftkv cut back`; etcd 3.5 and later accept it";
 const AT_A_STANDBY: [&str; 3] = [
     "the source refuses writes, renewals and linearizable reads from now on, so clients must move to this cluster",
     "watches resume here without a gap, and each lease has its full time again",
@@ -83,7 +85,9 @@ pub(crate) async fn switch(api: &Api, request: SwitchRequest) -> SwitchResponse 
     }
     let answer = follow.ask(None, [vec![SWITCH], request.encode_to_vec()].concat().into()).await;
     let answer = answer.and_then(|answer| SwitchResponse::decode(answer).map_err(|error| error.to_string()));
-    answer.unwrap_or_else(|why| response(Outcome::Interrupted, [why]))
+    answer.unwrap_or_else(|why| {
+        response(if why.ends_with(NO_SOURCE) { Outcome::NotYet } else { Outcome::Interrupted }, [why])
+    })
 }
 
 /// What is lost if a cluster that neither follows nor takes writes is promoted.
@@ -94,7 +98,10 @@ fn reopening(view: &FollowView) -> Option<String> {
             fence.by, view.revision
         )),
         None => (view.state.phase == Phase::Stranded).then(|| {
-            "this cluster was recovered while another store took the writes; all that it had not copied by then is lost here".to_owned()
+            format!(
+                "this cluster follows no source, because {}; all that it had not copied is lost here",
+                view.state.failure
+            )
         }),
     }
 }
@@ -150,7 +157,7 @@ impl Follower {
                 _ => Ok(force(&self.api, request, Vec::from_iter(reopening(&view))).await),
             },
             (Action::Back, Phase::Mirroring) => Box::pin(self.go_back(request)).await,
-            (Action::Finish, Phase::Mirroring) => {
+            (Action::Finish, Phase::Mirroring | Phase::TookOver) => {
                 let lines =
                     ["the source gets no more writes, and `raftkv cut back` is not possible any more"];
                 if request.dry_run {
@@ -340,16 +347,29 @@ impl Follower {
     }
 
     /// Checks that no client reaches the source but through the front of one of these members.
-    async fn expect_fronts(&self, urls: &[String], members: &[NodeId]) -> Result<(), Problem> {
+    async fn expect_fronts(
+        &self,
+        urls: &[String],
+        members: &[NodeId],
+    ) -> Result<Vec<(NodeId, String)>, Problem> {
         let found = join_all(urls.iter().map(|url| self.front_at(url))).await;
-        match urls.iter().zip(found).find(|(_, member)| !member.is_some_and(|id| members.contains(&NodeId(id)))) {
-            None => Ok(()),
-            Some((url, _)) => Err(format!(
+        let check = |(url, member): (&String, Option<u64>)| {
+            match member.map(NodeId).filter(|id| members.contains(id)) {
+            Some(member) => Ok((member, url.clone())),
+            None => Err(format!(
                 "the source advertises {url}, where no front of this cluster answers, so clients could still write to the source; \
                  put a front there. If only this cluster cannot reach that address, add --skip-address-check"
             )
             .into()),
         }
+        };
+        urls.iter().zip(found).map(check).collect()
+    }
+
+    /// What clients notice at the fronts.
+    async fn notices(&self, session: &Session) -> Vec<&'static str> {
+        let locks_out = self.setup.source.refuses_login_with_old_token(session).await;
+        AT_THE_FRONT.into_iter().chain(locks_out.then_some(LOCKED_OUT)).collect()
     }
 
     async fn cut(&self, request: SwitchRequest, view: &FollowView) -> Result<SwitchResponse, Obstacle> {
@@ -359,16 +379,12 @@ impl Follower {
             .call(cluster.member_list(pb::MemberListRequest::default()))
             .await
             .map_err(Problem::from)?;
-        let urls: Vec<String> = listed
-            .members
-            .into_iter()
-            .flat_map(|it| it.client_ur_ls)
-            .filter(|_| !request.skip_address_check)
-            .collect();
+        let advertised: Vec<String> = listed.members.into_iter().flat_map(|it| it.client_ur_ls).collect();
+        let urls = if request.skip_address_check { Vec::new() } else { advertised.clone() };
         if self.setup.front.is_none() && urls.is_empty() {
             return refuse("the leader runs without --front");
         }
-        self.expect_fronts(&urls, &self.ask_all(PREPARE, 0).await?).await?;
+        let mut fronts = self.expect_fronts(&urls, &self.ask_all(PREPARE, 0).await?).await?;
         if let Some(alarm) = alarm(&session, AlarmAction::Get).await?.first() {
             return refuse(format!(
                 "the source has the alarm {}; clear it first",
@@ -376,9 +392,17 @@ impl Follower {
             ));
         }
         self.expect_copy(&session, view).await?;
-        if request.dry_run {
-            return Ok(response(Outcome::Ready, AT_THE_FRONT));
+        if request.skip_address_check {
+            let own = NodeId(self.api.monitor().member_state().member);
+            fronts = advertised.into_iter().map(|url| (own, url)).collect();
+        } else {
+            self.ask_all(COMPARE_TLS, 0).await?;
         }
+        let lines = self.notices(&session).await;
+        if request.dry_run {
+            return Ok(response(Outcome::Ready, lines));
+        }
+        self.decide(request.turn, Event::Fronts(fronts)).await?;
         self.ask_all(PREPARE, 1).await?;
         let turn = request.turn + 1;
         let finish = async {
@@ -404,7 +428,7 @@ impl Follower {
                 }
             }
         };
-        Ok(self.pause(request.turn, Event::Cut(Via::Fronts), Box::pin(finish), &AT_THE_FRONT).await)
+        Ok(self.pause(request.turn, Event::Cut(Via::Fronts), Box::pin(finish), &lines).await)
     }
 
     /// Gets what the source has up to its last revision.
@@ -507,8 +531,9 @@ impl Follower {
         }
         let wanted = self.view().revision;
         self.expect_equal(async { drop(mirrored.wait_for(|at| *at >= wanted).await) }).await?;
+        let lines = self.notices(&session).await;
         if request.dry_run {
-            return Ok(response(Outcome::Ready, AT_THE_FRONT));
+            return Ok(response(Outcome::Ready, lines));
         }
         self.mirror_leases(&session, usize::MAX).await?;
         self.renew(&session, self.too_short()).await?;
@@ -529,7 +554,7 @@ impl Follower {
                 .then_some(Event::Demote(last))
                 .ok_or_else(|| "something else has written to the source".into())
         };
-        Ok(self.pause(request.turn, Event::Return, Box::pin(finish), &AT_THE_FRONT).await)
+        Ok(self.pause(request.turn, Event::Return, Box::pin(finish), &lines).await)
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kv::command::Revision;
 use kv::follow::{Event, Phase};
+use raft::core::NodeId;
 use tonic::Code;
 
 use super::{Follower, PREPARE, Problem, Session, leases, mirrors};
@@ -21,8 +22,10 @@ pub(super) const COMPARE: &str = "compare";
 const POLL_PAUSE: Duration = Duration::from_secs(1);
 /// The leases are listed in one of so many polls.
 const LEASE_POLLS: u64 = 5;
-/// etcd commits no writes while it hashes, so this is rare.
-const COMPARE_PAUSE: Duration = Duration::from_secs(3_600);
+/// etcd commits no writes while it hashes. So the pause until the next comparison is this many times as long, within these bounds.
+const COMPARE_FACTOR: u32 = 1_000;
+const COMPARE_PAUSE: Duration = Duration::from_secs(10);
+const COMPARE_PAUSE_MAX: Duration = Duration::from_secs(3_600);
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// A leader that has not reached the source for this long looks for a member that does.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -113,6 +116,9 @@ impl Follower {
                     self.wants_snapshot.send_replace(true);
                 }
             }
+            if !session.is_current {
+                return Err("the source takes no writes itself, so another store may have newer ones".into());
+            }
             self.note_success(POLL);
             self.sleep(raft::drawn!(POLL_PAUSE, 100)).await;
         }
@@ -131,9 +137,12 @@ impl Follower {
 
     pub(super) async fn compare(&self) -> Result<(), Problem> {
         loop {
+            let pause = (COMPARE_FACTOR * self.notes().hashing)
+                .max(COMPARE_PAUSE)
+                .min(raft::drawn!(COMPARE_PAUSE_MAX, 2_000));
             let (view, hashes) = (self.view(), self.notes().hashes);
             let contact = self.notes().contact;
-            let is_due = hashes.is_none_or(|(.., at)| self.since(at) >= raft::drawn!(COMPARE_PAUSE, 2_000));
+            let is_due = hashes.is_none_or(|(.., at)| self.since(at) >= pause);
             let is_copying = view.state.users.is_none()
                 || self.notes().activity.is_some()
                 || view.state.is_loading(view.revision);
@@ -161,7 +170,9 @@ impl Follower {
                 .into()),
             };
         }
+        let began = self.clock.now();
         let (theirs, revision, compacted) = session.hash(0).await?;
+        self.notes().hashing = self.since(began);
         let is_there =
             |view: &kv::server::FollowView| view.revision >= revision && view.compacted.max(1) >= compacted;
         let caught_up =
@@ -194,6 +205,22 @@ impl Follower {
             return self.end_way_back(format!("the source has another hash at revision {revision}")).await;
         }
         Ok(())
+    }
+
+    /// A leader without a source would neither copy nor replay.
+    pub(super) async fn replace_idle_leader(&self) -> Result<(), Problem> {
+        loop {
+            self.sleep(SILENCE_MAX / 2).await;
+            let answer = self.api.follow().ask(None, super::message(super::REPORT, 0)).await;
+            if answer.is_err_and(|why| why.ends_with(kv::follow::NO_SOURCE)) {
+                tracing::warn!("taking the leadership from a member that {}", kv::follow::NO_SOURCE);
+                let _ = self
+                    .api
+                    .cluster()
+                    .transfer_leader(Some(NodeId(self.api.monitor().member_state().member)))
+                    .await;
+            }
+        }
     }
 
     /// Each member may reach only the member of the source on its own machine.

@@ -2,7 +2,7 @@
 
 use kv::client::{ClientError, ClientReason};
 use kv::command::{AuthError, Refusal};
-use kv::follow::{LOADING, NOT_CURRENT};
+use kv::follow::{LOADING, NO_WRITES, NOT_CURRENT};
 use kv::limits::LimitError;
 use kv::wire::ServerReason;
 use raft::core::Reason;
@@ -162,10 +162,13 @@ pub(crate) fn status(error: &ClientError) -> Status {
         let why = "the answer does not fit into this member's memory; ask for fewer keys, or for their own order over gRPC";
         return Status::resource_exhausted(format!("etcdserver: {why}"));
     }
-    // etcd has no such errors. Clients try another endpoint for a read, and know that a write was not done.
+    // etcd has no such errors. Clients take these as passing, and try another endpoint for a read.
     if let (ClientError::NotDone(_), Some(why)) = (error, error.reason().refused_because()) {
-        let code =
-            if [NOT_CURRENT, LOADING].contains(&why) { Code::Unavailable } else { Code::FailedPrecondition };
+        let code = if [NOT_CURRENT, LOADING, NO_WRITES].contains(&why) {
+            Code::Unavailable
+        } else {
+            Code::FailedPrecondition
+        };
         return Status::new(code, format!("etcdserver: {why}"));
     }
     match (error, error.reason().damaged_value()) {

@@ -16,6 +16,8 @@ use crate::services::{health, maintenance};
 /// What `/livez` and `/readyz` check. Each check also has a page of its own, such as `/readyz/linearizable_read`.
 const LIVE: &[&str] = &["serializable_read"];
 const READY: &[&str] = &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
+/// For a load balancer before two sites. `/readyz` leaves it out, because a standby is ready too.
+const WRITES: (&str, &[&str]) = ("/readyz/takes_writes", &["linearizable_read", "takes_writes"]);
 
 /// Health, version and metrics endpoints, and the page at `/ui`.
 pub(crate) struct Probes {
@@ -155,6 +157,7 @@ impl Probes {
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
                 "non_learner" => self.api.monitor().role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),
+                "takes_writes" if !self.api.follow().takes_writes() => Err(kv::follow::NO_WRITES.to_owned()),
                 _ => Ok(()),
             };
             match checked {
@@ -175,6 +178,9 @@ impl Probes {
 
 /// The checks of a page.
 fn checks(path: &str) -> Option<&'static [&'static str]> {
+    if path == WRITES.0 {
+        return Some(WRITES.1);
+    }
     let (all, rest) = match path.strip_prefix("/livez") {
         Some(rest) => (LIVE, rest),
         None => (READY, path.strip_prefix("/readyz")?),

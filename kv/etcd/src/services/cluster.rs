@@ -66,11 +66,17 @@ impl Cluster {
             |scheme: &str, list: String| address::split(&list).map(|it| address::url(it, scheme)).collect();
         // As in etcd, a member has no name before it has started.
         let name = if name.is_empty() && !client.is_empty() { format!("n{}", id.0) } else { name };
+        // Clients that take their endpoints from this list must stay at the fronts, or a return would leave them behind.
+        let fronts = self.api.follow().view().map(|view| view.state.fronts.clone()).unwrap_or_default();
+        let client_urls = match fronts.is_empty() || raft::mutant!("fronts-unlisted") {
+            true => url(self.options.client_scheme, client),
+            false => fronts.into_iter().filter(|(member, _)| *member == id).map(|(_, url)| url).collect(),
+        };
         pb::Member {
             id: member_id(cluster, id.0),
             name,
             peer_ur_ls: url(self.options.peer_scheme, peer),
-            client_ur_ls: url(self.options.client_scheme, client),
+            client_ur_ls: client_urls,
             // Only members that wait for `member promote` count as learners. A joining member becomes a voter by
             // itself.
             is_learner: role == MemberRole::Learner,

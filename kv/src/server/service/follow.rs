@@ -26,6 +26,9 @@ pub(super) const MAGIC: &[u8] = b"raftkv/follow\x01";
 /// How long a read waits for the source, and a compaction for the way back.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+/// After this time, a closed cluster ends its watches, so that their clients move on. A standby needs its watch during a switch.
+const CLOSED_MAX: Duration = Duration::from_secs(10);
+
 /// A call to another member may take a minute.
 const PING_PAUSE: Duration = Duration::from_millis(200);
 const PINGS_MAX: usize = 300;
@@ -138,6 +141,27 @@ impl<'a> Follow<'a> {
     pub async fn confirmed(self) -> Result<FollowView, String> {
         self.up_to_date(Consistency::Linearizable).await.map_err(|error| error.to_string())?;
         self.view().ok_or_else(|| STARTING.to_owned())
+    }
+
+    /// Whether clients may write here, as far as this member knows.
+    #[must_use]
+    pub fn takes_writes(self) -> bool {
+        self.node()
+            .is_ok_and(|node| node.reader.follow().0.takes_writes() && !self.service.awaits_source(node))
+    }
+
+    /// Completes when this cluster has been [closed](FollowState::is_closed) for longer than a switch takes.
+    pub(super) async fn stays_closed(self) {
+        let Ok(node) = self.node() else { return std::future::pending().await };
+        loop {
+            let mut changed = pin!(node.watches.users_changed().notified());
+            changed.as_mut().enable();
+            if !node.reader.follow().0.is_closed() || raft::mutant!("closed-site-watched") {
+                changed.await;
+            } else if clock::timeout(&*self.service.local.clock, CLOSED_MAX, changed).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// All members, learners too.
@@ -268,7 +292,9 @@ impl<'a> Follow<'a> {
             Call::Ping => Ok(Bytes::new()),
             Call::Agent(message) => match self.service.agent() {
                 Some(agent) => agent.answer(message).await,
-                None => Err(format!("member {} runs without --source", self.service.local.options.id.0)),
+                None => {
+                    Err(format!("member {} {}", self.service.local.options.id.0, crate::follow::NO_SOURCE))
+                }
             },
         }
     }
@@ -350,11 +376,7 @@ impl Api {
             return Ok(());
         }
         let refusal = || ServerReason::refused(NOT_CURRENT);
-        let agent = self
-            .service
-            .agent()
-            .filter(|_| state.fence.is_none() && state.phase != Phase::Stranded)
-            .ok_or_else(refusal)?;
+        let agent = self.service.agent().filter(|_| !state.is_closed()).ok_or_else(refusal)?;
         let confirmed = Box::pin(async {
             let wanted = tokio::select! {
                 biased;

@@ -68,7 +68,8 @@ impl Watch {
         &self.watcher
     }
 
-    /// Like [`Watcher::next`]. It also ends as soon as this member knows that the caller has lost its right.
+    /// Like [`Watcher::next`]. It also ends as soon as this member knows that the caller has lost its right, and when
+    /// another store has taken over for good.
     ///
     /// # Errors
     /// See [`WatchEnd`].
@@ -80,6 +81,7 @@ impl Watch {
                 biased;
                 batch = &mut next => Some(batch),
                 () = api.access().users_change(*users_revision) => None,
+                () = api.follow().stays_closed() => Some(Err(WatchError::Stopped)),
             };
             // The users that this member knows now are at least as new as the events.
             let known = api.access().users_revision();

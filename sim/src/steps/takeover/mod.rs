@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
+use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use etcd::proto::etcdserverpb::{self as pb};
@@ -36,13 +37,15 @@ use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 use crate::workload::grpc::{self, Channel};
 use clients::{Client, put, revision};
-use sites::{ALL, CLIENTS, Layout, NEW, OLD, PASSWORD, Sites, name, own_address};
+use sites::{ALL, CLIENTS, Layout, NEW, OLD, PASSWORD, Sites, Volume, name, own_address};
 
 const SUCCEEDS: &str = "a switch succeeds when nothing fails";
 const REFUSED: &str = "a switch that would lose writes is refused";
 const EQUAL: &str = "both sides of a switch are equal";
 const FORCED: &str = "a forced promotion keeps to its plan";
 
+const KEEPS: &str = "a copy stops following a source that has lost revisions";
+const LISTED: &str = "the list of members names the fronts while the way back is open";
 const PASSES: &str = "a front that is cut off passes clients to a source that takes writes";
 
 const ROUNDS: usize = 5;
@@ -115,6 +118,7 @@ impl Operator {
     async fn run(&mut self, host: &madsim::runtime::NodeHandle) -> Result<(), Failure> {
         OLD.for_each(|host| self.sites.start(host));
         self.fill().await?;
+        let backups: Vec<_> = OLD.map(|host| self.sites.copy_volume(host)).collect();
         OLD.filter(|_| !self.sites.layout.has_fronts).for_each(|host| self.sites.restart_with_source(host));
         NEW.for_each(|host| self.sites.start(host));
         self.client.start(host);
@@ -129,9 +133,46 @@ impl Operator {
             self.expect_equal().await?;
         }
         match self.sites.layout.has_fronts {
+            true if is_whole => Box::pin(self.roll_back(backups)).await,
             true => Ok(()),
             false => Box::pin(self.lose_site()).await,
         }
+    }
+
+    /// The source is put back to its state before the first cut. The copy must keep what it has.
+    async fn roll_back(&mut self, backups: Vec<Volume>) -> Result<(), Failure> {
+        self.until(KEEPS, async |this| {
+            let mut kv = KvClient::new(this.member_of(OLD));
+            this.client.call(kv.put(put("lost", "", 0))).await.map_err(|status| status.to_string())
+        })
+        .await?;
+        self.expect_equal().await?;
+        self.note("the source is put back to its backups");
+        OLD.zip(backups).for_each(|(host, backup)| drop(self.sites.swap_volume(host, Some(backup))));
+        OLD.for_each(|host| self.sites.start(host));
+        self.until(KEEPS, async |this| match this.report(NEW).await? {
+            report if report.phase == "stranded" => Ok(()),
+            report => Err(format!("it goes on: {report:?}")),
+        })
+        .await
+    }
+
+    /// Clients that take their endpoints from the list of members must stay at the fronts.
+    async fn expect_fronts_listed(&mut self) -> Result<(), Failure> {
+        self.until(LISTED, async |this| {
+            let (mut cluster, request) =
+                (ClusterClient::new(this.member_of(NEW)), pb::MemberListRequest { linearizable: true });
+            let listed =
+                this.client.call(cluster.member_list(request)).await.map_err(|status| status.to_string())?;
+            let urls: Vec<_> = listed.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+            let is_right = urls.len() == NEW.len() && urls.iter().all(|url| url.ends_with(":front"));
+            if is_right || this.report(NEW).await?.phase == "took_over" {
+                Ok(())
+            } else {
+                Err(format!("{urls:?}"))
+            }
+        })
+        .await
     }
 
     /// Gives the old cluster a history, and in some runs users.
@@ -359,6 +400,7 @@ impl Operator {
             let [there, back] = [(); 2].map(|()| self.random().chance(500));
             self.switch(NEW, Action::Cut, &["mirroring", "took_over"], there).await?;
             self.expect_users(NEW).await?;
+            self.expect_fronts_listed().await?;
             let has_foreign_write = self.serve_clients().await?;
             if has_foreign_write {
                 self.expect_refusal(NEW, Action::Back, "something else has written to the source").await?;

@@ -186,6 +186,12 @@ impl Sites {
         std::mem::replace(&mut machines[host].volume, volume.unwrap_or_else(empty))
     }
 
+    /// A backup of a machine's disk. The member must rebuild its store from it.
+    pub(super) fn copy_volume(&self, host: usize) -> Volume {
+        let disk = self.state.lock().1[host].volume.disk.durable_image();
+        Volume { disk, store: MemoryDisk::default(), is_stray: false }
+    }
+
     /// What `raftkv recover --apply` does on a machine that has stopped.
     pub(super) fn recover(&self, host: usize, seed: u64) -> Result<(), RecoveryError> {
         self.context.note(&format!("the operator recovers from {}", name(host)));
@@ -238,7 +244,7 @@ impl Sites {
             let front = front.insert(Front::new(Arc::clone(&source), net.clone(), addresses[0].clone()));
             tokio::spawn(Arc::clone(front).run(listener, Arc::new(|stream, from| (stream, from)), 1_000));
         }
-        Setup { source, front, net, disk, data_dir: DATA_DIR.into(), blocking }
+        Setup { source, front, compare_tls: None, net, disk, data_dir: DATA_DIR.into(), blocking }
     }
 
     fn setup(&self, host: usize, seed: u64, volume: &Volume) -> NodeSetup {

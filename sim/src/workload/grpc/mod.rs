@@ -51,6 +51,7 @@ pub fn outcome(status: &Status) -> Outcome {
     let is_not_done = match (status.code(), status.message()) {
         (Code::Unavailable, text) => {
             matches!(text, channel::NOT_CONNECTED | "etcdserver: no leader" | "etcdserver: leader changed")
+                || text.ends_with(kv::follow::NO_WRITES)
         }
         (Code::ResourceExhausted, text) => !text.contains("was done"),
         (
