@@ -122,6 +122,9 @@ fn compare_tls(args: &SourceArgs, (target, addresses): (&str, &str), secure: Sec
                         greet(&credentials, source, name).await,
                         greet(&credentials, Box::new(near), name).await,
                     ) {
+                        (Err(why), _) | (_, Err(why)) if why.kind() == io::ErrorKind::TimedOut => {
+                            return Err("a handshake of TLS has taken too long; try again".to_owned());
+                        }
                         (Ok(()), Err(why)) => {
                             format!("can connect to the source, but not to this member ({why})")
                         }

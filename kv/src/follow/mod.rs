@@ -109,7 +109,7 @@ pub struct FollowState {
     pub blank: Option<Revision>,
     /// Set while a standby forbids writes.
     pub fence: Option<Fence>,
-    /// The client URLs of the source at the last cut, each with the member whose front stands there.
+    /// From a cut until the way back ends or is taken: the client URLs of the source, each with the member whose front stands there.
     pub fronts: Vec<(NodeId, String)>,
     /// For each standby, the turn up to which it has given up its fences. A request for one can arrive late.
     lifted: BTreeMap<u64, u64>,
@@ -292,7 +292,7 @@ impl FollowState {
             _ => return None,
         };
         self.turn += 1;
-        if self.phase == TookOver {
+        if !matches!(self.phase, Cutting(_) | Mirroring | Returning) {
             self.fronts.clear();
         }
         self.failure = match event {

@@ -378,7 +378,7 @@ fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result
     let mut halves = configurations.iter().flat_map(|it| [&it.voters, &it.voters_outgoing]);
     let needs_witness = |voters: &BTreeSet<NodeId>| voters.difference(&witnesses).count() <= voters.len() / 2;
     Ok(Plan {
-        is_copy: !rebuilt.reader.follow().0.takes_writes(),
+        is_copy: !rebuilt.follow().takes_writes(),
         cluster: chosen.record.cluster,
         configuration: configurations.last().cloned().unwrap_or_default(),
         survivors: survivors.iter().map(report).collect(),

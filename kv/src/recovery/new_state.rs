@@ -35,7 +35,7 @@ pub(super) struct NewState {
 
 impl NewState {
     /// The damaged values of the state must be settled.
-    pub(super) fn of(reader: &KvReader, is_local: bool) -> Self {
+    pub(super) fn of(reader: &KvReader, follow: FollowState, is_local: bool) -> Self {
         let state = State {
             last: reader.applied(),
             revision: reader.revision(),
@@ -47,7 +47,7 @@ impl NewState {
         };
         Self {
             state,
-            follow: reader.follow().0.recovered(),
+            follow,
             version: reader.cluster_version(),
             versions: reader.versions().0,
             files: reader.value_files().1,

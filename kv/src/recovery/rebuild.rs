@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::io;
+use std::sync::Arc;
 
 use raft::core::{Configuration, Entry, Index, LogId, Payload};
 use raft::disk::OpenMode;
@@ -17,6 +18,7 @@ use super::scratch::Scratch;
 use super::survivor::{Base, Source, Survivor};
 use super::{Point, Progress, RecoveryError, values};
 use crate::backup::DamagedVersion;
+use crate::follow::FollowState;
 use crate::state_machine::{KvReader, KvStateMachine};
 use crate::store::StoreError;
 
@@ -39,6 +41,8 @@ pub(super) struct Rebuilt {
     pub(super) skipped: Vec<Index>,
     /// The point before the first entry that needed a lost value.
     before_skip: Option<Point>,
+    /// The state at the last entry that is known to be committed, if the cluster took no writes then.
+    closed: Option<Arc<FollowState>>,
     pub(super) machine: KvStateMachine,
     pub(super) reader: KvReader,
     /// Dropped last, when the store is closed.
@@ -173,6 +177,7 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
         configurations,
         skipped,
         before_skip: None,
+        closed: None,
         machine,
         reader,
         scratch,
@@ -180,6 +185,11 @@ fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebui
 }
 
 impl Rebuilt {
+    /// Which side takes writes after the recovery. The lost members may have called off a promotion that is not known to be committed.
+    pub(super) fn follow(&self) -> FollowState {
+        self.closed.clone().unwrap_or_else(|| self.reader.follow().0).recovered()
+    }
+
     /// The keys whose newest value is lost. The history is dropped anyway.
     pub(super) fn lost(&self) -> Result<Vec<DamagedVersion>, StoreError> {
         let (versions, _) = self.reader.versions();
@@ -211,6 +221,7 @@ impl Rebuilt {
         // The entries after one that is left out may have other effects than they had.
         self.apply(log, self.skipped.first().map_or(safe, |hole| safe.min(hole.prev())), progress)?;
         self.safe = self.before_skip.unwrap_or(self.last);
+        self.closed = Some(self.reader.follow().0).filter(|state| !state.takes_writes());
         self.configurations.drain(..self.configurations.len() - 1);
         if self.last.entry != log.last() && !raft::mutant!("recover-applied-only") {
             raft::sometimes!("recovery/entries-not-known-committed");

@@ -47,8 +47,10 @@ pub(super) fn to_new_cluster(
 
 /// Writes the state where a restored backup waits for the first start. The old member would only remove it.
 fn write_state(dir: &DataDir, rebuilt: &Rebuilt, progress: Progress<'_>) -> Result<Origin, RecoveryError> {
-    let (to, state) =
-        (restore_dir(&dir.path), NewState::of(&rebuilt.reader, rebuilt.owner == rebuilt.survivor));
+    let (to, state) = (
+        restore_dir(&dir.path),
+        NewState::of(&rebuilt.reader, rebuilt.follow(), rebuilt.owner == rebuilt.survivor),
+    );
     empty(&*dir.disk, &to, Replacement::Source).map_err(dir.failed())?;
     // The first start needs no more than the old files and the temporary store give back.
     expect_space(&*dir.disk, &dir.path, "the new state", state.bytes()?).map_err(dir.failed())?;

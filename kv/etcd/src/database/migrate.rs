@@ -112,7 +112,10 @@ fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Ent
         let id = format!("{:x}", tail.member);
         let is_named = import.read("members", |pair| Some(pair.key == id))?.collect::<Result<Vec<_>, _>>()?;
         if !is_named.is_empty() && !is_named.contains(&true) {
-            let why = format!("it has no member {id}, but the log in {} is that member's", log.display());
+            let why = format!(
+                "it has no member {id}, but the log in {} is that member's; if etcd has not run since a restore, start it once, and stop it",
+                log.display()
+            );
             return Err(unusable(database, why));
         }
         match &newest {

@@ -85,6 +85,22 @@ impl Follower {
         session.grant(mark, MARK_TTL_MS).await
     }
 
+    /// A source that was silent at a forced promotion gets its mark when it answers again.
+    pub(super) async fn mark_outdated(&self) -> Result<(), Problem> {
+        let marking = async || {
+            let session = self.session().await?;
+            match find_mark(&session).await? {
+                Some(_) => Ok(()),
+                None => self.set_mark(&session, self.view().state.turn).await,
+            }
+        };
+        // A source that is gone for good is no problem.
+        while marking().await.is_err() {
+            self.sleep(5 * TICK).await;
+        }
+        Ok(())
+    }
+
     pub(super) async fn propose_leases(
         &self,
         turn: u64,

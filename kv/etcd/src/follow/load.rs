@@ -136,6 +136,13 @@ impl Follower {
         if state.revision < own.max(view.state.gap_end) {
             return Err("the source has sent an outdated snapshot".into());
         }
+        if own > 1 && view.state.is_whole(own) && survey.blank.is_some_and(|bumped| bumped > own) {
+            let why = format!(
+                "the source was restored from a backup with a jump in its revisions, after revision {own}"
+            );
+            self.decide(view.state.turn, Event::Strand(why.clone())).await?;
+            return Err(why.into());
+        }
         self.decide(view.state.turn, Event::Users(Box::new((*state.auth).clone()), users)).await?;
         self.notes().users_copied = Some(self.clock.now());
         self.wants_snapshot.send_replace(false);

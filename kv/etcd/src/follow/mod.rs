@@ -185,10 +185,14 @@ impl Follower {
 
         let hides_source =
             |view: &FollowView| mirrors(view) || view.state.phase == Phase::Cutting(Via::Fronts);
+        let needs_source =
+            |view: &FollowView| !view.state.takes_writes() || mirrors(view) || view.revision <= 1;
+        let has_left_source =
+            |view: &FollowView| self.setup.front.is_some() && view.state.phase == Phase::TookOver;
         let follows = |view: &FollowView| {
             view.leads.filter(|_| view.state.phase == Phase::Following).zip(Some(view.state.turn))
         };
-        let jobs: [BoxFuture<'_, Infallible>; 12] = [
+        let jobs: [BoxFuture<'_, Infallible>; 13] = [
             Box::pin(self.forget_earlier_terms()),
             Box::pin(self.inform_front()),
             Box::pin(self.outlast_switches()),
@@ -205,8 +209,13 @@ impl Follower {
             Box::pin(self.job("hand over", leads(|view| copies(view) || mirrors(view)), || self.hand_over())),
             Box::pin(self.job(
                 "take over",
-                |view| (view.leads.is_none() && (copies(view) || mirrors(view))).then_some(()),
+                move |view| (view.leads.is_none() && needs_source(view)).then_some(()),
                 || self.replace_idle_leader(),
+            )),
+            Box::pin(self.job(
+                "mark",
+                move |view| has_left_source(view).then_some(()),
+                || self.mark_outdated(),
             )),
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),
             Box::pin(self.job(

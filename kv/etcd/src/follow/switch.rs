@@ -154,7 +154,15 @@ impl Follower {
                         "the standby that has taken over still answers; wait until this cluster follows it",
                     )
                 }
-                _ => Ok(force(&self.api, request, Vec::from_iter(reopening(&view))).await),
+                other => {
+                    if let Some(other) = other
+                        .ok()
+                        .filter(|_| self.setup.front.is_some() && request.accept_loss && !request.dry_run)
+                    {
+                        self.set_mark(&other, request.turn + 1).await?;
+                    }
+                    Ok(force(&self.api, request, Vec::from_iter(reopening(&view))).await)
+                }
             },
             (Action::Back, Phase::Mirroring) => Box::pin(self.go_back(request)).await,
             (Action::Finish, Phase::Mirroring | Phase::TookOver) => {

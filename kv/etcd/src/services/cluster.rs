@@ -70,7 +70,13 @@ impl Cluster {
         let fronts = self.api.follow().view().map(|view| view.state.fronts.clone()).unwrap_or_default();
         let client_urls = match fronts.is_empty() || raft::mutant!("fronts-unlisted") {
             true => url(self.options.client_scheme, client),
-            false => fronts.into_iter().filter(|(member, _)| *member == id).map(|(_, url)| url).collect(),
+            false => {
+                // A member that has joined since may stand where one that has left stood.
+                let (members, is_new) =
+                    (self.api.follow().members(), fronts.iter().all(|(member, _)| *member != id));
+                let is_own = |member: &NodeId| *member == id || (is_new && !members.contains(member));
+                fronts.into_iter().filter(|(member, _)| is_own(member)).map(|(_, url)| url).collect()
+            }
         };
         pb::Member {
             id: member_id(cluster, id.0),
