@@ -173,7 +173,7 @@ impl Follower {
         }
     }
 
-    /// Returns when a compaction has overtaken the watch.
+    /// Returns when a compaction has overtaken the watch, or the source is behind it.
     async fn watch(&self, session: &Session, after: Revision) -> Result<(), Problem> {
         let first = after + if raft::mutant!("revision-skipped") { 2 } else { 1 };
         let mut responses = open_watch(session, first).await?;
@@ -192,6 +192,9 @@ impl Follower {
             let response = match response {
                 Err(status) if status.code() == Code::DeadlineExceeded && copier.batch.after >= expected => {
                     expected = self.session().await?.revision;
+                    if expected < copier.batch.after {
+                        return Ok(());
+                    }
                     continue;
                 }
                 response => response?.ok_or("the source has ended the watch")?,
