@@ -80,7 +80,7 @@ async fn back_up(errand: &mut Errand, pause_ns: u64, patience_ns: u64) -> Option
         format!("a backup in {format} ends at revision {}, but {oldest} was committed before", state.revision)
     });
     errand.claim(RULE, state.revision, |model| {
-        let compared = compare(model, state, found, is_etcd);
+        let compared = compare(model, state, found);
         compared.map_err(|difference| {
             difference.of(format_args!("a backup in {format}, compacted at {}", state.compacted))
         })
@@ -167,17 +167,14 @@ fn restore(file: &[u8], is_etcd: bool) -> Result<(Restored, Vec<KeyValue>), Box<
 }
 
 /// A backup must have every change from its compaction on, and the pairs that existed then. It may have older versions.
-fn compare(model: &Replay, state: &State, mut found: Vec<KeyValue>, is_etcd: bool) -> Result<(), Difference> {
+fn compare(model: &Replay, state: &State, mut found: Vec<KeyValue>) -> Result<(), Difference> {
     model.check_backup(state)?;
     let all = KeyRange::Prefix("".into());
     let oldest =
         model.pairs(&all, state.compacted).into_iter().filter(|pair| pair.mod_revision < state.compacted);
     let changes = model.events(state.compacted..=state.revision).map(|event| event.kv);
     let mut expected: Vec<KeyValue> = oldest.chain(changes).collect();
-    // Restoring etcd's format removes leases that have ended.
-    for pair in expected.iter_mut().filter(|_| is_etcd) {
-        pair.lease = pair.lease.filter(|lease| state.leases.contains_key(lease));
-    }
+
     // Of the older versions, the last one of each key counts.
     let older = found.extract_if(.., |pair| pair.mod_revision < state.compacted);
     let mut older: BTreeMap<_, KeyValue> = older.map(|pair| (pair.key.clone(), pair)).collect();
@@ -228,11 +225,9 @@ pub(super) async fn restore_and_start(errand: &mut Errand) -> Option<()> {
     for revision in [state.compacted.max(1), state.revision] {
         let all = KeyRange::Prefix("".into());
         let found = node.reader().range(&Range { revision: Some(revision), ..Range::of(all.clone()) });
-        let is_newest = revision == state.revision;
+
         errand.claim(RULE, revision, |model| {
-            let mut both = [found.map_err(|error| error.to_string())?.kvs, model.pairs(&all, revision)];
-            both.iter_mut().flatten().filter(|_| !is_newest).for_each(|pair| pair.lease = None);
-            same(&both[0], &both[1])
+            same(&found.map_err(|error| error.to_string())?.kvs, &model.pairs(&all, revision))
                 .map_err(|difference| difference.of("a node that has started from a backup"))
         });
     }
