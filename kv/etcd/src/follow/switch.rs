@@ -436,7 +436,11 @@ impl Follower {
                 }
             }
         };
-        Ok(self.pause(request.turn, Event::Cut(Via::Fronts), Box::pin(finish), &lines).await)
+        let response = self.pause(request.turn, Event::Cut(Via::Fronts), Box::pin(finish), &lines).await;
+        if raft::mutant!("alarm-as-fence") {
+            alarm(&session, AlarmAction::Deactivate).await?;
+        }
+        Ok(response)
     }
 
     /// Gets what the source has up to its last revision.
