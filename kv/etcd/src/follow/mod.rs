@@ -276,8 +276,14 @@ impl Follower {
         self.remove_snapshot().await;
         loop {
             let term = self.api.follow().until(|view| view.leads.is_some()).await.leads;
-            self.api.follow().until(|view| view.leads != term).await;
-            *self.notes() = Notes::default();
+            // The end of following can interrupt the loading of a snapshot.
+            let is_interrupted = |view: &FollowView| !copies(view) && self.notes().activity.is_some();
+            if self.api.follow().until(|view| view.leads != term || is_interrupted(view)).await.leads == term
+            {
+                self.notes().activity = None;
+            } else {
+                *self.notes() = Notes::default();
+            }
             self.remove_snapshot().await;
         }
     }
