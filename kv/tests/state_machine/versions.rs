@@ -77,7 +77,7 @@ fn a_snapshot_of_an_unknown_format_is_not_damage() {
 
 #[test]
 fn a_store_with_unknown_metadata_is_refused_and_kept() {
-    for (format, release) in [(1, "fc3e643"), (6, "release newer than")] {
+    for (format, release) in [(1, "fc3e643"), (7, "release newer than")] {
         let mut node = TestNode::new(Kind::Sled);
         node.put("a", "1");
         node.checkpoint();
