@@ -251,7 +251,7 @@ impl Sites {
         let (id, peer) = (|host| NodeId(host as u64 % 3 + 1), |host| format!("{}:peer", name(host)));
         let member = |host| {
             let context = Contact { client: self.layout.advertised(host), name: name(host) }.to_context();
-            (id(host), Member { context, ..Member::at(&peer(host)) })
+            (id(host), Member { context, ..Member::at(peer(host)) })
         };
         let members = if OLD.contains(&host) { OLD } else { NEW }.map(member).collect();
         let (raft, disk) = (small_node::options(id(host), seed, peer(host), members), volume.disk.clone());
