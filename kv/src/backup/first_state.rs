@@ -13,6 +13,7 @@ use raft::disk::{OpenMode, SharedDisk};
 use raft::snapshot::{Origin, SnapshotDir, SnapshotWriter, restore_dir};
 
 use super::state::State;
+use crate::follow::FollowState;
 use crate::state_machine::meta::{Chain, Meta};
 use crate::state_machine::snapshot::StateWriter;
 use crate::store::StoreError;
@@ -52,7 +53,7 @@ impl FirstState {
         (disk, data_dir, staged): (&SharedDisk, &Path, &SnapshotDir),
         mut state: State,
         version: ClusterVersion,
-        bump: u64,
+        (bump, follow): (u64, FollowState),
     ) -> Result<Self, StoreError> {
         let revision = state.revision.saturating_add(bump);
         if revision.max(state.last.index.0) > POSITION_MAX {
@@ -67,6 +68,7 @@ impl FirstState {
             compacted: if bump > 0 { revision } else { state.compacted },
             chain: Chain(state.state_hash),
             version,
+            follow: Arc::new(follow),
             ..Meta::default()
         };
         Arc::make_mut(&mut state.auth).renew_secret();

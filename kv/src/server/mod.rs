@@ -71,6 +71,8 @@ pub use service::{
     MemberChangeError, MemberHealth, MemberState, Monitor, Proof, Quotas, RangePages, RangeParts,
     RequestPermit, SavedState, UpgradeError, ValueDamage, Watch, WatchEnd, WatchPermit, with_member_names,
 };
+#[doc(hidden)]
+pub use service::{Agent, Follow, FollowView, LeaseFacts};
 
 /// How many bytes an encoded request may have in addition to the keys and values that [`Limits::request_bytes_max`]
 /// counts. This is enough for a transaction with many small operations.
@@ -208,7 +210,7 @@ impl Server {
         tokio::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
         tokio::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));
         if let Some(keep) = local.options.auto_compaction {
-            tokio::spawn(compaction::run(Arc::downgrade(local), keep));
+            tokio::spawn(compaction::run(Arc::downgrade(&self.service), keep));
         }
         watches
     }

@@ -1,0 +1,245 @@
+//! `migrate`, `promote` and `cut` without etcd's program. `cargo xtask takeover` runs them with it.
+
+use std::future::ready;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::common::single::{Single, http};
+use crate::common::{Cluster, RAFTKV, code, eventually, raftkv, run, stderr, stdout};
+
+/// The files of etcd 3.7 after a kill, without their empty ends. Its database has revision 5, and its log three more puts.
+const KILLED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kv/etcd/tests/etcd-3.7-killed");
+const FILES: [&str; 2] = ["member/snap/db", "member/wal/0000000000000000-0000000000000000.wal"];
+/// What `etcdctl endpoint hashkv` has said after etcd's next start.
+const HASH_OF_ETCD: u32 = 2_224_277_431;
+
+fn copy_of_etcd(dir: &Path) -> PathBuf {
+    for file in FILES {
+        let path = dir.join("etcd").join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::copy(Path::new(KILLED).join(file), path).unwrap();
+    }
+    dir.join("etcd")
+}
+
+/// The result, or the error's message.
+fn migrate(from: &Path, data_dir: &Path) -> Result<Value, String> {
+    let (from, data_dir) = (from.to_str().unwrap(), data_dir.to_str().unwrap());
+    let output = raftkv(&["migrate", "--json", "--from", from, "--data-dir", data_dir], "");
+    match code(&output) {
+        0 => Ok(serde_json::from_slice(&output.stdout).unwrap()),
+        2 => Err(stderr(&output) + &stdout(&output)),
+        other => panic!("exit code {other}: {}", stderr(&output)),
+    }
+}
+
+/// The exit code, and all that the command prints.
+fn ask(node: &Single, command: &str) -> (i32, String) {
+    let words: Vec<_> = command.split(' ').chain(["--endpoints", &node.client, "--timeout", "60"]).collect();
+    let output = raftkv(&words, "");
+    (code(&output), stdout(&output) + &stderr(&output))
+}
+
+#[track_caller]
+fn expect(node: &Single, command: &str, wanted: i32, text: &str) {
+    let (code, output) = ask(node, command);
+    assert!(code == wanted && output.contains(text), "`{command}`: exit code {code}: {output}");
+}
+
+fn wait_for(node: &Single, command: &str, text: &str) {
+    run(eventually(text, || ready(ask(node, command).1.contains(text))));
+}
+
+fn hash(node: &Single) -> Value {
+    serde_json::from_str::<Value>(&node.post("maintenance/hashkv", "", "{}").body).unwrap()["hash"].clone()
+}
+
+fn source(node: &Single) -> String {
+    format!("--source=http://{}", node.client)
+}
+
+#[test]
+fn a_killed_etcd_is_migrated_with_its_log_and_its_hash() {
+    let mut node = Single::new();
+    let (from, data_dir) = (copy_of_etcd(node.dir.path()), PathBuf::from(node.path("data")));
+    assert!(migrate(&from, &from.join("new")).unwrap_err().contains("outside of"));
+    assert!(migrate(&from.join("member"), &data_dir).unwrap_err().contains("its --data-dir"));
+    let running = std::fs::File::open(from.join(FILES[0])).unwrap();
+    running.lock().unwrap();
+    assert!(migrate(&from, &data_dir).unwrap_err().contains("etcd still runs"));
+    running.unlock().unwrap();
+
+    let found = migrate(&from, &data_dir).unwrap();
+    let facts =
+        ["revision", "compacted", "revisions_from_log", "keys", "leases", "hash"].map(|it| &found[it]);
+    assert_eq!(json!(facts), json!([8, 3, 3, 3, 1, HASH_OF_ETCD]));
+    assert!(migrate(&from, &data_dir).unwrap_err().contains("empty"));
+    for file in FILES {
+        assert_eq!(
+            std::fs::read(from.join(file)).unwrap(),
+            std::fs::read(Path::new(KILLED).join(file)).unwrap()
+        );
+    }
+    node.start(&[]);
+    run(eventually("the hash is etcd's", || ready(hash(&node) == HASH_OF_ETCD)));
+    // The lease of this old version has ended.
+    let old = node.post("kv/range", "", r#"{"key": "YQ==", "revision": 3}"#).body;
+    assert!(old.contains(r#""lease":"1353510637686"#), "{old}");
+}
+
+#[test]
+fn a_damaged_or_foreign_log_of_etcd_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (from, log) = (copy_of_etcd(dir.path()), dir.path().join("etcd").join(FILES[1]));
+    let whole = std::fs::read(&log).unwrap();
+    let end = whole.iter().rposition(|byte| *byte != 0).unwrap();
+    let mut refusals = 0;
+    for at in (0..end).step_by(13) {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 0x10;
+        std::fs::write(&log, damaged).unwrap();
+        match migrate(&from, &dir.path().join(at.to_string())) {
+            // Padding has no checksum, and the last records only say what is committed.
+            Ok(found) => assert_eq!(found["hash"], HASH_OF_ETCD, "byte {at}"),
+            Err(why) => refusals += usize::from(why.contains("member/wal")),
+        }
+    }
+    assert!(refusals > end / 13 / 2, "{refusals}");
+    // It ends after its first two records, and so before the database.
+    std::fs::write(&log, &whole[..56]).unwrap();
+    assert!(
+        migrate(&from, &dir.path().join("short")).unwrap_err().contains("does not continue the database")
+    );
+
+    std::fs::write(&log, whole).unwrap();
+    let (database, id) = (from.join(FILES[0]), format!("{:x}", 7_383_792_418_829_112_008_u64));
+    let mut other = std::fs::read(&database).unwrap();
+    while let Some(at) = other.windows(id.len()).position(|found| found == id.as_bytes()) {
+        other[at] = b'f';
+    }
+    std::fs::write(database, other).unwrap();
+    assert!(migrate(&from, &dir.path().join("other")).unwrap_err().contains("has no member"));
+}
+
+#[test]
+fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
+    let mut first = Single::started(&[]);
+    expect(&first, "put k 1", 0, "");
+    let mut second = Single::started(&[&source(&first)]);
+    first.start(&[&source(&second)]);
+    wait_for(&second, "status", "the hashes were equal");
+    expect(&second, "put k 9", 2, "takes no writes");
+    expect(&first, "put k 2", 0, "");
+    expect(&second, "get k", 0, "2");
+    let metrics = http(&second.metrics, "GET /metrics", "", "").body;
+    assert!(
+        metrics.contains("\nraftkv_takes_writes 0") && metrics.contains("\nraftkv_source_lag"),
+        "{metrics}"
+    );
+    expect(&second, "cut", 2, "Nothing has changed");
+    expect(&second, "promote --dry-run", 0, "the source takes writes until");
+    expect(&second, "promote", 0, "takes writes, after a pause");
+    expect(&first, "put k 9", 2, "takes no writes");
+    expect(&second, "put k 3", 0, "");
+    wait_for(&first, "status", "this cluster follows it");
+    expect(&first, "promote", 0, "takes writes, after a pause");
+    expect(&first, "get k", 0, "3");
+    wait_for(&second, "status", "the hashes were equal");
+    assert_eq!(hash(&first), hash(&second));
+
+    assert!(http(&second.client, "GET /ui/state", "", "").body.contains("this cluster follows it"));
+
+    first.process = None;
+    second.start(&[&source(&first)]);
+    expect(&second, "promote", 1, "up to revision 4");
+    expect(&second, "put k 9", 2, "takes no writes");
+    expect(&second, "promote --accept-loss", 0, "the revision jumps");
+    expect(&second, "get k", 0, "3");
+    expect(&second, "put k 4", 0, "");
+}
+
+#[test]
+fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
+    let mut first = Single::started(&[]);
+    expect(&first, "put k 1", 0, "");
+    let lease = ask(&first, "lease grant 600.5").1;
+    let mut second = Single::started(&[&source(&first)]);
+    wait_for(&second, "status", "the hashes were equal");
+    second.start(&[&source(&first), "--force-new-cluster"]);
+    expect(&second, "put k 9", 2, "takes no writes");
+    expect(&second, "status", 1, "it was recovered while another store took the writes");
+    expect(&second, "promote", 1, "--accept-loss");
+    expect(&second, "promote --accept-loss", 0, "takes writes");
+    expect(&second, &format!("lease ttl {} --json", lease.trim()), 0, "601000");
+    expect(&second, "put k 2", 0, "");
+
+    let [third, fourth] = [(); 2].map(|()| Single::started(&[&source(&first)]));
+    wait_for(&fourth, "status", "the hashes were equal");
+    expect(&third, "promote", 0, "takes writes, after a pause");
+    let probe = |node: &Single, path: &str| http(&node.metrics, &format!("GET {path}"), "", "").status;
+    assert_eq!([&first, &third, &fourth].map(|node| probe(node, "/readyz/takes_writes")), [503, 200, 503]);
+    assert_eq!(probe(&fourth, "/readyz"), 200);
+    wait_for(&fourth, "status", "the source takes no writes itself");
+    // Without an end of the watch, this has no whole response.
+    let watched = first.post("watch", "", r#"{"create_request": {"key": "aw=="}}"#).body;
+    assert!(watched.contains("server stopped"), "{watched}");
+    drop((third, fourth));
+    first.start(&[]);
+    expect(&first, "put k 9", 2, "takes no writes");
+    expect(&first, "promote", 1, "has closed this cluster");
+    expect(&first, "promote --accept-loss", 0, "takes writes");
+    expect(&first, "put k 2", 0, "");
+}
+
+#[test]
+fn status_warns_of_a_front_whose_clients_do_not_reach_this_cluster() {
+    let (mut old, mut node) = (Single::started(&[]), Single::started(&[]));
+    expect(&node, "put k 1", 0, "");
+    let flags = [source(&old), format!("--front=http://{}", node.spare)];
+    node.start(&[&flags[0], &flags[1]]);
+    wait_for(&node, "status", "the fronts pass their clients to the source");
+    old.process = None;
+    node.start(&[&flags[0], &flags[1]]);
+    expect(&node, "status", 1, "front holds its clients");
+}
+
+#[test]
+fn a_leader_without_a_source_is_replaced() {
+    let (old, mut cluster) = (Single::started(&[]), Cluster::configured());
+    for id in [1, 2] {
+        let mut command = Command::new(RAFTKV);
+        command.env("RAFTKV_SOURCE", format!("http://{}", old.client));
+        cluster.start_with(id, command);
+    }
+    cluster.start(3);
+    let status = || stdout(&cluster.raftkv(&["status"]));
+    run(eventually("it follows", || ready(status().contains("the hashes were equal"))));
+    run(eventually("member 3 leads", || {
+        ready(cluster.raftkv(&["leader", "transfer", "3"]).status.success())
+    }));
+    expect(&old, "put k copied", 0, "");
+    run(eventually("it follows again", || ready(stdout(&cluster.raftkv(&["get", "k"])).contains("copied"))));
+}
+
+#[test]
+fn flags_that_cannot_work_are_refused() {
+    let node = Single::new();
+    let (front, data_dir) = (format!("http://{}", node.spare), node.path("data"));
+    let urls =
+        [("listen-client", &node.client), ("advertise-client", &node.client), ("listen-peer", &node.peer)]
+            .map(|(kind, at)| format!("--{kind}-urls=http://{at}"));
+    for (flags, text) in [
+        (format!("--front={front}"), "--source"),
+        (format!("--source={}", node.spare), "begin with http://"),
+        (format!("--source=https://{}", node.spare), "needs --source-cacert"),
+        (format!("--source={front} --front={front}"), "pass its clients to itself"),
+        (format!("--source={front} --front=https://{}", node.metrics), "needs the scheme"),
+        (format!("--source={front} --source-user=root"), "--source-password-file"),
+    ] {
+        let start = ["serve", "--stop-with-stdin", "--data-dir", &data_dir, &urls[0], &urls[1], &urls[2]];
+        let output = raftkv(&start.into_iter().chain(flags.split(' ')).collect::<Vec<_>>(), "");
+        assert!(code(&output) == 2 && stderr(&output).contains(text), "{flags}: {}", stderr(&output));
+    }
+}

@@ -1,0 +1,390 @@
+//! What the task that [follows](crate::follow) a source needs of its member.
+
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::clock::{self, BoxFuture};
+use raft::core::{NodeId, Reason, RoleName, Term};
+use raft::transport::PeerRequest;
+use serde::{Deserialize, Serialize};
+
+use super::parts::Follow;
+use super::{Api, Service};
+use crate::client::Consistency;
+use crate::command::{Caller, CommandBody, LeaseId, Operation, Response, Revision};
+use crate::follow::{Changes, FollowState, NO_WRITES, NOT_CURRENT, Phase, Replay, Step};
+use crate::server::local::{Attached, run_on};
+use crate::state_machine::{KvReader, ReadError};
+use crate::version::ClusterVersion;
+use crate::wire::ServerReason;
+
+/// The first bytes of a [`Call`]. The last one is its format.
+pub(super) const MAGIC: &[u8] = b"raftkv/follow\x01";
+
+/// How long a read waits for the source, and a compaction for the way back.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// After this time, a closed cluster ends its watches, so that their clients move on. A standby needs its watch during a switch.
+const CLOSED_MAX: Duration = Duration::from_secs(10);
+
+/// A call to another member may take a minute.
+const PING_PAUSE: Duration = Duration::from_millis(200);
+const PINGS_MAX: usize = 300;
+
+const STARTING: &str = "this member is starting";
+
+/// The task that talks to the source. Each member with a source has one.
+pub trait Agent: Send + Sync {
+    /// Answers a message that a member has [sent](Follow::ask).
+    fn answer(self: Arc<Self>, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;
+
+    /// Completes with a revision that includes all writes which the source had acknowledged at the call.
+    fn source_revision(self: Arc<Self>) -> BoxFuture<'static, Revision>;
+
+    /// Completes when this member knows that the source has got this revision on the way back.
+    fn mirrored(self: Arc<Self>, revision: Revision) -> BoxFuture<'static, ()>;
+}
+
+/// A request of one member to another.
+#[derive(Serialize, Deserialize)]
+enum Call {
+    /// The answer is empty if the step has no effect.
+    Propose(Step),
+    Agent(Bytes),
+    Ping,
+}
+
+/// What a member has applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FollowView {
+    /// The replicated state.
+    pub state: Arc<FollowState>,
+    /// The newest revision.
+    pub revision: Revision,
+    /// The oldest readable revision.
+    pub compacted: Revision,
+    /// The term, if this member leads.
+    pub leads: Option<Term>,
+}
+
+/// A lease, as the leader knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseFacts {
+    /// Its time to live.
+    pub ttl_ms: u64,
+    /// At least the time that its clients were promised.
+    pub left_ms: u64,
+    /// Whether it has keys.
+    pub has_keys: bool,
+}
+
+impl<'a> Follow<'a> {
+    fn node(self) -> Result<&'a Attached, String> {
+        self.0.service.local.node().ok_or_else(|| STARTING.to_owned())
+    }
+
+    /// Gives this member its agent. Only the first call counts.
+    pub fn set_agent(self, agent: Weak<dyn Agent>) {
+        let _ = self.service.agent.set(agent);
+    }
+
+    /// Whether this member has a source.
+    #[must_use]
+    pub fn has_agent(self) -> bool {
+        self.service.agent.get().is_some()
+    }
+
+    /// `None` while the member starts.
+    #[must_use]
+    pub fn view(self) -> Option<FollowView> {
+        let node = self.node().ok()?;
+        let ((state, revision, compacted), now) = (node.reader.follow(), *node.leadership.borrow());
+        Some(FollowView {
+            state,
+            revision,
+            compacted,
+            leads: (now.role == RoleName::Leader).then_some(now.term),
+        })
+    }
+
+    /// Waits for a view that `is_wanted`.
+    pub async fn until(self, mut is_wanted: impl FnMut(&FollowView) -> bool) -> FollowView {
+        let node = loop {
+            match self.node() {
+                Ok(node) => break node,
+                Err(_) => self.sleep(Duration::from_millis(20)).await,
+            }
+        };
+        let mut leadership = node.leadership.clone();
+        loop {
+            let mut applied = pin!(node.watches.applied().notified());
+            // From here on no notification is missed.
+            applied.as_mut().enable();
+            leadership.mark_unchanged();
+            if let Some(view) = self.view().filter(&mut is_wanted) {
+                return view;
+            }
+            tokio::select! {
+                biased;
+                () = applied => {}
+                Ok(()) = leadership.changed() => {}
+            }
+        }
+    }
+
+    /// The view after everything that was committed before the call.
+    ///
+    /// # Errors
+    /// No majority answers.
+    pub async fn confirmed(self) -> Result<FollowView, String> {
+        self.up_to_date(Consistency::Linearizable).await.map_err(|error| error.to_string())?;
+        self.view().ok_or_else(|| STARTING.to_owned())
+    }
+
+    /// Whether clients may write here, as far as this member knows.
+    #[must_use]
+    pub fn takes_writes(self) -> bool {
+        self.node()
+            .is_ok_and(|node| node.reader.follow().0.takes_writes() && !self.service.awaits_source(node))
+    }
+
+    /// Completes when this cluster has been [closed](FollowState::is_closed) for longer than a switch takes.
+    pub(super) async fn stays_closed(self) {
+        let Ok(node) = self.node() else { return std::future::pending().await };
+        loop {
+            let mut changed = pin!(node.watches.users_changed().notified());
+            changed.as_mut().enable();
+            if !node.reader.follow().0.is_closed() || raft::mutant!("closed-site-watched") {
+                changed.await;
+            } else if clock::timeout(&*self.service.local.clock, CLOSED_MAX, changed).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// All members, learners too.
+    #[must_use]
+    pub fn members(self) -> Vec<NodeId> {
+        self.node()
+            .map(|node| node.membership.borrow().configuration.members().into_iter().collect())
+            .unwrap_or_default()
+    }
+
+    /// How many clients this member serves at most.
+    #[must_use]
+    pub fn connections_max(self) -> usize {
+        self.service.local.options.limits.connections_max
+    }
+
+    /// All leases.
+    #[must_use]
+    pub fn leases(self) -> std::collections::BTreeMap<LeaseId, LeaseFacts> {
+        let Ok(node) = self.node() else { return Default::default() };
+        let (now_ms, leadership) = (self.service.local.stamp(), *node.leadership.borrow());
+        let leases = node.reader.leases();
+        let knows_deadlines = leadership.role == RoleName::Leader && leases.is_led_in(leadership.term);
+        let facts = |lease| {
+            let (ttl_ms, keys) = leases.get(lease)?;
+            let left_ms = if knows_deadlines { leases.left_ms(lease, now_ms) } else { ttl_ms };
+            Some((lease, LeaseFacts { ttl_ms, left_ms, has_keys: keys.len() > 0 }))
+        };
+        leases.stored().into_keys().filter_map(facts).collect()
+    }
+
+    /// The time to live of one lease, in milliseconds.
+    #[must_use]
+    pub fn lease_ttl_ms(self, lease: LeaseId) -> Option<u64> {
+        Some(self.node().ok()?.reader.leases().get(lease)?.0)
+    }
+
+    async fn read<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&KvReader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, String> {
+        let reader = self.node()?.reader.clone();
+        let result =
+            run_on(&self.service.local.worker, move || read(&reader)).await.map_err(|it| it.to_string())?;
+        result.map_err(|error| self.read_failed(error).to_string())
+    }
+
+    /// This member's revisions after one, up to about `bytes_max`.
+    ///
+    /// # Errors
+    /// Revision `after` is compacted, or a value is damaged.
+    pub async fn replays(self, after: Revision, bytes_max: usize) -> Result<Vec<Replay>, String> {
+        self.read(move |reader| reader.replays(after, bytes_max)).await
+    }
+
+    /// The shortest form of the source's revision that follows this member's newest.
+    ///
+    /// # Errors
+    /// The member stops.
+    pub async fn condensed(self, changes: Changes) -> Result<Changes, String> {
+        self.read(move |reader| reader.condensed(changes)).await
+    }
+
+    /// Proposes a step on this member. Returns whether it had an effect.
+    ///
+    /// # Errors
+    /// This member does not lead, or the entry is refused. It may still be applied.
+    pub async fn propose(self, step: &Step) -> Result<bool, String> {
+        let node = self.node()?;
+        let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
+        allowed.map_err(|error| error.to_string())?;
+        let applied =
+            node.raft.propose_start(step.encode(), step.growth()).map_err(|reason| match reason {
+                Reason::TooLarge { .. } => format!("{reason}; raise --max-request-bytes"),
+                _ => reason.to_string(),
+            })?;
+        let response = applied.await.map_err(|_| Reason::Stopped.to_string())?;
+        Ok(!matches!(response.map_err(|error| error.to_string())?, Response::Refused(_)))
+    }
+
+    /// Like [`propose`](Self::propose), on any member.
+    ///
+    /// # Errors
+    /// As for that, or the leader does not answer.
+    pub async fn submit(self, step: Step) -> Result<bool, String> {
+        Ok(!self.call(None, Call::Propose(step)).await?.is_empty())
+    }
+
+    /// Sends a message to the agent of a member, by default the leader.
+    ///
+    /// # Errors
+    /// It has no agent, does not answer in time, or answers with an error.
+    pub async fn ask(self, member: Option<NodeId>, message: Bytes) -> Result<Bytes, String> {
+        self.call(member, Call::Agent(message)).await
+    }
+
+    async fn call(self, member: Option<NodeId>, call: Call) -> Result<Bytes, String> {
+        let node = self.node()?;
+        let member = member.or(node.leadership.borrow().leader).ok_or("the cluster has no leader")?;
+        if member == node.raft.id() {
+            return self.answer(call).await;
+        }
+        let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
+        allowed.map_err(|error| error.to_string())?;
+        let send = async |call: &Call| {
+            let request = postcard::to_extend(call, MAGIC.to_vec()).ok()?;
+            node.raft.ask(member, request.into()).await.ok()
+        };
+        // The transport gives up on a member that answers nothing for a while.
+        let pings = async {
+            for _ in 0..PINGS_MAX {
+                self.sleep(PING_PAUSE).await;
+                send(&Call::Ping).await;
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = send(&call) => answer,
+            () = pings => None,
+        };
+        let answer = answer.and_then(|answer| postcard::from_bytes(&answer).ok());
+        answer.unwrap_or_else(|| Err(format!("member {} does not answer", member.0)))
+    }
+
+    async fn answer(self, call: Call) -> Result<Bytes, String> {
+        match call {
+            Call::Propose(step) => Ok(if self.propose(&step).await? { "done".into() } else { Bytes::new() }),
+            Call::Ping => Ok(Bytes::new()),
+            Call::Agent(message) => match self.service.agent() {
+                Some(agent) => agent.answer(message).await,
+                None => {
+                    Err(format!("member {} {}", self.service.local.options.id.0, crate::follow::NO_SOURCE))
+                }
+            },
+        }
+    }
+}
+
+/// Answers another member's request, which begins with [`MAGIC`].
+pub(super) async fn answer(service: Weak<Service>, request: PeerRequest) {
+    let call = request.request.strip_prefix(MAGIC).and_then(|call| postcard::from_bytes(call).ok());
+    let Some((service, call)) = service.upgrade().zip(call) else { return };
+    if let Ok(answer) = postcard::to_stdvec(&Api::new(&service).follow().answer(call).await) {
+        request.answer(answer.into());
+    }
+}
+
+impl Service {
+    fn agent(&self) -> Option<Arc<dyn Agent>> {
+        self.agent.get()?.upgrade()
+    }
+
+    /// Whether this cluster is empty, and is about to follow this member's source.
+    pub(super) fn awaits_source(&self, node: &Attached) -> bool {
+        let is_empty =
+            |(state, revision, _): (Arc<FollowState>, _, _)| state.phase == Phase::Own && revision == 1;
+        self.agent.get().is_some() && is_empty(node.reader.follow()) && !raft::mutant!("empty-copy-writes")
+    }
+
+    /// Whether the source may have keys and leases that this cluster will get.
+    pub(super) fn copies_source(&self, node: &Attached) -> bool {
+        matches!(node.reader.follow().0.phase, Phase::Following | Phase::Cutting(_))
+            || self.awaits_source(node)
+    }
+
+    /// Whether a command needs [`admit_beside_source`](Self::admit_beside_source).
+    pub(super) fn concerns_source(&self, body: &CommandBody) -> bool {
+        let (Some(node), Some(_), CommandBody::Operate { operation, .. }) =
+            (self.local.node(), self.agent.get(), body)
+        else {
+            return false;
+        };
+        matches!(operation, Operation::Compact { .. }) || self.awaits_source(node)
+    }
+
+    /// Refuses a write that would keep this cluster from following, and delays a compaction.
+    pub(super) async fn admit_beside_source(&self, body: &CommandBody) -> Result<(), ServerReason> {
+        let node = self.local.ready()?;
+        node.catch_up().await?;
+        if self.awaits_source(node) {
+            return Err(ServerReason::refused(NO_WRITES));
+        }
+        if let CommandBody::Operate { operation: Operation::Compact { revision }, .. } = body {
+            self.delay_compaction(node, *revision).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the way back has passed a revision, but not for long.
+    pub(in crate::server) async fn delay_compaction(&self, node: &Attached, revision: Revision) {
+        let (state, newest, _) = node.reader.follow();
+        if let Some(agent) = self.agent().filter(|_| state.phase == Phase::Mirroring) {
+            let _ = clock::timeout(&*self.local.clock, PATIENCE, agent.mirrored(newest.min(revision))).await;
+        }
+    }
+}
+
+impl Api {
+    /// Extends a confirmed read of keys to the source, if this cluster follows one.
+    pub(super) async fn confirm_with_source(
+        &self,
+        node: &Attached,
+        consistency: Consistency,
+    ) -> Result<(), ServerReason> {
+        // Probes ask whether this cluster works.
+        if consistency == Consistency::Serializable || self.caller == Caller::Cluster {
+            return Ok(());
+        }
+        let state = node.reader.follow().0;
+        let is_copy = || node.reader.follow().0.is_copy() || self.service.awaits_source(node);
+        if !(state.is_copy() || self.service.awaits_source(node)) || raft::mutant!("copy-unconfirmed") {
+            return Ok(());
+        }
+        let refusal = || ServerReason::refused(NOT_CURRENT);
+        let agent = self.service.agent().filter(|_| !state.is_closed()).ok_or_else(refusal)?;
+        let confirmed = Box::pin(async {
+            let wanted = tokio::select! {
+                biased;
+                _ = self.follow().until(|_| !is_copy()) => return,
+                wanted = agent.source_revision() => wanted,
+            };
+            self.follow().until(|view| view.revision >= wanted || !is_copy()).await;
+        });
+        clock::timeout(&*self.service.local.clock, PATIENCE, confirmed).await.map_err(|_| refusal())
+    }
+}
