@@ -180,8 +180,8 @@ pub trait Net: Send + Sync + 'static {
     /// The address cannot be resolved or is in use.
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 
-    /// Starts the task that accepts the connections of clients. They are served where that task runs, which by default is the
-    /// current runtime.
+    /// Starts a task that works for clients, such as the one that accepts their connections. They are served where that task runs,
+    /// which by default is the current runtime.
     fn spawn_acceptor(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         tokio::spawn(task)
     }

@@ -233,6 +233,15 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// How many more bytes an entry takes in memory when it is applied than in the log, for example because it is compressed.
+    /// The node counts them when it decides how far applying may get ahead of the checkpoints. It asks on the thread of consensus.
+    fn expansion_bytes(_entry: &Entry) -> u64
+    where
+        Self: Sized,
+    {
+        0
+    }
+
     /// Roughly how many bytes a snapshot would have now, without linked files. If this is unknown, the node uses the size of
     /// the last one.
     fn snapshot_bytes(&self) -> Option<u64> {

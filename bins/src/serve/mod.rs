@@ -21,10 +21,12 @@ use std::sync::Arc;
 use kv::limits::Limits;
 use kv::server::{NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
+use kv::store::written::CountingDisk;
 use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
 use raft::address;
 use raft::core::{self, NodeId};
+use raft::disk::RealDisk;
 use raft::identity::ClusterId;
 use raft::net::SharedNet;
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
@@ -324,7 +326,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         }
         setup.server.front_end = setup.server.front_end.map(|make| following.add_to(make));
     }
-    let environment = Environment { net: nets.peers, ..Environment::real() };
+    let disk = Arc::new(CountingDisk { disk: Arc::new(RealDisk), data_dir: config.data_dir.clone() });
+    let environment = Environment { net: nets.peers, disk, ..Environment::real() };
     let starter = Starter::new((&args, &config), founding, setup, environment)?;
     tracing::info!(
         id = config.id.0,

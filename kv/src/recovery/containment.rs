@@ -8,7 +8,8 @@ use raft::snapshot::open_backup;
 
 use super::survivor::{Source, Survivor};
 use super::{DataDir, RecoveryError};
-use crate::command::{Caller, Command, CommandBody, Operation};
+use crate::command::{Caller, CommandBody, Operation};
+use crate::state_machine::compressed;
 
 /// How much of the log is in memory at a time.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -74,7 +75,7 @@ pub(crate) fn stored_voters(dir: &DataDir) -> Result<usize, RecoveryError> {
 /// Whether a client has asked for a change. The new cluster ends leases and compacts by itself.
 fn is_write(entry: &Entry) -> bool {
     let Payload::Command(payload) = &entry.payload else { return false };
-    match Command::decode(payload).map(|command| command.body) {
+    match compressed::decode(payload).map(|(command, _)| command.body) {
         Ok(CommandBody::Operate {
             caller: Caller::Cluster,
             operation: Operation::RevokeLease { .. } | Operation::Compact { .. },

@@ -16,10 +16,11 @@ use tokio::sync::{oneshot, watch};
 use crate::client::{ClientError, ClientReason};
 use crate::command::{Command, CommandBody, Response};
 use crate::state_machine::KvReader;
+use crate::state_machine::compressed::Compressed;
 use crate::store::StoreError;
 use crate::store::values::Outlook;
 use crate::watch::WatchHub;
-use crate::wire::ServerReason;
+use crate::wire::{RequestBody, ServerReason};
 
 use super::ServerOptions;
 use super::worker_pool::WorkerPool;
@@ -154,7 +155,20 @@ impl Local {
             }
         };
         let (clock, worker) = (Arc::clone(&self.clock), Arc::clone(&self.worker));
-        WatchHub::new(reader.clone(), clock, worker, self.options.limits.watch_bytes_max, fail)
+        let (hub, task) =
+            WatchHub::new(reader.clone(), clock, worker, self.options.limits.watch_bytes_max, fail);
+        self.options.net.as_ref().unwrap_or(&self.net).spawn_acceptor(task);
+        hub
+    }
+
+    /// Takes the large values out of a command that a client has sent to this member.
+    pub(crate) fn compress(&self, body: &mut RequestBody) -> Compressed {
+        match (self.node(), body) {
+            (Some(node), RequestBody::Propose(CommandBody::Operate { operation, .. })) => {
+                node.reader.compress(operation)
+            }
+            _ => Compressed::default(),
+        }
     }
 
     /// Refuses all new requests from now on, and ends all watches.

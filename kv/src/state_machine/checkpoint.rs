@@ -127,7 +127,7 @@ impl Checkpoint {
 fn fill(writer: &mut BlockWriter, at: &mut Position, table: &Recent) -> bool {
     let visited = table.visit_after(*at, |row| {
         *at = row.stamp.position();
-        writer.push(row.into());
+        writer.push_compressed(row.into(), table.frame(*at).as_deref());
         if writer.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     visited.is_break() || writer.end()

@@ -8,6 +8,7 @@
 //!
 //! | module | content |
 //! |---|---|
+//! | `apply` | decoding an entry, and what it changes besides keys |
 //! | `execute`, `range`, `overlap` | the multi-version data model: carrying out operations and reads |
 //! | `sessions` | client sessions, which make commands apply exactly once (§6.3) |
 //! | `leases` | leases, which remove their keys when they end |
@@ -25,6 +26,7 @@
 //! | `cleanup`, `value_cleanup` | removing compacted history |
 //! | `repair`, `salvage` | replacing damaged values by their copies |
 //! | `deciding`, `copies` | the stored values without which an operation cannot be applied |
+//! | `compressed` | commands whose large values are compressed |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
 //! | `import` | storing another member's snapshot without the values that are here already |
 //! | `install` | replacing the state with that of a snapshot |
@@ -34,8 +36,10 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod access;
+mod apply;
 mod checkpoint;
 mod cleanup;
+pub(crate) mod compressed;
 pub(crate) mod copies;
 pub(crate) mod cost;
 mod deciding;
@@ -69,7 +73,7 @@ use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft::core::{Configuration, Entry, Index, Payload, SnapshotMeta};
+use raft::core::{Entry, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
 use raft::snapshot::Importer;
 use raft::state_machine::{
@@ -77,6 +81,8 @@ use raft::state_machine::{
 };
 use raft::transport::handshake::Protocols;
 
+#[doc(hidden)]
+pub use compressed::command_of;
 pub(crate) use open::open_read_only;
 pub use options::KvOptions;
 pub(crate) use range::Page;
@@ -88,27 +94,23 @@ pub use sequel::Sequel;
 pub use sessions::SessionLimits;
 
 use crate::auth::Auth;
-use crate::command::{Caller, Command, CommandBody, Operation, Refusal, Response};
-use crate::follow::Step;
+use crate::command::{Refusal, Response};
 use crate::limits::TXN_RANGES_BYTES_MAX;
 use crate::store::StoreError;
 use crate::store::blocks::BlockWriter;
 use crate::store::directory::StoreDir;
-use crate::store::row::{Position, Row};
+use crate::store::row::Position;
 use crate::store::values::FileList;
-use crate::store::versions::Versions;
-use crate::timeline::Mark;
-use crate::version::{ClusterVersion, decode_raise, written_later};
+use crate::version::ClusterVersion;
 use checkpoint::{Checkpoint, Stage};
 use cleanup::StoreCleanup;
-use execute::{BLANKED, LeaseChange, Outcome};
 use import::SnapshotImport;
 use install::Install;
-use leases::{CheckpointEntry, Leases};
+use leases::Leases;
 use mark::VersionMark;
-use meta::{Meta, outcome_code};
+use meta::Meta;
 use open::Loaded;
-use sessions::{Admission, SMALL_RESPONSE_BYTES, Sessions};
+use sessions::{SMALL_RESPONSE_BYTES, Sessions};
 use snapshot::SnapshotOfState;
 use view::{Published, Shared};
 
@@ -119,29 +121,6 @@ pub(crate) const STORAGE: &str = "kv::storage";
 /// The response to an operation that was carried out, but whose result would contain a damaged value. No request has this number.
 pub(crate) const RESULT_DAMAGED: Response =
     Response::Refused(Refusal::ResponseForgotten { request: u64::MAX });
-
-/// Added to [`StateMachine::unsaved_bytes`] for each entry, besides its own size: the overhead of its row in memory.
-const ENTRY_OVERHEAD_BYTES: u64 = 128;
-
-/// The same for each row, if the rows of an entry are larger than the entry.
-const ROW_OVERHEAD_BYTES: u64 = 64;
-
-/// Hashed for each operation that was executed. A retry that a session answers does not add it.
-const EXECUTED: u64 = 0xE0;
-/// Hashed for an entry that raises the cluster version, before the version.
-const RAISED: u64 = 0xE1;
-
-/// The decoded payload of an entry.
-enum Action<'a> {
-    Noop,
-    Configuration(&'a Configuration),
-    Command(Command),
-    /// Raises the cluster version.
-    Raise(ClusterVersion),
-    LeaseCheckpoints(CheckpointEntry),
-    TimeMark(Mark),
-    Follow(Step),
-}
 
 /// The replicated key-value state.
 pub struct KvStateMachine {
@@ -231,283 +210,6 @@ impl KvStateMachine {
         self.expects_repairs = true;
     }
 
-    /// Applies entries and passes on their responses. One with more than `ranges_bytes_max` in ranges is only
-    /// [`Refusal::AnswerTooLarge`].
-    fn apply_all(
-        &mut self,
-        entries: &[Entry],
-        ranges_bytes_max: u64,
-        mut respond: impl FnMut(Response),
-    ) -> Result<(), StoreError> {
-        // Not earlier: these files have the values of entries that no checkpoint has, and a damaged log may have lost those.
-        if std::mem::take(&mut self.has_leftovers) {
-            while self.store_dir.values.remove_unused()? {}
-        }
-        let versions = self.shared.lock().versions.clone();
-        let mut is_blocked = false;
-        for entry in entries {
-            let before = (self.meta.chain, self.meta.cluster_time_ms);
-            match self.apply_entry(&versions, entry, ranges_bytes_max) {
-                Err(error) if error.is_damaged_value() && self.expects_repairs => {
-                    if raft::mutant!("blocked-condemns") {
-                        return self.store_dir.condemn(&error.to_string()).and(Err(error));
-                    }
-                    // An operation reads all values before it changes anything. Before it, the entry has only advanced the time,
-                    // expired sessions and renewed its own. What it did to the sessions is idempotent, and any state that is
-                    // saved now continues with this entry.
-                    if !raft::mutant!("blocked-hashed") {
-                        (self.meta.chain, self.meta.cluster_time_ms) = before;
-                    }
-                    is_blocked = true;
-                    break;
-                }
-                response => respond(response?),
-            }
-            self.hashes.record(entry.index, self.meta.chain.0);
-        }
-        self.shared.is_blocked.store(is_blocked, Ordering::Relaxed);
-        let published = self.published();
-        self.shared.lock().published = published;
-        if raft::mutant!("view-overwritten") {
-            self.shared.lock().versions = versions;
-        }
-        self.shared.announce();
-        Ok(())
-    }
-
-    fn apply_entry(
-        &mut self,
-        versions: &Versions,
-        entry: &Entry,
-        ranges_bytes_max: u64,
-    ) -> Result<Response, StoreError> {
-        let (applied, index) = (self.meta.applied.index, entry.index);
-        assert!(index == applied.next(), "entry {index} was handed in after entry {applied}");
-        // First, so that an entry that cannot be decoded changes nothing.
-        let action = self.decode(entry)?;
-        self.meta.chain.word(entry.term.0);
-        if raft::mutant!("version-hash") {
-            self.meta.chain.word(self.mark.supported().get().into());
-        }
-        let unsaved_before = self.unsaved_bytes;
-        // Only commands have a response that somebody waits for.
-        let (mut response, mut is_complete) = (Response::Session, true);
-        match action {
-            Action::Noop => {}
-            Action::Configuration(configuration) => {
-                for members in [
-                    &configuration.voters,
-                    &configuration.voters_outgoing,
-                    &configuration.learners,
-                    &configuration.learners_next,
-                ] {
-                    self.meta.chain.word(members.len() as u64);
-                    members.iter().for_each(|member| self.meta.chain.word(member.0));
-                }
-                self.meta.configuration = Some(configuration.clone());
-            }
-            Action::Command(command) => {
-                if let Payload::Command(payload) = &entry.payload {
-                    copies::restore(versions, payload, &command);
-                }
-                (response, is_complete) = self.apply_command(versions, index, command, ranges_bytes_max)?;
-            }
-            Action::Raise(to) => self.raise(to)?,
-            Action::LeaseCheckpoints(checkpoints) if checkpoints.term == entry.term => {
-                let now = self.advance_time(checkpoints.cluster_time_ms);
-                self.shared.leases().apply(&checkpoints, now, &mut self.meta.chain);
-            }
-            // Another leader came between the proposal and its entry, and may have renewed the leases.
-            Action::LeaseCheckpoints(_) => {}
-            Action::TimeMark(mark) => {
-                self.meta.timeline.add(mark, self.meta.compacted);
-                self.meta.chain.word(mark.unix_ms);
-                self.meta.chain.word(self.meta.timeline.len() as u64);
-            }
-            Action::Follow(step) => {
-                if !self.apply_step(versions, step) {
-                    response = Response::Refused(Refusal::because("the step comes too late"));
-                }
-            }
-        }
-        self.meta.chain.word(outcome_code(&response));
-        self.meta.chain.word(self.sessions.len() as u64);
-        self.meta.applied = entry.log_id();
-        // Its rows are counted already. A short entry can write many, or keep a large value.
-        self.unsaved_bytes =
-            self.unsaved_bytes.max(unsaved_before + entry.size_bytes() + ENTRY_OVERHEAD_BYTES);
-        // Not before it is hashed, because members have different limits and different damage.
-        Ok(match response {
-            _ if !is_complete => Response::Refused(Refusal::AnswerTooLarge),
-            Response::Done { revision: BLANKED, .. } => RESULT_DAMAGED,
-            response => response,
-        })
-    }
-
-    /// Decodes an entry. If that fails, the node stops. Skipping the entry would be deterministic only if all members ran the
-    /// same release.
-    fn decode<'a>(&self, entry: &'a Entry) -> Result<Action<'a>, StoreError> {
-        let payload = match &entry.payload {
-            Payload::Noop => return Ok(Action::Noop),
-            Payload::Configuration(configuration) => return Ok(Action::Configuration(configuration)),
-            Payload::Command(payload) => payload,
-        };
-        if let Some(entry) =
-            CheckpointEntry::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V3)
-        {
-            return Ok(Action::LeaseCheckpoints(entry));
-        }
-        if let Some(mark) = Mark::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V3) {
-            return Ok(Action::TimeMark(mark));
-        }
-        if let Some(step) = Step::decode(payload).filter(|_| self.meta.version >= ClusterVersion::V4) {
-            return Ok(Action::Follow(step));
-        }
-        let what = match (Command::decode(payload), decode_raise(payload)) {
-            (Ok(command), _) => return Ok(Action::Command(command)),
-            (_, Some(to)) if to <= self.mark.supported() => return Ok(Action::Raise(to)),
-            (_, Some(to)) => format!("it raises the cluster version to {to}"),
-            (Err(error), None) => format!("its checksum is right, but it cannot be decoded ({error})"),
-        };
-        Err(StoreError::unknown_format(format!("apply entry {}", entry.index), written_later(what)))
-    }
-
-    /// Raises the cluster version. Members that were added since the upgrade began are not marked yet.
-    fn raise(&mut self, to: ClusterVersion) -> Result<(), StoreError> {
-        self.mark.set(to)?;
-        self.meta.chain.word(RAISED);
-        self.meta.chain.word(to.get().into());
-        if to > self.meta.version {
-            tracing::info!(version = to.get(), "the cluster version has risen");
-            self.meta.version = to;
-        }
-        Ok(())
-    }
-
-    /// Advances cluster time to the timestamp of an entry, if that is later. Returns the new time.
-    fn advance_time(&mut self, stamp_ms: u64) -> u64 {
-        let before = self.meta.cluster_time_ms;
-        let mut now = before.max(stamp_ms);
-        if raft::mutant!("clock-apply") {
-            now = std::time::UNIX_EPOCH.elapsed().map_or(now, |time| now.max(time.as_millis() as u64));
-        }
-        self.meta.cluster_time_ms = now;
-        if raft::mutant!("diverge") {
-            self.meta.chain.word(self.unsaved_bytes);
-        }
-        self.meta.chain.word(now);
-        self.sessions.time_passed(before, now);
-        now
-    }
-
-    /// Applies a command. Returns also whether the response is complete.
-    fn apply_command(
-        &mut self,
-        versions: &Versions,
-        index: Index,
-        command: Command,
-        ranges_bytes_max: u64,
-    ) -> Result<(Response, bool), StoreError> {
-        let now = self.advance_time(command.cluster_time_ms);
-        Ok(match command.body {
-            CommandBody::OpenSession { ttl_ms } => {
-                (Response::SessionOpened { session: self.sessions.open(index, ttl_ms, now) }, true)
-            }
-            CommandBody::KeepAlive { session } => (self.sessions.keep_alive(session, index, now), true),
-            CommandBody::CloseSession { session } => (self.sessions.close(session, index, now), true),
-            CommandBody::Operate { stamp: None, caller, operation } => {
-                self.operate(versions, &caller, operation, ranges_bytes_max)?
-            }
-            CommandBody::Operate { stamp: Some(stamp), caller, operation } => {
-                match self.sessions.admit(&stamp, index, now) {
-                    Admission::Answer(response) => (response, true),
-                    Admission::Execute => {
-                        let (response, is_complete) =
-                            self.operate(versions, &caller, operation, ranges_bytes_max)?;
-                        self.sessions.keep(&stamp, &response, is_complete);
-                        (response, is_complete)
-                    }
-                }
-            }
-        })
-    }
-
-    /// Carries out an operation. Returns also whether the response is complete.
-    fn operate(
-        &mut self,
-        versions: &Versions,
-        caller: &Caller,
-        operation: Operation,
-        ranges_bytes_max: u64,
-    ) -> Result<(Response, bool), StoreError> {
-        let state = (&self.meta, &self.auth);
-        let Outcome { response, is_complete, changes, compact, lease, auth, alarm } =
-            execute::execute(versions, &self.shared, state, caller, operation, ranges_bytes_max)?;
-        if matches!(response, Response::Done { revision: BLANKED, .. })
-            && self.meta.version < ClusterVersion::V4
-        {
-            // Release 0.2.0 would pass the response on. It cannot use a store with a lost value anyway.
-            if self.store_dir.current().version < ClusterVersion::V4 {
-                tracing::error!(
-                    "a write has returned a lost value; from now on this member cannot go back to release 0.2.0, and \
-                     refuses members that run it. Upgrade them, and run `raftkv upgrade finish`"
-                );
-            }
-            self.mark.set(ClusterVersion::V4.min(self.mark.supported()))?;
-        }
-        self.meta.chain.word(EXECUTED);
-        self.shared.operations.add(&response);
-        if !changes.is_empty() {
-            self.meta.revision += 1;
-        }
-        changes.into_iter().for_each(|row| self.insert(versions, row));
-        match lease {
-            Some(LeaseChange::Grant { lease, ttl_ms }) => {
-                tracing::trace!(target: STORAGE, lease = lease.get(), ttl_ms, "granted a lease");
-                self.meta.chain.lease(lease, ttl_ms);
-                self.shared.leases().grant(lease, ttl_ms, self.meta.cluster_time_ms);
-            }
-            Some(LeaseChange::Revoke(lease)) => {
-                tracing::trace!(target: STORAGE, lease = lease.get(), revision = self.meta.revision, "a lease ended");
-                self.meta.chain.word(lease.get());
-                // Hashed so that a node that has lost the checkpoint is noticed.
-                if let Some(checkpoint_ms) = self.shared.leases().revoke(lease) {
-                    self.meta.chain.word(checkpoint_ms);
-                }
-            }
-            None => {}
-        }
-        if let Some(revision) = compact {
-            tracing::debug!(target: STORAGE, revision, "compacted the history");
-            self.meta.compacted = revision;
-            self.meta.chain.word(revision);
-        }
-        if let Some(auth) = auth {
-            self.meta.chain.bytes(&auth.encode());
-            (self.auth, self.is_auth_dirty) = (auth, !raft::mutant!("users-lost"));
-        }
-        if let Some((member, is_on)) = alarm {
-            self.meta.chain.word(member);
-            self.meta.chain.word(is_on.into());
-            if is_on {
-                self.meta.alarms.insert(member)
-            } else {
-                self.meta.alarms.remove(&member)
-            };
-        }
-        Ok((response, is_complete))
-    }
-
-    /// Adds the newest version of a key.
-    fn insert(&mut self, versions: &Versions, row: Row) {
-        self.meta.chain.row((&row).into());
-        self.unsaved_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
-        let (before, lease) = (versions.insert(&row), row.stamp.lease);
-        if before != lease && !(lease.is_none() && raft::mutant!("ttl-keeps-key")) {
-            self.shared.leases().attach(row.key, before, lease);
-        }
-    }
-
     fn published(&self) -> Published {
         Published::of(&self.meta, self.sessions.len(), self.shared.leases().hash(), self.auth.clone())
     }
@@ -562,6 +264,10 @@ impl StateMachine for KvStateMachine {
         // Sessions keep only smaller ones. They must keep the same as on the member that answers.
         let kept_bytes_max = self.limits.response_bytes_max.max(SMALL_RESPONSE_BYTES);
         Ok(self.apply_all(entries, kept_bytes_max.min(TXN_RANGES_BYTES_MAX), drop)?)
+    }
+
+    fn expansion_bytes(entry: &Entry) -> u64 {
+        if let Payload::Command(payload) = &entry.payload { compressed::expansion_bytes(payload) } else { 0 }
     }
 
     fn is_blocked(&self) -> bool {

@@ -32,6 +32,8 @@ pub struct KvReader {
     mark: Arc<VersionMark>,
     /// Whether the users in the state are recent enough to judge callers. See [`gated`](Self::gated).
     knows_rights: Arc<AtomicBool>,
+    /// Values of this length go to value files.
+    pub(super) value_bytes_min: usize,
 }
 
 /// Sizes of the store, for status pages and metrics.
@@ -58,7 +60,8 @@ pub struct HistoryHash {
 
 impl KvReader {
     pub(crate) fn new(shared: Arc<Shared>, mark: VersionMark) -> Self {
-        Self { shared, mark: Arc::new(mark), knows_rights: Arc::new(true.into()) }
+        let value_bytes_min = shared.lock().versions.blocks.value_dir().value_bytes_min;
+        Self { shared, mark: Arc::new(mark), knows_rights: Arc::new(true.into()), value_bytes_min }
     }
 
     /// A reader that refuses all callers but the cluster itself, until [`open_gate`](Self::open_gate) is called on it or a clone.

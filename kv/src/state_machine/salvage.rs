@@ -12,6 +12,7 @@ use bytes::Bytes;
 use raft::core::{Entry, Index, Payload};
 use raft::disk::{Disk, File, OpenMode, SharedDisk};
 
+use super::compressed::command_of;
 use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
 use crate::follow::{Changes, Step};
@@ -180,7 +181,7 @@ fn puts(entry: &Entry) -> Vec<Put> {
             .map(|kv| Put::new(kv.key.clone(), kv.value.clone()))
             .collect();
     }
-    let Ok(Command { body: CommandBody::Operate { operation, .. }, .. }) = Command::decode(payload) else {
+    let Some(Command { body: CommandBody::Operate { operation, .. }, .. }) = command_of(payload) else {
         return Vec::new();
     };
     match operation {

@@ -58,7 +58,7 @@ impl Sequel {
     /// The store in memory has failed.
     pub fn operate(&mut self, caller: &Caller, operation: Operation) -> Result<(), StoreError> {
         let versions = self.machine.shared.lock().versions.clone();
-        self.machine.operate(&versions, caller, operation, 0).map(drop)
+        self.machine.operate(&versions, caller, operation, Ok(Default::default()), 0).map(drop)
     }
 
     /// Brings the backup's state up to date, and returns the new versions.

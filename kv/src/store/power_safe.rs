@@ -138,7 +138,8 @@ mod symbols {
     /// Fails with `ENOSYS`, so that the caller falls back to `fsync`, unless that can wait.
     #[cfg(target_os = "linux")]
     #[unsafe(no_mangle)]
-    extern "C" fn sync_file_range(fd: c_int, _offset: i64, _bytes: i64, _flags: u32) -> c_int {
+    extern "C" fn sync_file_range(fd: c_int, _offset: i64, bytes: i64, _flags: u32) -> c_int {
+        crate::store::written::Cause::Sled.count(bytes.unsigned_abs());
         let buffers = super::BUFFERS.fetch_add(1, Ordering::Relaxed);
         if is_incomplete(fd) {
             let is_due = buffers.is_multiple_of(super::BUFFERS_PER_WRITE);

@@ -25,6 +25,8 @@ pub(crate) struct Recent {
     lists: RwLock<Vec<Vec<Row>>>,
     /// The unused rest of the last chunk.
     chunk: Mutex<BytesMut>,
+    /// The zstd frames of the values that came compressed, in order.
+    frames: Mutex<Vec<(Position, Bytes)>>,
 }
 
 fn pack(bytes: &Bytes, chunk: &mut BytesMut) -> Bytes {
@@ -56,6 +58,18 @@ impl Recent {
             Some(last) if last.len() < raft::drawn!(ROWS_PER_LIST) => last.push(row),
             _ => lists.push(vec![row]),
         }
+    }
+
+    /// Keeps the frame of the next row's value for the checkpoint.
+    pub(crate) fn push_frame(&self, position: Position, frame: Bytes) {
+        self.frames.lock().unwrap_or_else(PoisonError::into_inner).push((position, frame));
+    }
+
+    /// The frame of the value at `position`, if it came with one.
+    pub(crate) fn frame(&self, position: Position) -> Option<Bytes> {
+        let frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = frames.binary_search_by_key(&position, |(at, _)| *at).ok()?;
+        frames.get(at).map(|(_, frame)| frame.clone())
     }
 
     /// The value of the row at `position`, if there is one.

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use super::WatchEvent;
 use super::event::{SharedEvents, WatchBatch};
 use super::interests::{GroupId, Interest, Interests};
+use super::turns::Wakers;
 use crate::command::{KeyValue, Revision};
 
 /// The size of a batch. Only one with a single revision can be larger.
@@ -84,10 +85,10 @@ pub(super) type Previous = BTreeMap<(Bytes, Revision), Option<KeyValue>>;
 
 impl Group {
     /// Continues after revision `through`, because the events since `before` are only in the history. Wakes all watchers.
-    fn skip(&mut self, before: Revision, through: Revision, wakers: &mut Vec<Waker>) {
+    fn skip(&mut self, id: GroupId, before: Revision, through: Revision, wakers: &mut Wakers) {
         for (number, idle) in std::mem::take(&mut self.idle) {
             self.busy.insert(number, idle.after.max(before));
-            wakers.extend(idle.waker);
+            wakers.extend(idle.waker.map(|waker| (id, waker)));
         }
         self.log.clear();
         self.log_start = through;
@@ -232,7 +233,7 @@ impl Groups {
 
     /// Adds changes to the logs: all those after the last call and up to revision `through`. Returns the watchers to
     /// wake. `previous` must lack nothing.
-    pub(super) fn add(&mut self, changes: &[KeyValue], through: Revision, previous: &Previous) -> Vec<Waker> {
+    pub(super) fn add(&mut self, changes: &[KeyValue], through: Revision, previous: &Previous) -> Wakers {
         let (mut found, mut wakers) = (Found::new(), Vec::new());
         self.find(changes, previous, &mut found);
         for (id, events) in shared(found) {
@@ -264,21 +265,21 @@ impl Groups {
         revision: Revision,
         found: Vec<(GroupId, Arc<SharedEvents>)>,
         last_id: GroupId,
-    ) -> Vec<Waker> {
+    ) -> Wakers {
         let mut wakers = Vec::new();
         for (id, events) in found.into_iter().filter(|(id, _)| *id <= last_id) {
             self.push(id, events, &mut wakers);
         }
         // Newer groups may lack some events, so their watchers read them from the history.
-        for (_, group) in self.groups.range_mut(last_id + 1..) {
-            group.skip(self.through, revision, &mut wakers);
+        for (id, group) in self.groups.range_mut(last_id + 1..) {
+            group.skip(*id, self.through, revision, &mut wakers);
         }
         self.through = revision;
         self.trim();
         wakers
     }
 
-    fn push(&mut self, id: GroupId, events: Arc<SharedEvents>, wakers: &mut Vec<Waker>) {
+    fn push(&mut self, id: GroupId, events: Arc<SharedEvents>, wakers: &mut Wakers) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         self.kept.push_back((id, events.bytes()));
         self.kept_bytes += events.bytes();
@@ -286,7 +287,7 @@ impl Groups {
         group.log.push_back(events);
         for (number, idle) in std::mem::take(&mut group.idle) {
             group.busy.insert(number, idle.after.max(before));
-            wakers.extend(idle.waker);
+            wakers.extend(idle.waker.map(|waker| (id, waker)));
         }
     }
 
@@ -307,11 +308,11 @@ impl Groups {
 
     /// Continues at a later revision, because the changes in between are only in the history. Returns the watchers to
     /// wake.
-    pub(super) fn skip_to(&mut self, through: Revision) -> Vec<Waker> {
+    pub(super) fn skip_to(&mut self, through: Revision) -> Wakers {
         let mut wakers = Vec::new();
-        for group in self.groups.values_mut() {
+        for (id, group) in &mut self.groups {
             let before = if raft::mutant!("watch-gap") { through } else { self.through };
-            group.skip(before, through, &mut wakers);
+            group.skip(*id, before, through, &mut wakers);
         }
         (self.kept, self.kept_bytes) = (VecDeque::new(), 0);
         self.through = through;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::blocking::{self, Worker};
-use raft::clock::{self, SharedClock};
+use raft::clock::{self, BoxFuture, SharedClock};
 use tokio::sync::{Notify, oneshot};
 
 use super::WatchRequest;
@@ -75,20 +75,16 @@ impl Drop for Inner {
     }
 }
 
-fn wake(wakers: Vec<Waker>) {
-    wakers.into_iter().for_each(Waker::wake);
-}
-
 impl WatchHub {
     /// Creates the hub of the member whose state `reader` reads. `worker` reads the history from disk, and `fail` is
-    /// called if that fails. The logs of recent events use about `kept_bytes_max`.
+    /// called if that fails. The logs of recent events use about `kept_bytes_max`. Also returns the hub's task, which ends with it.
     pub(crate) fn new(
         reader: KvReader,
         clock: SharedClock,
         worker: Arc<dyn Worker>,
         kept_bytes_max: usize,
         fail: impl Fn(&StoreError) + Send + Sync + 'static,
-    ) -> Self {
+    ) -> (Self, BoxFuture<'static, ()>) {
         let alarm = Arc::new(Alarm::default());
         let rung = Arc::clone(&alarm);
         reader.set_alarm(move |users_revision| {
@@ -103,15 +99,22 @@ impl WatchHub {
         let state = State { groups: Groups::new(kept_bytes_max), is_stopped: false };
         let inner = Arc::new(Inner {
             reader,
-            turns: Turns::new(Arc::clone(&clock)),
+            turns: Arc::default(),
             worker,
             fail: Box::new(fail),
             state: Mutex::new(state),
             pages: Pages::default(),
             alarm: Arc::clone(&alarm),
         });
-        tokio::spawn(run(Arc::downgrade(&inner), alarm, clock));
-        Self { inner }
+        let (hub, turns) = (Arc::downgrade(&inner), Arc::clone(&inner.turns));
+        let task = async move {
+            tokio::select! {
+                biased;
+                () = run(hub, alarm, clock) => {}
+                never = turns.run() => match never {},
+            }
+        };
+        (Self { inner }, Box::pin(task))
     }
 
     /// Starts a watch. Dropping the [`Watcher`] ends it.
@@ -148,7 +151,7 @@ impl WatchHub {
             state.groups.waiting()
         };
         self.inner.turns.stop();
-        wake(wakers);
+        wakers.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -276,7 +279,7 @@ impl Inner {
         if state.groups.through() == after {
             let wakers = state.groups.add_found(revision, found, last_id);
             drop(state);
-            wake(wakers);
+            self.turns.wake(wakers);
         }
         Ok(())
     }
@@ -320,7 +323,7 @@ impl Inner {
             }
         };
         drop(state);
-        wake(wakers);
+        self.turns.wake(wakers);
         Next::Added { is_all: through >= newest }
     }
 }
@@ -381,7 +384,9 @@ impl Watcher {
             return Err(error);
         }
         loop {
+            let mut polls = 0;
             std::future::poll_fn(|cx| {
+                polls += 1;
                 let mut state = self.hub.lock();
                 if state.is_stopped {
                     return Poll::Ready(());
@@ -389,7 +394,10 @@ impl Watcher {
                 state.groups.poll_ready(self.id, cx.waker())
             })
             .await;
-            let turn = self.hub.turns.wait(self.id.group).await;
+            // A watcher that has waited for events is woken in its turn.
+            if polls == 1 {
+                self.hub.turns.wait(self.id.group).await;
+            }
             let taken = {
                 let mut state = self.hub.lock();
                 if state.is_stopped {
@@ -410,7 +418,7 @@ impl Watcher {
                 }
             };
             let bytes: usize = batch.parts.iter().map(|events| events.bytes()).sum();
-            self.hub.turns.taken(self.id.group, turn, bytes);
+            self.hub.turns.taken(self.id.group, bytes);
             return Ok(batch);
         }
     }

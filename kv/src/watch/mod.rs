@@ -16,8 +16,8 @@
 //!   after them, and the watchers catch up from the history.
 //! - A watcher that needs compacted history ends with an error.
 //!
-//! Many watchers can cost more than the changes that they report. So the hub spreads them over time, and each one then
-//! gets its events in larger and fewer batches.
+//! Many watchers can cost more than the changes that they report. So they take turns with all other tasks, and each one then
+//! gets its events in larger and fewer batches. The hub's task runs on the threads of clients.
 //!
 //! | file | content |
 //! |---|---|
@@ -25,7 +25,7 @@
 //! | `interests` | finds the groups that want a key |
 //! | `groups` | groups, their logs, and the positions of watchers |
 //! | `past` | reads the history |
-//! | `turns` | spreads batches over time |
+//! | `turns` | lets other requests run between batches |
 //! | `hub` | the task, and the watchers' side |
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]

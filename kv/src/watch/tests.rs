@@ -17,6 +17,7 @@ use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
 use testkit::in_memory::{TestClock, run};
 
+mod crowds;
 mod memory;
 
 /// Runs jobs at once, and counts them.
@@ -48,13 +49,14 @@ impl Member {
         let (machine, reader) = KvStateMachine::open(std::sync::Arc::new(RealDisk), options).unwrap();
         let fail = |error: &crate::store::StoreError| panic!("{error}");
         let worker = Inline::default();
-        let hub = WatchHub::new(
+        let (hub, task) = WatchHub::new(
             reader.clone(),
             std::sync::Arc::new(TestClock),
             std::sync::Arc::new(worker.clone()),
             kept_bytes_max,
             fail,
         );
+        tokio::spawn(task);
         Self { machine, reader, hub, worker, _dir: dir }
     }
 
@@ -362,82 +364,6 @@ fn a_stopped_hub_ends_all_watches() {
         member.hub.stop();
         assert_eq!(waiting.await.unwrap(), Some(WatchError::Stopped));
         assert_eq!(member.watch(all(), None).next().await.err(), Some(WatchError::Stopped));
-    });
-}
-
-#[test]
-fn very_many_watchers_get_fewer_and_larger_batches() {
-    run(async {
-        let mut member = Member::new(1 << 20);
-        let watchers: Vec<_> = (0..5_000).map(|_| member.watch(all(), None)).collect();
-        let tasks: Vec<_> = watchers
-            .into_iter()
-            .map(|mut watcher| {
-                tokio::spawn(async move {
-                    let (mut batches, mut revisions) = (0, 0);
-                    while revisions < 100 {
-                        batches += 1;
-                        revisions += watcher.next().await.unwrap().events().count();
-                    }
-                    batches
-                })
-            })
-            .collect();
-        for value in 0..100 {
-            member.put("a", &value.to_string());
-            clock::sleep(&TestClock, Duration::from_millis(1)).await;
-        }
-        let mut batches = 0;
-        for task in tasks {
-            batches += task.await.unwrap();
-        }
-        assert!(batches < 5_000 * 5, "{batches}");
-    });
-}
-
-/// Makes a batch of 163 KiB for each of 1,000 watchers, which takes a second in all. Counts those that have got it.
-fn large_batches(member: &mut Member) -> std::sync::Arc<AtomicUsize> {
-    let served = std::sync::Arc::new(AtomicUsize::new(0));
-    for _ in 0..1_000 {
-        let (mut watcher, served) = (member.watch(all(), None), served.clone());
-        tokio::spawn(async move {
-            let _ = watcher.next().await;
-            served.fetch_add(1, Ordering::Relaxed);
-        });
-    }
-    member.put("a", &"v".repeat(163 << 10));
-    served
-}
-
-#[test]
-fn large_batches_are_spread_evenly() {
-    run(async {
-        let mut member = Member::new(1 << 20);
-        let served = large_batches(&mut member);
-        for tenths in 1..=8 {
-            clock::sleep(&TestClock, Duration::from_millis(100)).await;
-            let served = served.load(Ordering::Relaxed);
-            assert!(served.abs_diff(100 * tenths) < 60, "{served} batches in {tenths}00 ms");
-        }
-        member.hub.stop();
-        clock::sleep(&TestClock, Duration::from_millis(1)).await;
-        assert_eq!(served.load(Ordering::Relaxed), 1_000, "the others learn of the stop at once");
-    });
-}
-
-#[test]
-fn a_watcher_waits_neither_for_a_crowd_nor_for_a_client_that_does_not_read() {
-    run(async {
-        let mut member = Member::new(1 << 20);
-        let [mut stuck, mut watcher] = [(); 2].map(|()| member.watch(KeyRange::Key("lock".into()), None));
-        large_batches(&mut member);
-        clock::sleep(&TestClock, Duration::from_millis(100)).await;
-        member.put("lock", "free");
-        tokio::task::yield_now().await;
-        let mut unread = Box::pin(stuck.next());
-        assert!(futures_util::FutureExt::now_or_never(unread.as_mut()).is_none());
-        let batch = clock::timeout(&TestClock, Duration::from_millis(10), watcher.next()).await;
-        assert!(batch.is_ok_and(|batch| batch.is_ok()));
     });
 }
 

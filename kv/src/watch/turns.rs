@@ -1,36 +1,41 @@
-//! Spreads the batches of watchers over time, so that they leave most of the node's time for other requests.
+//! Lets watchers take their batches a few at a time, so that other requests run in between.
 //!
-//! Each batch counts as some time, by its size. While that time has not passed, further watchers wait. Their groups take
-//! turns, so a crowd that watches one prefix does not delay the only watcher of a lock.
+//! There is no rate. After each *round* of batches, the task that gives the turns yields to the runtime, which first runs all tasks that
+//! are ready and polls the sockets. So watchers get all the time that others leave, and a request waits for about one round at each of its
+//! steps. The busier the thread is, the more events each batch has. Groups take turns, so a crowd that watches one prefix does not delay
+//! the only watcher of a lock.
 //!
 //! A watcher holds nothing while it has its turn. So one whose client does not read cannot block the others.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
 
-use raft::clock::{Monotonic, SharedClock};
-use tokio::sync::oneshot;
+use tokio::sync::Notify;
 
 use super::interests::GroupId;
 
-/// A batch counts as this long, plus [`TIME_PER_KIB`]. It takes a third of that, or less.
-const TIME_PER_BATCH: Duration = Duration::from_micros(20);
-const TIME_PER_KIB: Duration = Duration::from_micros(6);
-/// How much unused time can be used later. So a few batches need not wait, and a late timer slows down nobody.
-const SAVED_NS_MAX: u64 = 5_000_000;
+/// The size of the batches in a round.
+const ROUND_BYTES: usize = 256 << 10;
+/// A batch counts as this much, besides its events. So a round has at most 32.
+const BATCH_BYTES: usize = 8 << 10;
+
+/// Watchers that wait, each with its group.
+pub(super) type Wakers = Vec<(GroupId, Waker)>;
 
 /// Decides when each watcher may take its next batch.
+#[derive(Default)]
 pub(super) struct Turns {
-    clock: SharedClock,
     state: Mutex<State>,
+    queued: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// The time up to which the node is busy with watchers.
-    busy_until: Monotonic,
-    /// No queue is empty. As long as there is one, a task serves them.
+    /// How much of this round is used.
+    round_bytes: usize,
+    /// No queue is empty.
     queues: BTreeMap<GroupId, Queue>,
     /// The groups of `queues`, in the order of their next turns.
     order: VecDeque<GroupId>,
@@ -40,96 +45,112 @@ struct State {
 /// The waiting watchers of a group.
 #[derive(Default)]
 struct Queue {
-    watchers: VecDeque<oneshot::Sender<Turn>>,
-    /// The time for the bytes of the group's last batch. The next one is probably as large.
-    expected: Duration,
-}
-
-/// Allows one batch.
-#[derive(Default)]
-pub(super) struct Turn {
-    /// The time that was counted for its bytes in advance.
-    counted: Duration,
+    watchers: VecDeque<Waker>,
+    /// The size of the group's last batch. The next one is probably as large.
+    batch_bytes: usize,
 }
 
 impl Turns {
-    pub(super) fn new(clock: SharedClock) -> Arc<Self> {
-        Arc::new(Self { clock, state: Mutex::default() })
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until a watcher of this group may take a batch, or until [`stop`](Self::stop).
-    pub(super) async fn wait(self: &Arc<Self>, group: GroupId) -> Turn {
-        let turn = {
-            let (mut state, now) = (self.lock(), self.clock.now());
-            if state.is_stopped || (state.queues.is_empty() && state.busy_until <= now) {
-                state.count(now, TIME_PER_BATCH);
-                return Turn::default();
-            }
-            if state.queues.is_empty() {
-                tokio::spawn(Arc::clone(self).serve());
-            }
-            if !state.queues.contains_key(&group) {
-                state.order.push_back(group);
-            }
-            let (watcher, turn) = oneshot::channel();
-            state.queues.entry(group).or_default().watchers.push_back(watcher);
-            turn
-        };
-        turn.await.unwrap_or_default()
+    /// Wakes each watcher when it has its turn, or at the [`stop`](Self::stop).
+    pub(super) fn wake(&self, watchers: Wakers) {
+        if watchers.is_empty() {
+            return;
+        }
+        let mut state = self.lock();
+        watchers.into_iter().for_each(|(group, waker)| state.queue(group, waker));
+        self.give(state);
     }
 
-    /// Counts the batch that a watcher has taken in its turn.
-    pub(super) fn taken(&self, group: GroupId, turn: Turn, bytes: usize) {
-        let time = TIME_PER_KIB * u32::try_from(bytes / 1024).unwrap_or(u32::MAX);
-        let mut state = self.lock();
-        state.count(self.clock.now(), time.saturating_sub(turn.counted));
-        if let Some(queue) = state.queues.get_mut(&group) {
-            queue.expected = time;
+    /// Waits for a turn of a watcher that has not been woken for one. Being polled for another reason ends the wait too.
+    pub(super) async fn wait(&self, group: GroupId) {
+        let mut is_queued = false;
+        std::future::poll_fn(|cx| {
+            if std::mem::replace(&mut is_queued, true) {
+                return Poll::Ready(());
+            }
+            let mut state = self.lock();
+            if state.has_room() && state.queues.is_empty() {
+                state.round_bytes += BATCH_BYTES;
+                return Poll::Ready(());
+            }
+            state.queue(group, cx.waker().clone());
+            self.give(state);
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Notes the size of the batch that a watcher has taken in its turn.
+    pub(super) fn taken(&self, group: GroupId, bytes: usize) {
+        let state = &mut *self.lock();
+        match state.queues.get_mut(&group) {
+            Some(queue) => queue.batch_bytes = bytes,
+            None => state.round_bytes += bytes,
         }
     }
 
     /// Ends all waiting, now and later.
     pub(super) fn stop(&self) {
-        *self.lock() = State { is_stopped: true, ..State::default() };
+        let mut state = self.lock();
+        state.is_stopped = true;
+        self.give(state);
     }
 
-    /// Gives out turns until nobody waits.
-    async fn serve(self: Arc<Self>) {
+    /// Begins a new round whenever watchers wait and the other tasks have run.
+    pub(super) async fn run(&self) -> Infallible {
         loop {
-            let (busy_until, now) = (self.lock().busy_until, self.clock.now());
-            if busy_until > now {
-                self.clock.sleep_until(busy_until).await;
-                continue;
-            }
+            self.queued.notified().await;
+            tokio::task::yield_now().await;
             let mut state = self.lock();
-            state.give_turn(now);
-            if state.queues.is_empty() {
-                return;
-            }
+            state.round_bytes = 0;
+            self.give(state);
+        }
+    }
+
+    /// Gives the turns that this round has left.
+    fn give(&self, mut state: MutexGuard<'_, State>) {
+        let wakers: Vec<Waker> = std::iter::from_fn(|| state.next_turn()).collect();
+        let has_more = !state.queues.is_empty();
+        drop(state);
+        wakers.into_iter().for_each(Waker::wake);
+        if has_more && !raft::mutant!("turns-forgotten") {
+            raft::sometimes!("kv/watch_waits_for_a_round");
+            self.queued.notify_one();
         }
     }
 }
 
 impl State {
-    fn count(&mut self, now: Monotonic, time: Duration) {
-        self.busy_until = self.busy_until.max(Monotonic(now.0.saturating_sub(SAVED_NS_MAX))) + time;
+    fn has_room(&self) -> bool {
+        self.round_bytes < raft::drawn!(ROUND_BYTES) || self.is_stopped
     }
 
-    /// Lets the first watcher of the next group go on.
-    fn give_turn(&mut self, now: Monotonic) {
-        let next = self.order.pop_front().and_then(|group| self.queues.remove_entry(&group));
-        let Some((group, mut queue)) = next else { return };
-        let counted = queue.expected;
-        if queue.watchers.pop_front().is_some_and(|watcher| watcher.send(Turn { counted }).is_ok()) {
-            self.count(now, TIME_PER_BATCH + counted);
-        }
-        if !queue.watchers.is_empty() {
-            self.queues.insert(group, queue);
+    fn queue(&mut self, group: GroupId, waker: Waker) {
+        let queue = self.queues.entry(group).or_default();
+        if queue.watchers.is_empty() {
             self.order.push_back(group);
         }
+        queue.watchers.push_back(waker);
+    }
+
+    /// The first watcher of the next group, if the round has room for it.
+    fn next_turn(&mut self) -> Option<Waker> {
+        if !self.has_room() {
+            return None;
+        }
+        let group = self.order.pop_front()?;
+        let queue = self.queues.get_mut(&group)?;
+        self.round_bytes += BATCH_BYTES + queue.batch_bytes;
+        let waker = queue.watchers.pop_front();
+        if queue.watchers.is_empty() {
+            self.queues.remove(&group);
+        } else {
+            self.order.push_back(group);
+        }
+        waker
     }
 }

@@ -13,8 +13,9 @@ use std::path::Path;
 
 use super::{DirLock, Disk, File, LOCK_FILE, OpenMode};
 
-/// Zeros are written in pieces of this size.
-static ZEROS: [u8; 64 << 10] = [0; _];
+/// Zeros are written one page at a time. Linux gives a larger write a larger folio in the page cache, and then counts each small write
+/// into that folio as a write of all of it.
+static ZEROS: [u8; 4 << 10] = [0; _];
 /// How much of a large file is freed at a time.
 const FREED_BYTES_MAX: u64 = 4 << 20;
 

@@ -4,6 +4,7 @@ mod damaged_everywhere;
 mod damaged_values;
 mod forwarding;
 mod healing;
+mod invalid_frames;
 mod member_api;
 mod recovery;
 mod small_node;
@@ -51,6 +52,7 @@ impl StoreSteps<'_> {
         match stage {
             Stage::FaultsEnd => *self.state.disaster.lock() = self.disaster(),
             Stage::Healed if etcd_api::is_used(&self.context) => {
+                Box::pin(self.invalid_frame()).await?;
                 Box::pin(self.forwarding(healed)).await?;
                 Box::pin(self.member_api(healed)).await?;
             }

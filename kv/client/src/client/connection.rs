@@ -17,6 +17,7 @@ use raft::codec::FrameError;
 use raft::net::{BoxStream, SharedNet};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::command::FORMAT_COMPRESSED;
 use crate::limits::LimitError;
 use crate::wire::{
     Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, PROTOCOL_MAX, PROTOCOL_MIN,
@@ -57,6 +58,7 @@ struct Outgoing {
     timeout_ms: u32,
     token: Bytes,
     body: Arc<RequestBody>,
+    compressed: Bytes,
     waiter: Waiter,
 }
 
@@ -133,8 +135,22 @@ impl Connection {
         timeout_ms: u32,
         token: Bytes,
     ) -> Result<Answer, Lost> {
+        self.forward(body, Bytes::new(), timeout_ms, token).await
+    }
+
+    /// Like [`request`](Self::request), with the compressed values of a command. Only members may send them, at cluster version 4.
+    ///
+    /// # Errors
+    /// The connection ended first.
+    pub async fn forward(
+        &self,
+        body: Arc<RequestBody>,
+        compressed: Bytes,
+        timeout_ms: u32,
+        token: Bytes,
+    ) -> Result<Answer, Lost> {
         let (waiter, answer) = oneshot::channel();
-        if self.queue.send(Outgoing { timeout_ms, token, body, waiter }).await.is_err() {
+        if self.queue.send(Outgoing { timeout_ms, token, body, compressed, waiter }).await.is_err() {
             return Err(Lost { sent: false, reason: CLOSED.into() });
         }
         // The task answers every request before it ends, unless it is dropped.
@@ -280,7 +296,7 @@ impl Running {
 
     /// Adds a request to the output.
     fn begin(&mut self, request: Outgoing) -> Result<(), WireError> {
-        let Outgoing { timeout_ms, token, body, waiter } = request;
+        let Outgoing { timeout_ms, token, body, compressed, waiter } = request;
         if waiter.is_closed() {
             return Ok(());
         }
@@ -292,7 +308,12 @@ impl Running {
         }
         let id = self.next_id;
         let begins_at = self.frames.written_bytes() + self.frames.unsent_bytes() as u64;
-        match self.frames.push(&(id, timeout_ms, &token, &*body)) {
+        let request = (id, timeout_ms, &token, &*body);
+        let pushed = match compressed.is_empty() {
+            true => self.frames.push(&request),
+            false => self.frames.push(&(request, FORMAT_COMPRESSED, compressed)),
+        };
+        match pushed {
             Ok(()) => {
                 self.next_id += 1;
                 self.waiting.insert(id, Waiting { waiter, begins_at });

@@ -147,6 +147,10 @@ const FORMAT: u8 = 1;
 #[doc(hidden)]
 pub const FORMAT_WITH_COPIES: u8 = 8;
 
+/// The first byte of the compressed values of a command, in an entry and in a member's request. The server adds and reads these.
+#[doc(hidden)]
+pub const FORMAT_COMPRESSED: u8 = 9;
+
 /// Why bytes could not be decoded as a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

@@ -8,12 +8,15 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use raft::codec::{self, FRAME_HEADER_BYTES, FrameError};
 use raft::net::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWrite};
+
+use super::Request;
+use crate::command::FORMAT_COMPRESSED;
 
 /// The buffer space for one read, in bytes.
 const READ_BYTES: usize = 16 * 1024;
@@ -98,8 +101,31 @@ impl FrameStream {
     /// # Errors
     /// The input is invalid. The connection must be closed.
     pub fn take<T: DeserializeOwned>(&mut self) -> Result<Option<T>, WireError> {
+        self.take_with(codec::decode_body)
+    }
+
+    /// Like [`take`](Self::take), for a request of another member. Also returns its compressed values, if it has any.
+    ///
+    /// # Errors
+    /// The input is invalid. The connection must be closed.
+    #[doc(hidden)]
+    pub fn take_forwarded(&mut self) -> Result<Option<(Request, Bytes)>, WireError> {
+        self.take_with(|body| {
+            let (request, rest) = postcard::take_from_bytes(body).map_err(FrameError::Body)?;
+            match rest {
+                [] => Ok((request, Bytes::new())),
+                [FORMAT_COMPRESSED, values @ ..] => Ok((request, codec::decode_body(values)?)),
+                _ => Err(FrameError::Trailing { bytes: rest.len() }),
+            }
+        })
+    }
+
+    fn take_with<T>(
+        &mut self,
+        decode: impl FnOnce(&[u8]) -> Result<T, FrameError>,
+    ) -> Result<Option<T>, WireError> {
         let Some(body) = codec::first_frame(&self.input, self.input_bytes_max)? else { return Ok(None) };
-        let (value, used) = (codec::decode_body(body)?, FRAME_HEADER_BYTES + body.len());
+        let (value, used) = (decode(body)?, FRAME_HEADER_BYTES + body.len());
         self.input.advance(used);
         if self.input.is_empty() && self.input.capacity() > raft::drawn!(KEEP_BYTES) {
             self.input = BytesMut::new();

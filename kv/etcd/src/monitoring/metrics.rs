@@ -16,6 +16,7 @@ use http_body_util::{BodyExt, Full};
 use kv::server::memory::Memory;
 use kv::server::usage::Totals;
 use kv::server::{Api, Concern, ConcernKind, Counts, ValueDamage};
+use kv::store::written;
 use kv::version::ClusterVersion;
 use kv::wire::NodeReport;
 use prometheus::process_collector::ProcessCollector;
@@ -101,13 +102,17 @@ fn family(name: &str, help: &str, kind: MetricType, value: f64) -> MetricFamily 
 /// A metric that is always 1. Its label holds the information.
 fn label(name: &str, help: &str, label: &str, value: &str) -> MetricFamily {
     let mut family = family(name, help, MetricType::GAUGE, 1.0);
+    for metric in family.mut_metric() {
+        metric.set_label(vec![pair(label, value)]);
+    }
+    family
+}
+
+fn pair(label: &str, value: &str) -> LabelPair {
     let mut pair = LabelPair::default();
     pair.set_name(label.to_owned());
     pair.set_value(value.to_owned());
-    for metric in family.mut_metric() {
-        metric.set_label(vec![pair.clone()]);
-    }
-    family
+    pair
 }
 
 /// The metrics from a node's status report.
@@ -186,6 +191,21 @@ fn gauges<'a>(
     };
     let mut all = family(name, help, MetricType::GAUGE, 0.0);
     all.set_metric(values.flat_map(one).collect());
+    all
+}
+
+fn of_disk() -> MetricFamily {
+    let (name, help) = (
+        "raftkv_disk_written_bytes_total",
+        "The bytes written to disk: log, padding, checkpoints, cleanup, sled, snapshots, other.",
+    );
+    let one = |(cause, bytes): (&str, u64)| {
+        let mut metrics = family(name, help, MetricType::COUNTER, bytes as f64).take_metric();
+        metrics.iter_mut().for_each(|metric| metric.set_label(vec![pair("cause", cause)]));
+        metrics
+    };
+    let mut all = family(name, help, MetricType::COUNTER, 0.0);
+    all.set_metric(written::by_cause().flat_map(one).collect());
     all
 }
 
@@ -395,6 +415,7 @@ impl Metrics {
         families
             .extend(of_totals(&api.monitor().totals().await).chain(of_damage(api.monitor().value_damage())));
         families.push(of_concerns(&api.monitor().concerns()));
+        families.push(of_disk());
         families.extend(of_following(&crate::follow::report(api).await));
         families.extend(of_memory(api.quotas().memory()));
         // The id depends on the cluster.

@@ -19,7 +19,7 @@ use crate::client::{ClientError, ClientReason};
 use crate::server::local::Attached;
 use crate::wire::RequestBody;
 
-use super::{Attempt, Leader};
+use super::{Attempt, Leader, Request};
 
 /// The watchdog looks twice per election timeout, but not more often than this.
 const CHECK_MIN: Duration = Duration::from_millis(250);
@@ -61,14 +61,15 @@ impl Links {
         &self,
         (clock, node): (&SharedClock, &Attached),
         leader: Leader,
-        body: Arc<RequestBody>,
+        request: &Request<'_>,
         timeout: Duration,
     ) -> Attempt {
+        let (body, compressed) = (Arc::clone(&request.body), request.compressed.encoded().clone());
         let (connection, token) = (self.connection(clock, node, leader), node.member_token());
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         Box::pin(async move {
             let endpoint = || format!("member {}", leader.id.0);
-            match connection.request(body, timeout_ms, token).await {
+            match connection.forward(body, compressed, timeout_ms, token).await {
                 Ok(answer) => answer.outcome.map_err(|error| {
                     error.map(|reason| ClientReason::Server { endpoint: endpoint(), reason })
                 }),

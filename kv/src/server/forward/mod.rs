@@ -18,6 +18,7 @@ use raft::node::Leadership;
 use crate::client::internal::OpenRequest;
 use crate::client::{ClientError, ClientReason};
 use crate::command::{CommandBody, Refusal, Response};
+use crate::state_machine::compressed::Compressed;
 use crate::wire::{Reply, RequestBody, ServerReason};
 
 use super::local::{Local, REQUEST_TIMEOUT, timed_out};
@@ -38,7 +39,7 @@ const PREPARE_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) type Attempt = BoxFuture<'static, Result<Reply, ClientError>>;
 
 /// Starts an attempt on this member. The duration is how long the caller waits.
-pub(crate) type LocalAttempt = Box<dyn Fn(&RequestBody, Duration) -> Attempt + Send + Sync>;
+pub(crate) type LocalAttempt = Box<dyn Fn(&RequestBody, &Compressed, Duration) -> Attempt + Send + Sync>;
 
 /// Takes this member's requests to the leader.
 pub(crate) struct Forwarder {
@@ -85,6 +86,8 @@ impl Kind {
 /// A request across its attempts.
 struct Request<'a> {
     body: Arc<RequestBody>,
+    /// The values that were taken out of its command.
+    compressed: Compressed,
     /// Its number in the member's session, if it is an operation.
     open: Option<&'a OpenRequest>,
     deadline: Monotonic,
@@ -106,9 +109,18 @@ impl Forwarder {
     }
 
     /// Has the leader answer a request. For operations, see [`operate`](Self::operate).
-    pub(crate) async fn call(&self, body: RequestBody) -> Result<Reply, ClientError> {
+    pub(crate) async fn call(&self, mut body: RequestBody) -> Result<Reply, ClientError> {
+        let compressed = self.local.compress(&mut body);
         let (body, deadline) = (Arc::new(body), self.local.clock.now() + REQUEST_TIMEOUT);
-        self.run(&mut Request { body, open: None, deadline, until_known: false, maybe_done: false }).await
+        self.run(&mut Request {
+            body,
+            compressed,
+            open: None,
+            deadline,
+            until_known: false,
+            maybe_done: false,
+        })
+        .await
     }
 
     /// Opens the session, and the link to each new leader, before a client needs them. Otherwise its first write would wait for
@@ -232,10 +244,10 @@ impl Forwarder {
         match (self.local.node(), leader) {
             (_, Some(leader)) if leader.id == self.local.options.id && !self.links.is_stale() => {
                 self.links.close();
-                (self.attempt_locally)(&request.body, timeout)
+                (self.attempt_locally)(&request.body, &request.compressed, timeout)
             }
             (Some(node), Some(leader)) => {
-                self.links.send((&self.local.clock, node), leader, Arc::clone(&request.body), timeout)
+                self.links.send((&self.local.clock, node), leader, request, timeout)
             }
             _ => Box::pin(std::future::ready(Err(self.local.error(Reason::NotLeader { leader: None })))),
         }

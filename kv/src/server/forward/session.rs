@@ -43,14 +43,17 @@ impl Forwarder {
     pub(crate) async fn operate(
         self: &Arc<Self>,
         caller: Caller,
-        operation: Operation,
+        mut operation: Operation,
         until_known: bool,
     ) -> Result<Done, ClientError> {
+        let mut compressed =
+            self.local.node().map(|node| node.reader.compress(&mut operation)).unwrap_or_default();
         let deadline = self.local.clock.now() + REQUEST_TIMEOUT;
         let (mut window, mut open) = self.begin(deadline).await?;
         let mut body = open.body(caller, operation);
         loop {
-            let mut request = Request { body, open: Some(&open), deadline, until_known, maybe_done: false };
+            let mut request =
+                Request { body, compressed, open: Some(&open), deadline, until_known, maybe_done: false };
             let Reply::Command(response) = self.run(&mut request).await? else { return Err(wrong_answer()) };
             match result_in_session(response, "the leader", request.maybe_done) {
                 Err(ClientError::NotDone(ClientReason::Refused(Refusal::SessionExpired { .. }))) => {}
@@ -59,6 +62,8 @@ impl Forwarder {
             raft::sometimes!("forward/session-expired");
             self.session.forget(&window);
             let refused = request.body;
+            compressed =
+                if raft::mutant!("retry-without-values") { Default::default() } else { request.compressed };
             (window, open) = self.begin(deadline).await?;
             body = open.again(&refused);
         }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft::clock::{self, BoxFuture};
@@ -296,11 +297,19 @@ impl Connection {
         let mut any = false;
         while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) && !self.is_full() {
             let before = self.frames.untaken_bytes();
-            let Some(request) = self.frames.take::<Request>()? else { break };
+            let taken = match self.dispatcher.is_for_member() {
+                true => self.frames.take_forwarded()?,
+                false => self.frames.take::<Request>()?.map(|request| (request, Bytes::new())),
+            };
+            let Some((request, compressed)) = taken else { break };
             (any, self.input) = (true, None);
             let is_watch = matches!(request.body, RequestBody::Watch { .. });
             let requests = if is_watch { &self.watches } else { &self.pending };
-            requests.push(self.dispatcher.start(request, before - self.frames.untaken_bytes()));
+            requests.push(self.dispatcher.start(
+                request,
+                compressed.into(),
+                before - self.frames.untaken_bytes(),
+            ));
         }
         Ok(any)
     }

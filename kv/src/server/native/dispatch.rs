@@ -17,6 +17,7 @@ use crate::server::memory::{Account, Charge, Pool, SMALL_BYTES, TINY_BYTES};
 use crate::server::service::{Admission, Admitted, Api, ReadFailure, Running, Service};
 use crate::server::usage::{Meter, Source, Stage};
 use crate::state_machine::Page;
+use crate::state_machine::compressed::Compressed;
 use crate::wire::{LeaseRequest, Outcome, ReadMode, Reply, Request, RequestBody, ServerReason};
 
 use super::{Origin, watch};
@@ -96,6 +97,10 @@ impl Dispatcher {
         Self { source: api.sender().0.cloned(), api, origin }
     }
 
+    pub(super) const fn is_for_member(&self) -> bool {
+        matches!(self.origin, Origin::Member)
+    }
+
     pub(super) fn account(&self) -> &Account {
         self.api.account()
     }
@@ -117,8 +122,8 @@ impl Dispatcher {
         }
     }
 
-    /// Starts a request whose frame had `bytes`.
-    pub(super) fn start(&self, request: Request, bytes: usize) -> Pending {
+    /// Starts a request whose frame had `bytes`. Only a member sends `compressed` values.
+    pub(super) fn start(&self, request: Request, compressed: Compressed, bytes: usize) -> Pending {
         let Request { id, timeout_ms, token, mut body } = request;
         let service = &self.api.service;
         let mut meter = Meter::default();
@@ -130,15 +135,12 @@ impl Dispatcher {
         let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
                 meter = self.meter(&body, reader.as_ref().unwrap_or(&Caller::Anonymous));
-                (
-                    self.dispatch(
-                        body,
-                        Duration::from_millis(timeout_ms.into()),
-                        reader.as_ref(),
-                        &mut meter,
-                    ),
-                    reader,
-                )
+                let timeout = Duration::from_millis(timeout_ms.into());
+                let work = match body {
+                    RequestBody::Propose(_) => self.propose(body, compressed, timeout, &mut meter),
+                    _ => self.dispatch(body, timeout, reader.as_ref(), &mut meter).map(Work::from),
+                };
+                (work, reader)
             }
             Err(reason) => (Err(reason), None),
         };
@@ -163,7 +165,7 @@ impl Dispatcher {
         timeout: Duration,
         reader: Option<&Caller>,
         meter: &mut Meter,
-    ) -> Result<Work, ServerReason> {
+    ) -> Result<Running, ServerReason> {
         let service = &self.api.service;
         let is_in_process = matches!(self.origin, Origin::InProcess);
         let running = match body {
@@ -176,7 +178,7 @@ impl Dispatcher {
                     reader.map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader.clone()));
                 watch::start(&api, &request, Duration::from_millis(wait_ms.into()))?
             }
-            RequestBody::Propose(_) => return self.propose(body, timeout, meter),
+
             RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => {
                 lead(service, is_in_process, body, timeout)?
             }
@@ -206,10 +208,16 @@ impl Dispatcher {
                 })
             }
         };
-        Ok(running.into())
+        Ok(running)
     }
 
-    fn propose(&self, body: RequestBody, timeout: Duration, meter: &mut Meter) -> Result<Work, ServerReason> {
+    fn propose(
+        &self,
+        body: RequestBody,
+        compressed: Compressed,
+        timeout: Duration,
+        meter: &mut Meter,
+    ) -> Result<Work, ServerReason> {
         let service = &self.api.service;
         let is_in_process = matches!(self.origin, Origin::InProcess);
         if !is_in_process {
@@ -219,13 +227,19 @@ impl Dispatcher {
             RequestBody::Propose(CommandBody::Operate { operation, .. }) => Some(operation),
             _ => None,
         };
-        let waiting = match self.api.admit_write(operation, matches!(self.origin, Origin::Member))? {
+        let forwarded = self.is_for_member().then_some(compressed);
+        let admission = self.api.admit_write(operation, forwarded.as_ref())?;
+        let start = move |service: &Arc<Service>, mut body| {
+            if is_in_process {
+                return lead(service, true, body, timeout);
+            }
+            let compressed = forwarded.unwrap_or_else(|| service.local.compress(&mut body));
+            service.lead(&body, &compressed, timeout)
+        };
+        let waiting = match admission {
             Admission::Now(admitted) => {
                 meter.enter(Stage::Consensus);
-                return Ok(Work {
-                    running: lead(service, is_in_process, body, timeout)?,
-                    _admitted: Some(admitted),
-                });
+                return Ok(Work { running: start(service, body)?, _admitted: Some(admitted) });
             }
             Admission::Later(waiting) => waiting,
         };
@@ -240,7 +254,7 @@ impl Dispatcher {
                 admitted => admitted,
             }?;
             meter.enter(Stage::Consensus);
-            let outcome = lead(&service, is_in_process, body, timeout)?.await;
+            let outcome = start(&service, body)?.await;
             record(&mut meter, &outcome);
             outcome
         })))
@@ -283,7 +297,7 @@ fn lead(
     if is_in_process {
         Ok(Running::new(Arc::clone(service).relay(body)))
     } else {
-        service.lead(&body, timeout)
+        service.lead(&body, &Compressed::default(), timeout)
     }
 }
 

@@ -10,6 +10,7 @@ use super::parts::Monitor;
 use crate::command::CommandBody;
 use crate::limits::operation_bytes;
 use crate::state_machine::ReadError;
+use crate::state_machine::compressed::Compressed;
 use crate::state_machine::copies::Copies;
 use crate::store::values::Outlook;
 use crate::wire::ServerReason;
@@ -104,13 +105,21 @@ impl Service {
 
     /// Refuses a command if a value that decides its effect is damaged. Its entry would hold up all later ones. Otherwise
     /// returns the copies for its entry.
-    pub(super) async fn read_deciding(&self, body: &CommandBody) -> Result<Copies, ServerReason> {
+    pub(super) async fn read_deciding(
+        &self,
+        body: &CommandBody,
+        compressed: &Compressed,
+    ) -> Result<Copies, ServerReason> {
         let CommandBody::Operate { caller, operation, .. } = body else { return Ok(Copies::default()) };
         let reader = &self.local.ready()?.reader;
         let read = || {
             let (reader, caller, operation) = (reader.clone(), caller.clone(), operation.clone());
-            let bytes_max =
-                self.local.options.requests.request_bytes_max.saturating_sub(operation_bytes(&operation));
+            let bytes_max = self
+                .local
+                .options
+                .requests
+                .request_bytes_max
+                .saturating_sub(operation_bytes(&operation) + compressed.encoded().len());
             self.local.range_workers.run(move || Ok(reader.read_deciding(&caller, &operation, bytes_max)?))
         };
         match self.after_repairs(read).await? {

@@ -46,6 +46,7 @@ use raft::core::{Reason, RequestError};
 use crate::client::{Client, ClientError, ClientReason};
 use crate::command::Caller;
 use crate::state_machine::RESULT_DAMAGED;
+use crate::state_machine::compressed::Compressed;
 use crate::version::ClusterVersion;
 use crate::watch::WatchHub;
 use crate::wire::{Outcome, Reply, RequestBody, ServerReason};
@@ -166,9 +167,9 @@ impl Service {
         let memory = Memory::new(limits.proposal_bytes_max);
         Arc::new_cyclic(|service: &Weak<Self>| {
             let (service, own) = (service.clone(), Arc::clone(&local));
-            let attempt = move |body: &RequestBody, timeout: Duration| -> Attempt {
+            let attempt = move |body: &RequestBody, compressed: &Compressed, timeout: Duration| -> Attempt {
                 let started = service.upgrade().ok_or_else(|| Reason::Stopped.into());
-                let running = started.and_then(|service| service.lead(body, timeout));
+                let running = started.and_then(|service| service.lead(body, compressed, timeout));
                 let own = Arc::clone(&own);
                 let named = move |outcome: Outcome| outcome.map_err(|error| error.map(|it| own.reason(it)));
                 Box::pin(running.unwrap_or_else(Running::refused).map(named))
@@ -202,10 +203,11 @@ impl Service {
     pub(crate) fn lead(
         self: &Arc<Self>,
         body: &RequestBody,
+        compressed: &Compressed,
         timeout: Duration,
     ) -> Result<Running, ServerReason> {
         match body {
-            RequestBody::Propose(command) => self.propose(command, timeout),
+            RequestBody::Propose(command) => self.propose(command, compressed, timeout),
             RequestBody::Lease(request) => Ok(self.lead_lease_request(*request, timeout)),
             other => self.lead_members(other.clone()),
         }

@@ -13,11 +13,12 @@ use super::parts::Data;
 use super::{Api, Running, Service};
 use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Command, CommandBody, Operation, OperationResult};
-use crate::limits::operation_bytes;
+use crate::limits::{LimitError, Limits, operation_bytes};
 use crate::server::memory::{Charge, Pool, TINY_BYTES};
 use crate::server::options::ServerLimits;
 use crate::server::usage::{Meter, Stage};
 use crate::state_machine::KvReader;
+use crate::state_machine::compressed::Compressed;
 use crate::state_machine::copies::Copies;
 use crate::state_machine::cost::{Cost, UNKNOWN_BYTES};
 use crate::wire::ServerReason;
@@ -76,11 +77,12 @@ impl Service {
     pub(super) fn propose(
         self: &Arc<Self>,
         body: &CommandBody,
+        compressed: &Compressed,
         timeout: Duration,
     ) -> Result<Running, ServerReason> {
-        let start = |service: &Self, body: &CommandBody, copies: Copies, _permit| {
+        let start = |service: &Self, body: &CommandBody, compressed: &Compressed, copies: Copies, _permit| {
             let raft = &service.local.ready()?.raft;
-            let payload = copies.with(Command::encode_body(service.local.stamp(), body));
+            let payload = copies.with(compressed.with(Command::encode_body(service.local.stamp(), body)));
             Ok(Running::Proposal { proposed: raft.propose_start(payload, body.growth())?, _permit })
         };
         let must_verify = self.must_verify(body);
@@ -89,20 +91,31 @@ impl Service {
             && !must_ask
             && let Some(permit) = self.writes.proposals.try_acquire()
         {
-            return start(self, body, Copies::default(), permit);
+            return start(self, body, compressed, Copies::default(), permit);
         }
-        let (service, body) = (Arc::clone(self), body.clone());
+        let (service, body, compressed) = (Arc::clone(self), body.clone(), compressed.clone());
         Ok(Running::new(async move {
             if must_ask {
                 service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
             }
             let copies = match must_verify {
-                true => service.local.in_time(timeout, service.read_deciding(&body)).await??,
+                true => service.local.in_time(timeout, service.read_deciding(&body, &compressed)).await??,
                 false => Copies::default(),
             };
             let permit = service.local.in_time(timeout, service.writes.proposals.acquire()).await?;
-            start(&service, &body, copies, permit)?.await
+            start(&service, &body, &compressed, copies, permit)?.await
         }))
+    }
+}
+
+/// Checks an operation from which values of `taken_bytes` were taken out.
+fn check_limits(limits: Limits, operation: &Operation, taken_bytes: usize) -> Result<(), LimitError> {
+    let max = limits.request_bytes_max;
+    match (Limits { request_bytes_max: max.saturating_sub(taken_bytes), ..limits }).check(operation) {
+        Err(LimitError::RequestTooLarge { bytes, .. }) => {
+            Err(LimitError::RequestTooLarge { bytes: bytes.saturating_add(taken_bytes), max })
+        }
+        checked => checked,
     }
 }
 
@@ -127,24 +140,29 @@ impl Data<'_> {
 }
 
 impl Api {
-    /// Checks a command against the limits. Commands about sessions have no operation. One that `has_waited` on the member that
-    /// forwards it does not wait again.
+    /// Checks a command against the limits. Commands about sessions have no operation. One that is `forwarded` comes with its
+    /// compressed values. It has waited on the other member, and does not wait again.
     pub(crate) fn admit_write(
         &self,
         operation: Option<&Operation>,
-        has_waited: bool,
+        forwarded: Option<&Compressed>,
     ) -> Result<Admission, ServerReason> {
         let (service, mut cost) = (&self.service, Cost::default());
         if let Some(operation) = operation {
             if operation.is_too_deep() {
                 return Err(ServerReason::Invalid("transactions are nested too deeply".to_owned()));
             }
-            service.local.options.requests.check(operation)?;
-            if let Some(node) = service.local.node().filter(|_| !has_waited) {
+            check_limits(
+                service.local.options.requests,
+                operation,
+                forwarded.map_or(0, Compressed::original_bytes),
+            )?;
+            if let Some(node) = service.local.node().filter(|_| forwarded.is_none()) {
                 cost = node.reader.cost(operation);
             }
         }
-        let bytes = COMMAND_BYTES + operation.map_or(0, operation_bytes) as u64;
+        let compressed_bytes = forwarded.map_or(0, |compressed| compressed.encoded().len());
+        let bytes = COMMAND_BYTES + (operation.map_or(0, operation_bytes) + compressed_bytes) as u64;
         let Cost { answer_bytes, rewrites } = cost;
         let bytes_max = self.account().memory().answer_bytes_max();
 
@@ -183,7 +201,7 @@ impl Api {
         let mut meter = Meter::of_operation(self.sender(), &operation, true);
         self.access().check(|_| Ok(())).await?;
         let waiting =
-            match self.admit_write(Some(&operation), false).map_err(|reason| self.local_error(reason))? {
+            match self.admit_write(Some(&operation), None).map_err(|reason| self.local_error(reason))? {
                 Admission::Now(_admitted) => return self.forward(operation, until_known, &mut meter).await,
                 Admission::Later(waiting) => waiting,
             };

@@ -50,12 +50,18 @@ impl BlockWriter {
 
     /// Adds the next row.
     pub(crate) fn push(&mut self, row: RowRef<'_>) {
-        let full = if self.values.as_mut().is_some_and(|values| values.take(row, || self.blocks.files())) {
-            self.separated_bytes += row.value.len() as u64;
-            self.builder.push(RowRef { value: &row.checksum(), ..row })
-        } else {
-            self.builder.push(row)
-        };
+        self.push_compressed(row, None);
+    }
+
+    /// Adds the next row, with the zstd frame of its value if there is one.
+    pub(crate) fn push_compressed(&mut self, row: RowRef<'_>, frame: Option<&[u8]>) {
+        let full =
+            if self.values.as_mut().is_some_and(|values| values.take(row, frame, || self.blocks.files())) {
+                self.separated_bytes += row.value.len() as u64;
+                self.builder.push(RowRef { value: &row.checksum(), ..row })
+            } else {
+                self.builder.push(row)
+            };
         if let Some(full) = full {
             self.add(full);
         }

@@ -64,7 +64,7 @@ pub(crate) struct ValueDir {
     pub(crate) path: PathBuf,
     pub(crate) table_copies: TableCopies,
     pub(crate) remains: Remains,
-    value_bytes_min: usize,
+    pub(crate) value_bytes_min: usize,
     pub(crate) file_bytes_max: u64,
     known: Mutex<Known>,
     /// Called when damage is found or suspected, and for the first file.

@@ -32,11 +32,25 @@ fn checksum(position: Position, payload: &[u8]) -> [u8; CRC_BYTES] {
     crc32c_append(salt, payload).to_le_bytes()
 }
 
-/// Makes the record of a value. It is compressed only if that saves an eighth, because each read pays for it.
+/// The zstd frame of a value. `None` unless it saves an eighth, because each read pays for it.
+pub(crate) fn compress(value: &[u8]) -> Option<Vec<u8>> {
+    let frame = COMPRESSOR.with_borrow_mut(|compressor| compressor.as_mut()?.compress(value).ok());
+    frame.filter(|frame| frame.len() < value.len() - value.len() / 8)
+}
+
+/// The value in a frame. `None` if it does not have this length; no more memory than that is taken.
+pub(crate) fn decompress(frame: &[u8], value_bytes: usize) -> Option<Bytes> {
+    let value = DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(frame, value_bytes));
+    value.ok().filter(|value| value.len() == value_bytes).map(Bytes::from)
+}
+
+/// Makes the record of a value.
 pub(crate) fn encode(position: Position, value: &[u8]) -> Vec<u8> {
-    let compressed = COMPRESSOR.with_borrow_mut(|compressor| compressor.as_mut()?.compress(value).ok());
-    let payload =
-        compressed.as_deref().filter(|it| it.len() < value.len() - value.len() / 8).unwrap_or(value);
+    with_payload(position, compress(value).as_deref().unwrap_or(value))
+}
+
+/// Makes the record of a frame, or of a value that stays as it is.
+pub(crate) fn with_payload(position: Position, payload: &[u8]) -> Vec<u8> {
     [&checksum(position, payload)[..], payload].concat()
 }
 
@@ -50,8 +64,7 @@ pub(crate) fn decode(record: Bytes, value_bytes: u32) -> Option<Bytes> {
     if payload.len() == value_bytes {
         return Some(record.slice(CRC_BYTES..));
     }
-    let value = DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(payload, value_bytes));
-    value.ok().filter(|value| value.len() == value_bytes).map(Bytes::from)
+    decompress(payload, value_bytes)
 }
 
 #[cfg(test)]

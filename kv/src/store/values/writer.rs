@@ -17,8 +17,14 @@ impl ValueWriter {
         Self { dir, unwritten: vec![Content::default()] }
     }
 
-    /// Takes the value of the next row, if it belongs into a file. `files` gives those that the store has.
-    pub(crate) fn take(&mut self, row: RowRef<'_>, files: impl FnOnce() -> FileList) -> bool {
+    /// Takes the value of the next row, if it belongs into a file. It is compressed here unless it comes with its `frame`. `files` gives
+    /// those that the store has.
+    pub(crate) fn take(
+        &mut self,
+        row: RowRef<'_>,
+        frame: Option<&[u8]>,
+        files: impl FnOnce() -> FileList,
+    ) -> bool {
         if row.is_separated() || !self.dir.is_large(&row.stamp) {
             return false;
         }
@@ -34,7 +40,11 @@ impl ValueWriter {
             self.end();
         }
         if let Some(content) = self.unwritten.last_mut() {
-            content.push(position, &record::encode(position, row.value));
+            let record = match frame {
+                Some(frame) => record::with_payload(position, frame),
+                None => record::encode(position, row.value),
+            };
+            content.push(position, &record);
         }
         true
     }

@@ -96,6 +96,11 @@ impl Checkpoints {
         }
     }
 
+    /// How much is applied between two checkpoints.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(crate) fn last(&self) -> LogId {
         self.last
     }

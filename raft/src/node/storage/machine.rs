@@ -311,6 +311,24 @@ impl<S: StateMachine> MachineWorker<S> {
     }
 }
 
+/// Divides a group into parts that each [expand](StateMachine::expansion_bytes) by about `bytes_max` at most.
+pub(super) fn divide<R>(
+    (mut entries, mut waiters): Group<R>,
+    bytes_max: u64,
+    expansion_bytes: impl Fn(&Entry) -> u64,
+) -> impl Iterator<Item = Group<R>> {
+    let (mut later, mut bytes) = (Vec::new(), 0);
+    for at in (1..entries.len()).rev() {
+        bytes += expansion_bytes(&entries[at]);
+        if bytes >= bytes_max.max(1) && !crate::mutant!("expansion-unbounded") {
+            crate::sometimes!("apply/group-divided");
+            later.push((entries.split_off(at), waiters.split_off(at)));
+            bytes = 0;
+        }
+    }
+    std::iter::once((entries, waiters)).chain(later.into_iter().rev())
+}
+
 /// The entries of a group that wait, if the state machine is blocked.
 type Rest<R> = Option<Group<R>>;
 
@@ -511,4 +529,25 @@ fn machine_failed(error: &StateMachineError) -> String {
 
 fn failed(error: &StateMachineError) -> Completion {
     Completion::Failed(machine_failed(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Payload, Term};
+
+    #[test]
+    fn a_group_that_expands_is_divided_in_order() {
+        let divided = |expansion_bytes: u64| -> Vec<Vec<u64>> {
+            let entries =
+                (1..=7).map(|index| Entry { term: Term(1), index: Index(index), payload: Payload::Noop });
+            let group: Group<()> = (entries.collect(), (1..=7).map(|_| None).collect());
+            let parts =
+                divide(group, 100, |_| expansion_bytes).inspect(|it| assert_eq!(it.0.len(), it.1.len()));
+            parts.map(|(entries, _)| entries.iter().map(|entry| entry.index.0).collect()).collect()
+        };
+        assert_eq!(divided(0), [[1, 2, 3, 4, 5, 6, 7]]);
+        assert_eq!(divided(40), [vec![1], vec![2, 3, 4], vec![5, 6, 7]]);
+        assert_eq!(divided(100), [[1], [2], [3], [4], [5], [6], [7]]);
+    }
 }

@@ -250,7 +250,8 @@ impl<S: StateMachine> Storage<S> {
 
     /// Applies a group. Groups that are held back count toward the log in memory, so in the end proposals are refused.
     pub(crate) fn apply(&mut self, entries: Vec<Entry>, waiters: Vec<Waiter<S::Response>>) {
-        self.held_back.push_back((entries, waiters));
+        let bytes_max = self.checkpoints.bytes();
+        self.held_back.extend(machine::divide((entries, waiters), bytes_max, S::expansion_bytes));
         self.continue_applying();
     }
 
@@ -259,7 +260,7 @@ impl<S: StateMachine> Storage<S> {
         while !self.checkpoints.applying_must_wait()
             && let Some((entries, waiters)) = self.held_back.pop_front()
         {
-            self.checkpoints.given(entries.iter().map(Entry::size_bytes).sum());
+            self.checkpoints.given(entries.iter().map(|it| it.size_bytes() + S::expansion_bytes(it)).sum());
             self.snapshots.applying(&entries);
             self.machine.apply(entries, waiters);
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use etcd::proto::etcdserverpb::request_op::Request as Step;
 use etcd::proto::etcdserverpb::{self as pb};
 use kv::command::{Command, CommandBody, SessionStamp};
+use kv::state_machine::command_of;
 use raft::core::{Entry, Payload};
 
 use super::commands;
@@ -98,7 +99,9 @@ impl Replay {
             && term == entry.term.0
         {
             point.cluster_time_ms = point.cluster_time_ms.max(cluster_time_ms);
-        } else if let Ok(Command { cluster_time_ms, body }) = Command::decode(payload) {
+        } else if let Payload::Command(payload) = &entry.payload
+            && let Some(Command { cluster_time_ms, body }) = command_of(payload)
+        {
             point.cluster_time_ms = point.cluster_time_ms.max(cluster_time_ms);
             if self.sessions.admit(&body, entry.index.0, point.cluster_time_ms)
                 && let CommandBody::Operate { caller, operation, .. } = body
