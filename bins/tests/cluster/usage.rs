@@ -237,3 +237,28 @@ fn the_metrics_count_keys_watchers_and_requests_through_the_gateway() {
             && page.contains("mvcc_watch_stream_total 0\n")
     }));
 }
+
+#[test]
+fn the_metrics_count_written_bytes_by_cause() {
+    let node = Single::started(&[]);
+    let written = |cause: &str| -> u64 {
+        let (page, name) =
+            (http(&node.metrics, "GET /metrics", "", "").body, "raftkv_disk_written_bytes_total");
+        let line = page.lines().find_map(|line| line.strip_prefix(&format!("{name}{{cause=\"{cause}\"}} ")));
+        line.unwrap_or_else(|| panic!("{cause} is missing:\n{page}")).parse().unwrap()
+    };
+    run(eventually("the cluster has the newest version", || {
+        std::future::ready(
+            http(&node.metrics, "GET /metrics", "", "").body.contains("raftkv_cluster_version 4"),
+        )
+    }));
+    let (log, sled, checkpoints) = (written("log"), written("sled"), written("checkpoints"));
+    // Together they make a checkpoint due.
+    let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(350_000));
+    (0..9).for_each(|_| assert_eq!(node.post("kv/put", "", &put).status, 200));
+    run(eventually("a checkpoint is written", || {
+        std::future::ready(written("checkpoints") > checkpoints && written("sled") > sled)
+    }));
+    assert!((500..20_000).contains(&(written("log") - log)), "the values are compressed");
+    assert!(written("padding") > 9 * 2_000);
+}

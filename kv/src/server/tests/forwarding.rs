@@ -15,6 +15,9 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::*;
 use crate::command::OperationResult;
 use crate::dry_run::Danger;
+use crate::limits::LimitError;
+use crate::state_machine::compressed::Compressed;
+use crate::version::ClusterVersion;
 
 /// Stops the bytes that arrive on a connection.
 #[derive(Default)]
@@ -239,5 +242,54 @@ fn the_client_of_a_front_end_reaches_the_leader() {
         assert_eq!(client.leases().await.unwrap(), [lease]);
         client.session(PATIENCE).await.unwrap().put("k", "v").await.unwrap();
         assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
+    });
+}
+
+async fn finished(members: &[Member; 3]) {
+    let is_newest = |member: &Member| member.node.reader().cluster_version() == ClusterVersion::NEWEST;
+    let risen = async {
+        while !members.iter().all(is_newest) {
+            clock::sleep(&RealClock, Duration::from_millis(5)).await;
+        }
+    };
+    clock::timeout(&RealClock, PATIENCE, risen).await.unwrap();
+}
+
+#[test]
+fn a_large_value_is_compressed_in_the_log_whichever_way_it_comes() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let members = three(dir.path(), 100).await;
+        finished(&members).await;
+        let ([leader, follower, _], value) = (&members, vec![7; 100_000]);
+        let before = leader.node.reader().applied().index;
+        leader.api.data().operate(write("a", value.clone())).await.unwrap();
+        follower.api.data().operate(write("b", value.clone())).await.unwrap();
+        follower.api.client().put("c", value.clone()).await.unwrap();
+        let client = client(&leader.net.net, &[leader.node.client_address()]);
+        client.put("d", value.clone()).await.unwrap();
+
+        let entries = leader.node.raft().read_log(before, leader.node.reader().applied().index, 1 << 20);
+        let log_bytes: u64 = entries.unwrap().unwrap().iter().map(raft::core::Entry::size_bytes).sum();
+        assert!((1..2_000).contains(&log_bytes), "{log_bytes}");
+        for member in &members {
+            let found = member.api.client().range(all(), Consistency::Linearizable).await.unwrap();
+            assert_eq!(found.kvs.iter().filter(|pair| pair.value == value).count(), 4);
+        }
+    });
+}
+
+#[test]
+fn the_leader_applies_its_limit_to_the_original_size_of_forwarded_values() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _) = one(&net(), dir.path(), |server| server.requests.request_bytes_max = 10_000).await;
+        let refusal = |bytes| {
+            let mut operation = write("k", vec![7; bytes]);
+            let compressed = Compressed::take(&mut operation, 512);
+            Api::new(&node.server.service).admit_write(Some(&operation), Some(&compressed)).err()
+        };
+        assert_eq!(refusal(9_999), None);
+        assert_eq!(refusal(10_000), Some(LimitError::RequestTooLarge { bytes: 10_001, max: 10_000 }.into()));
     });
 }

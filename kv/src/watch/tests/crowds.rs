@@ -32,7 +32,7 @@ async fn step(batches: &AtomicUsize) -> usize {
 
 #[test]
 fn another_task_runs_after_each_few_batches_and_no_rate_limits_them() {
-    for (watchers, value_bytes, step_max) in [(10_000, 1, 64), (1_000, 200 << 10, 32)] {
+    for (watchers, value_bytes) in [(10_000, 1), (1_000, 200 << 10)] {
         run(async {
             let mut member = Member::new(1 << 20);
             let batches = crowd(&member, watchers, 1).await;
@@ -42,7 +42,7 @@ fn another_task_runs_after_each_few_batches_and_no_rate_limits_them() {
                 steps.push(step(&batches).await);
                 assert!(steps.len() < 2 * watchers, "the watchers wait for something else");
             }
-            assert!(steps.iter().all(|taken| *taken <= step_max), "{steps:?}");
+            assert!(steps.iter().all(|taken| *taken <= 64), "at most two rounds: {steps:?}");
             // The first round does not know how large its batches are.
             assert!(value_bytes == 1 || steps[10..].iter().all(|taken| *taken <= 4), "{steps:?}");
         });
