@@ -18,7 +18,7 @@ const FRAME: [u8; 10] = [0x28, 0xB5, 0x2F, 0xFD, 0x20, 100, 0x23, 0x03, 0x00, b'
 
 /// The payload of an entry whose frame has a wrong checksum, and perhaps a wrong length, number or content.
 fn payload(random: &mut Random) -> Vec<u8> {
-    let value_bytes: &[u8] = random.pick(&[&[100][..], &[99], &[0xFF, 0xFF, 0xFF, 0xFF, 0x0F]]);
+    let value_bytes = *random.pick(&[&[100][..], &[99], &[0xFF, 0xFF, 0xFF, 0xFF, 0x0F]]);
     let mut frame = FRAME;
     frame[*random.pick(&[0, 4, 5, 6, 9])] ^= *random.pick(&[0, 1, 0x80]);
     let frames = [&[*random.pick(&[0, 0, 1])], value_bytes, &[0; 4], &[FRAME.len() as u8], &frame].concat();
