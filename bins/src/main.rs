@@ -3,7 +3,6 @@
 //! Results go to stdout; errors and logs to stderr. With `--json`, errors go to stdout too, as `{"error", "outcome"}`.
 //! All commands use the same exit codes: 0 success, 1 negative answer, 2 error (nothing was done), 3 unknown outcome.
 
-mod bench;
 mod cli;
 mod commands;
 mod config;
@@ -93,7 +92,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Conflict(args) => commands::conflict::conflict(&args, global).await,
         Command::Recover(args) => commands::recover::recover(&args, global.json).await,
         Command::Check(args) => commands::check::check(&args, global.json),
-        Command::Bench(args) => bench::bench(args, global).await,
+        Command::Bench(args) => commands::bench::bench(args, global).await,
     }
 }
 

@@ -30,7 +30,7 @@ use crate::config::{
 };
 use crate::version::VERSION;
 
-pub(crate) use bench::{BenchArgs, BenchKind};
+pub(crate) use bench::BenchArgs;
 use etcd::EtcdArgs;
 pub(crate) use etcd::restored::{RestoredMembers, is_restored};
 pub(crate) use etcd::{JwtOptions, as_for_etcd};
@@ -311,7 +311,7 @@ impl Command {
             Self::Recover(_) | Self::Check(_) | Self::Migrate(_) => false,
             Self::Conflict(args) => args.other.is_none(),
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
-            Self::Bench(args) => matches!(args.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed),
+            Self::Bench(args) => args.options.needs_cluster(),
             _ => true,
         }
     }

@@ -1,6 +1,7 @@
-//! The commands other than `serve` and `bench`, and the client that they share.
+//! The commands other than `serve`, and the client that they share.
 
 pub(crate) mod answers;
+pub(crate) mod bench;
 pub(crate) mod check;
 pub(crate) mod condition;
 pub(crate) mod conflict;

@@ -155,10 +155,10 @@ pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String>
         ["remove_file", "remove_large_file", "remove_dir", "remove_dir_all", "remove_tree"];
     const PRODUCT: [&str; 4] = ["raft/src/", "kv/src/", "kv/etcd/src/", "bins/src/"];
     // The disk itself, and code that never sees a data directory.
-    const EXEMPT: [&str; 4] =
-        ["raft/src/disk/", "bins/src/bench/", "bins/src/net/unix.rs", "bins/src/commands/snapshot/part.rs"];
-    let is_below = |places: [&str; 4]| places.iter().any(|place| name.starts_with(place));
-    if !is_below(PRODUCT) || is_below(EXEMPT) || is_test_code(name) {
+    const EXEMPT: [&str; 3] =
+        ["raft/src/disk/", "bins/src/net/unix.rs", "bins/src/commands/snapshot/part.rs"];
+    let is_below = |places: &[&str]| places.iter().any(|place| name.starts_with(place));
+    if !is_below(&PRODUCT) || is_below(&EXEMPT) || is_test_code(name) {
         return Vec::new();
     }
     let mut violations = Vec::new();

@@ -8,18 +8,17 @@ use std::net::TcpListener;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv::client::{Client, ClientOptions};
 use rustix::param::clock_ticks_per_second;
+use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-use crate::cli::GlobalArgs;
-use crate::commands::client_with;
-use crate::commands::local::StopSignals;
-use crate::failure::Failure;
-use crate::serve::directory_bytes;
+use crate::signals::StopSignals;
+use crate::{BenchArgs, Failure, Host, failure};
 
 pub(super) const NODES: usize = 3;
 /// Ports from here up to [`PORTS_END`] are used. They are below those of outgoing connections, which could take the
@@ -82,8 +81,9 @@ fn cpu_time(stat: &str) -> Option<Duration> {
     Some(Duration::from_secs_f64(ticks as f64 / clock_ticks_per_second() as f64))
 }
 
-pub(super) fn failure(what: &str, error: &dyn std::fmt::Display) -> Failure {
-    Failure::NotDone(format!("cannot {what}: {error}"))
+/// CPU time of this process so far.
+pub(super) fn own_cpu() -> Option<Duration> {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().ok()
 }
 
 /// A directory that is removed when this is dropped.
@@ -126,26 +126,27 @@ pub(super) struct Cluster {
     has_etcd_flags: bool,
     program: Program,
     dir: Scratch,
+    host: Arc<dyn Host>,
 }
 
 impl Cluster {
-    /// Three stopped nodes with their data in a new directory below `parent`.
-    pub(super) fn new(parent: &Path, name: &str, program: Program) -> Result<Self, Failure> {
-        Self::of(NODES, parent, name, program)
+    /// Three stopped nodes with their data in a new directory below `--fdatasync-dir`.
+    pub(super) fn new(args: &BenchArgs, name: &str, program: Program) -> Result<Self, Failure> {
+        Self::of(NODES, args, name, program)
     }
 
     /// Like [`new`](Self::new), with any number of nodes. They get etcd's flags, so that one can be [added](Self::add).
     pub(super) fn like_etcd(
         nodes: usize,
-        parent: &Path,
+        args: &BenchArgs,
         name: &str,
         program: Program,
     ) -> Result<Self, Failure> {
-        Ok(Self { has_etcd_flags: true, ..Self::of(nodes, parent, name, program)? })
+        Ok(Self { has_etcd_flags: true, ..Self::of(nodes, args, name, program)? })
     }
 
-    fn of(founders: usize, parent: &Path, name: &str, program: Program) -> Result<Self, Failure> {
-        let dir = parent.join(format!(".raftkv-{name}-{}", std::process::id()));
+    fn of(founders: usize, args: &BenchArgs, name: &str, program: Program) -> Result<Self, Failure> {
+        let dir = args.fdatasync_dir.join(format!(".raftkv-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&dir).map_err(|e| failure("make a directory", &e))?;
         let dir = Scratch(dir);
         let nodes = std::iter::repeat_with(|| None).take(founders).collect();
@@ -156,6 +157,7 @@ impl Cluster {
             has_etcd_flags: false,
             program,
             dir,
+            host: Arc::clone(&args.host),
         })
     }
 
@@ -185,8 +187,8 @@ impl Cluster {
     }
 
     /// A client of all nodes.
-    pub(super) fn client(&self, args: &GlobalArgs, options: ClientOptions) -> Result<Client, Failure> {
-        client_with(&GlobalArgs { endpoints: self.endpoints(), ..args.clone() }, options)
+    pub(super) fn client(&self, timeout: Duration, options: ClientOptions) -> Result<Client, Failure> {
+        self.host.client(&self.endpoints(), timeout, options)
     }
 
     fn data_dir(&self, id: usize) -> PathBuf {
@@ -272,11 +274,7 @@ impl Cluster {
         signals: &mut StopSignals,
         measure: impl AsyncFnOnce(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let measured = tokio::select! {
-            biased;
-            () = signals.next() => None,
-            measured = Box::pin(measure(&mut self)) => Some(measured),
-        };
+        let measured = signals.interrupt(measure(&mut self)).await;
         if let Some(Err(_)) = measured {
             eprint!("{}", self.last_lines());
         }
@@ -330,7 +328,7 @@ impl Cluster {
         Usage {
             cpu: read("stat").and_then(|texts| texts.iter().map(|text| cpu_time(text)).sum()),
             rss: rss.map(|kib| kib << 10),
-            disk: self.ids().map(|id| directory_bytes(&self.data_dir(id))).max().unwrap_or(0),
+            disk: self.ids().map(|id| self.host.directory_bytes(&self.data_dir(id))).max().unwrap_or(0),
         }
     }
 
@@ -363,7 +361,7 @@ impl Cluster {
             let last = lines.split_at(lines.len().saturating_sub(LAST_LINES)).1;
             shown.push_str(&format!("--- log of node {id}\n{}\n", last.join("\n")));
         }
-        shown
+        self.host.escape(&shown)
     }
 }
 

@@ -7,7 +7,7 @@ use kv::client::ClientError;
 use kv::command::{KeyValue, Revision};
 use raft::clock::Monotonic;
 
-use super::super::key;
+use crate::key;
 
 /// The puts of one key. They are numbered from 1, and the number is part of the value.
 #[derive(Clone, Copy, Debug, Default)]

@@ -17,11 +17,13 @@ use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::SplitMix64;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, Program, failure};
-use super::{BenchArgs, Counts, FAILURE_PAUSE, FDATASYNCS, fdatasync, key, progress_bar, random_bytes};
-use crate::commands::answers::{ask_all, leader};
-use crate::commands::local::StopSignals;
-use crate::failure::Failure;
+use crate::cluster::{Cluster, Program};
+use crate::host::{leader, member_reports};
+use crate::requests::Counts;
+use crate::signals::StopSignals;
+use crate::{
+    BenchArgs, FAILURE_PAUSE, FDATASYNCS, Failure, failure, fdatasync, key, progress_bar, random_bytes,
+};
 use etcd::EtcdClient;
 use figures::{Figures, Reading, Run};
 
@@ -54,7 +56,7 @@ impl Store for Client {
     fn connect(cluster: &Cluster, args: &BenchArgs) -> Result<Vec<Self>, Failure> {
         let seeds = (0..connections(args)).map(|n| args.seed.wrapping_add(u64::from(n)));
         let options = |seed| ClientOptions { seed, ..ClientOptions::default() };
-        seeds.map(|seed| cluster.client(&args.global, options(seed))).collect()
+        seeds.map(|seed| cluster.client(args.host.timeout(), options(seed))).collect()
     }
 
     async fn put(&self, key: Bytes, value: Bytes) -> Result<u64, ClientError> {
@@ -71,7 +73,7 @@ impl Store for Client {
 
     async fn find_leader(&self) -> Option<u64> {
         // The client itself follows the leader.
-        leader(&ask_all(self, &[]).await).map(|report| report.term)
+        leader(member_reports(self).await.into_iter().flatten()).map(|report| report.term)
     }
 }
 
@@ -181,7 +183,7 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
         trial::<Client>(args, program, &mut signals).await?
     };
     runs.insert(0, ours);
-    if args.global.json {
+    if args.host.wants_json() {
         println!("{}", figures::json_of(args, connections(args), &runs));
     } else {
         println!("{}", figures::summary(args, &runs));
@@ -195,7 +197,7 @@ async fn trial<S: Store>(
     program: Program,
     signals: &mut StopSignals,
 ) -> Result<Run, Failure> {
-    let cluster = Cluster::new(&args.fdatasync_dir, "steady", program)?;
+    let cluster = Cluster::new(args, "steady", program)?;
     cluster.run(signals, async |cluster| measure::<S>(args, cluster).await).await
 }
 
@@ -253,7 +255,7 @@ async fn run_load<S: Store>(
 ) -> Vec<Figures> {
     let name = cluster.name();
     let say = |line: String| {
-        if !args.global.json {
+        if !args.host.wants_json() {
             progress.suspend(|| println!("{line}"))
         }
     };

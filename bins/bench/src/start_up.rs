@@ -13,17 +13,14 @@ use raft::clock::{self, Clock, RealClock};
 use rustix::fs::{Advice, fadvise};
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, Memory, NODES, Program, failure};
-use super::{BenchArgs, fdatasync, fill, key};
-use crate::cli::GlobalArgs;
-use crate::failure::Failure;
+use crate::cluster::{Cluster, Memory, NODES, Program};
+use crate::requests::fill;
+use crate::{BenchArgs, FDATASYNCS, Failure, failure, fdatasync, key};
 
 /// Pause between the first read and the measurement of memory.
 const MEMORY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout of the first read.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
-/// How many calls of `fdatasync` are measured.
-const FDATASYNCS: u64 = 200;
 
 /// How the nodes are stopped before a restart.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,11 +59,6 @@ async fn stop(cluster: &mut Cluster, shutdown: Shutdown) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Global options with a long timeout.
-fn with_long_timeout(args: &BenchArgs) -> GlobalArgs {
-    GlobalArgs { timeout: FIRST_READ_TIMEOUT, ..args.global.clone() }
-}
-
 /// Starts all nodes and returns the time until the first read is answered.
 async fn first_read(cluster: &mut Cluster, args: &BenchArgs) -> Result<Duration, Failure> {
     let options = ClientOptions {
@@ -75,7 +67,7 @@ async fn first_read(cluster: &mut Cluster, args: &BenchArgs) -> Result<Duration,
         backoff_max: Duration::from_millis(5),
         ..ClientOptions::default()
     };
-    let client = cluster.client(&with_long_timeout(args), options)?;
+    let client = cluster.client(FIRST_READ_TIMEOUT, options)?;
     let started_at = RealClock.now();
     cluster.start_all()?;
     loop {
@@ -109,7 +101,7 @@ fn drop_page_cache(dir: &Path) -> std::io::Result<()> {
 
 pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
     let program = Program::Raftkv { binary: args.raftkv.clone(), config: None };
-    let mut cluster = Cluster::new(&args.fdatasync_dir, "start-up", program)?;
+    let mut cluster = Cluster::new(args, "start-up", program)?;
     measure(args, &mut cluster).await.inspect_err(|_| eprint!("{}", cluster.last_lines()))
 }
 
@@ -117,9 +109,7 @@ async fn measure(args: &Rc<BenchArgs>, cluster: &mut Cluster) -> Result<(), Fail
     let disk = fdatasync::measure(cluster.dir(), FDATASYNCS).map_err(|e| failure("measure fdatasync", &e))?;
     cluster.start_all()?;
     let clients: Result<Vec<_>, _> = (0..16)
-        .map(|seed| {
-            cluster.client(&with_long_timeout(args), ClientOptions { seed, ..ClientOptions::default() })
-        })
+        .map(|seed| cluster.client(FIRST_READ_TIMEOUT, ClientOptions { seed, ..ClientOptions::default() }))
         .collect();
     let started_at = RealClock.now();
     fill(&clients?, args).await?;
@@ -133,7 +123,7 @@ async fn measure(args: &Rc<BenchArgs>, cluster: &mut Cluster) -> Result<(), Fail
     }
     stop(cluster, Shutdown::Clean).await?;
     let fdatasync_ms = disk.percentile_ms(0.5);
-    if args.global.json {
+    if args.host.wants_json() {
         let starts: Vec<_> = starts.iter().map(start_json).collect();
         println!(
             "{}",

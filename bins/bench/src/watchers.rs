@@ -13,10 +13,7 @@ use kv::watch::WatchRequest;
 use raft::blocking::{Blocking, RealBlocking};
 use tokio::sync::oneshot;
 
-use super::cluster::failure;
-use crate::cli::{BenchArgs, GlobalArgs};
-use crate::commands::client_with;
-use crate::failure::Failure;
+use crate::{BenchArgs, Failure, Host, failure};
 
 /// The number of watches on one connection. Each takes one of its concurrent requests.
 const PER_CONNECTION: u32 = 500;
@@ -39,7 +36,7 @@ impl Watchers {
         let runtime = runtime.map_err(|error| failure("start the watchers", &error))?;
         let (reported, (running, ended)) = (Arc::default(), oneshot::channel());
         let opened = runtime.spawn(open_all(
-            args.global.clone(),
+            Arc::clone(&args.host),
             args.seed,
             args.watchers,
             request,
@@ -58,7 +55,7 @@ impl Watchers {
 
 /// Starts a task for each of `count` watches.
 async fn open_all(
-    global: GlobalArgs,
+    host: Arc<dyn Host>,
     seed: u64,
     count: u32,
     request: WatchRequest,
@@ -66,7 +63,8 @@ async fn open_all(
 ) -> Result<(), Failure> {
     for connection in 0..count.div_ceil(PER_CONNECTION) {
         let seed = seed.wrapping_add(connection.into());
-        let client = client_with(&global, ClientOptions { seed, watch_wait: WAIT, ..Default::default() })?;
+        let options = ClientOptions { seed, watch_wait: WAIT, ..Default::default() };
+        let client = host.client(host.endpoints(), host.timeout(), options)?;
         for _ in 0..PER_CONNECTION.min(count - connection * PER_CONNECTION) {
             let (mut watch, reported) = (client.watch(request.clone()).await?, Arc::clone(&reported));
             tokio::spawn(async move {

@@ -21,11 +21,9 @@ use raft::clock::{self, Clock, Monotonic, RealClock};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use super::cluster::{Cluster, Memory, NODES, Program};
-use super::{BenchArgs, FAILURE_PAUSE, SHOW_EVERY, key, progress_bar};
-use crate::cli::GlobalArgs;
-use crate::commands::answers::{ask, leader};
-use crate::failure::Failure;
+use crate::cluster::{Cluster, Memory, NODES, Program};
+use crate::host::{leader, reports};
+use crate::{BenchArgs, FAILURE_PAUSE, Failure, SHOW_EVERY, key, progress_bar};
 use ledger::Ledger;
 
 /// The follower has caught up when it applies committed entries within this time.
@@ -53,7 +51,8 @@ impl Load {
         let mut writers = Vec::new();
         for own in 0..u64::from(args.clients) {
             let seed = args.seed.wrapping_add(own);
-            let client = cluster.client(&args.global, ClientOptions { seed, ..ClientOptions::default() })?;
+            let client =
+                cluster.client(args.host.timeout(), ClientOptions { seed, ..ClientOptions::default() })?;
             let numbers = (own..args.keys).step_by(args.clients as usize);
             writers.push(tokio::task::spawn_local(write(
                 client,
@@ -133,14 +132,14 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
         return Err(Failure::NotDone("there must be a key for each client: raise --keys".to_owned()));
     }
     let program = Program::Raftkv { binary: args.raftkv.clone(), config: args.node_config.clone() };
-    let mut cluster = Cluster::new(&args.fdatasync_dir, "catch-up", program)?;
+    let mut cluster = Cluster::new(args, "catch-up", program)?;
     let result = measure(args, &mut cluster).await;
     result.inspect_err(|_| eprint!("{}", cluster.last_lines()))
 }
 
 async fn measure(args: &BenchArgs, cluster: &mut Cluster) -> Result<(), Failure> {
     cluster.start_all()?;
-    let watch = cluster.client(&args.global, ClientOptions::default())?;
+    let watch = cluster.client(args.host.timeout(), ClientOptions::default())?;
     let progress = progress_bar(args.keys);
     let mut trial = Trial { args, cluster, watch, progress };
     let follower = trial.follower().await?;
@@ -187,8 +186,7 @@ async fn measure(args: &BenchArgs, cluster: &mut Cluster) -> Result<(), Failure>
 impl Trial<'_> {
     /// The reports of the nodes that answer.
     async fn reports(&self) -> Vec<NodeReport> {
-        let answers = ask(&self.watch, &self.cluster.endpoints()).await;
-        answers.into_iter().filter_map(|answer| answer.report.ok()).collect()
+        reports(&self.watch, &self.cluster.endpoints()).await
     }
 
     async fn report(&self, id: usize) -> Option<NodeReport> {
@@ -196,7 +194,7 @@ impl Trial<'_> {
     }
 
     async fn leader(&self) -> Option<usize> {
-        leader(&ask(&self.watch, &self.cluster.endpoints()).await).map(|report| report.id as usize)
+        leader(self.reports().await).map(|report| report.id as usize)
     }
 
     /// Any follower, once it follows a leader.
@@ -310,8 +308,8 @@ impl Trial<'_> {
         let mut digests = Vec::new();
         for endpoint in self.cluster.endpoints() {
             self.progress.set_message(format!("reading every key from {endpoint}"));
-            let args = GlobalArgs { endpoints: vec![endpoint], ..self.args.global.clone() };
-            let client = crate::commands::client(&args, 0)?;
+            let client =
+                self.args.host.client(&[endpoint], self.args.host.timeout(), ClientOptions::default())?;
             digests.push(self.read_all(&client, ledger, revision).await?);
         }
         let is_same = digests.windows(2).all(|pair| pair[0] == pair[1]);
@@ -365,7 +363,7 @@ async fn pause(length: Duration, deadline: Monotonic, reason: &str) -> Result<()
 
 impl Report {
     fn print(&self, args: &BenchArgs, ledger: &Ledger) {
-        if args.global.json {
+        if args.host.wants_json() {
             println!("{}", self.json(args, ledger));
         } else {
             print!("{}", self.text(args, ledger));

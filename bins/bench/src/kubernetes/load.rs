@@ -19,11 +19,10 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt};
 use tonic::transport::Channel;
 
-use super::super::cluster::failure;
-use super::super::histogram::Histogram;
-use super::super::{BenchArgs, FAILURE_PAUSE, grpc};
 use super::objects::{Kind, Values};
-use crate::failure::Failure;
+use crate::histogram::Histogram;
+use crate::{BenchArgs, FAILURE_PAUSE, grpc};
+use crate::{Failure, failure};
 
 /// The timeout of a request. The compaction of a large store takes minutes.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(600);
@@ -72,8 +71,9 @@ pub(super) struct Load {
 impl Load {
     /// The load of a Kubernetes cluster with this many nodes.
     pub(super) fn new(args: &Rc<BenchArgs>, nodes: u64, endpoints: &[String]) -> Result<Rc<Self>, Failure> {
-        let connect =
-            |endpoint: &String| Kind::ALL.iter().map(|_| grpc::channel(endpoint, TIMEOUT)).collect();
+        let connect = |endpoint: &String| {
+            Kind::ALL.iter().map(|_| grpc::channel(&*args.host, endpoint, TIMEOUT)).collect()
+        };
         let (writes, gets, lists) = (Histogram::new(), Histogram::new(), Histogram::new());
         Ok(Rc::new(Self {
             args: Rc::clone(args),

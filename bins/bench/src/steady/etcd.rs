@@ -11,10 +11,10 @@ use kv::client::{ClientError, ClientReason};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::super::cluster::Cluster;
-use super::super::grpc;
 use super::{BenchArgs, Store, connections};
-use crate::failure::Failure;
+use crate::Failure;
+use crate::cluster::Cluster;
+use crate::grpc;
 
 /// A client with one connection to each node. It sends its requests to the leader.
 #[derive(Clone)]
@@ -44,7 +44,9 @@ impl EtcdClient {
 impl Store for EtcdClient {
     fn connect(cluster: &Cluster, args: &BenchArgs) -> Result<Vec<Self>, Failure> {
         let leader = Rc::new(Cell::new(0));
-        let node = |endpoint: String| grpc::channel(&endpoint, args.global.timeout).map(|it| (endpoint, it));
+        let node = |endpoint: String| {
+            grpc::channel(&*args.host, &endpoint, args.host.timeout()).map(|it| (endpoint, it))
+        };
         let client = |_| {
             let nodes = cluster.endpoints().into_iter().map(node).collect::<Result<_, Failure>>()?;
             Ok(Self { nodes, leader: Rc::clone(&leader) })

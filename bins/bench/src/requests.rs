@@ -1,71 +1,54 @@
-//! `raftkv bench`: measures throughput and latency at the client.
+//! `raftkv bench put`, `get` and `mixed`: measure throughput and latency of a running cluster, at the client.
 //!
-//! Each client sends its next request when the last one is answered. All clients share this thread, to take little CPU
-//! time from nodes on the same machine. The nodes report the CPU time that they used. The bare disk is measured before
-//! and after the load.
-
-mod catch_up;
-mod cluster;
-mod fdatasync;
-mod grpc;
-mod histogram;
-mod kubernetes;
-mod start_up;
-mod steady;
-mod watchers;
+//! Each client sends its next request when the last one is answered. The nodes report the CPU time that they used. The bare disk
+//! is measured before and after the load.
 
 use std::cell::RefCell;
-use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use kv::client::{Client, ClientError, ClientOptions, Writer};
 use kv::command::KeyRange;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::SplitMix64;
 use serde_json::json;
-use tokio::task::LocalSet;
 
-use crate::cli::{BenchArgs, BenchKind, GlobalArgs};
-use crate::commands::answers::ask_all;
-use crate::commands::{REFUSED_TIMEOUT, client_with};
-use crate::failure::Failure;
-use histogram::Histogram;
-use watchers::Watchers;
+use crate::histogram::Histogram;
+use crate::host::member_reports;
+use crate::watchers::Watchers;
+use crate::{
+    BenchArgs, BenchKind, FAILURE_PAUSE, FDATASYNCS, Failure, SHOW_EVERY, fdatasync, key, progress_bar,
+};
 
-/// `fdatasync` calls before the load, and again after it.
-const FDATASYNCS: u64 = 200;
-/// How often to update the progress bar.
-const SHOW_EVERY: Duration = Duration::from_millis(200);
+/// The benchmark gives up when no node has listened for this long.
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keys removed by one command at the end.
 const REMOVED_AT_ONCE: usize = 10_000;
-/// Pause of a client after a failure.
-const FAILURE_PAUSE: Duration = Duration::from_millis(10);
 /// How long the sessions last that write the initial data, if this process dies.
 const SESSION_TTL: Duration = Duration::from_secs(60);
 
 /// The results of all clients so far.
-struct Counts {
-    puts: Histogram,
-    gets: Histogram,
+pub(crate) struct Counts {
+    pub(crate) puts: Histogram,
+    pub(crate) gets: Histogram,
     /// Requests that failed, with the last error.
-    failed: u64,
-    unknown: u64,
-    last_error: Option<String>,
+    pub(crate) failed: u64,
+    pub(crate) unknown: u64,
+    pub(crate) last_error: Option<String>,
 }
 
 impl Counts {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { puts: Histogram::new(), gets: Histogram::new(), failed: 0, unknown: 0, last_error: None }
     }
 
-    fn done(&self) -> u64 {
+    pub(crate) fn done(&self) -> u64 {
         self.puts.count() + self.gets.count()
     }
 
-    fn merge(&mut self, later: &Self) {
+    pub(crate) fn merge(&mut self, later: &Self) {
         self.puts.merge(&later.puts);
         self.gets.merge(&later.gets);
         self.failed += later.failed;
@@ -73,26 +56,13 @@ impl Counts {
         self.last_error = later.last_error.clone().or(self.last_error.take());
     }
 
-    fn fail(&mut self, error: &ClientError) {
+    pub(crate) fn fail(&mut self, error: &ClientError) {
         match error {
             ClientError::Unknown(_) => self.unknown += 1,
             ClientError::NotDone(_) => self.failed += 1,
         }
         self.last_error = Some(error.to_string());
     }
-}
-
-fn random_bytes(random: &mut SplitMix64, count: usize) -> Bytes {
-    let mut bytes = Vec::with_capacity(count + 8);
-    while bytes.len() < count {
-        bytes.extend_from_slice(&random.next_u64().to_le_bytes());
-    }
-    bytes.truncate(count);
-    bytes.into()
-}
-
-fn key(number: u64) -> Bytes {
-    format!("bench/{number:012}").into()
 }
 
 /// Runs one client until `end`.
@@ -125,7 +95,7 @@ async fn load(client: Client, args: Rc<BenchArgs>, number: u64, end: Monotonic, 
 }
 
 /// Writes every key, in sessions, so that a change of leader does no harm.
-async fn fill(clients: &[Client], args: &Rc<BenchArgs>) -> Result<(), Failure> {
+pub(crate) async fn fill(clients: &[Client], args: &Rc<BenchArgs>) -> Result<(), Failure> {
     let value = Bytes::from(vec![b'v'; args.value_size as usize]);
     let workers = 64;
     let tasks = (0..workers).map(|worker| {
@@ -155,14 +125,6 @@ async fn remove_keys(client: &Client, keys: u64) -> Result<u64, ClientError> {
     Ok(removed)
 }
 
-fn progress_bar(length: u64) -> ProgressBar {
-    let progress = ProgressBar::new(length);
-    if let Ok(style) = ProgressStyle::with_template("{bar:30} {msg}") {
-        progress.set_style(style);
-    }
-    progress
-}
-
 async fn show(progress: &ProgressBar, counts: &RefCell<Counts>, begun: Monotonic, seconds: Duration) {
     loop {
         clock::sleep(&RealClock, SHOW_EVERY).await;
@@ -179,24 +141,11 @@ async fn show(progress: &ProgressBar, counts: &RefCell<Counts>, begun: Monotonic
 }
 
 /// Total CPU time of all nodes in microseconds, if all report it.
-async fn servers_cpu_us(client: &Client, endpoints: &[String]) -> Option<u64> {
-    let answers = ask_all(client, endpoints).await;
-    answers.iter().map(|a| a.report.as_ref().ok().and_then(|r| r.cpu_us)).sum()
+async fn servers_cpu_us(client: &Client) -> Option<u64> {
+    member_reports(client).await.into_iter().map(|report| report?.cpu_us).sum()
 }
 
-pub(crate) async fn bench(mut args: BenchArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    args.global = global.clone();
-    LocalSet::new().run_until(run(Rc::new(args))).await
-}
-
-async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
-    match args.kind {
-        BenchKind::StartUp => return start_up::run(&args).await.map(|()| ExitCode::SUCCESS),
-        BenchKind::CatchUp => return catch_up::run(&args).await.map(|()| ExitCode::SUCCESS),
-        BenchKind::Steady => return steady::run(&args).await.map(|()| ExitCode::SUCCESS),
-        BenchKind::Kubernetes => return kubernetes::run(&args).await.map(|()| ExitCode::SUCCESS),
-        BenchKind::Put | BenchKind::Get | BenchKind::Mixed => {}
-    }
+pub(crate) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
     let connections = args.connections.unwrap_or(args.clients).min(args.clients);
     let clients = (0..connections)
         .map(|n| {
@@ -207,7 +156,7 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
                 spread_reads: args.any,
                 ..ClientOptions::default()
             };
-            client_with(&args.global, options)
+            args.host.client(args.host.endpoints(), args.host.timeout(), options)
         })
         .collect::<Result<Vec<_>, _>>()?;
     let Some(first) = clients.first() else {
@@ -220,14 +169,14 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
     progress.set_message("connecting");
     if args.kind != BenchKind::Put {
         progress.set_message("writing the keys");
-        fill(&clients, &args).await?;
+        fill(&clients, args).await?;
     }
     // Every client connects to the leader before the measurement.
     for client in &clients {
         client.get(key(0)).await?;
     }
-    let watchers = Watchers::open(&args, first).await?;
-    let cpu_before = servers_cpu_us(first, &args.global.endpoints).await;
+    let watchers = Watchers::open(args, first).await?;
+    let cpu_before = servers_cpu_us(first).await;
 
     let counts = Rc::new(RefCell::new(Counts::new()));
     let begun = RealClock.now();
@@ -235,7 +184,7 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
     let tasks: Vec<_> = (0..u64::from(args.clients))
         .zip(clients.iter().cycle())
         .map(|(n, client)| {
-            tokio::task::spawn_local(load(client.clone(), Rc::clone(&args), n, end, Rc::clone(&counts)))
+            tokio::task::spawn_local(load(client.clone(), Rc::clone(args), n, end, Rc::clone(&counts)))
         })
         .collect();
     tokio::select! {
@@ -246,7 +195,7 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
     let elapsed = RealClock.now().since(begun);
     progress.finish_and_clear();
 
-    let cpu_after = servers_cpu_us(first, &args.global.endpoints).await;
+    let cpu_after = servers_cpu_us(first).await;
     let changes_reported = watchers.reported();
     drop(watchers);
     let after = fdatasync::measure(&args.fdatasync_dir, FDATASYNCS).map_err(sync_error)?;
@@ -259,7 +208,7 @@ async fn run(args: Rc<BenchArgs>) -> Result<ExitCode, Failure> {
         fdatasync_ms: [before.percentile_ms(0.5), after.percentile_ms(0.5)],
         removed,
     };
-    report.print(&args, &counts.borrow())
+    report.print(args, &counts.borrow())
 }
 
 struct Report {
@@ -275,12 +224,12 @@ struct Report {
 }
 
 impl Report {
-    fn print(&self, args: &BenchArgs, counts: &Counts) -> Result<ExitCode, Failure> {
+    fn print(&self, args: &BenchArgs, counts: &Counts) -> Result<(), Failure> {
         let rate = counts.done() as f64 / self.elapsed.as_secs_f64();
         // Seconds per thousand operations.
         let cpu = self.cpu_us.filter(|_| counts.done() > 0).map(|us| us as f64 / 1e3 / counts.done() as f64);
         let kind = format!("{:?}", args.kind).to_lowercase();
-        if args.global.json {
+        if args.host.wants_json() {
             println!(
                 "{}",
                 json!({
@@ -336,16 +285,18 @@ impl Report {
             );
             match &self.removed {
                 Ok(removed) => println!("  {removed} keys removed"),
-                Err(error) => println!("  the keys that begin with bench/ are still there: {error}"),
+                Err(error) => {
+                    args.host.print(&format!("  the keys that begin with bench/ are still there: {error}"))?
+                }
             }
         }
         match &counts.last_error {
             Some(error) if counts.done() == 0 => Err(Failure::NotDone(error.clone())),
             Some(error) => {
-                eprintln!("raftkv: some requests failed; last: {error}");
-                Ok(ExitCode::SUCCESS)
+                args.host.warn(&format!("some requests failed; last: {error}"));
+                Ok(())
             }
-            None => Ok(ExitCode::SUCCESS),
+            None => Ok(()),
         }
     }
 }

@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -20,12 +21,10 @@ use indicatif::ProgressBar;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, NODES, Program, failure};
-use super::histogram::Histogram;
-use super::{BenchArgs, grpc, progress_bar};
-use crate::commands::local::StopSignals;
-use crate::failure::Failure;
-use crate::output;
+use crate::cluster::{Cluster, NODES, Program};
+use crate::histogram::Histogram;
+use crate::signals::StopSignals;
+use crate::{BenchArgs, Failure, Host, failure, grpc, progress_bar};
 use load::{Load, TIMEOUT};
 use objects::{Kind, bytes_per_node};
 use report::Run;
@@ -65,14 +64,14 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
     // etcd runs first, so that a wrong path is reported at once.
     for program in args.etcd.clone().map(Program::Etcd).into_iter().chain([ours]) {
         let members = if args.objects.is_some() { 1 } else { NODES };
-        let cluster = Cluster::like_etcd(members, &args.fdatasync_dir, "kubernetes", program)?;
+        let cluster = Cluster::like_etcd(members, args, "kubernetes", program)?;
         let measure = async |cluster: &mut Cluster| Trial::new(args, nodes, cluster)?.measure(rate).await;
         runs.insert(0, cluster.run(&mut signals, measure).await?);
     }
-    if args.global.json {
-        output::print_json(&report::json(args, nodes, rate, &runs))
+    if args.host.wants_json() {
+        args.host.print(&report::json(args, nodes, rate, &runs).to_string())
     } else {
-        output::print(report::text(args, nodes, rate, &runs).trim_end().as_bytes())
+        args.host.print(report::text(args, nodes, rate, &runs).trim_end())
     }
 }
 
@@ -109,6 +108,10 @@ impl<'a> Trial<'a> {
             device_before,
             run,
         })
+    }
+
+    fn host(&self) -> Arc<dyn Host> {
+        Arc::clone(&self.args.host)
     }
 
     async fn measure(mut self, rate: Option<u32>) -> Result<Run, Failure> {
@@ -247,7 +250,7 @@ impl<'a> Trial<'a> {
         self.cluster.start_all()?;
         let mut reads = JoinSet::new();
         for endpoint in self.cluster.endpoints() {
-            reads.spawn_local(first_read(endpoint, self.load.revision.get()));
+            reads.spawn_local(first_read(self.host(), endpoint, self.load.revision.get()));
         }
         let first = async move {
             let first = reads.join_next().await.and_then(Result::ok);
@@ -259,22 +262,23 @@ impl<'a> Trial<'a> {
     }
 
     async fn until_all_answer(&mut self, what: &str) -> Result<(), Failure> {
-        let all = all_answer(self.cluster.endpoints(), self.load.revision.get());
+        let all = all_answer(self.host(), self.cluster.endpoints(), self.load.revision.get());
         self.phase(what, |_| None, all).await.map(drop)
     }
 
     /// Adds a member, and measures the time from its start until it answers.
     async fn add_member(&mut self) -> Result<(), Failure> {
         let (others, revision) = (self.cluster.endpoints(), self.load.revision.get());
+        let host = self.host();
         let (id, peer_url) = self.cluster.add()?;
         let announce = async {
-            announce_member(&others[0], peer_url).await?;
+            announce_member(&*host, &others[0], peer_url).await?;
             // etcd's new member stops if the one that it asks does not know it yet.
-            all_answer(others.clone(), revision).await
+            all_answer(Arc::clone(&host), others.clone(), revision).await
         };
         self.phase("adding a member", |_| None, announce).await?;
         self.cluster.start(id)?;
-        let new = first_read(self.cluster.endpoints().swap_remove(id - 1), revision);
+        let new = first_read(host, self.cluster.endpoints().swap_remove(id - 1), revision);
         // After an overload, a new member of etcd may never answer. The other figures are good even so.
         let patience =
             ADD_PATIENCE + Duration::from_secs(self.object_bytes / NEW_MEMBER_BYTES_PER_SECOND_MIN);
@@ -325,11 +329,11 @@ fn latency_ms(latencies: &Histogram, share: f64) -> Option<f64> {
 
 /// Waits until a member answers the linearizable read of a node object. It must have reached `revision`, which is 0 before the
 /// first write.
-async fn first_read(endpoint: String, revision: i64) -> Result<(), Failure> {
+async fn first_read(host: Arc<dyn Host>, endpoint: String, revision: i64) -> Result<(), Failure> {
     let deadline = RealClock.now() + TIMEOUT;
     let request = pb::RangeRequest { key: Kind::Node.key(0), ..Default::default() };
     let found = loop {
-        match grpc::kv(&grpc::channel(&endpoint, POLL_TIMEOUT)?).range(request.clone()).await {
+        match grpc::kv(&grpc::channel(&*host, &endpoint, POLL_TIMEOUT)?).range(request.clone()).await {
             Ok(found) => break found.into_inner(),
             Err(status) if RealClock.now() > deadline => {
                 return Err(failure(&format!("read from {endpoint}"), &status.message()));
@@ -345,16 +349,16 @@ async fn first_read(endpoint: String, revision: i64) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn all_answer(endpoints: Vec<String>, revision: i64) -> Result<(), Failure> {
+async fn all_answer(host: Arc<dyn Host>, endpoints: Vec<String>, revision: i64) -> Result<(), Failure> {
     for endpoint in endpoints {
-        first_read(endpoint, revision).await?;
+        first_read(Arc::clone(&host), endpoint, revision).await?;
     }
     Ok(())
 }
 
 /// Does what `etcdctl member add` does.
-async fn announce_member(endpoint: &str, peer_url: String) -> Result<(), Failure> {
-    let mut client = ClusterClient::new(grpc::channel(endpoint, ADD_PATIENCE)?);
+async fn announce_member(host: &dyn Host, endpoint: &str, peer_url: String) -> Result<(), Failure> {
+    let mut client = ClusterClient::new(grpc::channel(host, endpoint, ADD_PATIENCE)?);
     let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner: false };
     let deadline = RealClock.now() + ADD_PATIENCE;
     loop {

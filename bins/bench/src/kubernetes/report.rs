@@ -2,8 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::super::BenchArgs;
-use crate::output::table;
+use crate::BenchArgs;
 
 /// One measured number.
 pub(super) struct Figure {
@@ -89,7 +88,7 @@ pub(super) fn text(args: &BenchArgs, nodes: u64, rate: Option<u32>, runs: &[Run]
         if args.random_values { "random" } else { "compressible" },
         rate.map_or("full speed".to_owned(), |rate| format!("{rate} writes per second")),
         args.seconds.as_secs_f64(),
-        table::aligned(&rows),
+        args.host.table(&rows),
         notes.collect::<String>()
     )
 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use raft::core::SplitMix64;
 
-use super::super::random_bytes;
+use crate::random_bytes;
 
 const FIELDS: &str = "metadata name namespace labels annotations ownerReferences apiVersion kind controller managedFields \
     manager operation fieldsType spec containers image ports containerPort protocol env valueFrom secretKeyRef resources \

@@ -5,11 +5,10 @@ use std::time::Duration;
 use raft::clock::{Clock, Monotonic, RealClock};
 use serde_json::{Map, Value, json};
 
-use super::super::Counts;
-use super::super::cluster::{Cluster, Usage};
-use super::super::histogram::Histogram;
 use super::BenchArgs;
-use crate::serve::cpu_us;
+use crate::cluster::{Cluster, Usage, own_cpu};
+use crate::histogram::Histogram;
+use crate::requests::Counts;
 
 const MIB: f64 = (1 << 20) as f64;
 /// The minimum width of a column.
@@ -75,7 +74,7 @@ pub(super) struct Reading {
 
 impl Reading {
     pub(super) fn take(cluster: &Cluster) -> Self {
-        let own_cpu = cpu_us().map(Duration::from_micros);
+        let own_cpu = own_cpu();
         Self { at: RealClock.now(), nodes: cluster.usage(), own_cpu }
     }
 }
