@@ -48,6 +48,10 @@ pub use gateway::json_routes;
 pub use messages::header::{cluster_id, member_id_in};
 #[cfg(not(madsim))]
 pub use monitoring::metrics::Metrics;
+// For `raftkv-bench`, which reads the threads of other processes.
+#[cfg(not(madsim))]
+#[doc(hidden)]
+pub use monitoring::threads::{ThreadTime, ThreadTimes};
 pub use services::upgrade::set_commit;
 
 /// The version of etcd that the API corresponds to. Programs read it to find out which features they can use.

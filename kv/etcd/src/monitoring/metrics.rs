@@ -31,6 +31,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::peers::{Peers, show_ids};
+use super::threads::ThreadCollector;
 use crate::ETCD_VERSION;
 use crate::messages::header::member_id;
 use crate::proto::raftkvpb::FollowReport;
@@ -323,6 +324,7 @@ impl Metrics {
         registry.register(Box::new(watch_streams.clone()))?;
         registry.register(Box::new(log_writes.clone()))?;
         registry.register(Box::new(ProcessCollector::for_self()))?;
+        registry.register(Box::new(ThreadCollector::new()?))?;
         let peers = Peers::new(&registry)?;
         Ok(Self {
             registry,

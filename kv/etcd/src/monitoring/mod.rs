@@ -3,4 +3,5 @@
 pub(crate) mod metrics;
 mod peers;
 pub(crate) mod probes;
+pub(crate) mod threads;
 mod ui;
