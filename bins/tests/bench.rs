@@ -1,4 +1,6 @@
-//! The benchmarks that start nodes of their own, with little data.
+//! The benchmarks, with little data. Those in this file start nodes of their own.
+
+mod existing;
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -8,6 +10,8 @@ use serde_json::Value;
 /// Runs `raftkv bench` on the disk of `dir`.
 fn bench(dir: &Path, args: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftkv"));
+    // The variable alone selects no cluster. If it did, nothing would listen there.
+    command.env("RAFTKV_ENDPOINTS", format!("unix://{}/absent", dir.display()));
     command.arg("bench").args(args.split(' ')).arg("--fdatasync-dir").arg(dir).output().unwrap()
 }
 
@@ -107,6 +111,28 @@ fn the_kubernetes_benchmark_lists_watches_restarts_and_adds_a_member() {
         kubernetes("--nodes 10 --seconds 2 --puts-per-second 100", &["list_seconds", "new_member_seconds"]);
     assert!(figures["writes_per_second"].as_f64() <= Some(100.0), "{figures}");
     assert_eq!(figures["events_missing"].as_f64(), Some(0.0), "{figures}");
+    check_threads(&figures, 3);
+}
+
+/// The threads of each member account for its CPU time, and their cores are scaled to 16,000 writes per second.
+fn check_threads(figures: &Value, count: usize) {
+    let (usage, number) = (&figures["under_load"], |value: &Value| value.as_f64().unwrap());
+    let members = usage["members"].as_array().unwrap();
+    assert_eq!(members.len(), count);
+    assert_eq!(members.iter().filter(|member| member["is_leader"] == true).count(), 1, "{usage}");
+    for member in members {
+        let threads = member["threads"].as_object().unwrap();
+        let (main, total) = (&threads["main"], number(&member["process"]["cpu_seconds"]));
+        assert!(number(&main["cpu_seconds"]) > 0.0 && threads["wal"]["count"] == 1, "{member}");
+        // Each thread's time is rounded to a hundredth of a second.
+        let sum: f64 = threads.values().map(|thread| number(&thread["cpu_seconds"])).sum();
+        assert!((sum - total).abs() < 0.05 + 0.02 * threads.len() as f64, "{member}");
+        let cores = number(&main["cpu_seconds"]) / number(&usage["writes"]) * 16_000.0;
+        assert!(
+            (number(&main["calculated_cores_at_16000_writes_per_second"]) - cores).abs() < 1e-6,
+            "{member}"
+        );
+    }
 }
 
 #[test]
@@ -115,9 +141,12 @@ fn the_kubernetes_benchmark_fills_and_compacts_a_single_member() {
         kubernetes("--objects 2MiB --history 3MiB --seconds 1 --random-values", &["disk_mib_compacted"]);
     let mib = |name: &str| figures[name].as_f64().unwrap() as u64;
     assert_eq!((mib("objects_mib"), mib("history_mib")), (2, 3));
-    for (args, expected) in
-        [("--objects 0", "--objects must be between"), ("--history 1GB", "--objects <SIZE>")]
-    {
+    for (args, expected) in [
+        ("--objects 0", "--objects must be between"),
+        ("--value-size 2MiB", "at most 1MiB"),
+        ("--only-etcd", "--etcd <PATH>"),
+        ("--history 1GB", "--objects <SIZE>"),
+    ] {
         let output = bench(Path::new("."), &format!("kubernetes {args}"));
         assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{args}: {output:?}");
     }

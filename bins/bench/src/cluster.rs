@@ -56,6 +56,28 @@ impl Memory {
     }
 }
 
+/// The id of a process. Its figures are `None` where the system does not report them.
+#[derive(Clone, Copy)]
+pub(super) struct Process(u32);
+
+impl Process {
+    pub(super) fn dir(self) -> PathBuf {
+        format!("/proc/{}", self.0).into()
+    }
+
+    pub(super) fn cpu(self) -> Option<Duration> {
+        cpu_time(&std::fs::read_to_string(self.dir().join("stat")).ok()?)
+    }
+
+    pub(super) fn written_bytes(self) -> Option<u64> {
+        self.number("io", "write_bytes:")
+    }
+
+    fn number(self, file: &str, name: &str) -> Option<u64> {
+        number_after(&std::fs::read_to_string(self.dir().join(file)).ok()?, name)
+    }
+}
+
 /// The number after `name`.
 fn number_after(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -322,11 +344,9 @@ impl Cluster {
 
     /// The resources that the running nodes use. Cheap enough to be called every second.
     pub(super) fn usage(&self) -> Usage {
-        let read = |name| self.process_files(name);
-        let rss =
-            read("status").and_then(|texts| texts.iter().map(|text| number_after(text, "VmRSS:")).max()?);
+        let rss = self.processes().map(|process| process.number("status", "VmRSS:")).max().flatten();
         Usage {
-            cpu: read("stat").and_then(|texts| texts.iter().map(|text| cpu_time(text)).sum()),
+            cpu: self.processes().map(Process::cpu).sum(),
             rss: rss.map(|kib| kib << 10),
             disk: self.ids().map(|id| self.host.directory_bytes(&self.data_dir(id))).max().unwrap_or(0),
         }
@@ -334,13 +354,12 @@ impl Cluster {
 
     /// The most bytes that any running node has written to disk since its start, if the system reports that.
     pub(super) fn written_bytes(&self) -> Option<u64> {
-        self.process_files("io")?.iter().map(|text| number_after(text, "write_bytes:")).max()?
+        self.processes().map(Process::written_bytes).max()?
     }
 
-    /// The file `/proc/PID/NAME` of each running node.
-    fn process_files(&self, name: &str) -> Option<Vec<String>> {
-        let processes = self.nodes.iter().flatten().filter_map(Child::id);
-        processes.map(|id| std::fs::read_to_string(format!("/proc/{id}/{name}")).ok()).collect()
+    /// The running nodes.
+    pub(super) fn processes(&self) -> impl Iterator<Item = Process> {
+        self.nodes.iter().flatten().filter_map(Child::id).map(Process)
     }
 
     /// Number of lines in the nodes' logs that contain `text`.

@@ -12,6 +12,7 @@ mod grpc;
 mod histogram;
 mod host;
 mod kubernetes;
+mod login;
 mod options;
 mod requests;
 mod signals;
@@ -87,7 +88,7 @@ pub async fn run(options: Options, host: Arc<dyn Host>) -> Result<ExitCode, Fail
             BenchKind::StartUp => start_up::run(&args).await?,
             BenchKind::CatchUp => catch_up::run(&args).await?,
             BenchKind::Steady => steady::run(&args).await?,
-            BenchKind::Kubernetes => kubernetes::run(&args).await?,
+            BenchKind::Kubernetes => return kubernetes::run(&args).await,
         }
         Ok(ExitCode::SUCCESS)
     };

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 
 use crate::Failure;
 
@@ -22,13 +23,17 @@ pub(crate) enum BenchKind {
     CatchUp,
     /// The cost of steady overwriting: latency, disk space, memory and CPU time. Runs its own cluster.
     Steady,
-    /// The load of Kubernetes' API servers: writes, lists, disk space, memory and recovery. Runs its own cluster.
+    /// The load of Kubernetes' API servers: writes, lists, CPU time by thread, disk space, memory and recovery. Runs its own
+    /// cluster, or with `--endpoints` measures an empty one of raftkv or etcd.
     Kubernetes,
 }
 
 /// The options of a benchmark, as a part of a command line. Times are in seconds, and sizes in bytes.
 #[derive(Debug, Args)]
 pub struct Options {
+    // It is first, because reading a field removes it from the matches.
+    #[command(flatten)]
+    given: Given,
     /// What to measure
     #[arg(value_enum)]
     pub(crate) kind: BenchKind,
@@ -80,6 +85,9 @@ pub struct Options {
     /// With `steady` and `kubernetes`: put the same load on nodes of this etcd binary, and compare
     #[arg(long, value_name = "PATH")]
     pub(crate) etcd: Option<PathBuf>,
+    /// With `kubernetes` and `--etcd`: measure only etcd
+    #[arg(long, requires = "etcd", conflicts_with_all = ["raftkv", "node_config"])]
+    pub(crate) only_etcd: bool,
     /// With `steady`: send the requests to raftkv over etcd's gRPC API, instead of its own protocol
     #[arg(long)]
     pub(crate) grpc: bool,
@@ -102,16 +110,74 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether the benchmark measures a cluster that is already running.
+    /// Whether the benchmark measures a cluster that is already running. `kubernetes` does so if the command line has the
+    /// program's own option with the id `endpoints`.
     pub fn needs_cluster(&self) -> bool {
-        matches!(self.kind, BenchKind::Put | BenchKind::Get | BenchKind::Mixed)
+        match self.kind {
+            BenchKind::Put | BenchKind::Get | BenchKind::Mixed => true,
+            BenchKind::StartUp | BenchKind::CatchUp | BenchKind::Steady => false,
+            // An exported variable must not turn a local measurement into a load on somebody's cluster.
+            BenchKind::Kubernetes => self.given.contains("endpoints"),
+        }
     }
 
     pub(crate) fn check(&self) -> Result<(), Failure> {
         if self.value_size > 1 << 20 {
             return Err(Failure::NotDone("--value-size must be at most 1MiB".to_owned()));
         }
+        if self.only_etcd && self.kind != BenchKind::Kubernetes {
+            return Err(Failure::NotDone("--only-etcd applies only to `bench kubernetes`".to_owned()));
+        }
+        if self.kind == BenchKind::Kubernetes && self.needs_cluster() {
+            for (ids, reason) in NOT_WITH_ENDPOINTS {
+                if let Some(id) = ids.iter().find(|id| self.given.contains(id)) {
+                    let flag = id.replace('_', "-");
+                    return Err(Failure::NotDone(format!(
+                        "--{flag} does not apply to `bench kubernetes --endpoints`: {reason}"
+                    )));
+                }
+            }
+        }
         Ok(())
+    }
+}
+
+/// The options that `kubernetes` refuses on a cluster that exists, and why.
+const NOT_WITH_ENDPOINTS: [(&[&str], &str); 3] = [
+    (&["etcd", "raftkv", "node_config", "fdatasync_dir"], "it starts no members"),
+    (&["objects", "history", "kill_leader"], "it kills no members; --nodes sets the size of the store"),
+    (&["connections", "keys", "reads", "any", "watchers", "grpc"], "it is for other benchmarks"),
+];
+
+/// The ids of the options that stand on the command line, unlike defaults and environment variables.
+#[derive(Debug)]
+struct Given(Vec<String>);
+
+impl Given {
+    fn contains(&self, id: &str) -> bool {
+        self.0.iter().any(|given| given == id)
+    }
+}
+
+impl FromArgMatches for Given {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let ids = matches.ids().map(ToString::to_string);
+        Ok(Self(ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine)).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.extend(Self::from_arg_matches(matches)?.0);
+        Ok(())
+    }
+}
+
+impl Args for Given {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
     }
 }
 

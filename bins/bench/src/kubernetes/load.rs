@@ -15,12 +15,15 @@ use etcd::proto::etcdserverpb::{self as pb, response_op, watch_request};
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::SplitMix64;
 use tokio::task::JoinSet;
-use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt};
 use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
 
-use super::objects::{Kind, Values};
+use super::objects::{Kind, REGISTRY, Values, bytes_per_node};
+use super::store::{ROOT, Store};
+use crate::grpc::describe;
 use crate::histogram::Histogram;
+use crate::login::Login;
 use crate::{BenchArgs, FAILURE_PAUSE, grpc};
 use crate::{Failure, failure};
 
@@ -56,6 +59,15 @@ struct Object {
 pub(super) struct Load {
     args: Rc<BenchArgs>,
     values: Values,
+    /// The prefix of all keys.
+    root: &'static str,
+    login: Rc<Login>,
+    /// The connection for compactions.
+    store: Store,
+    /// The size of the values of all objects.
+    pub(super) object_bytes: u64,
+    /// The lease of all events, once it is granted.
+    pub(super) lease: Cell<Option<i64>>,
     /// By member and kind.
     channels: Vec<Vec<Channel>>,
     /// By kind and number. Events are never written again, so they are not here.
@@ -69,8 +81,13 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// The load of a Kubernetes cluster with this many nodes.
-    pub(super) fn new(args: &Rc<BenchArgs>, nodes: u64, endpoints: &[String]) -> Result<Rc<Self>, Failure> {
+    /// The load of a Kubernetes cluster with this many nodes. There must be an endpoint.
+    pub(super) fn new(
+        args: &Rc<BenchArgs>,
+        nodes: u64,
+        endpoints: &[String],
+        login: Rc<Login>,
+    ) -> Result<Rc<Self>, Failure> {
         let connect = |endpoint: &String| {
             Kind::ALL.iter().map(|_| grpc::channel(&*args.host, endpoint, TIMEOUT)).collect()
         };
@@ -78,6 +95,11 @@ impl Load {
         Ok(Rc::new(Self {
             args: Rc::clone(args),
             values: Values::new(args.value_size, args.random_values),
+            root: if args.needs_cluster() { ROOT } else { REGISTRY },
+            store: Store::new(&*args.host, &login, &endpoints[0], TIMEOUT)?,
+            login,
+            object_bytes: nodes * bytes_per_node(args.value_size),
+            lease: Cell::new(None),
             channels: endpoints.iter().map(connect).collect::<Result<_, Failure>>()?,
             objects: Kind::ALL.map(|kind| vec![Object::default(); (nodes * kind.per_node()) as usize]),
             random: RefCell::new(SplitMix64::new(args.seed)),
@@ -103,7 +125,7 @@ impl Load {
     fn failed(&self, what: &str, status: &Status) {
         let mut results = self.results.borrow_mut();
         results.errors += 1;
-        results.last_error = Some(format!("{what}: {}", status.message()));
+        results.last_error = Some(format!("{what}: {}", describe(status)));
     }
 
     /// Runs a task for each client, until all have ended or one fails.
@@ -123,8 +145,9 @@ impl Load {
 
     /// Creates, updates or deletes an object. After a conflict, which follows a lost response, it tries again.
     async fn write(&self, client: usize, kind: Kind, number: u64, change: Change) -> Result<(), Status> {
-        let (key, new) = (kind.key(number), Object::default());
+        let (key, new) = (kind.key(self.root, number), Object::default());
         let known = &self.objects[kind as usize].get(number as usize).unwrap_or(&new).revision;
+        let send = async |channel: &Channel, txn| grpc::kv(channel).txn(txn).await;
         let only = |step| vec![pb::RequestOp { request: Some(step) }];
         loop {
             let (step, bytes) = match change {
@@ -158,7 +181,7 @@ impl Load {
             }];
             let read = Step::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() });
             let txn = pb::TxnRequest { compare, success: only(step), failure: only(read) };
-            let response = grpc::kv(self.channel(client, kind)).txn(txn).await?.into_inner();
+            let response = self.login.call(self.channel(client, kind), txn, send).await?;
             if response.succeeded {
                 let revision = response.header.map_or(0, |header| header.revision);
                 known.set(if bytes.is_some() { revision } else { 0 });
@@ -181,8 +204,8 @@ impl Load {
     async fn write_patiently(&self, client: usize, kind: Kind, number: u64) -> Result<(), Failure> {
         let deadline = RealClock.now() + FILL_PATIENCE;
         while let Err(status) = self.write(client, kind, number, Change::Put { lease: 0 }).await {
-            if RealClock.now() > deadline {
-                return Err(failure("write an object", &status.message()));
+            if RealClock.now() > deadline || is_permanent(&status) {
+                return Err(failure("write an object", &describe(&status)));
             }
             clock::sleep(&RealClock, FAILURE_PAUSE).await;
         }
@@ -233,8 +256,11 @@ impl Load {
         end: &Rc<Cell<Monotonic>>,
     ) -> Result<(), Failure> {
         let grant = pb::LeaseGrantRequest { ttl: EVENT_TTL_SECONDS, ..Default::default() };
-        let lease = LeaseClient::new(self.channel(0, Kind::Event).clone()).lease_grant(grant).await;
-        let lease = lease.map_err(|status| failure("grant a lease", &status.message()))?.into_inner().id;
+        let send =
+            async |channel: &Channel, grant| LeaseClient::new(channel.clone()).lease_grant(grant).await;
+        let lease = self.login.call(self.channel(0, Kind::Event), grant, send).await;
+        let lease = lease.map_err(|status| failure("grant a lease", &describe(&status)))?.id;
+        self.lease.set(Some(lease));
         let (begun, turns) = (RealClock.now(), Rc::new(Cell::new(0)));
         self.on_all_clients(|load, client| {
             let (end, turns) = (Rc::clone(end), Rc::clone(&turns));
@@ -280,19 +306,16 @@ impl Load {
         }
         self.results.borrow_mut().writes.add(RealClock.now().since(start));
         if turn.is_multiple_of(5) {
-            let (key, start) = (Kind::Pod.key(self.below(self.count(Kind::Pod))), RealClock.now());
-            match grpc::kv(self.channel(client, Kind::Pod))
-                .range(pb::RangeRequest { key, ..Default::default() })
-                .await
-            {
+            let (key, start) = (Kind::Pod.key(self.root, self.below(self.count(Kind::Pod))), RealClock.now());
+            match self.read_pods(client, pb::RangeRequest { key, ..Default::default() }).await {
                 Ok(_) => self.results.borrow_mut().gets.add(RealClock.now().since(start)),
                 Err(status) => self.failed("a read", &status),
             }
         }
     }
 
-    /// Starts the watches of all API servers, and the compactions.
-    pub(super) fn start_background(self: &Rc<Self>) -> JoinSet<()> {
+    /// Starts the watches of all API servers.
+    pub(super) fn start_watches(self: &Rc<Self>) -> JoinSet<()> {
         let (mut tasks, from) = (JoinSet::new(), self.revision.get() + 1);
         for (member, kind) in (0..self.channels.len()).flat_map(|member| Kind::ALL.map(|kind| (member, kind)))
         {
@@ -302,46 +325,53 @@ impl Load {
                 load.failed("a watch", &ended.err().unwrap_or_else(|| Status::aborted("the stream ended")));
             });
         }
-        let load = Rc::clone(self);
-        tasks.spawn_local(async move {
-            let mut compacted = 0;
-            loop {
-                let revision = load.revision.get();
-                clock::sleep(&RealClock, load.args.compact_every).await;
-                if std::mem::replace(&mut compacted, revision) < revision {
-                    load.compact(revision, false).await.unwrap_or_else(|it| load.failed("a compaction", &it));
-                }
-            }
-        });
         tasks
     }
 
-    /// With `physical`, etcd answers when it has removed the history from its database.
+    /// Compacts at intervals, up to the revision of the previous time. Ends only if another client has written keys, whose history
+    /// must stay.
+    pub(super) async fn keep_compacting(&self) -> Failure {
+        let mut compacted = 0;
+        loop {
+            let revision = self.revision.get();
+            clock::sleep(&RealClock, self.args.compact_every).await;
+            let foreign_keys =
+                if self.args.needs_cluster() { self.store.foreign_keys().await } else { Ok(0) };
+            match foreign_keys {
+                Ok(0) if revision > compacted => {
+                    compacted = revision;
+                    self.compact(revision, false).await.unwrap_or_else(|it| self.failed("a compaction", &it));
+                }
+                Ok(0) => {}
+                Ok(_) => return Failure::NotDone("stopped, because the store is in use".to_owned()),
+                Err(status) => self.failed("a compaction", &status),
+            }
+        }
+    }
+
+    /// See [`Store::compact`].
     pub(super) async fn compact(&self, revision: i64, physical: bool) -> Result<(), Status> {
-        grpc::kv(self.channel(0, Kind::Node))
-            .compact(pb::CompactionRequest { revision, physical })
-            .await
-            .map(drop)
+        self.store.compact(revision, physical).await
     }
 
     async fn watch(&self, member: usize, kind: Kind, start_revision: i64) -> Result<(), Status> {
-        let (key, range_end) = kind.bounds();
+        let (key, range_end) = kind.bounds(self.root);
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
         let request =
             pb::WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
-        let mut client =
-            WatchClient::new(self.channel(member, kind).clone()).max_decoding_message_size(usize::MAX);
-        let mut responses =
-            client.watch(tokio_stream::once(request).chain(tokio_stream::pending())).await?.into_inner();
+        let send = async |channel: &Channel, request: Request<pb::WatchRequest>| {
+            let requests = request.map(|first| tokio_stream::once(first).chain(tokio_stream::pending()));
+            let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+            let mut responses = client.watch(requests).await?;
+            // The first response has no events. etcd reports an expired token there, and not as a status.
+            responses.get_mut().message().await?.as_ref().map_or(Ok(()), check_not_cancelled)?;
+            Ok(responses)
+        };
+        let mut responses = self.login.call(self.channel(member, kind), request, send).await?;
         let mut last = 0;
         while let Some(response) = responses.message().await? {
-            if response.canceled {
-                let pb::WatchResponse { cancel_reason, compact_revision, .. } = response;
-                return Err(Status::aborted(format!(
-                    "cancelled at compaction {compact_revision} {cancel_reason}"
-                )));
-            }
+            check_not_cancelled(&response)?;
             for pair in response.events.iter().filter_map(|event| event.kv.as_ref()) {
                 if std::mem::replace(&mut last, pair.mod_revision) >= pair.mod_revision {
                     return Err(Status::data_loss("an event came twice or out of order"));
@@ -358,6 +388,11 @@ impl Load {
         (results.writes.count() * self.channels.len() as u64).saturating_sub(results.events)
     }
 
+    async fn read_pods(&self, client: usize, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+        let send = async |channel: &Channel, request| grpc::kv(channel).range(request).await;
+        self.login.call(self.channel(client, Kind::Pod), request, send).await
+    }
+
     /// Lists all pods after each pause, until `end`.
     pub(super) async fn keep_listing(&self, pause: Duration, end: Monotonic) {
         while RealClock.now() + pause < end {
@@ -372,11 +407,11 @@ impl Load {
 
     /// Reads all pods in pages of one revision.
     async fn list(&self) -> Result<(), Status> {
-        let (key, range_end) = Kind::Pod.bounds();
+        let (key, range_end) = Kind::Pod.bounds(self.root);
         let mut request = pb::RangeRequest { key, range_end, limit: PAGE_PODS, ..Default::default() };
         let mut left = None;
         loop {
-            let page = grpc::kv(self.channel(0, Kind::Pod)).range(request.clone()).await?.into_inner();
+            let page = self.read_pods(0, request.clone()).await?;
             if left.is_some_and(|left| left != page.count)
                 || (!page.more && page.count != page.kvs.len() as i64)
             {
@@ -389,6 +424,22 @@ impl Load {
             request.key = [&last.key[..], b"\0"].concat().into();
         }
     }
+}
+
+fn check_not_cancelled(response: &pb::WatchResponse) -> Result<(), Status> {
+    let pb::WatchResponse { canceled, cancel_reason, compact_revision, .. } = response;
+    if !canceled {
+        return Ok(());
+    }
+    let code =
+        if cancel_reason.contains("invalid auth token") { Code::Unauthenticated } else { Code::Aborted };
+    Err(Status::new(code, format!("cancelled at compaction {compact_revision} {cancel_reason}")))
+}
+
+/// Whether a write would fail in the same way again.
+fn is_permanent(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument)
+        || status.message().contains("database space exceeded")
 }
 
 /// A write to an object.

@@ -2,41 +2,40 @@
 //!
 //! Three members are filled with objects and put under [`load`]. Then all are killed and started again, and a fourth is
 //! added. With `--objects`, a single member is filled with objects and history, killed, and compacted under a light load.
-//! With `--etcd`, etcd does the same first.
+//! With `--etcd`, etcd does the same first. With `--endpoints`, a cluster that [exists](existing) is only filled and put under load.
 
+mod existing;
 mod load;
+mod members;
+mod meters;
 mod objects;
 mod report;
+mod store;
+mod trial;
 
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcd::ThreadTimes;
 use etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use etcd::proto::etcdserverpb::{self as pb};
-use indicatif::ProgressBar;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, NODES, Program};
-use crate::histogram::Histogram;
 use crate::signals::StopSignals;
-use crate::{BenchArgs, Failure, Host, failure, grpc, progress_bar};
+use crate::{BenchArgs, Failure, Host, failure, grpc};
 use load::{Load, TIMEOUT};
-use objects::{Kind, bytes_per_node};
-use report::Run;
+use meters::Reading;
+use objects::{Kind, REGISTRY, bytes_per_node};
+use report::{Cleanup, Run};
+use trial::{Members, SAMPLE_EVERY, Trial};
 
-/// How often memory and disk space are measured.
-const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// How often progress is printed if there is no terminal for a bar.
-const PRINT_EVERY: Duration = Duration::from_secs(10);
-/// The pause between two lists, unless the run is too short for that.
-const LIST_PAUSE: Duration = Duration::from_secs(10);
-/// How long watches may lag behind at the end of the load.
-const EVENTS_PATIENCE: Duration = Duration::from_secs(10);
 /// The pause between attempts to reach a member that starts, and the timeout of each.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,8 +47,10 @@ const NEW_MEMBER_BYTES_PER_SECOND_MIN: u64 = 20 << 20;
 const LIGHT_RATE: u32 = 200;
 /// The most nodes that `--objects` may stand for. This process keeps the revision of each object.
 const NODES_MAX: u64 = 1_000_000;
+/// The exit code of a run that has results, but could not clean up.
+const PARTLY_DONE: u8 = 3;
 
-pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
+pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<ExitCode, Failure> {
     let nodes = args.objects.map_or(args.nodes, |bytes| bytes.div_ceil(bytes_per_node(args.value_size)));
     if !(1..=NODES_MAX).contains(&nodes) {
         let most = NODES_MAX * bytes_per_node(args.value_size);
@@ -59,63 +60,88 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<(), Failure> {
         return Err(Failure::NotDone("a pod cannot be empty: raise --value-size".to_owned()));
     }
     let rate = args.puts_per_second.or(args.objects.map(|_| LIGHT_RATE));
+    let runs = if args.needs_cluster() {
+        vec![Box::pin(existing::run(args, nodes)).await?]
+    } else {
+        run_own_clusters(args, nodes, rate).await?
+    };
+    if args.host.wants_json() {
+        args.host.print(&report::json(args, nodes, rate, &runs).to_string())?;
+    } else {
+        args.host.print(report::text(args, nodes, rate, &runs).trim_end())?;
+    }
+    let has_left_data = runs.iter().any(|run| matches!(run.cleanup, Some(Cleanup::Failed(_))));
+    Ok(if has_left_data { PARTLY_DONE.into() } else { ExitCode::SUCCESS })
+}
+
+/// Returns raftkv's run first.
+async fn run_own_clusters(args: &Rc<BenchArgs>, nodes: u64, rate: Option<u32>) -> Result<Vec<Run>, Failure> {
+    args.host.warn(
+        "starting members on this machine; only --endpoints on the command line measures a running cluster",
+    );
     let (mut signals, mut runs) = (StopSignals::new()?, Vec::new());
     let ours = Program::Raftkv { binary: args.raftkv.clone(), config: args.node_config.clone() };
     // etcd runs first, so that a wrong path is reported at once.
-    for program in args.etcd.clone().map(Program::Etcd).into_iter().chain([ours]) {
+    for program in args.etcd.clone().map(Program::Etcd).into_iter().chain((!args.only_etcd).then_some(ours)) {
         let members = if args.objects.is_some() { 1 } else { NODES };
         let cluster = Cluster::like_etcd(members, args, "kubernetes", program)?;
-        let measure = async |cluster: &mut Cluster| Trial::new(args, nodes, cluster)?.measure(rate).await;
+        let measure = async |cluster: &mut Cluster| {
+            let load = Load::new(args, nodes, &cluster.endpoints(), Rc::default())?;
+            let (name, device_before) = (cluster.name(), device_written_bytes(&args.fdatasync_dir));
+            let members = Own { cluster, rss_max: None, disk_max: 0, device_before, threads: Vec::new() };
+            Trial::new(args, load, name, members).measure(rate).await
+        };
         runs.insert(0, cluster.run(&mut signals, measure).await?);
     }
-    if args.host.wants_json() {
-        args.host.print(&report::json(args, nodes, rate, &runs).to_string())
-    } else {
-        args.host.print(report::text(args, nodes, rate, &runs).trim_end())
-    }
+    Ok(runs)
 }
 
-/// The measurement of one server.
-struct Trial<'a> {
-    args: &'a BenchArgs,
+/// The members that the benchmark has started.
+struct Own<'a> {
     cluster: &'a mut Cluster,
-    load: Rc<Load>,
-    /// The size of the values of all objects.
-    object_bytes: u64,
-    progress: ProgressBar,
     /// The most that any member has taken so far, in bytes.
     rss_max: Option<u64>,
     disk_max: u64,
     /// What the disk had written at the beginning.
     device_before: Option<u64>,
-    run: Run,
+    /// For each of the first processes of raftkv. They are sampled often, so that short-lived threads count too.
+    threads: Vec<ThreadTimes>,
 }
 
-impl<'a> Trial<'a> {
-    fn new(args: &'a Rc<BenchArgs>, nodes: u64, cluster: &'a mut Cluster) -> Result<Self, Failure> {
-        let load = Load::new(args, nodes, &cluster.endpoints())?;
-        let run = Run { name: cluster.name(), figures: Vec::new(), notes: Vec::new() };
-        let (object_bytes, progress) = (nodes * bytes_per_node(args.value_size), progress_bar(100));
-        let device_before = device_written_bytes(&args.fdatasync_dir);
-        Ok(Self {
-            args,
-            cluster,
-            load,
-            object_bytes,
-            progress,
-            rss_max: None,
-            disk_max: 0,
-            device_before,
-            run,
-        })
+impl Members for Own<'_> {
+    fn sample(&mut self) -> Result<(), Failure> {
+        self.cluster.check_running()?;
+        let usage = self.cluster.usage();
+        (self.rss_max, self.disk_max) = (self.rss_max.max(usage.rss), self.disk_max.max(usage.disk));
+        self.threads.iter_mut().for_each(|threads| _ = threads.sample());
+        Ok(())
     }
 
+    /// CPU time comes from `/proc`, so that releases without a metric for it can be compared.
+    async fn read(&mut self, host: &dyn Host) -> Vec<Reading> {
+        let mut readings = meters::scrape(host, &self.cluster.endpoints()).await;
+        for (reading, process) in readings.iter_mut().zip(self.cluster.processes()) {
+            reading.cpu_seconds = process.cpu().map(|cpu| cpu.as_secs_f64());
+            reading.written_bytes = process.written_bytes().map(|bytes| bytes as f64);
+        }
+        for (reading, threads) in readings.iter_mut().zip(&mut self.threads) {
+            reading.threads = threads.sample().clone();
+        }
+        readings
+    }
+}
+
+impl Trial<'_, Own<'_>> {
     fn host(&self) -> Arc<dyn Host> {
         Arc::clone(&self.args.host)
     }
 
     async fn measure(mut self, rate: Option<u32>) -> Result<Run, Failure> {
-        self.cluster.start_all()?;
+        self.members.cluster.start_all()?;
+        if self.run.name == "raftkv" {
+            self.members.threads =
+                self.members.cluster.processes().map(|it| ThreadTimes::new(it.dir())).collect();
+        }
         self.until_all_answer("starting").await?;
         self.fill().await?;
         if self.args.objects.is_some() {
@@ -128,128 +154,39 @@ impl<'a> Trial<'a> {
             self.restart().await?;
             self.add_member().await?;
         }
-        self.progress.finish_and_clear();
-        Ok(self.run)
+        Ok(self.finish())
     }
 
-    /// Runs `work`, and returns how many seconds it took. Meanwhile this samples the members and shows progress. `done` tells
-    /// the share of the work that is done after some time, if that is known.
-    async fn phase(
-        &mut self,
-        what: &str,
-        done: impl Fn(Duration) -> Option<f64>,
-        work: impl Future<Output = Result<(), Failure>>,
-    ) -> Result<f64, Failure> {
-        let (begun, mut work) = (RealClock.now(), Box::pin(work));
-        let mut next_line = begun;
-        loop {
-            let elapsed = RealClock.now().since(begun);
-            let percent = done(elapsed).map(|share| (share.min(1.0) * 100.0) as u64);
-            let share = percent.map_or(String::new(), |percent| format!(", {percent} %"));
-            let line = format!("{}: {what}, {} s{share}", self.run.name, elapsed.as_secs());
-            if self.progress.is_hidden() && begun + elapsed >= next_line {
-                eprintln!("{line}");
-                next_line = begun + elapsed + PRINT_EVERY;
-            }
-            self.progress.set_position(percent.unwrap_or(0));
-            self.progress.set_message(line);
-            let ended = clock::timeout(&RealClock, SAMPLE_EVERY, &mut work).await;
-            let seconds = RealClock.now().since(begun).as_secs_f64();
-            self.cluster.check_running()?;
-            let usage = self.cluster.usage();
-            (self.rss_max, self.disk_max) = (self.rss_max.max(usage.rss), self.disk_max.max(usage.disk));
-            if let Ok(ended) = ended {
-                return ended.map(|()| seconds);
-            }
-        }
-    }
-
-    /// Writes the objects, and for a single member the history.
-    async fn fill(&mut self) -> Result<(), Failure> {
-        let (load, objects) = (Rc::clone(&self.load), self.object_bytes);
-        let history = self.args.objects.map_or(0, |_| self.args.history.unwrap_or(objects));
-        let all = objects.saturating_add(history);
-        let work = async {
-            load.fill().await?;
-            if history > 0 { load.update_until(all).await } else { Ok(()) }
-        };
-        let seconds = self.phase("filling", |_| Some(load.bytes.get() as f64 / all as f64), work).await?;
-        self.run.add_mib("objects_mib", "objects, MiB", objects);
-        if self.args.objects.is_some() {
-            self.run.add_mib("history_mib", "history, MiB", load.bytes.get().saturating_sub(objects));
-        }
-        self.run.add("fill_seconds", "time to write them, s", 1, seconds);
-        Ok(())
-    }
-
-    async fn run_load(&mut self, rate: Option<u32>) -> Result<(), Failure> {
-        let (load, duration, cpu_before) =
-            (Rc::clone(&self.load), self.args.seconds, self.cluster.usage().cpu);
-        let _background = load.start_background();
-        let end = Rc::new(Cell::new(RealClock.now() + duration));
-        let work = async {
-            let lists = load.keep_listing(LIST_PAUSE.min(duration / 3), end.get());
-            tokio::join!(biased; load.churn(rate, &end), lists).0?;
-            let deadline = RealClock.now() + EVENTS_PATIENCE;
-            while load.events_missing() > 0 && RealClock.now() < deadline {
-                clock::sleep(&RealClock, POLL_INTERVAL).await;
-            }
-            Ok(())
-        };
-        self.phase("under load", |elapsed| Some(elapsed.div_duration_f64(duration)), work).await?;
-        self.add_writes(rate, duration)?;
-        let (results, run) = (load.results.borrow(), &mut self.run);
-        run.add("get_ms_p99", "read of a pod, 99th percentile, ms", 1, latency_ms(&results.gets, 0.99));
-        let list_ms = (results.lists.count() > 0).then(|| results.lists.mean_ms());
-        run.add("list_seconds", "list of all pods, mean, s", 2, list_ms.map(|ms| ms / 1e3));
-        run.add("events_missing", "events that watches lack", 0, load.events_missing() as f64);
-        let cpu =
-            self.cluster.usage().cpu.zip(cpu_before).map(|(after, before)| after.saturating_sub(before));
-        let cpu = cpu.map(|cpu| cpu.as_secs_f64() * 1e3 / results.writes.count() as f64);
-        run.add("cpu_seconds_per_1000", "CPU of all members per 1,000 writes, s", 2, cpu);
-        Ok(())
-    }
-
-    fn add_writes(&mut self, rate: Option<u32>, duration: Duration) -> Result<(), Failure> {
-        let (results, run) = (self.load.results.borrow(), &mut self.run);
-        if results.writes.count() == 0 {
-            return Err(failure("write", &results.last_error.as_deref().unwrap_or("--seconds is too short")));
-        }
-        let reached = results.writes.count() as f64 / duration.as_secs_f64();
-        run.add("writes_per_second", "writes per second", 0, reached);
-        run.add("write_ms_p50", "write, median, ms", 1, latency_ms(&results.writes, 0.5));
-        run.add("write_ms_p99", "write, 99th percentile, ms", 1, latency_ms(&results.writes, 0.99));
-        run.add("write_ms_max", "longest write, ms", 1, results.writes.max_ms());
-        run.add("errors", "failed requests", 0, results.errors as f64);
-        if let Some(rate) = rate.filter(|rate| reached < 0.95 * f64::from(*rate)) {
-            run.notes.push(format!("did not keep up with {rate} writes per second"));
-        }
-        run.notes.extend(results.last_error.iter().map(|error| format!("the last failure was {error}")));
-        Ok(())
-    }
-
-    /// Adds what the largest member has taken since its start.
+    /// Adds what the members have taken since their start.
     fn add_resources(&mut self) {
-        self.run.add_mib("disk_mib", "disk of a member, peak, MiB", self.disk_max);
+        let cpu = self.members.cluster.usage().cpu;
+        self.run.add(
+            "cpu_seconds",
+            "CPU of all members, with the filling, s",
+            1,
+            cpu.map(|cpu| cpu.as_secs_f64()),
+        );
+        self.run.add_mib("disk_mib", "disk of a member, peak, MiB", self.members.disk_max);
         self.run.add_mib(
             "disk_mib_last",
             "disk of a member, before the kill, MiB",
-            self.cluster.usage().disk,
+            self.members.cluster.usage().disk,
         );
-        self.run.add_mib("written_mib", "written by a member, MiB", self.cluster.written_bytes());
-        let device = device_written_bytes(&self.args.fdatasync_dir).zip(self.device_before);
-        let device =
-            device.map(|(now, before)| now.saturating_sub(before) / self.cluster.endpoints().len() as u64);
+        self.run.add_mib("written_mib", "written by a member, MiB", self.members.cluster.written_bytes());
+        let device = device_written_bytes(&self.args.fdatasync_dir).zip(self.members.device_before);
+        let device = device
+            .map(|(now, before)| now.saturating_sub(before) / self.members.cluster.endpoints().len() as u64);
         self.run.add_mib("device_mib", "written by the disk, per member, MiB", device);
-        self.run.add_mib("rss_mib", "memory of a member, peak, MiB", self.rss_max.take());
+        self.run.add_mib("rss_mib", "memory of a member, peak, MiB", self.members.rss_max.take());
     }
 
     /// Kills all members at once, and measures the time until one answers again.
     async fn restart(&mut self) -> Result<(), Failure> {
-        self.cluster.kill(self.cluster.ids()).await?;
-        self.cluster.start_all()?;
+        self.members.threads.clear();
+        self.members.cluster.kill(self.members.cluster.ids()).await?;
+        self.members.cluster.start_all()?;
         let mut reads = JoinSet::new();
-        for endpoint in self.cluster.endpoints() {
+        for endpoint in self.members.cluster.endpoints() {
             reads.spawn_local(first_read(self.host(), endpoint, self.load.revision.get()));
         }
         let first = async move {
@@ -262,26 +199,26 @@ impl<'a> Trial<'a> {
     }
 
     async fn until_all_answer(&mut self, what: &str) -> Result<(), Failure> {
-        let all = all_answer(self.host(), self.cluster.endpoints(), self.load.revision.get());
+        let all = all_answer(self.host(), self.members.cluster.endpoints(), self.load.revision.get());
         self.phase(what, |_| None, all).await.map(drop)
     }
 
     /// Adds a member, and measures the time from its start until it answers.
     async fn add_member(&mut self) -> Result<(), Failure> {
-        let (others, revision) = (self.cluster.endpoints(), self.load.revision.get());
+        let (others, revision) = (self.members.cluster.endpoints(), self.load.revision.get());
         let host = self.host();
-        let (id, peer_url) = self.cluster.add()?;
+        let (id, peer_url) = self.members.cluster.add()?;
         let announce = async {
             announce_member(&*host, &others[0], peer_url).await?;
             // etcd's new member stops if the one that it asks does not know it yet.
             all_answer(Arc::clone(&host), others.clone(), revision).await
         };
         self.phase("adding a member", |_| None, announce).await?;
-        self.cluster.start(id)?;
-        let new = first_read(host, self.cluster.endpoints().swap_remove(id - 1), revision);
+        self.members.cluster.start(id)?;
+        let new = first_read(host, self.members.cluster.endpoints().swap_remove(id - 1), revision);
         // After an overload, a new member of etcd may never answer. The other figures are good even so.
         let patience =
-            ADD_PATIENCE + Duration::from_secs(self.object_bytes / NEW_MEMBER_BYTES_PER_SECOND_MIN);
+            ADD_PATIENCE + Duration::from_secs(self.load.object_bytes / NEW_MEMBER_BYTES_PER_SECOND_MIN);
         let new = async { clock::timeout(&RealClock, patience, new).await.unwrap_or(Ok(())) };
         let seconds = self.phase("waiting for the new member", |_| None, new).await?;
         let seconds = Some(seconds).filter(|seconds| *seconds < patience.as_secs_f64());
@@ -303,13 +240,17 @@ impl<'a> Trial<'a> {
             compacted.map_err(|status| failure("compact", &status.message()))
         };
         let work = async { tokio::try_join!(biased; load.churn(rate, &end), compact).map(drop) };
-        self.disk_max = 0;
+        self.members.disk_max = 0;
         self.phase("compacting", |elapsed| Some(elapsed.div_duration_f64(duration)), work).await?;
         self.add_writes(rate, end.get().since(begun))?;
         self.run.notes.push("writes were measured during the compaction".to_owned());
-        self.run.add_mib("rss_mib_compacting", "memory since the kill, peak, MiB", self.rss_max);
-        self.run.add_mib("disk_mib_compacting", "disk during the compaction, peak, MiB", self.disk_max);
-        self.run.add_mib("disk_mib_compacted", "disk at the end, MiB", self.cluster.usage().disk);
+        self.run.add_mib("rss_mib_compacting", "memory since the kill, peak, MiB", self.members.rss_max);
+        self.run.add_mib(
+            "disk_mib_compacting",
+            "disk during the compaction, peak, MiB",
+            self.members.disk_max,
+        );
+        self.run.add_mib("disk_mib_compacted", "disk at the end, MiB", self.members.cluster.usage().disk);
         Ok(())
     }
 }
@@ -323,15 +264,11 @@ fn device_written_bytes(dir: &Path) -> Option<u64> {
     Some(counts.split_whitespace().nth(6)?.parse::<u64>().ok()? * 512)
 }
 
-fn latency_ms(latencies: &Histogram, share: f64) -> Option<f64> {
-    (latencies.count() > 0).then(|| latencies.percentile_ms(share))
-}
-
 /// Waits until a member answers the linearizable read of a node object. It must have reached `revision`, which is 0 before the
 /// first write.
 async fn first_read(host: Arc<dyn Host>, endpoint: String, revision: i64) -> Result<(), Failure> {
     let deadline = RealClock.now() + TIMEOUT;
-    let request = pb::RangeRequest { key: Kind::Node.key(0), ..Default::default() };
+    let request = pb::RangeRequest { key: Kind::Node.key(REGISTRY, 0), ..Default::default() };
     let found = loop {
         match grpc::kv(&grpc::channel(&*host, &endpoint, POLL_TIMEOUT)?).range(request.clone()).await {
             Ok(found) => break found.into_inner(),

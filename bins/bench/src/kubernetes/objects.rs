@@ -17,6 +17,8 @@ const FIELDS: &str = "metadata name namespace labels annotations ownerReferences
 const ID_BYTES: usize = 32;
 const ID_EVERY_BYTES: usize = 112;
 const NAMESPACES: u64 = 100;
+/// The prefix of Kubernetes' keys.
+pub(super) const REGISTRY: &str = "/registry/";
 
 /// A kind of object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,16 +43,15 @@ impl Kind {
     }
 
     /// The first key of this kind, and the first after it.
-    pub(super) fn bounds(self) -> (Bytes, Bytes) {
-        let bound = |last: char| format!("/registry/{}{last}", self.resource()).into();
+    pub(super) fn bounds(self, root: &str) -> (Bytes, Bytes) {
+        let bound = |last: char| format!("{root}{}{last}", self.resource()).into();
         (bound('/'), bound('0'))
     }
 
     /// The order of keys is unrelated to that of their numbers.
-    pub(super) fn key(self, number: u64) -> Bytes {
+    pub(super) fn key(self, root: &str, number: u64) -> Bytes {
         let name = SplitMix64::new(number).next_u64();
-        format!("/registry/{}/namespace-{:02}/object-{name:016x}", self.resource(), number % NAMESPACES)
-            .into()
+        format!("{root}{}/namespace-{:02}/object-{name:016x}", self.resource(), number % NAMESPACES).into()
     }
 
     /// How many objects of this kind a node of the cluster has from the start.

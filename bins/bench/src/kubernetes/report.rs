@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::members::MemberUsage;
 use crate::BenchArgs;
 
 /// One measured number.
@@ -15,11 +16,29 @@ pub(super) struct Figure {
 }
 
 /// The results of one server. All runs of a benchmark have the same figures.
+#[derive(Default)]
 pub(super) struct Run {
     pub(super) name: &'static str,
     pub(super) figures: Vec<Figure>,
     /// What a reader must know to judge the figures.
     pub(super) notes: Vec<String>,
+    /// `None` with `--objects`.
+    pub(super) usage: Option<MemberUsage>,
+    /// Only for a cluster that the benchmark has not started.
+    pub(super) cleanup: Option<Cleanup>,
+}
+
+/// How the cleanup has ended, with a description of the store afterwards.
+pub(super) enum Cleanup {
+    Done(String),
+    Failed(String),
+}
+
+impl Cleanup {
+    fn state(&self) -> &str {
+        let (Self::Done(state) | Self::Failed(state)) = self;
+        state
+    }
 }
 
 impl Run {
@@ -46,10 +65,10 @@ fn ratios(runs: &[Run]) -> Option<Run> {
         Figure { decimals: 2, value: value.map(|(ours, theirs)| ours / theirs), ..*ours }
     };
     let figures = ours.figures.iter().zip(&theirs.figures).map(ratio).collect();
-    Some(Run { name: "ratios", figures, notes: Vec::new() })
+    Some(Run { name: "ratios", figures, ..Run::default() })
 }
 
-/// `runs` begins with raftkv.
+/// If there are two runs, raftkv's is first.
 pub(super) fn json(args: &BenchArgs, nodes: u64, rate: Option<u32>, runs: &[Run]) -> Value {
     let mut document = json!({
         "kind": "kubernetes",
@@ -59,6 +78,7 @@ pub(super) fn json(args: &BenchArgs, nodes: u64, rate: Option<u32>, runs: &[Run]
         "random_values": args.random_values,
         "seconds": args.seconds.as_secs_f64(),
         "puts_per_second_max": rate,
+        "servers": Vec::from_iter(runs.iter().map(|run| run.name)),
     });
     for run in runs.iter().chain(&ratios(runs)) {
         let figures = run.figures.iter().map(|figure| (figure.key.to_owned(), figure.value.into()));
@@ -66,11 +86,18 @@ pub(super) fn json(args: &BenchArgs, nodes: u64, rate: Option<u32>, runs: &[Run]
     }
     for run in runs {
         document[run.name]["notes"] = json!(run.notes);
+        if let Some(usage) = &run.usage {
+            document[run.name]["under_load"] = usage.json();
+        }
+        if let Some(cleanup) = &run.cleanup {
+            document["cleanup"] =
+                json!({ "is_done": matches!(cleanup, Cleanup::Done(_)), "state": cleanup.state() });
+        }
     }
     document
 }
 
-/// `runs` begins with raftkv.
+/// If there are two runs, raftkv's is first.
 pub(super) fn text(args: &BenchArgs, nodes: u64, rate: Option<u32>, runs: &[Run]) -> String {
     let mut rows = vec![vec![String::new()]];
     rows.extend(runs.iter().take(1).flat_map(|run| &run.figures).map(|figure| vec![figure.title.to_owned()]));
@@ -82,13 +109,18 @@ pub(super) fn text(args: &BenchArgs, nodes: u64, rate: Option<u32>, runs: &[Run]
             row.push(format!("{cell:>9}"));
         }
     }
-    let notes = runs.iter().flat_map(|run| run.notes.iter().map(|note| format!("{}: {note}\n", run.name)));
+    let usage = runs.iter().filter_map(|run| Some(run.usage.as_ref()?.text(&*args.host, run.name)));
+    let notes = runs.iter().flat_map(|run| {
+        let notes = run.notes.iter().map(String::as_str).chain(run.cleanup.iter().map(Cleanup::state));
+        notes.map(|note| format!("{}: {note}\n", run.name))
+    });
     format!(
-        "kubernetes: {nodes} nodes, {} values, {} for {} s\n{}{}",
+        "kubernetes: {nodes} nodes, {} values, {} for {} s\n{}{}\n{}",
         if args.random_values { "random" } else { "compressible" },
         rate.map_or("full speed".to_owned(), |rate| format!("{rate} writes per second")),
         args.seconds.as_secs_f64(),
         args.host.table(&rows),
+        usage.collect::<String>(),
         notes.collect::<String>()
     )
 }
@@ -100,7 +132,7 @@ mod tests {
     #[test]
     fn a_ratio_needs_both_figures() {
         let run = |values: [Option<f64>; 3]| {
-            let mut run = Run { name: "", figures: Vec::new(), notes: Vec::new() };
+            let mut run = Run::default();
             values.into_iter().for_each(|value| run.add("", "", 0, value));
             run
         };
