@@ -103,8 +103,12 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
         ballast_bytes: disk.ballast_bytes,
         ..SpaceOptions::default()
     };
-    // A new segment is written twice, first with zeros. So those that a snapshot frees are kept until the next one.
-    let recycled_max = (disk.snapshot_log_bytes / disk.segment_bytes).clamp(1, 4) as usize;
+    // A new segment is written twice, first with zeros. So those that a snapshot frees are kept until the next one. With a large
+    // state, these are many more than the least log between two snapshots.
+    let recycled_max = match disk.snapshot_log_bytes / disk.segment_bytes {
+        few @ ..4 => few.max(1) as usize,
+        _ => 64,
+    };
     raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max };
     let store = config.data_dir.join("store");
     let StoreChoice::Sled = config.store;

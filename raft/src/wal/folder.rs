@@ -354,6 +354,14 @@ impl Folder {
         self.sync_dir()
     }
 
+    /// Needs no sync: if the name reappears after a crash, it is a spare again.
+    pub(super) fn remove_spare(&mut self, kept: usize) -> Result<bool, WalError> {
+        let has_more = self.spares.len() > kept;
+        let Some(spare) = self.spares.pop_back_if(|_| has_more) else { return Ok(false) };
+        crate::sometimes!("wal/spare-removed");
+        self.remove(&spare.path, Replacement::NoData).map(|()| true)
+    }
+
     /// Grows the file for the next segment along with the log, which has reached `position` in its current segment.
     pub(super) fn keep_pace(&mut self, position: u64) -> Result<(), WalError> {
         if !self.spares.is_empty() || self.options.recycled_max == 0 {

@@ -527,6 +527,11 @@ impl Wal {
         self.guarded(|wal| wal.remove_unneeded(through))
     }
 
+    /// Removes one of the files that are kept for reuse, if there are more than `kept`. Returns whether it has.
+    pub(crate) fn remove_spare(&mut self, kept: usize) -> Result<bool, WalError> {
+        self.guarded(|wal| wal.folder.remove_spare(kept))
+    }
+
     fn remove_unneeded(&mut self, through: Index) -> Result<bool, WalError> {
         let last = self.last().index;
         assert!(through <= last, "compaction through {through}, but the log ends at {last}");

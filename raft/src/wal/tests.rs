@@ -117,6 +117,24 @@ fn a_conflicting_suffix_is_truncated() {
 }
 
 #[test]
+fn removed_spares_free_their_space_and_the_log_goes_on() {
+    let case = Case::new();
+    let mut wal = case.create();
+    let entries: Vec<Entry> = (1..=100).map(|index| entry(1, index, 300)).collect();
+    wal.append(None, &entries[..60]).unwrap();
+    wal.sync().unwrap();
+    wal.compact(Index(50)).unwrap();
+    let before = wal.stats();
+    assert_eq!([1, 1].map(|kept| wal.remove_spare(kept).unwrap()), [true, false]);
+    assert_eq!((before.spares, wal.stats().spares), (2, 1));
+    assert_eq!(wal.stats().bytes, before.bytes - SMALL.segment_bytes);
+    wal.append(None, &entries[60..]).unwrap();
+    wal.sync().unwrap();
+    drop(wal);
+    assert_eq!(case.open().0.last().index, Index(100));
+}
+
+#[test]
 fn segments_are_rolled_compacted_and_recycled() {
     let case = Case::new();
     let mut wal = case.create();

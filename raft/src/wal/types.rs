@@ -10,7 +10,8 @@ use crate::core::{Configuration, Damage, Entry, HardState, Index, LogId, NodeId,
 pub struct WalOptions {
     /// The size of a segment, in bytes. A segment that must hold a larger entry is larger.
     pub segment_bytes: u64,
-    /// How many old segment files are kept for reuse. With 0, new segments are not prepared in advance either.
+    /// How many old segment files are kept for reuse. A node keeps more than four only while it uses them. With 0, new segments
+    /// are not prepared in advance either.
     pub recycled_max: usize,
 }
 

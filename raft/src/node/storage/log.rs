@@ -21,6 +21,8 @@ pub(crate) enum LogWork {
     Compact { through: Index },
     /// A snapshot has the entries up to here.
     Covered { through: Index },
+    /// Removes the files for reuse beyond this number.
+    RemoveSpares { kept: usize },
     /// The log is idle: record how far it is durable.
     MarkSynced,
     /// Verifies a part of the older log.
@@ -136,7 +138,7 @@ impl Inner {
         if shared.has_ended {
             return;
         }
-        let before = shared.wal.stats().prev;
+        let before = shared.wal.stats();
         match shared.wal.carry_out(&work) {
             Ok(Done { durable, rest }) => {
                 if let Some(rest) = rest {
@@ -147,7 +149,7 @@ impl Inner {
                 // The receiver is gone only when the node has stopped.
                 if let Some(number) = durable {
                     let _ = self.completions.send(Completion::Persisted { number, stats });
-                } else if stats.prev != before {
+                } else if (stats.prev, stats.spares) != (before.prev, before.spares) {
                     let _ = self.completions.send(Completion::Compacted { stats });
                 }
             }
@@ -206,6 +208,7 @@ impl CarryOut for Wal {
         let mut durable = None;
         let mut compact = None;
         let mut scrub = None;
+        let mut spares_kept = None;
         for item in work {
             match item {
                 LogWork::Write(write) => {
@@ -223,6 +226,7 @@ impl CarryOut for Wal {
                 LogWork::Compact { through } => compact = Some(*through),
                 LogWork::Covered { through } => self.release_covered(*through)?,
                 LogWork::MarkSynced => self.mark_synced()?,
+                LogWork::RemoveSpares { kept } => spares_kept = Some(*kept),
                 // One is enough, however many are queued.
                 LogWork::Scrub { bytes_max } => scrub = Some(*bytes_max),
             }
@@ -235,6 +239,10 @@ impl CarryOut for Wal {
             && self.compact_step(through)?
         {
             rest = Some(LogWork::Compact { through });
+        } else if let Some(kept) = spares_kept
+            && self.remove_spare(kept)?
+        {
+            rest = Some(LogWork::RemoveSpares { kept });
         }
         if let Some(bytes_max) = scrub {
             self.scrub(bytes_max)?;

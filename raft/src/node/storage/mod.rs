@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `log.rs` | writes the log with group commit, and reads back entries that have left memory |
 //! | `marks.rs` | decides when an idle log records how far it is durable |
+//! | `spares.rs` | decides when the log gives up the files that it keeps for reuse |
 //! | `machine.rs` | runs the state machine: apply, checkpoints, cleanup, snapshots, loading |
 //! | `blocked.rs` | decides what to do while an entry waits for a repair of the store |
 //! | `checkpoints.rs` | decides when a checkpoint or a cleanup is due, and when applying must wait |
@@ -25,6 +26,7 @@ mod machine;
 mod marks;
 mod snapshots;
 pub(crate) mod space;
+mod spares;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -53,6 +55,7 @@ use loading::Loading;
 use log::LogWork;
 use machine::Group;
 use marks::Marks;
+use spares::Spares;
 
 /// The log is verified in pieces of at least this size.
 const SCRUB_BYTES_MIN: u64 = 64 << 10;
@@ -79,6 +82,7 @@ pub(crate) struct Storage<S: StateMachine> {
     survey: SurveyTimer,
     wal: WalStats,
     marks: Marks,
+    spares: Spares,
     /// How many bytes of the log may be verified now.
     scrub_bytes: u64,
     /// How many ticks this node has led.
@@ -138,6 +142,7 @@ impl<S: StateMachine> Storage<S> {
             survey: SurveyTimer::default(),
             wal,
             marks: Marks::default(),
+            spares: Spares::default(),
             scrub_bytes: 0,
             ticks_led: 0,
         }
@@ -184,6 +189,9 @@ impl<S: StateMachine> Storage<S> {
         self.write_store();
         let limits = &self.limits;
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
+        if let Some(kept) = self.spares.tick(self.wal.spares, self.space.is_low()) {
+            self.log.submit(LogWork::RemoveSpares { kept });
+        }
         if self.marks.tick(is_quiet) {
             self.log.submit(LogWork::MarkSynced);
         }

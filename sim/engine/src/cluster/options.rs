@@ -36,8 +36,10 @@ pub(super) fn of_node(context: &RunContext, node: u8, seed: u64) -> NodeOptions 
     }
     raft.join = node > scenario.nodes;
     raft.tick = Duration::from_nanos(scenario.raft.tick_ns);
-    raft.wal =
-        WalOptions { segment_bytes: storage.segment_bytes, recycled_max: draw("recycled_max", 2, &[0, 1]) };
+    raft.wal = WalOptions {
+        segment_bytes: storage.segment_bytes,
+        recycled_max: draw("recycled_max", 2, &[0, 1, 12]),
+    };
     raft.peer = peer_options(scenario);
     raft.space = SpaceOptions {
         low_bytes: low_space_bytes(scenario),
