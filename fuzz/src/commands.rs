@@ -21,8 +21,10 @@ pub(super) fn commands(bytes: &[u8]) -> bool {
     if let Ok(command) = &decoded {
         assert_eq!(&Command::decode(&command.encode()).expect("an encoded command"), command);
     }
+    let decompressed = kv::state_machine::command_of(&bytes.to_vec().into());
+    assert!(decoded.is_err() || decompressed.as_ref() == decoded.as_ref().ok());
     let done = carry_out(&super::list(bytes, COMMANDS_MAX));
-    decoded.is_ok() || done > 0
+    decompressed.is_some() || done > 0
 }
 
 /// A state machine on a simulated disk.

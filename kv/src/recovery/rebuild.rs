@@ -234,15 +234,22 @@ impl Rebuilt {
     fn apply(&mut self, log: Log<'_>, through: Index, progress: Progress<'_>) -> Result<(), RecoveryError> {
         let step_bytes = self.scratch.options().step_bytes as u64;
         for entries in log.batches(self.last.entry.index, through, step_bytes) {
-            let entries = entries?;
-            self.apply_or_skip(&entries)?;
+            let (entries, mut bytes) = (entries?, 0);
+            // Compressed entries can expand to far more than a step.
+            let ends_step = |entry: &Entry| {
+                bytes = if bytes >= step_bytes { 0 } else { bytes } + KvStateMachine::expansion_bytes(entry);
+                bytes >= step_bytes
+            };
+            for entries in entries.split_inclusive(ends_step) {
+                self.apply_or_skip(entries)?;
+                if self.machine.unsaved_bytes() >= CHECKPOINT_STEPS * step_bytes {
+                    self.machine.begin_checkpoint().run()?;
+                }
+            }
             for entry in entries {
                 if let Payload::Configuration(configuration) = entry.payload {
                     self.configurations.push(configuration);
                 }
-            }
-            if self.machine.unsaved_bytes() >= CHECKPOINT_STEPS * step_bytes {
-                self.machine.begin_checkpoint().run()?;
             }
             self.last = Point { entry: self.reader.applied(), revision: self.reader.revision() };
             progress(format_args!(

@@ -418,7 +418,7 @@ impl Watcher {
                 }
             };
             let bytes: usize = batch.parts.iter().map(|events| events.bytes()).sum();
-            self.hub.turns.taken(self.id.group, bytes);
+            self.hub.turns.taken(bytes);
             return Ok(batch);
         }
     }

@@ -35,19 +35,13 @@ pub(super) struct Turns {
 struct State {
     /// How much of this round is used.
     round_bytes: usize,
-    /// No queue is empty.
-    queues: BTreeMap<GroupId, Queue>,
+    /// How large the next batch may be: the largest of the last ones, which counts less with each further batch.
+    batch_bytes: usize,
+    /// The waiting watchers of each group. No queue is empty.
+    queues: BTreeMap<GroupId, VecDeque<Waker>>,
     /// The groups of `queues`, in the order of their next turns.
     order: VecDeque<GroupId>,
     is_stopped: bool,
-}
-
-/// The waiting watchers of a group.
-#[derive(Default)]
-struct Queue {
-    watchers: VecDeque<Waker>,
-    /// The size of the group's last batch. The next one is probably as large.
-    batch_bytes: usize,
 }
 
 impl Turns {
@@ -74,7 +68,7 @@ impl Turns {
             }
             let mut state = self.lock();
             if state.has_room() && state.queues.is_empty() {
-                state.round_bytes += BATCH_BYTES;
+                state.round_bytes += BATCH_BYTES + state.batch_bytes;
                 return Poll::Ready(());
             }
             state.queue(group, cx.waker().clone());
@@ -85,12 +79,9 @@ impl Turns {
     }
 
     /// Notes the size of the batch that a watcher has taken in its turn.
-    pub(super) fn taken(&self, group: GroupId, bytes: usize) {
-        let state = &mut *self.lock();
-        match state.queues.get_mut(&group) {
-            Some(queue) => queue.batch_bytes = bytes,
-            None => state.round_bytes += bytes,
-        }
+    pub(super) fn taken(&self, bytes: usize) {
+        let mut state = self.lock();
+        state.batch_bytes = bytes.max(state.batch_bytes / 2);
     }
 
     /// Ends all waiting, now and later.
@@ -131,10 +122,10 @@ impl State {
 
     fn queue(&mut self, group: GroupId, waker: Waker) {
         let queue = self.queues.entry(group).or_default();
-        if queue.watchers.is_empty() {
+        if queue.is_empty() {
             self.order.push_back(group);
         }
-        queue.watchers.push_back(waker);
+        queue.push_back(waker);
     }
 
     /// The first watcher of the next group, if the round has room for it.
@@ -144,9 +135,9 @@ impl State {
         }
         let group = self.order.pop_front()?;
         let queue = self.queues.get_mut(&group)?;
-        self.round_bytes += BATCH_BYTES + queue.batch_bytes;
-        let waker = queue.watchers.pop_front();
-        if queue.watchers.is_empty() {
+        self.round_bytes += BATCH_BYTES + self.batch_bytes;
+        let waker = queue.pop_front();
+        if queue.is_empty() {
             self.queues.remove(&group);
         } else {
             self.order.push_back(group);

@@ -255,7 +255,10 @@ impl Folder {
             .open(&path, OpenMode::Read)
             .and_then(|file| file.len())
             .during("get the length of", &path)?;
-        if self.spares.len() < self.options.recycled_max && bytes == self.options.segment_bytes {
+        // The rest of the start may need the space of the others.
+        if self.spares.len() < self.options.recycled_max.min(super::SPARES_KEPT)
+            && bytes == self.options.segment_bytes
+        {
             self.spares.push_back(Spare { path, bytes });
             return Ok(());
         }

@@ -95,6 +95,9 @@ use recovery::{End, OpenEnd, ScannedLog};
 use scrub::Scrub;
 use tail::Tail;
 
+/// So many files are kept for reuse by an idle node, and across a start.
+pub(crate) const SPARES_KEPT: usize = 4;
+
 impl From<Fault> for WalError {
     fn from(Fault { path, offset, reason }: Fault) -> Self {
         Self::Corrupt { path, offset, reason }

@@ -52,6 +52,14 @@ pub(super) async fn run(args: &Rc<BenchArgs>, nodes: u64) -> Result<Run, Failure
         Ok(false) => {
             return Err(Failure::NotDone("another run of this benchmark has begun on the store".to_owned()));
         }
+        Err(status)
+            if matches!(
+                status.code(),
+                Code::FailedPrecondition | Code::ResourceExhausted | Code::PermissionDenied
+            ) =>
+        {
+            return Err(refusal(first, "write", &status));
+        }
         Err(status) => {
             return Err(Failure::LeftBehind(left_behind(&format!("cannot write: {}", describe(&status)))));
         }
@@ -175,19 +183,19 @@ struct Cleaner<'a> {
 
 impl Cleaner<'_> {
     async fn run(&self, trial: &mut Trial<'_, Existing>) -> Cleanup {
-        let mut state = String::new();
+        let mut state = Cleanup::Done(String::new());
         let work = async {
             state = self.clean_up_patiently().await?;
             Ok(())
         };
         match trial.phase("cleaning up", |_| None, work).await {
-            Ok(_) => Cleanup::Done(state),
+            Ok(_) => state,
             Err(error) => Cleanup::Failed(left_behind(&error.to_string())),
         }
     }
 
     /// Tries the members in turn. Returns a description of the store afterwards.
-    async fn clean_up_patiently(&self) -> Result<String, Failure> {
+    async fn clean_up_patiently(&self) -> Result<Cleanup, Failure> {
         let mut deadline = RealClock.now() + CLEANUP_PATIENCE;
         let mut turn = 0;
         loop {
@@ -213,7 +221,7 @@ impl Cleaner<'_> {
     }
 
     /// Removes the lease and the history, once the keys are deleted.
-    async fn finish(&self, store: &Store) -> Result<String, Status> {
+    async fn finish(&self, store: &Store) -> Result<Cleanup, Status> {
         if let Some(lease) = self.lease {
             store.revoke(lease).await?;
         }
@@ -221,18 +229,21 @@ impl Cleaner<'_> {
         if own.keys != 0 {
             return Err(Status::aborted("keys are still being written"));
         }
-        if store.foreign_keys().await? != 0 {
-            return Ok("the benchmark's keys are deleted; their history stays, because another client has written keys".to_owned());
-        }
-        store.compact(own.revision, false).await?;
-        let mut state = format!("the store is empty again, and compacted at revision {}", own.revision);
+        let mut state = if store.foreign_keys().await? == 0 {
+            store.compact(own.revision, false).await?;
+            format!("the store is empty again, and compacted at revision {}", own.revision)
+        } else {
+            "the benchmark's keys are deleted; their history stays, because another client has written keys"
+                .to_owned()
+        };
         if !self.is_raftkv {
             state += "; etcd's files keep their size until `etcdctl defrag`";
         }
-        let alarms = store.status().await?.errors;
-        if !alarms.is_empty() {
-            state += &format!("; it reports {}: see `etcdctl alarm disarm`", alarms.join(", ").trim_end());
-        }
-        Ok(state)
+        Ok(match store.status().await?.errors.join(", ").trim_end() {
+            "" => Cleanup::Done(state),
+            alarms => {
+                Cleanup::Failed(format!("{state}; but it reports {alarms}: see `etcdctl alarm disarm`"))
+            }
+        })
     }
 }

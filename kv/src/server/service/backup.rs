@@ -14,6 +14,7 @@ use raft::snapshot::{ChunkReader, SnapshotError, SnapshotFile, SnapshotReader};
 
 use crate::backup::{State, Versions};
 use crate::command::{Command, CommandBody, Response};
+use crate::state_machine::compressed;
 use crate::store::StoreError;
 use crate::wire::{BackupBegun, ServerReason};
 
@@ -150,7 +151,7 @@ impl SavedState {
 fn has_writes(raft: &RaftHandle<Response>, mut after: Index, through: Index) -> bool {
     let is_write = |entry: &Entry| match &entry.payload {
         Payload::Command(bytes) => {
-            matches!(Command::decode(bytes), Ok(Command { body: CommandBody::Operate { .. }, .. }))
+            matches!(compressed::decode(bytes), Ok((Command { body: CommandBody::Operate { .. }, .. }, _)))
                 || matches!(Step::decode(bytes), Some(Step::Copy(_)))
         }
         _ => false,

@@ -16,11 +16,12 @@ use raft::clock;
 use raft::core::{Configuration, Entry, Index, LogId, NodeId, Payload};
 use raft::node::RaftHandle;
 
-use crate::command::{Command, CommandBody, Operation, Response};
+use crate::command::{CommandBody, Operation, Response};
 use crate::follow::{Event, Step};
 use crate::server::local::{Attached, Local, run_on};
 #[cfg(doc)]
 use crate::state_machine::KvReader;
+use crate::state_machine::compressed;
 
 /// The pause before a proof is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -113,7 +114,7 @@ fn last_change(raft: &RaftHandle<Response>, mut after: Index, through: Index) ->
 
 fn changes_users(entry: &Entry) -> bool {
     let Payload::Command(payload) = &entry.payload else { return false };
-    let body = Command::decode(payload).map(|command| command.body);
+    let body = compressed::decode(payload).map(|(command, _)| command.body);
     matches!(body, Ok(CommandBody::Operate { operation: Operation::Auth(_), .. }))
         || matches!(Step::decode(payload), Some(Step::InTurn(_, Event::Users(..))))
 }

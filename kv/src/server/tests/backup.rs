@@ -276,3 +276,20 @@ fn the_number_of_concurrent_backups_is_limited() {
         node.raft().shutdown().await;
     });
 }
+
+#[test]
+fn a_member_without_a_majority_refuses_a_backup_that_lacks_a_compressed_write() {
+    run(async {
+        let (net, dir) = (net(), tempfile::tempdir().unwrap());
+        let (mut nodes, _) = three(&net, dir.path()).await;
+        nodes.sort_by_key(|node| !leads(node));
+        let (leader, mut operation) = (nodes.remove(0), Operation::Put(Put::new("k", vec![7; 10_000])));
+        let compressed = crate::state_machine::compressed::Compressed::take(&mut operation, 512);
+        let payload = compressed.with(crate::command::Command::encode_body(0, &CommandBody::of(operation)));
+        stop(nodes).await;
+        assert!(leader.raft().propose(payload).await.is_err());
+        let error =
+            Api::new(&leader.server.service).data().save().await.err().expect("a backup without the write");
+        assert!(error.to_string().contains("a backup would lack them"), "{error}");
+    });
+}

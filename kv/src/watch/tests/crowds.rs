@@ -8,9 +8,17 @@ use super::*;
 
 /// Starts watchers of all keys that each take `revisions`. Counts their batches.
 async fn crowd(member: &Member, watchers: usize, revisions: usize) -> Arc<AtomicUsize> {
+    crowd_of(member, std::iter::repeat_n(all(), watchers), revisions).await
+}
+
+async fn crowd_of(
+    member: &Member,
+    ranges: impl Iterator<Item = KeyRange>,
+    revisions: usize,
+) -> Arc<AtomicUsize> {
     let batches = Arc::new(AtomicUsize::new(0));
-    for _ in 0..watchers {
-        let (mut watcher, batches) = (member.watch(all(), None), batches.clone());
+    for range in ranges {
+        let (mut watcher, batches) = (member.watch(range, None), batches.clone());
         tokio::spawn(async move {
             let mut seen = 0;
             while seen < revisions {
@@ -32,10 +40,12 @@ async fn step(batches: &AtomicUsize) -> usize {
 
 #[test]
 fn another_task_runs_after_each_few_batches_and_no_rate_limits_them() {
-    for (watchers, value_bytes) in [(10_000, 1), (1_000, 200 << 10)] {
+    for (watchers, groups, value_bytes) in [(10_000, 1, 1), (1_000, 1, 200 << 10), (1_000, 1_000, 200 << 10)]
+    {
         run(async {
-            let mut member = Member::new(1 << 20);
-            let batches = crowd(&member, watchers, 1).await;
+            let mut member = Member::new(1 << 30);
+            let ranges = (0..watchers).map(|number| KeyRange::From((number % groups).to_string().into()));
+            let batches = crowd_of(&member, ranges, 1).await;
             member.put("a", &"v".repeat(value_bytes));
             let mut steps = Vec::new();
             while batches.load(Ordering::Relaxed) < watchers {

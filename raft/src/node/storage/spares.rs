@@ -3,9 +3,9 @@
 //! A new segment is written twice, first with zeros. A busy node with a large state frees many segments at each snapshot, and needs as many
 //! again before the next. So it keeps them while it uses them, and a few otherwise.
 
-/// So many files are kept however little is written.
-const SPARES_KEPT: usize = 4;
-/// The others are removed if none was used or added for so many ticks.
+use crate::wal::SPARES_KEPT;
+
+/// The files beyond [`SPARES_KEPT`] are removed if none was used or added for so many ticks.
 const UNUSED_TICKS: u32 = 500;
 
 #[derive(Default)]
