@@ -171,7 +171,7 @@ impl Default for Limits {
             keep_log_bytes: None,
             keep_log_seconds: 60,
             reads: 8192,
-            snapshot_bytes_per_second: 128 * MIB,
+            snapshot_bytes_per_second: 0,
             scrub_bytes_per_second: MIB,
             cache_bytes: None,
             segment_bytes: None,

@@ -43,6 +43,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ use crate::address;
 use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{Elapsed, SharedClock, timeout};
 use crate::codec::FrameError;
-use crate::core::{Configuration, LogId, Message, NodeId, SnapshotOutcome, SplitMix64, Term};
+use crate::core::{Configuration, LogId, Message, MessageBody, NodeId, SnapshotOutcome, SplitMix64, Term};
 use crate::history::History;
 use crate::identity::{ClusterRecord, Identity};
 use crate::net::{BoxStream, Listener, SharedNet};
@@ -129,8 +130,8 @@ pub struct PeerOptions {
     pub incoming_bytes_max: usize,
     /// The most streams that may be open before their handshake is complete.
     pub handshakes_max: usize,
-    /// How many bytes of snapshots are sent per second, to all peers together, so that they do not delay the log on the
-    /// network and the disk. 0: unlimited.
+    /// The most bytes of snapshots that are sent per second, to all peers together. 0: unlimited. With or without a limit, a transfer
+    /// pauses for half of the time while this node replicates entries.
     pub snapshot_bytes_per_second: u64,
     /// A snapshot is received only if this many bytes remain free after the file and the state loaded from it.
     pub free_bytes_min: u64,
@@ -151,7 +152,7 @@ impl Default for PeerOptions {
             incoming_messages_max: 1024,
             incoming_bytes_max: 64 << 20,
             handshakes_max: 64,
-            snapshot_bytes_per_second: 128 << 20,
+            snapshot_bytes_per_second: 0,
             free_bytes_min: 0,
         }
     }
@@ -260,6 +261,8 @@ pub(crate) struct Shared {
     requests: Option<mpsc::Sender<PeerRequest>>,
     member_streams: Option<mpsc::Sender<PeerStream>>,
     pace: transfer::Pace,
+    /// Counts the messages with entries that were sent.
+    appends: AtomicU64,
     receiving: receive::Slot,
     observer: Option<PeerObserver>,
 }
@@ -268,6 +271,10 @@ impl Shared {
     /// This node.
     fn member(&self) -> NodeId {
         self.handshakes.local().member
+    }
+
+    fn appends(&self) -> u64 {
+        self.appends.load(Ordering::Relaxed)
     }
 
     /// The hello that this node sends to `to`.
@@ -381,6 +388,7 @@ impl Transport {
             requests,
             member_streams,
             pace: transfer::Pace::new(options.snapshot_bytes_per_second),
+            appends: AtomicU64::new(0),
             receiving: receive::Slot::default(),
             observer,
             clock,
@@ -425,6 +433,9 @@ impl Transport {
     /// A message to a node that is neither a member nor connected is dropped silently, because the configuration may be
     /// ahead of [`set_members`](Self::set_members).
     pub fn send(&self, message: Message) {
+        if matches!(&message.body, MessageBody::AppendEntries { entries, .. } if !entries.is_empty()) {
+            self.shared.appends.fetch_add(1, Ordering::Relaxed);
+        }
         self.shared.directory.with_outbox(message.to, |outbox| {
             if !outbox.push(&message) {
                 self.shared.observe(message.to, PeerEvent::Dropped);

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use super::dial::{DialError, Dialled};
 use super::handshake::{Purpose, check_accept};
 use super::support::{TICKS, Task, Ticker, run_on, write_some};
-use super::transfer::{FileName, Frame, Reply, WINDOW};
+use super::transfer::{DutyCycle, FileName, Frame, Reply, WINDOW};
 use super::{Incoming, PeerEvent, Shared};
 use crate::codec::{FrameError, FrameReader, encode_frame};
 use crate::core::{NodeId, SnapshotOutcome, Term};
@@ -141,6 +141,7 @@ async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
     let mut sent = from;
     pipe.sent = from;
     pipe.acknowledged = from;
+    let mut cycle = DutyCycle::begin(shared.clock.now(), shared.appends());
     loop {
         while sent - pipe.acknowledged >= crate::drawn!(WINDOW) {
             pipe.step().await?;
@@ -152,11 +153,21 @@ async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
         let (back, chunk) = pipe.during(read).await?.ok_or(Fault::Stopping)?;
         chunks = back;
         let Some(bytes) = chunk? else { break };
+        let ready = shared.clock.now();
         pipe.during(shared.pace.wait(&*shared.clock, bytes.len())).await?;
+        cycle.paused += shared.clock.now().since(ready);
         shared.observe(order.to, PeerEvent::Sent(bytes.len()));
         pipe.put(&Frame::Chunk { transfer, number: sent, bytes })?;
         sent += 1;
         pipe.sent = sent;
+        if sent.is_multiple_of(crate::drawn!(WINDOW)) {
+            if cycle.must_yield(shared.appends()) && !crate::mutant!("transfer-greedy") {
+                pipe.drain().await?;
+                let now = shared.clock.now();
+                pipe.during(shared.clock.sleep_until(now + cycle.pause(now))).await?;
+            }
+            cycle = DutyCycle::begin(shared.clock.now(), shared.appends());
+        }
     }
     pipe.put(&Frame::End { transfer, chunks: sent })?;
     while !pipe.delivered {
@@ -198,6 +209,14 @@ impl Pipe {
                 None => self.step().await?,
             }
         }
+    }
+
+    /// Waits until the receiver has written all chunks so far.
+    async fn drain(&mut self) -> Result<(), Fault> {
+        while self.acknowledged < self.sent {
+            self.step().await?;
+        }
+        Ok(())
     }
 
     /// Waits for `work`, and serves the stream meanwhile.

@@ -7,8 +7,9 @@
 //!
 //! The sender gives each transfer a random id, which every frame contains. Chunks are numbered from 0. A frame of
 //! another transfer, or in the wrong order, ends the stream (rule 6), so a file never mixes chunks of two snapshots. At
-//! most [`WINDOW`] chunks are sent before the receiver has written them to disk. All transfers of a node share a rate
-//! limit ([`Pace`]).
+//! most [`WINDOW`] chunks are sent before the receiver has written them to disk. So a transfer goes as fast as the
+//! disks and the network allow. While the sender replicates entries, it leaves half of the time to them ([`DutyCycle`]). All transfers
+//! of a node can also share a rate limit ([`Pace`]).
 //!
 //! If a stream breaks, the receiver keeps the chunks that it has verified and written. If the same sender then starts
 //! with the same file, identified by its [`FileName`], the receiver requests only the rest. Each chunk is verified, and
@@ -27,6 +28,9 @@ use crate::snapshot::SnapshotFile;
 
 /// How many chunks may be sent before the receiver has written them.
 pub(super) const WINDOW: u64 = 4;
+
+/// The longest pause for entries. A window that took longer has most likely waited for a stalled node.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// How long an incomplete file is kept.
 pub(super) const KEPT_MAX: Duration = Duration::from_secs(300);
@@ -75,6 +79,34 @@ pub(super) enum Reply {
     Delivered { transfer: u64 },
     /// The transfer has failed.
     Failed { transfer: u64, reason: String },
+}
+
+/// Makes a transfer yield to clients. After a window of chunks during which entries were sent, the transfer waits until the receiver
+/// has written it, and then pauses for as long as it took. So it takes at most half of whatever is scarce.
+#[derive(Debug)]
+pub(super) struct DutyCycle {
+    began: Monotonic,
+    /// The number of messages with entries that the node had sent then.
+    appends: u64,
+    /// The time that the window has waited for the rate limit. That was a pause already.
+    pub(super) paused: Duration,
+}
+
+impl DutyCycle {
+    pub(super) const fn begin(now: Monotonic, appends: u64) -> Self {
+        Self { began: now, appends, paused: Duration::ZERO }
+    }
+
+    /// Whether entries were sent during this window.
+    pub(super) const fn must_yield(&self, appends: u64) -> bool {
+        appends != self.appends
+    }
+
+    /// The pause after a window that was written at `now`.
+    pub(super) fn pause(&self, now: Monotonic) -> Duration {
+        let worked = now.since(self.began).saturating_sub(self.paused);
+        worked.saturating_sub(self.paused).min(PAUSE_MAX)
+    }
 }
 
 /// Limits the rate of all transfers together.

@@ -5,6 +5,7 @@ mod formats;
 mod handshakes;
 mod members;
 mod moves;
+mod pace;
 mod snapshots;
 mod streams;
 mod tcp;
@@ -91,8 +92,7 @@ impl Harness {
             requests: None,
             member_streams: None,
             observer: None,
-            // Virtual time passes only when all tasks wait, and many tests wait for data to move.
-            options: PeerOptions { snapshot_bytes_per_second: 0, ..PeerOptions::default() },
+            options: PeerOptions::default(),
             seed: id,
         };
         (config, disk)

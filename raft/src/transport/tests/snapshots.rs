@@ -8,18 +8,18 @@ use crate::core::SnapshotMeta;
 use crate::transport::testing::Lines;
 use crate::transport::transfer::{FileName, Frame, KEPT_MAX, Reply, TRANSFERS_WITHOUT_PROGRESS_MAX};
 
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 
 fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta { last: LogId::new(1, index), configuration: Configuration::of_voters((1..=3).map(NodeId)) }
 }
 
 /// Bytes that differ at every position from those of other seeds.
-fn state(seed: u8, bytes: usize) -> Vec<u8> {
+pub(super) fn state(seed: u8, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|i| (i / 251) as u8 ^ seed).collect()
 }
 
-fn take_snapshot(node: &Node, index: u64, state: &[u8]) -> SnapshotFile {
+pub(super) fn take_snapshot(node: &Node, index: u64, state: &[u8]) -> SnapshotFile {
     let mut writer = node.snapshots.create(&meta(index)).unwrap();
     writer.write_all(state).unwrap();
     writer.commit().unwrap()
@@ -44,7 +44,7 @@ impl Node {
         }
     }
 
-    async fn sent(&mut self) -> (SnapshotOutcome, LogId) {
+    pub(super) async fn sent(&mut self) -> (SnapshotOutcome, LogId) {
         match self.until(|i| matches!(i, Incoming::SnapshotSent { .. })).await {
             Incoming::SnapshotSent { outcome, last, .. } => (outcome, last),
             other => panic!("{other:?}"),
