@@ -6,7 +6,7 @@
 //! next.tmp                 a file of zeros for the next segment, growing or complete
 //! 0000000000000005-c8.cut  a segment that was cut off after damage (`cut`)
 //! 0000000000000007-….extent  an empty file: which segments the log must have (`extent`)
-//! CLOSED                   an empty file: the log was closed without an error
+//! CLOSED                   an empty file: no damage is known, so the next start need not read old segments
 //! ```
 //! A file gets its `.wal` name after its header and configuration are durable, and the name is durable before anything
 //! is appended. So neither is ever torn in a `.wal` file.
@@ -38,6 +38,22 @@ const CLOSED_NAME: &str = "CLOSED";
 const STRIDES: u64 = 16;
 const STRIDE_BYTES_MIN: u64 = 4 << 10;
 const STRIDE_BYTES_MAX: u64 = 1 << 20;
+
+/// Makes the next start read all segments, if this error has found damage in one. Otherwise that start would not repair it.
+pub(super) fn note_damage(disk: &dyn Disk, error: &WalError) {
+    let WalError::Decayed(fault) = error else { return };
+    let path = fault.path.with_file_name(CLOSED_NAME);
+    let remove = || {
+        if disk.exists(&path)? && !mutant!("log-damage-forgotten") {
+            remove::file(disk, &path, Replacement::NoData)?;
+            path.parent().map_or(Ok(()), |dir| disk.sync_dir(dir))?;
+        }
+        std::io::Result::Ok(())
+    };
+    if let Err(error) = remove() {
+        tracing::warn!(%error, "cannot remove {}; remove it, so that the next start repairs the log", path.display());
+    }
+}
 
 pub(super) struct Folder {
     pub(super) disk: SharedDisk,
@@ -380,10 +396,11 @@ impl Folder {
         Ok(())
     }
 
-    /// Tells the next process that this one has closed the log.
-    pub(super) fn close(&self) -> Result<(), WalError> {
+    /// Tells the next process that this one has found no damage, unless [`note_damage`] follows.
+    pub(super) fn mark_undamaged(&self) -> Result<(), WalError> {
         let path = self.dir.join(CLOSED_NAME);
         match self.disk.open(&path, OpenMode::CreateNew) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
             // Without the file, the next start only takes longer.
             Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
             created => created.during("create", &path).and_then(|_| self.sync_dir()),

@@ -476,7 +476,12 @@ impl Wal {
     /// The disk failed, now or before.
     pub fn close(&mut self) -> Result<(), WalError> {
         self.mark_synced()?;
-        self.folder.close()
+        self.mark_undamaged()
+    }
+
+    /// Lets the next start skip old segments even after a crash, unless damage is found before. Somebody must [`scrub`](Self::scrub).
+    pub(crate) fn mark_undamaged(&mut self) -> Result<(), WalError> {
+        self.guarded(|wal| wal.folder.mark_undamaged())
     }
 
     /// Durably records that the log lost entries up to `last`, unless it has them or knows that already. See
@@ -630,7 +635,10 @@ impl Wal {
         if let Some(cause) = &self.poisoned {
             return Err(WalError::Poisoned { cause: cause.clone() });
         }
-        work(self).inspect_err(|error| self.poisoned = Some(error.to_string()))
+        work(self).inspect_err(|error| {
+            folder::note_damage(&*self.folder.disk, error);
+            self.poisoned = Some(error.to_string());
+        })
     }
 }
 

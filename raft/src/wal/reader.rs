@@ -27,7 +27,7 @@ use crate::disk::{OpenMode, SharedDisk};
 
 use super::WalError;
 use super::error::Context;
-use super::folder::Segment;
+use super::folder::{Segment, note_damage};
 use super::walk::{Place, Walk, decayed};
 
 /// How many segments the reader remembers positions in. More than the number of followers that are behind at the same
@@ -132,7 +132,10 @@ impl LogReader {
             match self.read_segment(&readable, &mut batch) {
                 Ok(Next::Segment) => {}
                 Ok(Next::Nothing) => return Ok(Some(batch.entries)),
-                Err(error) if self.live.counts(&readable.segment, batch.after) => return Err(error),
+                Err(error) if self.live.counts(&readable.segment, batch.after) => {
+                    note_damage(&*self.disk, &error);
+                    return Err(error);
+                }
                 // The segment was removed, and its file may have been overwritten.
                 Err(_) => break,
             }

@@ -14,10 +14,10 @@
 //! have a checksum of their own, so they can be verified although the chain of checksums is broken. Valid *records*
 //! after the first invalid one prove nothing, because unsynced writes can reach the disk in any order.
 //!
-//! # After a shutdown
-//! If the log was closed, old segments are not read if the state machine has stored their entries, and the headers show
-//! their term and configuration. If such a segment proves damaged later, the node stops without closing the log. The next
-//! start then reads everything.
+//! # Skipping old segments
+//! If the last process has left the file `CLOSED`, old segments are not read if the state machine has stored their entries, and the
+//! headers show their term and configuration. A node leaves it at a shutdown, and as soon as its log is long. If such a segment proves
+//! damaged later, the node removes the file and stops. The next start then reads everything.
 //!
 //! # Damage
 //! If the state machine has stored all entries up to the end of a damaged segment, the log starts after that segment, as

@@ -388,6 +388,27 @@ fn damage_to_stored_entries_loses_no_later_ones() {
 }
 
 #[test]
+fn a_marked_log_skips_old_segments_after_a_crash_until_damage_is_found() {
+    for is_found_by_reader in [false, true] {
+        let (case, mut wal, sealed) = sixty_entries();
+        let stored = wal.segments[2].prev.index;
+        let retain = Retain { applied: stored, bytes: 0, stored };
+        let open = || Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| false).unwrap();
+        wal.mark_undamaged().unwrap();
+        flip(&sealed[1], 1000);
+        let (mut wal, found) = open();
+        assert_eq!((found.old_fault, found.entries.last()), (None, Some(&entry(3, 60, 200))));
+        wal.mark_undamaged().unwrap();
+        let error = match is_found_by_reader {
+            true => wal.reader().read(Index(0), stored, u64::MAX).err(),
+            false => (0..9).find_map(|_| wal.scrub(4096).err()),
+        };
+        assert!(matches!(error, Some(WalError::Decayed(_))), "{error:?}");
+        assert_eq!(open().1.old_fault.map(|fault| fault.path).as_ref(), Some(&sealed[1]));
+    }
+}
+
+#[test]
 fn a_damaged_segment_with_an_entry_that_is_not_stored_ends_the_log() {
     let (case, mut wal, sealed) = sixty_entries();
     let stored = wal.segments[2].prev.index.prev();

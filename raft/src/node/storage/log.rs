@@ -23,6 +23,8 @@ pub(crate) enum LogWork {
     Covered { through: Index },
     /// The log is idle: record how far it is durable.
     MarkSynced,
+    /// The log is long: a start after a crash need not read all of it.
+    MarkUndamaged,
     /// Verifies a part of the older log.
     Scrub { bytes_max: u64 },
 }
@@ -223,6 +225,7 @@ impl CarryOut for Wal {
                 LogWork::Compact { through } => compact = Some(*through),
                 LogWork::Covered { through } => self.release_covered(*through)?,
                 LogWork::MarkSynced => self.mark_synced()?,
+                LogWork::MarkUndamaged => self.mark_undamaged()?,
                 // One is enough, however many are queued.
                 LogWork::Scrub { bytes_max } => scrub = Some(*bytes_max),
             }

@@ -58,6 +58,8 @@ use marks::Marks;
 const SCRUB_BYTES_MIN: u64 = 64 << 10;
 /// The maximum size of such a piece. Pieces grow while there is no time to verify them.
 const SCRUB_BYTES_MAX: u64 = 256 << 10;
+/// From this size on, a start after a crash leaves old segments to the background check. It verifies a shorter log in a moment.
+const LONG_LOG_BYTES: u64 = 256 << 20;
 /// If a group adds this much more to the state than to the log, that counts toward the next measurement of free space.
 const BEYOND_LOG_BYTES_MIN: u64 = 16 << 10;
 
@@ -81,6 +83,8 @@ pub(crate) struct Storage<S: StateMachine> {
     marks: Marks,
     /// How many bytes of the log may be verified now.
     scrub_bytes: u64,
+    /// Whether the log has had [`LONG_LOG_BYTES`] since the start.
+    is_log_long: bool,
     /// How many ticks this node has led.
     ticks_led: u64,
 }
@@ -139,6 +143,7 @@ impl<S: StateMachine> Storage<S> {
             wal,
             marks: Marks::default(),
             scrub_bytes: 0,
+            is_log_long: false,
             ticks_led: 0,
         }
     }
@@ -186,6 +191,12 @@ impl<S: StateMachine> Storage<S> {
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
         if self.marks.tick(is_quiet) {
             self.log.submit(LogWork::MarkSynced);
+        }
+        if !self.is_log_long && self.wal.bytes >= crate::drawn!(LONG_LOG_BYTES, 2_000) {
+            self.is_log_long = true;
+            if limits.scrub_bytes_per_tick > 0 {
+                self.log.submit(LogWork::MarkUndamaged);
+            }
         }
         if is_quiet && self.scrub_bytes >= crate::drawn!(SCRUB_BYTES_MIN, 300) && self.wal.segments > 1 {
             let bytes_max = std::mem::take(&mut self.scrub_bytes);
