@@ -7,6 +7,8 @@
 //!    one. So the files shrink, and no store is rewritten in place. A copy also moves large values that were written before
 //!    cluster version 3 into value files.
 //!
+//! Between these, the index is [saved](super::index_upkeep). The blocks that the start has skipped are verified last.
+//!
 //! While the old store is copied, entries are still applied, and checkpoints are still written to it. The copy
 //! follows the order in which rows were written, so it reaches the new ones at the end. The last step copies the
 //! sessions, leases and metadata of the last checkpoint, makes everything durable, and records the new store as the
@@ -21,6 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use raft::state_machine::{Cleanup, StateMachineError};
 
+use super::index_upkeep::IndexUpkeep;
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
@@ -40,6 +43,8 @@ const TRIMS_PER_STEP: usize = 16;
 /// For the pace of a copy, this many skipped bytes count as one copied byte, because skipping is less work. A slower copy
 /// would have more new rows to copy, and both stores would take space for longer.
 const SKIPS_PER_COPY: u64 = 4;
+/// The index is not saved before the blocks have grown by this many times `dead_bytes_min`. A start reads that much in a moment.
+const INDEX_GROWTH_MIN: u64 = 4;
 /// The progress of moving values into files is logged after this many bytes.
 const LOGGED_BYTES: u64 = 256 << 20;
 
@@ -67,6 +72,7 @@ struct Progress {
     needs_whole_lost_store: bool,
     last_lost_revision: Option<Revision>,
     values: ValueCleanup,
+    index: IndexUpkeep,
     separation: Separation,
     copy: Option<Copying>,
     /// Replaced stores that somebody may still read.
@@ -135,10 +141,11 @@ impl StoreCleanup {
         dead_bytes_min: u64,
     ) -> Self {
         let progress = {
-            // The index of a store that was just opened is already trimmed.
-            let view = shared.lock();
-            let blocks = Arc::downgrade(&view.versions.blocks);
-            Progress { blocks, trimmed: view.versions.saved_floor, ..Progress::default() }
+            let Versions { blocks, saved_floor, .. } = &shared.lock().versions;
+            // An index that was just built from all blocks is already trimmed.
+            let trimmed = if blocks.restored().is_some() { 0 } else { *saved_floor };
+            let index = IndexUpkeep::new(blocks);
+            Progress { blocks: Arc::downgrade(blocks), trimmed, index, ..Progress::default() }
         };
         Self {
             store_dir,
@@ -174,6 +181,7 @@ impl StoreCleanup {
             let replaced = std::mem::take(&mut progress.replaced);
             let closed = std::mem::take(&mut progress.closed);
             *progress = Progress { blocks, replaced, closed, ..Progress::default() };
+            self.store_dir.index_file.clear()?;
         }
         if let Some(bytes) = self.release_lost(progress, &versions)? {
             return Ok(Some(bytes));
@@ -181,10 +189,11 @@ impl StoreCleanup {
         if self.store_dir.values.remove_unused()? {
             return Ok(Some(self.step_bytes as u64));
         }
-        if progress.trim.is_some() || progress.trimmed < floor {
+        if !progress.index.is_saving() && (progress.trim.is_some() || progress.trimmed < floor) {
             return Ok(Some(progress.trim(&versions, floor)));
         }
         if progress.copy.is_none() && version >= ClusterVersion::V3 {
+            let floor = floor.min(progress.trimmed);
             let floor =
                 if raft::mutant!("value-unpinned") { self.shared.lock().published.compacted } else { floor };
             let done = progress.values.step(&versions, floor, (self.step_bytes, spare_bytes), version)?;
@@ -192,6 +201,27 @@ impl StoreCleanup {
                 return Ok(Some(bytes));
             }
         }
+        if !progress.index.is_saving()
+            && let Some(bytes) = self.copy_if_due(progress, &versions, version, spare_bytes)?
+        {
+            return Ok(Some(bytes));
+        }
+        let (index, growth_bytes_min) =
+            (&mut progress.index, self.dead_bytes_min.saturating_mul(raft::drawn!(INDEX_GROWTH_MIN)));
+        if index.is_saving() || index.is_due(&versions.blocks, growth_bytes_min, spare_bytes) {
+            return index.save(&self.store_dir.index_file, &versions, self.step_bytes, spare_bytes).map(Some);
+        }
+        index.verify(&versions.blocks, self.step_bytes)
+    }
+
+    /// Does a step of copying the store, if that is due and fits. Returns the work done.
+    fn copy_if_due(
+        &self,
+        progress: &mut Progress,
+        versions: &Versions,
+        version: ClusterVersion,
+        spare_bytes: u64,
+    ) -> Result<Option<u64>, StoreError> {
         let Sizes { live_bytes, dead_bytes } = versions.blocks.sizes();
         let left_bytes =
             live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes()));
@@ -200,10 +230,14 @@ impl StoreCleanup {
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
             || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1);
+        if is_due && !fits {
+            // The copy may fit without it.
+            self.store_dir.index_file.clear()?;
+        }
         if !fits || !is_due {
             return Ok(progress.give_up_copy("the disk has too little free space"));
         }
-        match self.copy(progress, &versions, version) {
+        match self.copy(progress, versions, version) {
             // Something else has used up the space since it was measured.
             Err(error) if error.source.kind() == io::ErrorKind::StorageFull && progress.copy.is_some() => {
                 Ok(progress.give_up_copy(&error.to_string()))
@@ -292,6 +326,8 @@ impl StoreCleanup {
             // Otherwise, the installation has already passed the old store to `remove_later`.
             if self.replace(copy, &versions.blocks)? {
                 progress.replaced.push(versions.blocks.clone());
+                progress.index = IndexUpkeep::default();
+                self.store_dir.index_file.clear()?;
             }
         }
         Ok(bytes)
@@ -399,9 +435,8 @@ impl Copying {
         let mut bytes = 0;
         while bytes < bytes_max {
             let Some(block) = versions.blocks.after(self.at)? else { return Ok((bytes, true)) };
-            let malformed = || StoreError::corrupt("copy a store", format!("{:?} is malformed", block.first));
             let mut copied = 0;
-            for row in block.rows().ok_or_else(malformed)? {
+            for row in versions.blocks.rows_of(&block)? {
                 // Only versions below the floor can have been trimmed.
                 if row.stamp.revision >= versions.saved_floor
                     || versions.index.contains(row.key, row.stamp.position())

@@ -23,6 +23,7 @@
 //! | `open` | reading the state from its store at the start |
 //! | `checkpoint` | making the state durable |
 //! | `cleanup`, `value_cleanup` | removing compacted history |
+//! | `index_upkeep` | saving the index for the next start, and verifying the blocks that a start has skipped |
 //! | `repair`, `salvage` | replacing damaged values by their copies |
 //! | `deciding`, `copies` | the stored values without which an operation cannot be applied |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
@@ -44,6 +45,7 @@ mod execute;
 mod follow;
 pub(crate) mod history;
 mod import;
+mod index_upkeep;
 mod install;
 pub(crate) mod leases;
 pub(crate) mod mark;
@@ -654,17 +656,5 @@ impl StateMachine for KvStateMachine {
 
     fn condemn(&mut self, why: &str) -> Result<(), StateMachineError> {
         Ok(self.store_dir.condemn(why)?)
-    }
-
-    fn close(&mut self) {
-        let versions = self.shared.lock().versions.clone();
-        if versions.blocks.has_failed() {
-            // Without an index, the next start reads all blocks, and rebuilds the store if one is damaged.
-            return;
-        }
-        let index = versions.blocks.save(&versions.index, versions.saved, versions.saved_floor);
-        if let Err(error) = self.store_dir.save_index(&index) {
-            tracing::warn!(%error, "cannot save the index of the store; the next start takes longer");
-        }
     }
 }

@@ -19,6 +19,7 @@ use crate::store::blocks::Blocks;
 use crate::store::directory::{self, Current, Found, StoreDir};
 use crate::store::engine::Engine;
 use crate::store::index::Index;
+use crate::store::saved_index::SavedIndex;
 use crate::store::values::{FileList, Table, ValueDir};
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, StoreKind, rows, summary};
@@ -53,11 +54,13 @@ pub(super) fn open(
         Ok(Err(error)) if !error.is_damage() => return Err(error),
         found => found,
     };
-    // Not earlier: a store of an unknown format stays as it is.
-    let index = store_dir.take_index()?;
     let (values, durable) = (&store_dir.values, store_dir.current().durable);
-    let loaded =
-        found.map(|found| found.and_then(|(engine, meta)| load(values, durable, engine, meta, index)));
+    let load = |(engine, meta): (Engine, Meta)| {
+        // Not earlier: a store of an unknown format stays as it is.
+        let saved = store_dir.index_file.load(&engine)?;
+        load(values, durable, engine, meta, saved)
+    };
+    let loaded = found.map(|found| found.and_then(load));
     let (loaded, lost) = match loaded {
         Ok(Ok(loaded)) => (loaded, None),
         Ok(Err(error)) if error.is_damage() => (empty(&store_dir)?, Some(error.to_string())),
@@ -70,6 +73,7 @@ pub(super) fn open(
             "the store is lost; its files stay until it is rebuilt from a snapshot and the log"
         );
     }
+    store_dir.index_file.remove_on_failure(loaded.versions.blocks.engine());
     store_dir.values.keep_unnamed_for(&loaded.versions.blocks.files());
     store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
     if let Err(error) = store_dir.values.renew_table_copies(&loaded.versions.blocks.files()) {
@@ -96,6 +100,7 @@ pub(crate) fn open_read_only(
 
 /// Makes an empty store the current one.
 fn empty(store_dir: &StoreDir) -> Result<Loaded, StoreError> {
+    store_dir.index_file.clear()?;
     store_dir.keep_as_lost()?;
     let (blocks, meta) =
         (Blocks::empty(Arc::new(store_dir.create()?), store_dir.values.clone()), Meta::default());
@@ -129,14 +134,13 @@ fn read_meta(engine: &Engine, supported: ClusterVersion) -> Result<Meta, StoreEr
     Meta::decode(&read_parts(engine, rows::META)?, supported, "open the store")
 }
 
-/// Reads the rest of a store. It counts as damaged if it is older than the entry that was recorded as durable. `index` is that of the
-/// store at this entry, if it was saved.
+/// Reads the rest of a store. It counts as damaged if it is older than the entry that was recorded as durable.
 fn load(
     values: &Arc<ValueDir>,
     durable: LogId,
     engine: Engine,
     meta: Meta,
-    index: Option<Vec<u8>>,
+    saved: Option<SavedIndex>,
 ) -> Result<Loaded, StoreError> {
     if meta.applied.index <= durable.index && meta.applied != durable {
         return Err(damaged(format!("its state is at {}, but {durable} was durable", meta.applied)));
@@ -148,10 +152,8 @@ fn load(
         [] => Auth::default(),
         encoded => Auth::decode(encoded).map_err(damaged)?,
     };
-    let index = index.filter(|_| meta.applied == durable);
     let values = (values.clone(), load_value_files(&engine, values)?);
-    let (blocks, index) =
-        Blocks::open(Arc::new(engine), values, meta.revision, meta.compacted, index.as_deref())?;
+    let (blocks, index) = Blocks::open(Arc::new(engine), values, meta.revision, meta.compacted, saved)?;
     if !summary::matches(&blocks)? {
         return Err(damaged("some rows are missing or out of date"));
     }

@@ -23,7 +23,8 @@ pub struct KvOptions {
     /// How much of a checkpoint, a snapshot, an installation or a cleanup is done in one step. A value file has the size
     /// of eight steps.
     pub step_bytes: usize,
-    /// When this much of the store can be removed, and at least half of it, the rest is copied to a new one.
+    /// When this much of the store can be removed, and at least half of it, the rest is copied to a new one. The index is saved
+    /// for the next start only after the store has grown by four times as much.
     pub dead_bytes_min: u64,
 }
 

@@ -13,10 +13,6 @@
 //!
 //! A start replaces a damaged or missing `CURRENT` from its [copy](super::current_copy).
 //!
-//! The file `INDEX` holds what the current store needs to open without reading all of its blocks. A node writes it when it
-//! is shut down, and removes it when it starts. After a crash or a failed read there is none, and all blocks are read. So if
-//! one of them is damaged, the start finds it.
-//!
 //! The engine is always flushed before `CURRENT` is written. After a crash between the two, the store is newer than its
 //! record, which is safe.
 
@@ -30,13 +26,13 @@ use raft::disk::{OpenMode, SharedDisk, read_despite_damage};
 use super::engine::{ClosedStore, Engine, StoreKind};
 use super::lost::Lost;
 use super::panics::OnSledPanic;
+use super::saved_index::IndexFile;
 use super::values::ValueDir;
 use super::{StoreError, current_copy};
 use crate::version::{ClusterVersion, written_later};
 
 const NAME: &str = "CURRENT";
 const STAGED: &str = "CURRENT.new";
-const INDEX: &str = "INDEX";
 /// While this file exists, the current store must not be used, because its state differs from that of a quorum, or
 /// because sled cannot open it. The file holds the reason, for the operator.
 const CONDEMNED: &str = "CONDEMNED";
@@ -69,6 +65,7 @@ pub(crate) struct StoreDir {
     dir: PathBuf,
     kind: StoreKind,
     pub(crate) values: Arc<ValueDir>,
+    pub(crate) index_file: IndexFile,
     /// The lock also serialises writes to the file. Otherwise a checkpoint of the old store, running while an install
     /// replaces it, could make the old store the current one again.
     current: Mutex<Current>,
@@ -107,7 +104,8 @@ impl StoreDir {
         let nothing = Current { number: 0, durable: LogId::ZERO, version: ClusterVersion::OLDEST };
         let values = ValueDir::open(disk.clone(), &dir, step_bytes)?;
         let (created, lost) = Default::default();
-        let mut store_dir = Self { disk, dir, kind, values, current: Mutex::new(nothing), created, lost };
+        let (index_file, current) = (IndexFile::new(disk.clone(), &dir), Mutex::new(nothing));
+        let mut store_dir = Self { disk, dir, kind, values, index_file, current, created, lost };
         if let Some(Ok(current)) = found {
             store_dir.repair_record(current, supported)?;
         }
@@ -299,51 +297,6 @@ impl StoreDir {
             self.values.freeze();
         }
         replaced.map_err(context)
-    }
-
-    /// Leaves the index of the current store for the next start.
-    pub(crate) fn save_index(&self, index: &[u8]) -> Result<(), StoreError> {
-        let path = self.dir.join(INDEX);
-        let save = || {
-            let file = self.disk.open(&path, OpenMode::CreateNew)?;
-            file.write_at(index, 0)?;
-            let end = [&encode(self.current())[..], &crc32c::crc32c(index).to_le_bytes()].concat();
-            file.write_at(&end, index.len() as u64)?;
-            file.sync_data()?;
-            self.disk.sync_dir(&self.dir)
-        };
-        save().map_err(|error| {
-            // It may have filled the disk.
-            let _ = remove::file(&*self.disk, &path, Replacement::Store);
-            StoreError::io(format!("write {}", path.display()), error)
-        })
-    }
-
-    /// Removes what [`save_index`](Self::save_index) has left. Returns it if it is complete and belongs to the last
-    /// checkpoint of the current store.
-    pub(crate) fn take_index(&self) -> Result<Option<Vec<u8>>, StoreError> {
-        let path = self.dir.join(INDEX);
-        let context = |error| StoreError::io(format!("read {}", path.display()), error);
-        if !self.disk.exists(&path).map_err(context)? {
-            return Ok(None);
-        }
-        let file = self.disk.open(&path, OpenMode::Read).map_err(context)?;
-        let length = file.len().map_err(context)?;
-        let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
-        let read = read_despite_damage(&*file, &mut bytes, 0).map_err(context)?.bytes;
-        drop(file);
-        remove::file(&*self.disk, &path, Replacement::Store).map_err(context)?;
-        bytes.truncate(read);
-        let is_valid = |bytes: &[u8]| {
-            let (rest, crc) = bytes.split_last_chunk::<4>()?;
-            let (index, current) = rest.split_last_chunk::<LENGTH>()?;
-            let is_current = current[..] == encode(self.current());
-            (is_current && crc32c::crc32c(index) == u32::from_le_bytes(*crc)).then_some(index.len())
-        };
-        Ok(is_valid(&bytes).map(|length| {
-            bytes.truncate(length);
-            bytes
-        }))
     }
 
     /// Removes the stores that a crash left behind: all except `keep` and those that are lost.

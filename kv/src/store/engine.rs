@@ -1,12 +1,13 @@
 //! The choice of storage engine, and the life cycle of its stores: create, open, retire, remove.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
 use super::memory::{self, MemoryDisk, MemoryStore};
+use super::panics::OnSledPanic;
 use super::sled_engine::{SledOptions, SledStore};
 use super::{RowChange, Store, StoreError, Visit};
 
@@ -79,6 +80,8 @@ enum Opened {
     Memory(MemoryStore),
 }
 
+type OnFailure = Arc<dyn Fn() + Send + Sync>;
+
 /// An open store. After [`retire`](Self::retire), it is removed when its last reader drops it.
 pub(crate) struct Engine {
     kind: StoreKind,
@@ -86,11 +89,38 @@ pub(crate) struct Engine {
     /// `None` only while being dropped.
     opened: Option<Opened>,
     retired: AtomicBool,
+    has_failed: AtomicBool,
+    on_failure: OnceLock<OnFailure>,
 }
 
 impl Engine {
     fn new(kind: StoreKind, number: u64, opened: Opened) -> Self {
-        Self { kind, number, opened: Some(opened), retired: AtomicBool::new(false) }
+        let (retired, has_failed, on_failure) = Default::default();
+        Self { kind, number, opened: Some(opened), retired, has_failed, on_failure }
+    }
+
+    /// From now on, calls `handler` when the store first [fails](Self::fail), or when sled panics. Only the first call counts.
+    pub(crate) fn on_failure(&self, handler: OnFailure) {
+        let _ = self.on_failure.set(handler);
+    }
+
+    /// Records that a call has failed, or has returned damaged rows.
+    pub(crate) fn fail(&self) {
+        if !self.has_failed.swap(true, Ordering::SeqCst)
+            && let Some(handler) = self.on_failure.get()
+        {
+            handler();
+        }
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::SeqCst)
+    }
+
+    /// Runs a call that may meet damage. Writes do too, because sled reads and moves old pages for them.
+    fn watched<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        let _on_panic = self.on_failure.get().cloned().map(|handler| OnSledPanic::new(move |_| handler()));
+        call(self.store()).inspect_err(|_| self.fail())
     }
 
     /// The store's number.
@@ -171,23 +201,23 @@ impl Drop for Engine {
 
 impl Store for Engine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.store().get(key)
+        self.watched(|store| store.get(key))
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StoreError> {
-        self.store().scan(from, to, visit)
+        self.watched(|store| store.scan(from, to, visit))
     }
 
     fn write(&self, changes: Vec<RowChange>) -> Result<(), StoreError> {
-        self.store().write(changes)
+        self.watched(|store| store.write(changes))
     }
 
     fn load(&self, changes: Vec<RowChange>) -> Result<(), StoreError> {
-        self.store().load(changes)
+        self.watched(|store| store.load(changes))
     }
 
     fn flush(&self) -> Result<(), StoreError> {
-        self.store().flush()
+        self.watched(|store| store.flush())
     }
 
     fn row_bytes_max(&self) -> usize {

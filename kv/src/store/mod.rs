@@ -10,8 +10,8 @@
 //! - Versions are stored in *blocks* of consecutive revisions, which are written once. When most of a store has been
 //!   compacted, the rest is copied to a new store.
 //! - Large values are in *value files* beside the engine, compressed.
-//! - The *index* finds the versions of a key. It is in memory, and built from the blocks when a store is opened. Only a
-//!   shutdown saves it for the next start.
+//! - The *index* finds the versions of a key. It is in memory, and saved to a file from time to time. A start reads that
+//!   file and the later blocks.
 //! - The *cache* keeps values that were read one at a time.
 //!
 //! The reasons are in `docs/adr/0014-blocks-by-revision.md`.
@@ -40,6 +40,7 @@ pub mod power_safe;
 pub(crate) mod recent;
 pub(crate) mod row;
 pub(crate) mod rows;
+pub(crate) mod saved_index;
 #[path = "sled.rs"]
 pub mod sled_engine;
 pub(crate) mod summary;

@@ -11,9 +11,9 @@ thread_local! {
     static HANDLER: Cell<Option<Handler>> = const { Cell::new(None) };
 }
 
-/// Removes the handler of this thread when it is dropped.
+/// Gives this thread its earlier handler back when it is dropped.
 #[must_use]
-pub(crate) struct OnSledPanic(());
+pub(crate) struct OnSledPanic(Option<Handler>);
 
 impl OnSledPanic {
     /// Calls `handler` with the message if sled panics on this thread. The process's panic hook still runs, before that.
@@ -32,13 +32,12 @@ impl OnSledPanic {
                 }
             }));
         });
-        HANDLER.set(Some(Box::new(handler)));
-        Self(())
+        Self(HANDLER.replace(Some(Box::new(handler))))
     }
 }
 
 impl Drop for OnSledPanic {
     fn drop(&mut self) {
-        HANDLER.set(None);
+        HANDLER.set(self.0.take());
     }
 }

@@ -11,6 +11,7 @@
 //! | value file | `F`, file number, part number | part of the [table](super::values::Table) of a value file |
 //! | meta | `M`, part number | part of the encoded metadata: applied position, configuration, revisions and others |
 //! | summary | `T` | totals of all other rows ([`summary`](super::summary)) |
+//! | seal | `U` | identifies the [saved index](super::saved_index); the summary and a copy of the store leave it out |
 //!
 //! Numbers are big-endian, so that they sort as numbers. Blocks come last, so that new ones are far from the rows that
 //! every checkpoint changes: sled writes neighbouring rows again together.
@@ -28,8 +29,10 @@ const LEASE: u8 = b'L';
 const AUTH_ROW: u8 = b'A';
 const VALUE_FILE: u8 = b'F';
 
-/// The key of the summary. Only the blocks come after it.
+/// The key of the summary. Only the seal and the blocks come after it.
 pub(crate) const SUMMARY: &[u8] = b"T";
+/// The key of the seal of the saved index.
+pub(crate) const INDEX_SEAL: &[u8] = b"U";
 /// The bounds of the block table.
 pub(crate) const BLOCKS: (&[u8], &[u8]) = (&[BLOCK], &[BLOCK + 1]);
 /// The bounds of the session table.

@@ -6,6 +6,8 @@
 //!
 //! So each checkpoint ends with a summary, in the same atomic batch. Blocks never change, so their total size is enough. For
 //! all other rows, it has the sum of their checksums.
+//!
+//! The blocks that a [saved index](super::saved_index) lists count as present. If one of them is missing, reading it fails.
 
 use std::ops::ControlFlow;
 

@@ -222,8 +222,7 @@ impl Versions {
         while *at < in_blocks
             && let Some(block) = self.blocks.after(*at)?
         {
-            let malformed = || StoreError::corrupt("read a block", format!("{:?} is malformed", block.first));
-            for row in block.rows().ok_or_else(malformed)? {
+            for row in self.blocks.rows_of(&block)? {
                 let position = row.stamp.position();
                 if position > *at && position <= in_blocks {
                     *at = position;
@@ -374,13 +373,13 @@ mod tests {
         })
     }
 
-    /// A shutdown then saves no index, so that the next start reads all blocks.
+    /// The saved index is then removed, so that the next start reads all blocks.
     #[test]
     fn a_missing_row_counts_as_a_failed_read() {
         let versions = empty();
-        assert!(!versions.blocks.has_failed());
+        assert!(!versions.blocks.engine().has_failed());
         assert!(rows(1..=1, 1).all(|row| versions.value(&row.stamp).is_err()));
-        assert!(versions.blocks.has_failed());
+        assert!(versions.blocks.engine().has_failed());
     }
 
     #[test]

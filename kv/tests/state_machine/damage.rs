@@ -6,19 +6,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use kv::command::{KeyRange, LeaseId, Operation};
-use raft::state_machine::StateMachine;
 
 use super::crash::copy;
 use super::harness::{Fingerprint, Kind, TestNode, range};
 
 const SEGMENT_BYTES: u64 = 512 << 10;
 
-fn store(node: &TestNode) -> PathBuf {
+pub(crate) fn store(node: &TestNode) -> PathBuf {
     node.dir.path().join("node/store")
 }
 
 /// Closes the node, and waits until sled's threads have ended. They hold the lock on its file until then.
-fn close(node: &mut TestNode) {
+pub(crate) fn close(node: &mut TestNode) {
     node.close();
     for entry in std::fs::read_dir(store(node)).unwrap() {
         if let Ok(file) = std::fs::File::open(entry.unwrap().path().join("db")) {
@@ -35,11 +34,12 @@ struct Stopped {
 }
 
 impl Stopped {
-    /// After a shutdown, the next start does not read the blocks.
-    fn new(mut node: TestNode, is_shutdown: bool) -> Self {
+    /// With a saved index, the next start does not read the blocks.
+    fn new(mut node: TestNode, has_index: bool) -> Self {
         let expected = node.fingerprint();
-        if is_shutdown {
-            node.machine().close();
+        if has_index {
+            node.checkpoint();
+            assert!(store(&node).join("INDEX").exists());
         }
         close(&mut node);
         let whole = node.dir.path().join("whole");
@@ -56,15 +56,11 @@ impl Stopped {
         let is_readable = || {
             node.try_crash()?;
             let all = node.range(&range(KeyRange::Prefix("".into())));
-            let is_readable = all.is_ok() && node.reader.audit().is_ok();
-            if !is_readable {
-                // A server shuts its node down when a read has failed.
-                node.machine().close();
-            }
+            let is_readable = all.is_ok() && node.reader.audit().is_ok() && node.clean_up(usize::MAX).is_ok();
             Ok::<_, raft::state_machine::StateMachineError>(is_readable)
         };
         if !catch_unwind(AssertUnwindSafe(is_readable)).is_ok_and(Result::unwrap) {
-            // After a shutdown, this start is the first to read the damaged part, and sled may panic at that.
+            // With a saved index, this start is the first to read the damaged part, and sled may panic at that.
             catch_unwind(AssertUnwindSafe(|| node.crash())).unwrap_or_else(|_| node.crash());
             assert!(node.machine().lost().is_some(), "the store is used again");
         }
@@ -83,7 +79,7 @@ fn file(dir: &Path) -> std::fs::File {
 #[test]
 fn a_store_with_a_damaged_file_is_rebuilt() {
     // sled scans each part of its file only at the first start after it was written.
-    for (was_restarted, is_shutdown) in [(false, false), (false, true), (true, false), (true, true)] {
+    for (was_restarted, has_index) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut node = TestNode::new(Kind::Sled);
         for key in 0..8 {
             node.put(&format!("k{key}"), &"x".repeat(300_000));
@@ -92,10 +88,10 @@ fn a_store_with_a_damaged_file_is_rebuilt() {
         if was_restarted {
             node.crash();
         }
-        let mut stopped = Stopped::new(node, is_shutdown);
+        let mut stopped = Stopped::new(node, has_index);
         for at in (0..4).flat_map(|segment| [0, 123 << 10, 400 << 10].map(|at| segment * SEGMENT_BYTES + at))
         {
-            println!("restarted: {was_restarted}, shutdown: {is_shutdown}, offset {at}");
+            println!("restarted: {was_restarted}, saved index: {has_index}, offset {at}");
             stopped.recovers_from(|dir| file(dir).write_all_at(b"????", at).unwrap());
             stopped.recovers_from(|dir| file(dir).write_all_at(&[0; 512], at).unwrap());
             assert!(stopped.recovers_from(|dir| file(dir).set_len(at).unwrap()));
@@ -123,7 +119,7 @@ pub(crate) fn rows(dir: &Path) -> BTreeMap<sled::IVec, sled::IVec> {
 /// rows are then as they were before, although later checkpoints are there.
 #[test]
 fn a_store_that_has_lost_any_one_change_is_rebuilt() {
-    for is_shutdown in [false, true] {
+    for has_index in [false, true] {
         let mut node = TestNode::new(Kind::Sled);
         let grant = |id| Operation::GrantLease { lease: LeaseId::new(id), ttl_ms: 1_000 };
         node.operate(grant(1));
@@ -140,13 +136,14 @@ fn a_store_that_has_lost_any_one_change_is_rebuilt() {
         node.put("large", &"x".repeat(15_000));
         node.put("last", "1");
         node.save();
-        let mut stopped = Stopped::new(node, is_shutdown);
+        let mut stopped = Stopped::new(node, has_index);
         let new = rows(&stopped.whole.join("store.1"));
-        let keys = old.keys().chain(new.keys());
+        // Without its seal, the saved index is only ignored.
+        let keys = old.keys().chain(new.keys()).filter(|key| *key != b"U");
         let changed: BTreeSet<_> = keys.filter(|key| old.get(*key) != new.get(*key)).collect();
         assert!(changed.len() >= 9, "{changed:?}");
         for key in changed {
-            println!("shutdown: {is_shutdown}, row {key:?}");
+            println!("saved index: {has_index}, row {key:?}");
             let undo = |db: &sled::Db| _ = db.update_and_fetch(key, |_| old.get(key)).unwrap();
             assert!(stopped.recovers_from(|dir| with_sled(dir, undo)));
         }

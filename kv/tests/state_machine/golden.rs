@@ -233,3 +233,23 @@ fn format_4_does_not_change() {
     let raise = Payload::Command(Bytes::from_static(&[2, 4, 0, 0, 0]));
     compare("state-machine-4.txt", &bytes_after(&[raise]));
 }
+
+#[test]
+fn format_2_of_the_saved_index_does_not_change_and_format_1_is_ignored() {
+    let mut node = TestNode::new(Kind::Sled);
+    (0..40).for_each(|number| _ = node.put(&format!("k{}", number % 30 * (number % 3)), "v"));
+    node.delete("k1");
+    node.checkpoint();
+    let (before, dir) = (node.fingerprint(), node.dir.path().join("node/store"));
+    node.close();
+    let (file, seal) = (std::fs::read(dir.join("INDEX")).unwrap(), &rows(&dir.join("store.1"))[&b"U"[..]]);
+    compare("saved-index-2.txt", &format!("file: {}\nseal: {}\n", hex(&file), hex(seal)));
+
+    let old =
+        include_str!("../golden/state-machine-3.txt").lines().find_map(|line| line.strip_prefix(OLD_INDEX));
+    let byte = |digits: &[u8]| u8::from_str_radix(str::from_utf8(digits).unwrap(), 16).unwrap();
+    std::fs::write(dir.join("INDEX"), old.unwrap().as_bytes().chunks(2).map(byte).collect::<Vec<_>>())
+        .unwrap();
+    node.crash();
+    assert_eq!((node.fingerprint(), dir.join("INDEX").exists()), (before, false));
+}

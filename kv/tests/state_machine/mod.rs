@@ -2,7 +2,6 @@
 
 mod alarms;
 mod auth;
-mod closed;
 mod commands;
 mod crash;
 mod damage;
@@ -12,6 +11,7 @@ mod import;
 mod large;
 mod random;
 mod reference;
+mod saved_index;
 mod sessions;
 mod values;
 mod versions;

@@ -26,10 +26,8 @@ enum Step {
     CleanUp(usize),
     /// Begins a checkpoint and a snapshot, applies entries, and then runs the steps of both jobs in turn.
     Overlapped(Vec<Option<Command>>),
-    /// A crash, or a shutdown.
-    Stop {
-        is_closed: bool,
-    },
+    /// A crash.
+    Stop,
     /// Installs a snapshot on a new node and compares the two.
     Restore,
     /// Installs a snapshot on a node that lags behind, and continues with that node.
@@ -212,7 +210,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Checkpoint),
         4 => (1..8_usize).prop_map(Step::CleanUp),
         2 => group().prop_map(Step::Overlapped),
-        2 => any::<bool>().prop_map(|is_closed| Step::Stop { is_closed }),
+        2 => Just(Step::Stop),
         1 => Just(Step::Restore),
         1 => Just(Step::HandOver),
         2 => Just(Step::Raise),
@@ -331,11 +329,8 @@ impl Run {
                     assert_eq!(other.fingerprint(), cut);
                 }
             }
-            Step::Stop { is_closed } => {
+            Step::Stop => {
                 let before = self.node.fingerprint();
-                if *is_closed {
-                    self.node.machine().close();
-                }
                 self.node.crash();
                 assert_eq!(self.node.machine().lost(), None);
                 self.node.replay();
@@ -367,7 +362,7 @@ fn run(kind: Kind, steps: &[Step]) {
         run.step(step);
     }
     run.read_everything();
-    run.step(&Step::Stop { is_closed: false });
+    run.step(&Step::Stop);
     run.read_everything();
 }
 

@@ -102,12 +102,13 @@ fn the_files_of_many_small_checkpoints_are_merged() {
 
 #[test]
 fn values_move_into_files_only_after_the_cluster_version_has_risen() {
-    for (kind, is_shutdown) in [(Kind::Memory, false), (Kind::Sled, true)] {
+    for (kind, has_index) in [(Kind::Memory, false), (Kind::Sled, true)] {
         let mut node = TestNode::new(kind);
         write(&mut node, 0..30, 0);
-        node.checkpoint();
-        if is_shutdown {
-            node.machine().close();
+        if has_index {
+            node.checkpoint()
+        } else {
+            node.save()
         }
         node.crash();
         node.checkpoint();

@@ -80,8 +80,8 @@ fn a_store_with_unknown_metadata_is_refused_and_kept() {
     for (format, release) in [(1, "fc3e643"), (6, "release newer than")] {
         let mut node = TestNode::new(Kind::Sled);
         node.put("a", "1");
+        node.put("enough for a saved index", &"x".repeat(300));
         node.checkpoint();
-        node.machine().close();
         node.close();
         let set_format = |node: &TestNode, format: u8| {
             with_sled(&node.dir.path().join("node/store/store.1"), |db| {

@@ -7,7 +7,6 @@
 mod writer;
 
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use super::block::Block;
 use super::engine::{ClosedStore, Engine};
 use super::index::{Dropped, Index, IndexBuilder};
 use super::row::{Position, Row, RowRef, Stamp};
+use super::saved_index::SavedIndex;
 use super::values::{FileList, OpenFile, ValueDir};
 use super::{RowChange, Store, StoreError, rows, varint};
 use crate::command::Revision;
@@ -37,8 +37,9 @@ impl Place {
     }
 }
 
+/// The list of a store's blocks.
 #[derive(Debug, Default)]
-struct Directory {
+pub(crate) struct Directory {
     /// In order.
     places: Vec<Place>,
     /// The size of all blocks.
@@ -63,16 +64,37 @@ impl Directory {
         self.places.partition_point(|place| place.first <= position)
     }
 
-    /// Removes what [`Blocks::save`] has written from the front of `bytes`.
-    fn restore(bytes: &mut &[u8]) -> Option<Self> {
+    /// Reads what [`Blocks::save`] has written. Returns `None` if it is malformed.
+    pub(crate) fn restore(mut bytes: &[u8]) -> Option<Self> {
+        let bytes = &mut bytes;
         let mut directory = Self { dead_bytes: varint::take(bytes)?, ..Self::default() };
-        for _ in 0..varint::take(bytes)? {
+        while !bytes.is_empty() {
             let mut position =
                 || Some(Position { revision: varint::take(bytes)?, order: varint::take_u32(bytes)? });
             let (first, last) = (position()?, position()?);
+            if directory.places.last().is_some_and(|before| before.last >= first) {
+                return None;
+            }
             directory.add(Place { first, last, bytes: varint::take_u32(bytes)? });
         }
         Some(directory)
+    }
+}
+
+/// The blocks that a start has taken from a saved index, and has not read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Coverage {
+    /// The end of the last one.
+    pub(crate) last: Position,
+    pub(crate) block_bytes: u64,
+    /// The size of the saved index.
+    pub(crate) file_bytes: u64,
+}
+
+impl Coverage {
+    fn of(saved: &SavedIndex) -> Self {
+        let last = saved.directory.places.last().map_or_else(Position::default, |place| place.last);
+        Self { last, block_bytes: saved.directory.bytes, file_bytes: saved.file_bytes }
     }
 }
 
@@ -93,8 +115,7 @@ pub(crate) struct Blocks {
     value_dir: Arc<ValueDir>,
     /// The files with the separated values.
     files: RwLock<FileList>,
-    /// Whether a block or a row could not be read.
-    has_failed: AtomicBool,
+    restored: Option<Coverage>,
 }
 
 fn damaged(what: impl Into<String>) -> StoreError {
@@ -106,24 +127,23 @@ impl Blocks {
     pub(crate) fn empty(engine: Arc<Engine>, value_dir: Arc<ValueDir>) -> Self {
         let bytes_max = engine.row_bytes_max() - rows::BLOCK_KEY_BYTES;
         let (directory, files) = Default::default();
-        Self { engine, bytes_max, directory, value_dir, files, has_failed: AtomicBool::new(false) }
+        Self { engine, bytes_max, directory, value_dir, files, restored: None }
     }
 
     /// Opens the blocks of a store, and builds the index of their rows. `committed` is the newest revision that belongs
     /// to the store's last checkpoint. Later blocks are removed, because the log produces their rows again, perhaps
     /// divided into other blocks.
     ///
-    /// With what [`save`](Self::save) returned for this checkpoint, only the later blocks are read.
+    /// With a saved index, only the later blocks are read. The index is then not trimmed to `floor`.
     pub(crate) fn open(
         engine: Arc<Engine>,
         (value_dir, files): (Arc<ValueDir>, FileList),
         committed: Revision,
         floor: Revision,
-        saved: Option<&[u8]>,
+        saved: Option<SavedIndex>,
     ) -> Result<(Self, Index), StoreError> {
-        let saved =
-            saved.and_then(|mut bytes| Some((Directory::restore(&mut bytes)?, Index::restore(&mut bytes)?)));
-        let (directory, saved) = saved.unzip();
+        let restored = saved.as_ref().map(Coverage::of);
+        let (directory, saved) = saved.map(|saved| (saved.directory, saved.index)).unzip();
         let mut scan = Opening { committed, directory: directory.unwrap_or_default(), ..Opening::default() };
         let known = scan.directory.places.last().map(|last| rows::block_key(last.last, u32::MAX));
         let (first, to) = rows::BLOCKS;
@@ -144,39 +164,35 @@ impl Blocks {
         }
         engine.load(scan.leftovers)?;
         let (index, dropped) = match saved {
-            Some(_) if !scan.index.is_empty() => {
-                return Err(damaged("the saved index lacks a block of its checkpoint"));
-            }
             Some(index) => {
                 raft::sometimes!("store/index-restored");
+                if !raft::mutant!("index-tail-skipped") {
+                    scan.index.add_to(&index);
+                }
                 (index, Dropped::default())
             }
             None => scan.index.finish(floor),
         };
-        let blocks = Self { directory: RwLock::new(scan.directory), ..Self::empty(engine, value_dir) };
+        let blocks =
+            Self { directory: RwLock::new(scan.directory), restored, ..Self::empty(engine, value_dir) };
         blocks.set_files(files);
         blocks.add_dead(dropped);
         Ok((blocks, index))
     }
 
-    /// The list of blocks and their index as they were at the last checkpoint, for [`open`](Self::open). `through` is the
-    /// newest revision in that checkpoint, and `floor` the oldest one that is readable there.
-    pub(crate) fn save(&self, index: &Index, through: Revision, floor: Revision) -> Vec<u8> {
-        let mut pages = Vec::new();
-        let dropped = index.save(through, floor, &mut pages);
-        let (dead_bytes, directory) = (self.row_bytes(dropped), self.read());
-        let known = directory.places.partition_point(|place| place.last.revision <= through);
-        let mut out = Vec::with_capacity(pages.len() + 16 * (known + 1));
-        varint::push(&mut out, directory.dead_bytes + dead_bytes);
-        varint::push(&mut out, known as u64);
-        for Place { first, last, bytes } in directory.places.iter().take(known) {
+    /// The list of the blocks up to revision `through`, for [`Directory::restore`].
+    pub(crate) fn save(&self, through: Revision) -> Vec<u8> {
+        let (directory, mut out) = (self.read(), Vec::new());
+        varint::push(&mut out, directory.dead_bytes);
+        for Place { first, last, bytes } in
+            directory.places.iter().take_while(|place| place.last.revision <= through)
+        {
             for position in [first, last] {
                 varint::push(&mut out, position.revision);
                 varint::push(&mut out, position.order.into());
             }
             varint::push(&mut out, (*bytes).into());
         }
-        out.append(&mut pages);
         out
     }
 
@@ -210,9 +226,9 @@ impl Blocks {
         Arc::into_inner(self.engine).map(Engine::close)
     }
 
-    /// Whether a block or a row could not be read.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.has_failed.load(Ordering::Relaxed)
+    /// What the start has taken from a saved index, if it had one.
+    pub(crate) const fn restored(&self) -> Option<Coverage> {
+        self.restored
     }
 
     /// The size of all blocks.
@@ -244,7 +260,7 @@ impl Blocks {
     }
 
     fn load(&self, place: Place) -> Result<Block, StoreError> {
-        self.load_parts(place).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
+        self.load_parts(place).inspect_err(|_| self.engine.fail())
     }
 
     fn load_parts(&self, place: Place) -> Result<Block, StoreError> {
@@ -261,8 +277,16 @@ impl Blocks {
         block.ok_or_else(|| damaged(format!("the block at {first:?} has a damaged header")))
     }
 
+    /// The rows of one of these blocks.
+    pub(crate) fn rows_of<'a>(&self, block: &'a Block) -> Result<Vec<RowRef<'a>>, StoreError> {
+        block.rows().ok_or_else(|| {
+            self.engine.fail();
+            damaged(format!("the block at {:?} is malformed", block.first))
+        })
+    }
+
     fn missing(&self, position: Position) -> StoreError {
-        self.has_failed.store(true, Ordering::Relaxed);
+        self.engine.fail();
         damaged(format!("the row at {position:?} is missing"))
     }
 

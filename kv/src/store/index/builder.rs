@@ -48,10 +48,6 @@ impl IndexBuilder {
         varint::push_bytes(&mut self.bytes, &self.entry);
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.order.is_empty()
-    }
-
     /// The key and the entry of a version.
     fn get(&self, place: Place) -> (&[u8], &[u8]) {
         let mut rest = self.bytes.get(place.at..).unwrap_or_default();
@@ -92,6 +88,16 @@ impl IndexBuilder {
             places.sort_unstable();
             let equal = places.chunk_by_mut(|a, b| a.head == b.head).filter(|equal| equal.len() > 1);
             unsorted.extend(equal.map(|equal| (equal, common)));
+        }
+    }
+
+    /// Adds the versions to an index that has only older ones.
+    pub(crate) fn add_to(mut self, index: &Index) {
+        let mut order = std::mem::take(&mut self.order);
+        self.sort(&mut order);
+        let mut pages = index.write();
+        for (key, entry) in self.fetch(&order) {
+            Entry::stamps(entry).for_each(|stamp| _ = pages.insert(key, stamp));
         }
     }
 

@@ -57,6 +57,11 @@ impl Entry {
         std::iter::from_fn(move || Stamp::decode(0, &mut rest))
     }
 
+    /// Whether an encoded entry has older versions in the index's `history`.
+    pub(super) fn has_history(bytes: &[u8]) -> bool {
+        split(bytes).0
+    }
+
     /// The number of stamps in an encoded entry.
     pub(super) fn versions(bytes: &[u8]) -> usize {
         bytes.first().map_or(0, |head| usize::from(head >> 1))
@@ -180,6 +185,11 @@ impl Page {
             })
         });
         (summary.newest <= ceiling).then_some(summary.live)
+    }
+
+    /// Whether no key has a version after this revision.
+    pub(super) fn is_unchanged_since(&self, revision: Revision) -> bool {
+        self.live(revision).is_some()
     }
 
     pub(super) const fn is_empty(&self) -> bool {
