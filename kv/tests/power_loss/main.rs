@@ -226,6 +226,22 @@ fn value_files_survive_every_loss_of_power() {
     assert!(events.iter().any(|event| format!("{event:?}").contains(".values")), "no value file was written");
 }
 
+#[test]
+fn a_saved_index_survives_every_loss_of_power() {
+    let _alone = alone();
+    let is_saved =
+        |event: &&Event| matches!(event, Event::Rename { .. }) && format!("{event:?}").contains("INDEX");
+    let replaces_index =
+        |seed: &u64| Run::record(*seed, Omitted::Nothing).2.iter().filter(is_saved).count() > 1;
+    let first_seed = number("RAFTKV_POWER_LOSS_SEED", 3_000);
+    let seeds: Vec<u64> = (first_seed..first_seed + 100).filter(replaces_index).take(2).collect();
+    assert_eq!(seeds.len(), 2, "too few scripts save the index twice");
+    for seed in seeds {
+        let tally = Harness::search(Omitted::Nothing, IMAGES_PER_RUN as u64, 5, seed);
+        assert!(tally.failures.is_empty(), "{} images: {:#?}", tally.images, tally.failures);
+    }
+}
+
 // The process is killed between a write and its sync. The next one finds the write, and must not lose it any more.
 #[test]
 fn a_state_that_a_start_has_found_is_durable() {
