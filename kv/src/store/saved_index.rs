@@ -25,7 +25,7 @@ use std::sync::Arc;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{File, OpenMode, SharedDisk, read_despite_damage};
 
-use super::blocks::{Blocks, Directory};
+use super::blocks::{Blocks, Directory, SavedIndex};
 use super::engine::Engine;
 use super::index::{Index, SavedPages};
 use super::{Store, StoreError, rows};
@@ -53,13 +53,6 @@ impl Seal {
     }
 }
 
-/// The content of a valid file.
-pub(crate) struct SavedIndex {
-    pub(crate) directory: Directory,
-    pub(crate) index: Index,
-    pub(crate) file_bytes: u64,
-}
-
 /// The place of the file in a store directory.
 #[derive(Clone)]
 pub(crate) struct IndexFile {
@@ -78,7 +71,7 @@ impl IndexFile {
 
     /// Reads the file, if `engine` has its seal. Otherwise removes it.
     pub(crate) fn load(&self, engine: &Engine) -> Result<Option<SavedIndex>, StoreError> {
-        self.remove_file(STAGED)?;
+        self.remove_named(STAGED)?;
         let path = self.dir.join(NAME);
         if !self.disk.exists(&path).map_err(|error| self.failed("read", error))? {
             return Ok(None);
@@ -108,15 +101,15 @@ impl IndexFile {
 
     /// Needs no sync: a file that reappears is as true as it was, or lacks its seal.
     fn remove(&self) -> Result<(), StoreError> {
-        self.remove_file(NAME)
+        self.remove_named(NAME)
     }
 
     /// Removes the file, and an incomplete one. Its writer must be dropped.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
-        self.remove_file(STAGED).and_then(|()| self.remove())
+        self.remove_named(STAGED).and_then(|()| self.remove())
     }
 
-    fn remove_file(&self, name: &str) -> Result<(), StoreError> {
+    fn remove_named(&self, name: &str) -> Result<(), StoreError> {
         let (disk, path) = (&*self.disk, self.dir.join(name));
         let remove = || match disk.exists(&path)? {
             true => remove::large_file(disk, &path, Replacement::Store),

@@ -15,7 +15,6 @@ use super::block::Block;
 use super::engine::{ClosedStore, Engine};
 use super::index::{Dropped, Index, IndexBuilder};
 use super::row::{Position, Row, RowRef, Stamp};
-use super::saved_index::SavedIndex;
 use super::values::{FileList, OpenFile, ValueDir};
 use super::{RowChange, Store, StoreError, rows, varint};
 use crate::command::Revision;
@@ -79,6 +78,13 @@ impl Directory {
         }
         Some(directory)
     }
+}
+
+/// The content of a valid [saved index](super::saved_index).
+pub(crate) struct SavedIndex {
+    pub(crate) directory: Directory,
+    pub(crate) index: Index,
+    pub(crate) file_bytes: u64,
 }
 
 /// The blocks that a start has taken from a saved index, and has not read.
