@@ -25,6 +25,8 @@ pub(crate) enum LogWork {
     RemoveSpares { kept: usize },
     /// The log is idle: record how far it is durable.
     MarkSynced,
+    /// The log is long: a start after a crash need not read all of it.
+    MarkUndamaged,
     /// Verifies a part of the older log.
     Scrub { bytes_max: u64 },
 }
@@ -227,6 +229,7 @@ impl CarryOut for Wal {
                 LogWork::Covered { through } => self.release_covered(*through)?,
                 LogWork::MarkSynced => self.mark_synced()?,
                 LogWork::RemoveSpares { kept } => spares_kept = Some(*kept),
+                LogWork::MarkUndamaged => self.mark_undamaged()?,
                 // One is enough, however many are queued.
                 LogWork::Scrub { bytes_max } => scrub = Some(*bytes_max),
             }
