@@ -125,7 +125,7 @@ impl Drop for Copying {
 impl Cleanup for StoreCleanup {
     fn step(&self, spare_bytes: u64) -> Result<Option<u64>, StateMachineError> {
         self.store_dir.values.has_repairs.store(false, Ordering::Relaxed);
-        Ok(crate::store::written::as_cleanup(|| self.next(spare_bytes))?)
+        Ok(raft::disk::written::as_cleanup(|| self.next(spare_bytes))?)
     }
 
     fn is_urgent(&self) -> bool {

@@ -47,8 +47,6 @@ pub(crate) mod summary;
 pub(crate) mod values;
 pub(crate) mod varint;
 pub(crate) mod versions;
-#[doc(hidden)]
-pub mod written;
 
 pub use engine::{AfterFlush, StoreKind};
 pub use memory::MemoryDisk;

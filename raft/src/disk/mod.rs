@@ -16,6 +16,8 @@ use std::sync::Arc;
 mod bad_sectors;
 mod real;
 pub mod remove;
+#[doc(hidden)]
+pub mod written;
 
 pub(crate) use bad_sectors::is_damage;
 pub use bad_sectors::{PartialRead, read_despite_damage};

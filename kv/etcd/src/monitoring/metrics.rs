@@ -16,7 +16,6 @@ use http_body_util::{BodyExt, Full};
 use kv::server::memory::Memory;
 use kv::server::usage::Totals;
 use kv::server::{Api, Concern, ConcernKind, Counts, ValueDamage};
-use kv::store::written;
 use kv::version::ClusterVersion;
 use kv::wire::NodeReport;
 use prometheus::process_collector::ProcessCollector;
@@ -27,6 +26,7 @@ use prometheus::{
 };
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use raft::core::NodeId;
+use raft::disk::written;
 use raft::transport::PeerEvent;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -196,10 +196,8 @@ fn gauges<'a>(
 }
 
 fn of_disk() -> MetricFamily {
-    let (name, help) = (
-        "raftkv_disk_written_bytes_total",
-        "The bytes written to disk: log, padding, checkpoints, cleanup, sled, snapshots, other.",
-    );
+    let (name, help) =
+        ("raftkv_disk_written_bytes_total", "The bytes written to the data directory, by cause.");
     let one = |(cause, bytes): (&str, u64)| {
         let mut metrics = family(name, help, MetricType::COUNTER, bytes as f64).take_metric();
         metrics.iter_mut().for_each(|metric| metric.set_label(vec![pair("cause", cause)]));

@@ -8,13 +8,17 @@ use crate::store::row::Position;
 
 /// Files in the order of their positions, which do not overlap. Cheap to clone, and a clone keeps the files on disk.
 #[derive(Clone, Default)]
-pub(crate) struct FileList(Arc<[Arc<ValueFile>]>);
+pub(crate) struct FileList {
+    files: Arc<[Arc<ValueFile>]>,
+    /// The last position of each. A search in the files themselves would miss the processor's cache twice at each step.
+    ends: Arc<[Position]>,
+}
 
 impl Deref for FileList {
     type Target = [Arc<ValueFile>];
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.files
     }
 }
 
@@ -23,7 +27,8 @@ impl FileList {
     pub(crate) fn of(mut files: Vec<Arc<ValueFile>>) -> Option<Self> {
         files.sort_by_key(|file| file.table.first());
         let is_apart = files.iter().zip(files.iter().skip(1)).all(|(a, b)| a.table.last() < b.table.first());
-        is_apart.then(|| Self(files.into()))
+        is_apart
+            .then(|| Self { ends: files.iter().map(|file| file.table.last()).collect(), files: files.into() })
     }
 
     /// The same list without some files, and with others.
@@ -34,7 +39,7 @@ impl FileList {
 
     /// The first file that ends at `position` or later.
     pub(crate) fn reaching(&self, position: Position) -> Option<&Arc<ValueFile>> {
-        self.get(self.partition_point(|file| file.table.last() < position))
+        self.get(self.ends.partition_point(|end| *end < position))
     }
 
     /// A file that covers one of the positions from `first` to `last`.

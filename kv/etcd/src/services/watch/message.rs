@@ -52,10 +52,11 @@ pub(super) fn event(event: &WatchEvent) -> mvccpb::Event {
 /// Encodes events as elements of a repeated field. Appended to an encoded message, they become the content of that
 /// field.
 fn encode(events: &[WatchEvent]) -> Bytes {
-    let mut encoded = BytesMut::new();
-    for one in events {
-        prost::encoding::message::encode(EVENTS, &event(one), &mut encoded);
-    }
+    let events: Vec<mvccpb::Event> = events.iter().map(event).collect();
+    // A buffer that grows would copy large values several times.
+    let mut encoded =
+        BytesMut::with_capacity(prost::encoding::message::encoded_len_repeated(EVENTS, &events));
+    prost::encoding::message::encode_repeated(EVENTS, &events, &mut encoded);
     encoded.freeze()
 }
 

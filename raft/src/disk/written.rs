@@ -5,14 +5,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raft::disk::{DirLock, Disk, File, OpenMode, SharedDisk};
+use super::{DirLock, Disk, File, OpenMode, SharedDisk};
 
 /// The disk writes whole pages.
 const PAGE_BYTES: u64 = 4 << 10;
 
 /// Why something is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub enum Cause {
     /// Records of the log.
     Log,
     /// The zeros in a new segment of the log, and the rest of the pages that a sync of the log writes.
@@ -25,6 +25,7 @@ pub(crate) enum Cause {
     Sled,
     /// Snapshots, written or received.
     Snapshots,
+    /// The rest of the data directory.
     Other,
 }
 
@@ -36,7 +37,8 @@ thread_local! {
 }
 
 impl Cause {
-    pub(crate) fn count(self, bytes: u64) {
+    /// Adds bytes that were written.
+    pub fn count(self, bytes: u64) {
         let cause = if self == Self::Checkpoints && IS_CLEANUP.get() { Self::Cleanup } else { self };
         if let Some(counter) = BYTES.get(cause as usize) {
             counter.fetch_add(bytes, Ordering::Relaxed);
@@ -45,7 +47,7 @@ impl Cause {
 }
 
 /// Runs a step of the cleanup.
-pub(crate) fn as_cleanup<T>(step: impl FnOnce() -> T) -> T {
+pub fn as_cleanup<T>(step: impl FnOnce() -> T) -> T {
     IS_CLEANUP.set(true);
     let result = step();
     IS_CLEANUP.set(false);
