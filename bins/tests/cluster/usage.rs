@@ -252,12 +252,12 @@ fn the_metrics_count_written_bytes_by_cause() {
             http(&node.metrics, "GET /metrics", "", "").body.contains("raftkv_cluster_version 4"),
         )
     }));
-    let (log, sled, checkpoints) = (written("log"), written("sled"), written("checkpoints"));
+    let (log, sled, checkpoints) = (written("log"), written("rows"), written("checkpoints"));
     // Together they make a checkpoint due.
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(350_000));
     (0..9).for_each(|_| assert_eq!(node.post("kv/put", "", &put).status, 200));
     run(eventually("a checkpoint is written", || {
-        std::future::ready(written("checkpoints") > checkpoints && written("sled") > sled)
+        std::future::ready(written("checkpoints") > checkpoints && written("rows") > sled)
     }));
     assert!((500..20_000).contains(&(written("log") - log)), "the values are compressed");
     assert!(written("padding") > 9 * 2_000);

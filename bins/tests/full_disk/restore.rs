@@ -82,9 +82,10 @@ fn a_recovery_without_space_for_its_temporary_store_says_so_and_changes_nothing(
         for n in 0..400 {
             client.put(format!("k{n}"), random_value(n, 400)).await.unwrap();
         }
-        node.process.as_ref().unwrap().terminate();
-        eventually("it has saved its store", || async { Path::new(&dir).join("store/INDEX").exists() }).await;
     });
+    let process = node.process.as_mut().unwrap();
+    process.terminate();
+    assert!(process.child.wait().unwrap().success());
     node.process = None;
     let contents = || -> Vec<_> {
         files(Path::new(&dir))

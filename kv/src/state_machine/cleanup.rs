@@ -226,12 +226,12 @@ impl StoreCleanup {
         let left_bytes =
             live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes()));
         // sled's files are about a fifth larger than their rows. A quarter leaves a margin.
-        let fits = left_bytes + left_bytes / 4 <= spare_bytes;
+        let needed_bytes = left_bytes + left_bytes / 4;
+        let fits = needed_bytes <= spare_bytes;
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
             || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1);
-        if is_due && !fits {
-            // The copy may fit without it.
+        if is_due && !fits && needed_bytes <= spare_bytes.saturating_add(progress.index.file_bytes()) {
             self.store_dir.index_file.clear()?;
         }
         if !fits || !is_due {

@@ -35,11 +35,17 @@ impl IndexUpkeep {
         self.writer.is_some()
     }
 
-    /// Whether enough blocks were added for a new file, and it fits. An index is seldom larger than the live rows.
+    /// The size of the last file that was completed.
+    pub(super) const fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// Whether enough blocks were added for a new file, and it fits. An index is seldom larger than the live rows, and
+    /// seldom grows by more than they do.
     pub(super) fn is_due(&self, blocks: &Blocks, growth_bytes_min: u64, spare_bytes: u64) -> bool {
         let growth_bytes = blocks.bytes().saturating_sub(self.block_bytes);
         growth_bytes >= self.file_bytes.max(growth_bytes_min).max(1)
-            && blocks.sizes().live_bytes <= spare_bytes
+            && blocks.sizes().live_bytes.min(self.file_bytes + growth_bytes) <= spare_bytes
     }
 
     /// Begins to save the index, or continues. Returns the bytes written. On a full disk, it gives up both files until

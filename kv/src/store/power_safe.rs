@@ -139,7 +139,7 @@ mod symbols {
     #[cfg(target_os = "linux")]
     #[unsafe(no_mangle)]
     extern "C" fn sync_file_range(fd: c_int, _offset: i64, bytes: i64, _flags: u32) -> c_int {
-        raft::disk::written::Cause::Sled.count(bytes.unsigned_abs());
+        raft::disk::written::Cause::Rows.count(bytes.unsigned_abs());
         let buffers = super::BUFFERS.fetch_add(1, Ordering::Relaxed);
         if is_incomplete(fd) {
             let is_due = buffers.is_multiple_of(super::BUFFERS_PER_WRITE);

@@ -27,7 +27,7 @@ use raft::disk::{File, OpenMode, SharedDisk, read_despite_damage};
 
 use super::blocks::{Blocks, Directory, SavedIndex};
 use super::engine::Engine;
-use super::index::{Index, SavedPages};
+use super::index::{Index, SaveCursor, SavedPages};
 use super::{Store, StoreError, rows};
 use crate::command::Revision;
 
@@ -122,8 +122,8 @@ impl IndexFile {
     pub(crate) fn begin(&self, blocks: &Blocks, through: Revision) -> Result<IndexWriter, StoreError> {
         let staged = self.disk.open(&self.dir.join(STAGED), OpenMode::CreateNew);
         let staged = staged.map_err(|error| self.failed("write", error))?;
-        let (file, from) = (self.clone(), Some(Vec::new()));
-        let mut writer = IndexWriter { file, staged, seal: Seal::default(), through, from };
+        let (file, cursor) = (self.clone(), SaveCursor::new(through));
+        let mut writer = IndexWriter { file, staged, seal: Seal::default(), cursor };
         writer.append(&blocks.save(through))?;
         Ok(writer)
     }
@@ -165,9 +165,7 @@ pub(crate) struct IndexWriter {
     file: IndexFile,
     staged: Box<dyn File>,
     seal: Seal,
-    through: Revision,
-    /// The low key of the next page; `None` after the last one.
-    from: Option<Vec<u8>>,
+    cursor: SaveCursor,
 }
 
 impl IndexWriter {
@@ -179,15 +177,15 @@ impl IndexWriter {
     /// Writes the next pages, about `step_bytes`. Returns whether these were the last. The index must not be trimmed until then.
     pub(crate) fn step(&mut self, index: &Index, step_bytes: usize) -> Result<bool, StoreError> {
         let mut frame = Vec::new();
-        while self.from.is_some() && frame.len() <= step_bytes {
-            index.save(&mut self.from, self.through, &mut frame);
+        while !self.cursor.is_done() && frame.len() <= step_bytes {
+            index.save(&mut self.cursor, &mut frame);
         }
         if !frame.is_empty() {
             self.append(&frame)?;
         }
         // One sync of the whole file would delay those of the log.
         self.staged.sync_data().map_err(|error| self.file.failed("sync", error))?;
-        Ok(self.from.is_none())
+        Ok(self.cursor.is_done())
     }
 
     fn append(&mut self, frame: &[u8]) -> Result<(), StoreError> {

@@ -110,6 +110,7 @@ fn a_key_that_is_deleted_and_compacted_during_a_copy_does_not_return() {
         node.delete("deleted");
         compact(&mut node);
         node.checkpoint();
+        node.lose_saved_index();
         node.crash();
         assert_eq!(node.machine().lost(), None);
         assert_eq!(node.get("deleted"), None, "after {steps} steps");

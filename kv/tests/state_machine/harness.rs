@@ -301,6 +301,11 @@ impl TestNode {
         Ok(())
     }
 
+    /// Makes the next start build the index from all rows.
+    pub(crate) fn lose_saved_index(&self) {
+        let _ = std::fs::remove_file(self.dir.path().join("node/store/INDEX"));
+    }
+
     /// Closes everything without making anything durable.
     pub(crate) fn close(&mut self) {
         self.machine = None;

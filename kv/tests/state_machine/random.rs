@@ -26,8 +26,10 @@ enum Step {
     CleanUp(usize),
     /// Begins a checkpoint and a snapshot, applies entries, and then runs the steps of both jobs in turn.
     Overlapped(Vec<Option<Command>>),
-    /// A crash.
-    Stop,
+    /// A crash, after which the index is read from its file or built from all rows.
+    Stop {
+        keeps_index: bool,
+    },
     /// Installs a snapshot on a new node and compares the two.
     Restore,
     /// Installs a snapshot on a node that lags behind, and continues with that node.
@@ -210,7 +212,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Checkpoint),
         4 => (1..8_usize).prop_map(Step::CleanUp),
         2 => group().prop_map(Step::Overlapped),
-        2 => Just(Step::Stop),
+        2 => any::<bool>().prop_map(|keeps_index| Step::Stop { keeps_index }),
         1 => Just(Step::Restore),
         1 => Just(Step::HandOver),
         2 => Just(Step::Raise),
@@ -329,8 +331,11 @@ impl Run {
                     assert_eq!(other.fingerprint(), cut);
                 }
             }
-            Step::Stop => {
+            Step::Stop { keeps_index } => {
                 let before = self.node.fingerprint();
+                if !keeps_index {
+                    self.node.lose_saved_index();
+                }
                 self.node.crash();
                 assert_eq!(self.node.machine().lost(), None);
                 self.node.replay();
@@ -362,8 +367,10 @@ fn run(kind: Kind, steps: &[Step]) {
         run.step(step);
     }
     run.read_everything();
-    run.step(&Step::Stop);
-    run.read_everything();
+    for keeps_index in [true, false] {
+        run.step(&Step::Stop { keeps_index });
+        run.read_everything();
+    }
 }
 
 fn cases(default: u32) -> ProptestConfig {

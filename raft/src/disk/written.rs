@@ -17,19 +17,19 @@ pub enum Cause {
     Log,
     /// The zeros in a new segment of the log, and the rest of the pages that a sync of the log writes.
     Padding,
-    /// Value files and what else is in the store's folder, except sled's files.
+    /// Value files and what else is in the store's folder, except its engine's files.
     Checkpoints,
     /// The same, when the cleanup writes it.
     Cleanup,
-    /// sled's log, which has all rows.
-    Sled,
+    /// The files of the store's engine.
+    Rows,
     /// Snapshots, written or received.
     Snapshots,
     /// The rest of the data directory.
     Other,
 }
 
-const NAMES: [&str; 7] = ["log", "padding", "checkpoints", "cleanup", "sled", "snapshots", "other"];
+const NAMES: [&str; 7] = ["log", "padding", "checkpoints", "cleanup", "rows", "snapshots", "other"];
 static BYTES: [AtomicU64; NAMES.len()] = [const { AtomicU64::new(0) }; _];
 
 thread_local! {

@@ -36,6 +36,9 @@ impl<S: StateMachine> EventLoop<S> {
                 observer.writes(number, ready.hard_state, &ready.entries);
             }
             let Ready { hard_state, entries, lost, .. } = ready;
+            if !entries.is_empty() {
+                self.peers.note_append();
+            }
             self.storage.write(Write { number, restart, hard_state, entries, lost });
         } else {
             self.finish_readies(None);

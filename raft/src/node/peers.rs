@@ -40,6 +40,11 @@ impl Peers {
         Self { transport, addresses, observer, reached: Reached::default() }
     }
 
+    /// See [`Transport::note_append`].
+    pub(crate) fn note_append(&self) {
+        self.transport.note_append();
+    }
+
     pub(crate) fn send(&self, message: Message) {
         if let Some(observer) = &self.observer {
             observer.sent(&message);

@@ -55,7 +55,7 @@ use crate::address;
 use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{Elapsed, SharedClock, timeout};
 use crate::codec::FrameError;
-use crate::core::{Configuration, LogId, Message, MessageBody, NodeId, SnapshotOutcome, SplitMix64, Term};
+use crate::core::{Configuration, LogId, Message, NodeId, SnapshotOutcome, SplitMix64, Term};
 use crate::history::History;
 use crate::identity::{ClusterRecord, Identity};
 use crate::net::{BoxStream, Listener, SharedNet};
@@ -131,7 +131,7 @@ pub struct PeerOptions {
     /// The most streams that may be open before their handshake is complete.
     pub handshakes_max: usize,
     /// The most bytes of snapshots that are sent per second, to all peers together. 0: unlimited. With or without a limit, a transfer
-    /// pauses for half of the time while this node replicates entries.
+    /// pauses for half of the time while this node adds entries to its log.
     pub snapshot_bytes_per_second: u64,
     /// A snapshot is received only if this many bytes remain free after the file and the state loaded from it.
     pub free_bytes_min: u64,
@@ -261,7 +261,7 @@ pub(crate) struct Shared {
     requests: Option<mpsc::Sender<PeerRequest>>,
     member_streams: Option<mpsc::Sender<PeerStream>>,
     pace: transfer::Pace,
-    /// Counts the messages with entries that were sent.
+    /// Counts how often this node has added entries to its log.
     appends: AtomicU64,
     receiving: receive::Slot,
     observer: Option<PeerObserver>,
@@ -428,14 +428,16 @@ impl Transport {
         self.shared.directory.set_has_leader(has_leader);
     }
 
+    /// Tells the transfers of snapshots that this node adds entries to its log, so that they yield.
+    pub(crate) fn note_append(&self) {
+        self.shared.appends.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Queues a message for `message.to`. Never waits: a message that does not fit is dropped.
     ///
     /// A message to a node that is neither a member nor connected is dropped silently, because the configuration may be
     /// ahead of [`set_members`](Self::set_members).
     pub fn send(&self, message: Message) {
-        if matches!(&message.body, MessageBody::AppendEntries { entries, .. } if !entries.is_empty()) {
-            self.shared.appends.fetch_add(1, Ordering::Relaxed);
-        }
         self.shared.directory.with_outbox(message.to, |outbox| {
             if !outbox.push(&message) {
                 self.shared.observe(message.to, PeerEvent::Dropped);

@@ -8,7 +8,7 @@
 //! The sender gives each transfer a random id, which every frame contains. Chunks are numbered from 0. A frame of
 //! another transfer, or in the wrong order, ends the stream (rule 6), so a file never mixes chunks of two snapshots. At
 //! most [`WINDOW`] chunks are sent before the receiver has written them to disk. So a transfer goes as fast as the
-//! disks and the network allow. While the sender replicates entries, it leaves half of the time to them ([`DutyCycle`]). All transfers
+//! disks and the network allow. While the sender adds entries to its log, it leaves half of the time to them ([`DutyCycle`]). All transfers
 //! of a node can also share a rate limit ([`Pace`]).
 //!
 //! If a stream breaks, the receiver keeps the chunks that it has verified and written. If the same sender then starts
@@ -81,12 +81,12 @@ pub(super) enum Reply {
     Failed { transfer: u64, reason: String },
 }
 
-/// Makes a transfer yield to clients. After a window of chunks during which entries were sent, the transfer waits until the receiver
-/// has written it, and then pauses for as long as it took. So it takes at most half of whatever is scarce.
+/// Makes a transfer yield to clients. After a window of chunks during which the log has grown, the transfer waits until the receiver
+/// has written it, and then pauses for as long as it took. So each transfer works for half of the time at most.
 #[derive(Debug)]
 pub(super) struct DutyCycle {
     began: Monotonic,
-    /// The number of messages with entries that the node had sent then.
+    /// How often the node had added entries then.
     appends: u64,
     /// The time that the window has waited for the rate limit. That was a pause already.
     pub(super) paused: Duration,
@@ -97,7 +97,7 @@ impl DutyCycle {
         Self { began: now, appends, paused: Duration::ZERO }
     }
 
-    /// Whether entries were sent during this window.
+    /// Whether entries were added during this window.
     pub(super) const fn must_yield(&self, appends: u64) -> bool {
         appends != self.appends
     }

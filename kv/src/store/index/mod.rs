@@ -35,7 +35,7 @@ use crate::command::{LeaseId, Revision};
 use page::{Entry, Page, PageBuilder};
 
 pub(crate) use builder::IndexBuilder;
-pub(crate) use saved::SavedPages;
+pub(crate) use saved::{SaveCursor, SavedPages};
 
 /// The maximum number of versions of a key on its page.
 const ON_PAGE_MAX: usize = 8;

@@ -57,11 +57,6 @@ impl Entry {
         std::iter::from_fn(move || Stamp::decode(0, &mut rest))
     }
 
-    /// Whether an encoded entry has older versions in the index's `history`.
-    pub(super) fn has_history(bytes: &[u8]) -> bool {
-        split(bytes).0
-    }
-
     /// The number of stamps in an encoded entry.
     pub(super) fn versions(bytes: &[u8]) -> usize {
         bytes.first().map_or(0, |head| usize::from(head >> 1))

@@ -1,91 +1,131 @@
-//! The pages of an index as bytes, for the [saved index](crate::store::saved_index).
+//! An index as bytes, for the [saved index](crate::store::saved_index).
 //!
 //! ```text
-//! { low key  number of keys  page  number of keys with a history { key  number of versions  stamps }* }*
+//! { 0  low key  number of keys  page  |  1  key  number of versions  stamps }*
 //! ```
 //!
-//! The pages are as they are in memory, and the stamps of a history go from the oldest to the newest.
+//! The pages are as they are in memory. The history of a key follows its page, in pieces, from the oldest version to the newest.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::RwLock;
 
 use super::super::row::Stamp;
 use super::super::varint;
 use super::page::{Entry, Page, PageBuilder};
-use super::{Dropped, Index, Limit, LowKey, Pages};
+use super::{Index, LowKey, Pages};
 use crate::command::Revision;
 
-/// The index is locked for this many pages at a time.
+/// The index is locked for this many pages at a time, or for this many versions of histories.
 const SAVED_PAGES: usize = 32;
+const SAVED_VERSIONS: usize = 4096;
+
+const PAGE: u64 = 0;
+const HISTORY: u64 = 1;
+
+/// What is left to save of an index.
+pub(crate) struct SaveCursor {
+    /// Later versions are left out.
+    through: Revision,
+    /// The low key of the next page; `None` after the last one.
+    from: Option<Vec<u8>>,
+    /// The parts of histories that belong to the pages so far. An insert only adds to the end of a history.
+    histories: VecDeque<(Box<[u8]>, Range<usize>)>,
+}
+
+impl SaveCursor {
+    /// For the index as it was at revision `through`.
+    pub(crate) const fn new(through: Revision) -> Self {
+        Self { through, from: Some(Vec::new()), histories: VecDeque::new() }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.from.is_none() && self.histories.is_empty()
+    }
+}
 
 impl Index {
-    /// Runs one bounded step of appending the pages to `out` as they were at revision `through`. Starts at the page `from`, and
-    /// sets it to the next one, or to `None` at the end. Versions may be inserted between two steps, but none trimmed.
-    pub(crate) fn save(&self, from: &mut Option<Vec<u8>>, through: Revision, out: &mut Vec<u8>) {
-        let Some(first) = from.take() else { return };
+    /// Runs one bounded step of appending the index to `out`. Versions may be inserted between two steps, but none trimmed.
+    pub(crate) fn save(&self, cursor: &mut SaveCursor, out: &mut Vec<u8>) {
         let now = self.read();
+        if !cursor.histories.is_empty() {
+            return now.save_histories(cursor, out);
+        }
+        let Some(first) = cursor.from.take() else { return };
         let mut pages =
             now.pages.range::<[u8], _>((Bound::Included(&first[..]), Bound::Unbounded)).peekable();
         for _ in 0..raft::drawn!(SAVED_PAGES) {
             let Some((low, page)) = pages.next() else { break };
-            if page.is_unchanged_since(through) || raft::mutant!("index-saved-ahead") {
+            if page.is_unchanged_since(cursor.through) || raft::mutant!("index-saved-ahead") {
                 let end = pages.peek().map_or(Bound::Unbounded, |(next, _)| Bound::Excluded(&next[..]));
-                push_page(low, page, now.history.range::<[u8], _>((Bound::Included(&low[..]), end)), out);
+                let histories = now.history.range::<[u8], _>((Bound::Included(&low[..]), end));
+                cursor.histories.extend(histories.map(|(key, stamps)| (key.clone(), 0..stamps.len())));
+                push_page(low, page, out);
             } else {
                 raft::sometimes!("store/index-changed-while-saved");
-                now.push_earlier_page(low, page, through, out);
+                let page = now.earlier_page(low, page, cursor);
+                if !page.is_empty() || low.is_empty() {
+                    push_page(low, &page, out);
+                }
             }
         }
-        *from = pages.peek().map(|(low, _)| low.to_vec());
+        cursor.from = pages.peek().map(|(low, _)| low.to_vec());
     }
 }
 
 impl Pages {
-    /// Appends a page without its versions after revision `through`.
-    fn push_earlier_page(&self, low: &[u8], page: &Page, through: Revision, out: &mut Vec<u8>) {
-        let mut earlier = Self { pages: BTreeMap::new(), history: BTreeMap::new() };
-        let (mut new, mut keys) = (PageBuilder::new(low), page.keys(low));
+    /// A page without the versions that are too new for the cursor, which gets its histories.
+    fn earlier_page(&self, low: &[u8], page: &Page, cursor: &mut SaveCursor) -> Page {
+        let (mut new, mut keys, through) = (PageBuilder::new(low), page.keys(low), cursor.through);
         while let Some(encoded) = keys.step() {
-            let is_unchanged = Entry::stamps(encoded).next().is_some_and(|newest| newest.revision <= through);
-            if is_unchanged && !Entry::has_history(encoded) {
-                new.push(&keys.key, encoded);
-                continue;
+            let Entry { has_history, mut stamps } = Entry::decode(encoded);
+            stamps.retain(|stamp| stamp.revision <= through);
+            let history = has_history.then(|| self.history.get(keys.key.as_slice())).flatten();
+            let mut older = history.map_or(0, |all| all.partition_point(|stamp| stamp.revision <= through));
+            // An entry has at least one version.
+            if stamps.is_empty() && older > 0 {
+                older -= 1;
+                stamps.extend(history.and_then(|all| all.get(older)));
             }
-            let Entry { has_history, stamps } = Entry::decode(encoded);
-            let older = self.history.get(keys.key.as_slice()).filter(|_| has_history);
-            let stamps = older.into_iter().flatten().chain(stamps.iter().rev());
-            let stamps: Vec<Stamp> = stamps.filter(|stamp| stamp.revision <= through).copied().collect();
+            if older > 0 {
+                cursor.histories.push_back((keys.key.as_slice().into(), 0..older));
+            }
             if !stamps.is_empty() {
-                let keep_all = Limit { floor: 0, keep_deletions: true };
-                let entry = earlier.add_all(&keys.key, &stamps, keep_all, &mut Dropped::default());
-                new.push(&keys.key, &entry.encode());
+                new.push(&keys.key, &Entry { has_history: older > 0, stamps }.encode());
             }
         }
-        if !new.page.is_empty() || low.is_empty() {
-            push_page(low, &new.page, earlier.history.iter(), out);
+        new.page
+    }
+
+    fn save_histories(&self, cursor: &mut SaveCursor, out: &mut Vec<u8>) {
+        let mut left = raft::drawn!(SAVED_VERSIONS);
+        while left > 0
+            && let Some((key, part)) = cursor.histories.pop_front()
+        {
+            let Some(stamps) = self.history.get(&key) else {
+                panic!("the index was trimmed while it was saved")
+            };
+            let piece = part.start..part.end.min(part.start + left);
+            left -= piece.len();
+            varint::push(out, HISTORY);
+            varint::push_bytes(out, &key);
+            varint::push(out, piece.len() as u64);
+            stamps.range(piece.clone()).for_each(|stamp| stamp.encode(0, out));
+            if piece.end < part.end {
+                cursor.histories.push_front((key, piece.end..part.end));
+            }
         }
     }
 }
 
-fn push_page<'a>(
-    low: &[u8],
-    page: &Page,
-    history: impl Iterator<Item = (&'a Box<[u8]>, &'a VecDeque<Stamp>)> + Clone,
-    out: &mut Vec<u8>,
-) {
+fn push_page(low: &[u8], page: &Page, out: &mut Vec<u8>) {
+    varint::push(out, PAGE);
     varint::push_bytes(out, low);
     varint::push(out, page.keys as u64);
     varint::push_bytes(out, &page.bytes);
-    varint::push(out, history.clone().count() as u64);
-    for (key, stamps) in history {
-        varint::push_bytes(out, key);
-        varint::push(out, stamps.len() as u64);
-        stamps.iter().for_each(|stamp| stamp.encode(0, out));
-    }
 }
 
-/// Collects the pages that [`Index::save`] has written.
+/// Collects what [`Index::save`] has written.
 #[derive(Default)]
 pub(crate) struct SavedPages {
     pages: Vec<(LowKey, Page)>,
@@ -93,17 +133,24 @@ pub(crate) struct SavedPages {
 }
 
 impl SavedPages {
-    /// Adds the pages of whole steps. Returns `None` if they are malformed.
+    /// Adds the output of whole steps. Returns `None` if it is malformed.
     pub(crate) fn add(&mut self, mut bytes: &[u8]) -> Option<()> {
         let bytes = &mut bytes;
         while !bytes.is_empty() {
-            let low = LowKey::from_slice(varint::take_bytes(bytes)?);
-            let keys = usize::try_from(varint::take(bytes)?).ok()?;
-            self.pages.push((low, Page::new(varint::take_bytes(bytes)?.to_vec(), keys)));
-            for _ in 0..varint::take(bytes)? {
-                let key = varint::take_bytes(bytes)?.into();
-                let stamps = (0..varint::take(bytes)?).map(|_| Stamp::decode(0, bytes));
-                self.history.insert(key, stamps.collect::<Option<VecDeque<_>>>()?);
+            let (kind, key) = (varint::take(bytes)?, varint::take_bytes(bytes)?);
+            let count = usize::try_from(varint::take(bytes)?).ok()?;
+            match kind {
+                PAGE => self
+                    .pages
+                    .push((LowKey::from_slice(key), Page::new(varint::take_bytes(bytes)?.to_vec(), count))),
+                HISTORY => {
+                    let history = self.history.entry(key.into()).or_default();
+                    history.reserve(count.min(bytes.len()));
+                    for _ in 0..count {
+                        history.push_back(Stamp::decode(0, bytes)?);
+                    }
+                }
+                _ => return None,
             }
         }
         Some(())
@@ -112,5 +159,49 @@ impl SavedPages {
     /// The index. The checksum of all bytes must have been verified: the content of a page is not checked.
     pub(crate) fn finish(self) -> Index {
         Index { pages: RwLock::new(Pages { pages: self.pages.into_iter().collect(), history: self.history }) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_history_is_saved_in_bounded_steps_while_it_grows() {
+        let stamp = |revision| Stamp {
+            revision,
+            order: 0,
+            value_bytes: 1,
+            create_revision: 1,
+            version: revision,
+            lease: None,
+        };
+        let key = |revision: u64| {
+            if revision.is_multiple_of(100) { format!("cold{revision}") } else { "hot".to_owned() }
+        };
+        for newer in [0, 1, 3, 20] {
+            let (index, through) = (Index::default(), 30_000);
+            let mut revisions = 1..;
+            let mut insert = |count| {
+                revisions.by_ref().take(count).for_each(|at| _ = index.insert(key(at).as_bytes(), stamp(at)))
+            };
+            insert(through as usize + newer);
+            let (mut cursor, mut saved) = (SaveCursor::new(through), SavedPages::default());
+            while !cursor.is_done() {
+                let mut step = Vec::new();
+                index.save(&mut cursor, &mut step);
+                assert!(step.len() < 16 * SAVED_VERSIONS, "{}", step.len());
+                saved.add(&step).unwrap();
+                insert(newer);
+            }
+            let saved = saved.finish();
+            for at in 1..=through + 200 {
+                assert_eq!(
+                    saved.get(key(at).as_bytes(), at),
+                    index.get(key(at).as_bytes(), at.min(through)),
+                    "{at}"
+                );
+            }
+        }
     }
 }
