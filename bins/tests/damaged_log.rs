@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use kv::client::Writer;
 
+use crate::common::values::random_value;
 use crate::common::{Cluster, code, eventually, raftkv, run, stderr, stdout};
 use serde_json::Value;
 
@@ -102,7 +103,8 @@ fn damage_to_old_entries_is_found_after_a_shutdown_and_loses_nothing() {
         |cluster: &Cluster, field: &str| cluster.node_status(2).and_then(|node| node[field].as_u64());
     let last = run(async {
         for n in 0..20 {
-            client.put(format!("key-{n}"), format!("needle-{n}-{}", "x".repeat(1_000_000))).await.unwrap();
+            let value = [format!("needle-{n}-").into_bytes(), random_value(n, 1_000_000)].concat();
+            client.put(format!("key-{n}"), value).await.unwrap();
         }
         client.put("last", "").await.unwrap()
     });

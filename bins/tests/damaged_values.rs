@@ -211,7 +211,7 @@ fn undo_replaces_a_lost_value_from_a_backup_and_names_one_that_it_cannot_put_bac
 fn keep_value_without_member_3(cluster: &mut Cluster) -> u64 {
     cluster.stop(3);
     let keep = Update { put: Put::new("k001", ""), keep_value: true, keep_lease: false };
-    let padding = Put::new("never", vec![0; kv::limits::Limits::default().request_bytes_max - 500]);
+    let padding = Put::new("never", random_value(0, kv::limits::Limits::default().request_bytes_max - 500));
     let txn = Txn {
         compares: Vec::new(),
         success: vec![TxnOperation::Update(keep)],
