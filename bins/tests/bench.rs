@@ -127,6 +127,8 @@ fn check_threads(figures: &Value, count: usize) {
         // Each thread's time is rounded to a hundredth of a second.
         let sum: f64 = threads.values().map(|thread| number(&thread["cpu_seconds"])).sum();
         assert!((sum - total).abs() < 0.05 + 0.02 * threads.len() as f64, "{member}");
+        let unnamed = threads.get("(ended threads)").map_or(0.0, |rest| number(&rest["cpu_seconds"]));
+        assert!(unnamed < 0.1 + total / 3.0, "{member}");
         let cores = number(&main["cpu_seconds"]) / number(&usage["writes"]) * 16_000.0;
         assert!(
             (number(&main["calculated_cores_at_16000_writes_per_second"]) - cores).abs() < 1e-6,

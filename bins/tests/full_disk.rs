@@ -13,6 +13,7 @@ use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::common::values::random_value;
 use crate::common::{Cluster, code, eventually, run, sleep_ms, stderr};
 use kv::client::{Client, ClientError, Consistency, Writer};
 use kv::command::{KeyRange, Range};
@@ -200,7 +201,7 @@ fn writes_fail_without_disk_space_and_resume_with_it() {
     let mut cluster = on_disks_of(SMALL, SMALL_LIMITS);
     let client = cluster.client(2);
     let mut expected = BTreeMap::new();
-    let put = |key: String, bytes: usize| run(client.put(key, vec![b'v'; bytes]));
+    let put = |key: String, bytes: usize| run(client.put(key, random_value(0, bytes)));
     for n in 0..40 {
         put(format!("key{n:02}"), 10_000).unwrap();
         expected.insert(format!("key{n:02}"), 10_000);
@@ -275,7 +276,7 @@ fn small_disks_are_usable_with_the_default_limits() {
     let client = cluster.client(6);
     run(async {
         for n in 0..3_000 {
-            let revision = client.put(format!("key{}", n % 20), vec![n as u8; 100_000]).await.unwrap();
+            let revision = client.put(format!("key{}", n % 20), random_value(n, 100_000)).await.unwrap();
             if n % 100 == 99 {
                 client.compact(revision).await.unwrap();
             }
@@ -341,7 +342,7 @@ fn a_node_with_a_full_disk_stops_and_can_start_again() {
     // More than the space that it has reserved for its log. The other two do not wait for it.
     for n in 0..40 {
         let key = format!("key{n:03}");
-        run(client.put(key.clone(), vec![b'v'; 200_000])).unwrap();
+        run(client.put(key.clone(), random_value(n, 200_000))).unwrap();
         expected.insert(key, 200_000);
     }
     run(eventually("the node with the full disk stops", || {

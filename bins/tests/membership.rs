@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::common::values::random_value;
 use crate::common::{Cluster, PATIENCE, code, eventually, now, patient, run, sleep_ms, stderr, stdout};
 use kv::client::{Client, Consistency, Writer};
 use kv::command::{KeyRange, Range};
@@ -131,7 +132,7 @@ fn members_are_added_removed_and_replaced_under_writes() {
     run(async {
         let client = cluster.client(3);
         for n in 0..100 {
-            client.put(format!("state{n}"), vec![b's'; 200_000]).await.unwrap();
+            client.put(format!("state{n}"), random_value(n, 200_000)).await.unwrap();
         }
     });
     let (fourth, fifth) = (cluster.spare(4), cluster.spare(5));

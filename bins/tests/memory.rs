@@ -3,9 +3,12 @@
 
 mod floods;
 
+use std::process::{Child, Command, Stdio};
+
 use bytes::Bytes;
 use etcd::proto::etcdserverpb::RangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
+use kv::client::Writer;
 use kv::command::{CommandBody, KeyRange, Operation, Put, Range};
 use kv::watch::WatchRequest;
 use kv::wire::{LeaseRequest, ReadMode, RequestBody};
@@ -16,7 +19,8 @@ use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
 use crate::common::single::{Single, http};
-use crate::common::{PATIENCE, now, run, sleep_ms};
+use crate::common::values::random_value;
+use crate::common::{PATIENCE, RAFTKV, client, now, run, sleep_ms};
 use floods::{Call, Flood};
 
 const MEMORY_MIB: u64 = 256;
@@ -29,6 +33,13 @@ const TURNS: [usize; 8] = [0, 1, 0, 2, 0, 1, 0, 3];
 
 fn base64(bytes: impl AsRef<[u8]>) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}
+
+/// `None` after the process has ended.
+fn mib_of(process: &Child, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.id())).ok()?;
+    let line = status.lines().find(|line| line.starts_with(field))?;
+    Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? >> 10)
 }
 
 struct Node {
@@ -66,10 +77,7 @@ impl Node {
     }
 
     fn mib(&self, field: &str) -> u64 {
-        let status = format!("/proc/{}/status", self.single.process.as_ref().unwrap().child.id());
-        let status = std::fs::read_to_string(status).unwrap();
-        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
+        mib_of(&self.single.process.as_ref().unwrap().child, field).unwrap()
     }
 
     /// What clients hold.
@@ -228,7 +236,7 @@ fn waiters_hold_no_copy_of_the_value_before_them() {
     let campaign = json!({ "name": base64("g"), "lease": 8, "value": base64(vec![1; 900_000]) });
     assert_eq!(node.single.post("election/campaign", "", &campaign.to_string()).status, 200);
     // Readers share a value only until a checkpoint has saved it.
-    let filler = json!({ "key": base64("h"), "value": base64(vec![1; 1_000_000]) }).to_string();
+    let filler = json!({ "key": base64("h"), "value": base64(random_value(0, 1_000_000)) }).to_string();
     (0..30).for_each(|_| assert_eq!(node.single.post("kv/put", "", &filler).status, 200));
     let before_mib = node.mib("RssAnon");
     let lock = json!({ "name": base64("g"), "lease": 7 }).to_string();
@@ -337,11 +345,39 @@ fn every_page_stays_within_the_memory() {
 }
 
 #[test]
+fn a_small_log_of_large_values_is_replayed_and_recovered_within_the_memory() {
+    let mut node = Node { single: Single::started(&[]), idle_mib: 0 };
+    let client = client(std::slice::from_ref(&node.single.client), 1);
+    for number in 0..2 * MEMORY_MIB {
+        run(client.put(format!("k{number}"), vec![0; 1 << 20])).unwrap();
+    }
+    let lose_store = |node: &mut Node| {
+        node.single.process = None;
+        std::fs::remove_dir_all(node.single.path("data/store")).unwrap();
+    };
+    lose_store(&mut node);
+    node.single.start(&[]);
+    assert!(run(client.get(format!("k{}", 2 * MEMORY_MIB - 1))).unwrap().is_some());
+    assert!(node.mib("VmHWM") - node.mib("RssFile") < MEMORY_MIB, "{} MiB", node.mib("VmHWM"));
+
+    lose_store(&mut node);
+    let mut recover = Command::new(RAFTKV);
+    let mut recover =
+        recover.args(["recover", &node.single.path("data")]).stdout(Stdio::null()).spawn().unwrap();
+    while let Some(used_mib) = mib_of(&recover, "RssAnon") {
+        assert!(used_mib < MEMORY_MIB, "{used_mib} MiB");
+        run(sleep_ms(10));
+    }
+    assert!(recover.wait().unwrap().success());
+}
+
+#[test]
 fn every_request_of_the_private_protocol_stays_within_the_memory() {
     let (all, text) = (|| KeyRange::From("a".into()), String::new);
-    let put = Put { prev_kv: true, ..Put::new("d", vec![1; 100_000]) };
+    let put = |value: Vec<u8>| CommandBody::of(Operation::Put(Put { prev_kv: true, ..Put::new("d", value) }));
     let requests = [
-        RequestBody::Propose(CommandBody::of(Operation::Put(put))),
+        RequestBody::Propose(put(vec![1; 100_000])),
+        RequestBody::Propose(put(random_value(0, 100_000))),
         RequestBody::Range { range: Range::of(all()), after: None, mode: ReadMode::Serializable },
         RequestBody::Lease(LeaseRequest::List),
         RequestBody::Watch {
@@ -371,7 +407,9 @@ fn every_request_of_the_private_protocol_stays_within_the_memory() {
     let node = Node::start();
     for name in known.split('`').skip(3).step_by(2) {
         let is_it = |body: &&RequestBody| format!("{body:?}").split([' ', '(']).next() == Some(name);
-        let body = requests.iter().find(is_it).unwrap_or_else(|| panic!("{name} is not tried"));
-        run(node.withstand(name, |address, times| floods::native(address, body, times)));
+        assert!(requests.iter().any(|body| is_it(&body)), "{name} is not tried");
+        for body in requests.iter().filter(is_it) {
+            run(node.withstand(name, |address, times| floods::native(address, body, times)));
+        }
     }
 }

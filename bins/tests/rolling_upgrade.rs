@@ -16,6 +16,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use common::values::random_value;
 use common::{Cluster, PATIENCE, client, code, eventually, now, run, sleep_ms, stderr, stdout};
 use etcd::proto::etcdserverpb::PutRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
@@ -353,4 +354,39 @@ fn a_founder_of_0_2_lets_a_new_cluster_have_version_3() {
     let peer = spare.split(['=', ',']).nth(1).unwrap();
     run(eventually("the new member listens", || async { std::net::TcpStream::connect(peer).is_ok() }));
     cluster.json(&["member", "add", &spare]);
+}
+
+#[test]
+fn a_member_with_a_saved_index_goes_back_to_0_2_and_forward_again() {
+    let mut cluster = Cluster::configured();
+    cluster.limit(1, &[("request_bytes", 64 << 10), ("checkpoint_bytes", 64 << 10)]);
+    (1..=3).for_each(|id| V0_2.start(&mut cluster, id));
+    wait_for_version(&cluster, 3);
+    let (writer, index) = (cluster.client(1), cluster.data_dir(1).join("store/INDEX"));
+    let mut keys = 0;
+    for is_new in [true, false, true] {
+        cluster.kill(1);
+        if is_new {
+            cluster.start(1)
+        } else {
+            V0_2.start(&mut cluster, 1)
+        }
+        let session = run(writer.session(PATIENCE)).unwrap();
+        let end = keys + 100;
+        // Long keys make the blocks grow. The second time, 0.2.0 has removed the file and has left its seal.
+        while keys < end || (is_new && !index.exists()) {
+            run(session.put(random_value(keys, 10_000), "v")).unwrap();
+            keys += 1;
+            assert!(keys < end + 2_000, "the index is not saved");
+        }
+        let (reader, all) = (client(&cluster.endpoints[..1], 2), Range::of(KeyRange::Prefix("".into())));
+        run(eventually("the member has all keys", || async {
+            reader.range(all.clone(), Consistency::Serializable).await.is_ok_and(|found| found.count == keys)
+        }));
+        assert!(
+            index.exists() == is_new && !cluster.log(1).contains("the store is lost"),
+            "{}",
+            cluster.log(1)
+        );
+    }
 }

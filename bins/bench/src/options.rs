@@ -111,13 +111,15 @@ pub struct Options {
 
 impl Options {
     /// Whether the benchmark measures a cluster that is already running. `kubernetes` does so if the command line has the
-    /// program's own option with the id `endpoints`.
+    /// program's own option with the id `endpoints`, and no option for members that the benchmark starts.
     pub fn needs_cluster(&self) -> bool {
         match self.kind {
             BenchKind::Put | BenchKind::Get | BenchKind::Mixed => true,
             BenchKind::StartUp | BenchKind::CatchUp | BenchKind::Steady => false,
             // An exported variable must not turn a local measurement into a load on somebody's cluster.
-            BenchKind::Kubernetes => self.given.contains("endpoints"),
+            BenchKind::Kubernetes => {
+                self.given.contains("endpoints") && self.flag_for_own_members().is_none()
+            }
         }
     }
 
@@ -128,25 +130,32 @@ impl Options {
         if self.only_etcd && self.kind != BenchKind::Kubernetes {
             return Err(Failure::NotDone("--only-etcd applies only to `bench kubernetes`".to_owned()));
         }
-        if self.kind == BenchKind::Kubernetes && self.needs_cluster() {
-            for (ids, reason) in NOT_WITH_ENDPOINTS {
-                if let Some(id) = ids.iter().find(|id| self.given.contains(id)) {
-                    let flag = id.replace('_', "-");
-                    return Err(Failure::NotDone(format!(
-                        "--{flag} does not apply to `bench kubernetes --endpoints`: {reason}"
-                    )));
-                }
-            }
-        }
         Ok(())
+    }
+
+    /// The flag for which `kubernetes` ignores `--endpoints`, as 0.2.0 always did.
+    pub(crate) fn flag_for_own_members(&self) -> Option<String> {
+        let id =
+            FOR_OWN_MEMBERS.iter().find(|id| self.given.contains(id) && self.given.contains("endpoints"))?;
+        Some(format!("--{}", id.replace('_', "-")))
     }
 }
 
-/// The options that `kubernetes` refuses on a cluster that exists, and why.
-const NOT_WITH_ENDPOINTS: [(&[&str], &str); 3] = [
-    (&["etcd", "raftkv", "node_config", "fdatasync_dir"], "it starts no members"),
-    (&["objects", "history", "kill_leader"], "it kills no members; --nodes sets the size of the store"),
-    (&["connections", "keys", "reads", "any", "watchers", "grpc"], "it is for other benchmarks"),
+/// The options that mean nothing to `kubernetes` on a cluster that exists.
+const FOR_OWN_MEMBERS: [&str; 13] = [
+    "etcd",
+    "raftkv",
+    "node_config",
+    "fdatasync_dir",
+    "objects",
+    "history",
+    "kill_leader",
+    "connections",
+    "keys",
+    "reads",
+    "any",
+    "watchers",
+    "grpc",
 ];
 
 /// The ids of the options that stand on the command line, unlike defaults and environment variables.

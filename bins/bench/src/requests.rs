@@ -7,7 +7,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use indicatif::ProgressBar;
 use kv::client::{Client, ClientError, ClientOptions, Writer};
 use kv::command::KeyRange;
@@ -20,6 +19,7 @@ use crate::host::member_reports;
 use crate::watchers::Watchers;
 use crate::{
     BenchArgs, BenchKind, FAILURE_PAUSE, FDATASYNCS, Failure, SHOW_EVERY, fdatasync, key, progress_bar,
+    random_bytes,
 };
 
 /// The benchmark gives up when no node has listened for this long.
@@ -69,7 +69,7 @@ impl Counts {
 async fn load(client: Client, args: Rc<BenchArgs>, number: u64, end: Monotonic, counts: Rc<RefCell<Counts>>) {
     let clock = RealClock;
     let mut random = SplitMix64::derived(args.seed, number);
-    let value = Bytes::from(vec![b'v'; args.value_size as usize]);
+    let value = random_bytes(&mut random, args.value_size as usize);
     while clock.now() < end {
         let key = key(random.below(args.keys));
         let read = match args.kind {
@@ -96,7 +96,7 @@ async fn load(client: Client, args: Rc<BenchArgs>, number: u64, end: Monotonic, 
 
 /// Writes every key, in sessions, so that a change of leader does no harm.
 pub(crate) async fn fill(clients: &[Client], args: &Rc<BenchArgs>) -> Result<(), Failure> {
-    let value = Bytes::from(vec![b'v'; args.value_size as usize]);
+    let value = random_bytes(&mut SplitMix64::new(args.seed), args.value_size as usize);
     let workers = 64;
     let tasks = (0..workers).map(|worker| {
         let (client, value, keys) =

@@ -80,14 +80,11 @@ fn wrong_endpoints_and_options_are_refused_before_any_write() {
     ] {
         expect_refusal(&format!("{},{second}", one.client), "--seconds 1", expected);
     }
-    for flags in
-        ["--etcd x", "--raftkv x", "--node-config x", "--fdatasync-dir .", "--kill-leader", "--keys 5"]
-    {
-        expect_refusal(&one.client, flags, &format!("{} does not apply", flags.split(' ').next().unwrap()));
-    }
-    // The option may also stand before the command.
-    let output = raftkv(&["--endpoints", &one.client, "bench", "kubernetes", "--objects", "1MB"], "");
-    assert!(stderr(&output).contains("--objects does not apply"), "{output:?}");
+    // As in 0.2.0, these options start members. `--endpoints` may also stand before the command.
+    expect_refusal(&one.client, "--etcd x", "--endpoints is ignored, because --etcd does not apply");
+    let line = format!("--endpoints {} {SMALL} --raftkv x", one.client);
+    let output = raftkv(&Vec::from_iter(line.split(' ')), "");
+    assert!(stderr(&output).contains("--endpoints is ignored, because --raftkv"), "{output:?}");
     assert_eq!([contents(&one), contents(&other)], [(0, 1), (0, 1)]);
 }
 

@@ -143,7 +143,7 @@ impl Cluster {
         let before = run(async {
             let before = client.put("filling", "").await.unwrap();
             for n in 0..VALUES {
-                client.put(format!("filling/{n}"), vec![b'f'; 1_000_000]).await.unwrap();
+                client.put(format!("filling/{n}"), values::random_value(n, 1_000_000)).await.unwrap();
             }
             client.delete(KeyRange::Prefix("filling".into()), false).await.unwrap();
             client.compact(before + VALUES + 1).await.unwrap();

@@ -16,7 +16,7 @@ use kv::command::{
 use kv::state_machine::SessionLimits;
 use raft::core::Payload;
 
-use super::damage::rows;
+use super::damage::{rows, with_sled};
 use super::harness::{Kind, TestNode, configuration, put, put_of};
 
 const LEASE: LeaseId = LeaseId::new(0x1234).unwrap();
@@ -250,6 +250,7 @@ fn format_2_of_the_saved_index_does_not_change_and_format_1_is_ignored() {
     let byte = |digits: &[u8]| u8::from_str_radix(str::from_utf8(digits).unwrap(), 16).unwrap();
     std::fs::write(dir.join("INDEX"), old.unwrap().as_bytes().chunks(2).map(byte).collect::<Vec<_>>())
         .unwrap();
+    with_sled(&dir.join("store.1"), |db| db.remove("U").and_then(|_| db.flush())).unwrap();
     node.crash();
     assert_eq!((node.fingerprint(), dir.join("INDEX").exists()), (before, false));
 }

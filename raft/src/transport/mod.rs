@@ -131,7 +131,7 @@ pub struct PeerOptions {
     /// The most streams that may be open before their handshake is complete.
     pub handshakes_max: usize,
     /// The most bytes of snapshots that are sent per second, to all peers together. 0: unlimited. With or without a limit, a transfer
-    /// pauses for half of the time while this node adds entries to its log.
+    /// pauses while this node adds entries to its log: for half of the time, but at most 250 ms after each 4 MiB.
     pub snapshot_bytes_per_second: u64,
     /// A snapshot is received only if this many bytes remain free after the file and the state loaded from it.
     pub free_bytes_min: u64,

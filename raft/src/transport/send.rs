@@ -162,6 +162,7 @@ async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
         pipe.sent = sent;
         if sent.is_multiple_of(crate::drawn!(WINDOW)) {
             if cycle.must_yield(shared.appends()) && !crate::mutant!("transfer-greedy") {
+                crate::sometimes!("snapshot/yields-to-entries");
                 pipe.drain().await?;
                 let now = shared.clock.now();
                 pipe.during(shared.clock.sleep_until(now + cycle.pause(now))).await?;

@@ -82,7 +82,7 @@ pub(super) enum Reply {
 }
 
 /// Makes a transfer yield to clients. After a window of chunks during which the log has grown, the transfer waits until the receiver
-/// has written it, and then pauses for as long as it took. So each transfer works for half of the time at most.
+/// has written it, and then pauses for as long as it took, up to [`PAUSE_MAX`]. So a fast transfer works for half of the time.
 #[derive(Debug)]
 pub(super) struct DutyCycle {
     began: Monotonic,

@@ -16,6 +16,7 @@ use super::{Workload, WorkloadSetup};
 use crate::check::checker::{self, Counterexample, Verdict, witness};
 use crate::harsh::HarshSteps;
 use crate::plan::{Operation, OperationKind};
+use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{Simulation, Stage, StepsRun};
 use crate::steps::{StepState, StoreSteps};
@@ -147,8 +148,11 @@ impl Workload for KvWorkload {
     fn grow(&self, node: u8) -> JoinHandle<()> {
         let client = connect(&self.setup.context, 1, endpoints([node]));
         self.setup.clients.spawn(async move {
+            let mut random = Random::new(0);
+            let value: Vec<u8> =
+                (0..FILLER_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();
             // Applying it reads the value before. The cluster may refuse it.
-            let put = Put { prev_kv: true, ..Put::new("filler", vec![b'.'; FILLER_BYTES]) };
+            let put = Put { prev_kv: true, ..Put::new("filler", value) };
             let _ = client.operate(KvOperation::Put(put)).await;
         })
     }

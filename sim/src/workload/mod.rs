@@ -3,6 +3,8 @@
 
 pub use sim_engine::plan::operations as draw;
 
+use crate::random::Random;
+
 pub mod record;
 
 #[cfg(madsim)]
@@ -37,10 +39,14 @@ pub fn key_name(key: u16) -> String {
 }
 
 /// The value that operation `number` writes, at least `bytes` long.
+///
+/// Most values are filled with random letters, which keep three quarters of their size in a log. The others compress to almost nothing.
 pub fn value_of(number: u32, bytes: u32) -> String {
-    let tail = format!("v{number}");
-    let fill = (bytes as usize).saturating_sub(tail.len());
-    ".".repeat(fill) + &tail
+    const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuwxyz0123456789_-/";
+    let (tail, mut random) = (format!("v{number}"), Random::new(number.into()));
+    let letters = if number.is_multiple_of(4) { b"." } else { LETTERS };
+    let fill = (tail.len()..bytes as usize).map(|_| char::from(*random.pick(letters)));
+    fill.chain(tail.chars()).collect()
 }
 
 /// The string that operation `number` appends to a value.

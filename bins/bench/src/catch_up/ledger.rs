@@ -6,8 +6,9 @@ use bytes::Bytes;
 use kv::client::ClientError;
 use kv::command::{KeyValue, Revision};
 use raft::clock::Monotonic;
+use raft::core::SplitMix64;
 
-use crate::key;
+use crate::{key, random_bytes};
 
 /// The puts of one key. They are numbered from 1, and the number is part of the value.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,7 +97,8 @@ impl Ledger {
     /// The value of a put.
     fn value(&self, number: u64, put: u32) -> Bytes {
         let mut value = format!("{number}/{put}/").into_bytes();
-        value.resize(self.value_size.max(value.len()), b'v');
+        let fill_bytes = self.value_size.saturating_sub(value.len());
+        value.extend(random_bytes(&mut SplitMix64::derived(number, put.into()), fill_bytes));
         value.into()
     }
 

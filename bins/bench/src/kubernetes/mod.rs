@@ -76,9 +76,11 @@ pub(super) async fn run(args: &Rc<BenchArgs>) -> Result<ExitCode, Failure> {
 
 /// Returns raftkv's run first.
 async fn run_own_clusters(args: &Rc<BenchArgs>, nodes: u64, rate: Option<u32>) -> Result<Vec<Run>, Failure> {
-    args.host.warn(
-        "starting members on this machine; only --endpoints on the command line measures a running cluster",
+    let reason = args.flag_for_own_members().map_or_else(
+        || "only --endpoints on the command line measures a running cluster".to_owned(),
+        |flag| format!("--endpoints is ignored, because {flag} does not apply to a running cluster"),
     );
+    args.host.warn(&format!("starting members on this machine; {reason}"));
     let (mut signals, mut runs) = (StopSignals::new()?, Vec::new());
     let ours = Program::Raftkv { binary: args.raftkv.clone(), config: args.node_config.clone() };
     // etcd runs first, so that a wrong path is reported at once.

@@ -13,7 +13,7 @@ use super::space::SpaceWatch;
 /// The number of positions in [`RecentLog`].
 const POSITIONS: u64 = 16;
 /// How much larger than the last snapshot the log may become while the state keeps growing. A snapshot of such a state frees
-/// no disk space, so it is better to wait for a compaction. But a start after a crash reads the whole log.
+/// no disk space, so it is better to wait for a compaction. But a member that has lost its store applies the whole log again.
 const GROWTH_MAX: u64 = 4;
 /// If the last snapshot is small, the log may grow to this many times `log_bytes_min`. A busy node writes several times as
 /// much between two compactions. A snapshot with all that history would raise its use of the disk by half.

@@ -63,7 +63,8 @@ pub fn show_pair(pair: Option<&KeyValue>) -> String {
         return format!("the deletion of {key} at revision {mod_revision}");
     }
     let lease = lease.map(|lease| format!(", lease {lease}")).unwrap_or_default();
-    let value = value.trim_start_matches('.');
+    // What fills a value says nothing about its writer.
+    let value = &value[value.rfind('v').unwrap_or(0)..];
     format!(
         "{key} = {value:?} of revision {mod_revision} (version {version}, created at {create_revision}{lease})"
     )

@@ -11,6 +11,7 @@ use super::state::State;
 use super::validate::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, TTL_MAX, TXN_OPERATIONS_MAX};
 use crate::random::Random;
 use crate::workload::profile::Profile;
+use crate::workload::value_of;
 
 /// Some are prefixes or direct successors of others. All are below `END`.
 const KEYS: [&[u8]; 9] = [b"m/a", b"m/a\0", b"m/ab", b"m/b", b"m/b/1", b"m/b/2", b"m/c", b"m/d", b"m/\xff"];
@@ -364,7 +365,8 @@ impl Draw<'_> {
         } else if self.state.keys.keys().any(|key| key.starts_with(BULK.0.as_bytes())) {
             Request::Delete(pb::DeleteRangeRequest { prev_kv: true, ..delete(BULK.0.into(), BULK.1) })
         } else if self.random.chance(300) {
-            Request::Put(put(self.key(), vec![b'.'; LARGE_BYTES]))
+            let value = value_of(self.random.range(0..8), LARGE_BYTES as u32);
+            Request::Put(put(self.key(), value))
         } else {
             let (count, lease) = (self.random.between(20, 120), self.put().lease);
             let key = |number: u64| format!("{}{}", BULK.0, number * 37 % 127).into();
