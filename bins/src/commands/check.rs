@@ -4,12 +4,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use kv::recovery::{self, Finding};
-use raft::disk::RealDisk;
-use raft::disk::remove::{self, Replacement};
 use serde_json::{Value, json};
 
 use crate::cli::CheckArgs;
-use crate::commands::recover::{data_dir, expect_dir, failed, temporary_dir, throttled};
+use crate::commands::recover::{data_dir, exit_at_panic, expect_dir, failed, temporary_dir, throttled};
 use crate::commands::yes_if;
 use crate::failure::{Failure, NEGATIVE};
 use crate::output::json::damaged_version;
@@ -18,12 +16,11 @@ use crate::output::{print, print_json};
 pub(crate) fn check(args: &CheckArgs, as_json: bool) -> Result<ExitCode, Failure> {
     expect_dir(&args.dir)?;
     let temporary = temporary_dir(&args.temp_dir.clone().unwrap_or_else(std::env::temp_dir))?;
-    let (path, copy) = (args.dir.clone(), temporary.path().to_owned());
-    let dir = data_dir(&path).with_temporary_dir(copy.clone());
+    let path = args.dir.clone();
+    let dir = data_dir(&path).with_temporary_dir(temporary.path().to_owned());
     let on_panic = move |findings: Vec<Finding>| {
-        let _ = remove::tree(&RealDisk, &copy, Replacement::Source);
         let _ = report(&path, &findings, as_json);
-        std::process::exit(NEGATIVE.into());
+        exit_at_panic(NEGATIVE);
     };
     let findings =
         recovery::check(&dir, &mut throttled(|step| eprintln!("{step}")), on_panic).map_err(failed)?;

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kv::recovery::{DataDir, Plan, Point, Recovery, RecoveryError, SurvivorReport};
@@ -14,6 +14,7 @@ use kv::store::{SledOptions, StoreKind};
 use raft::clock::{Clock, RealClock};
 use raft::core::NodeId;
 use raft::disk::RealDisk;
+use raft::disk::remove::{self, Replacement};
 use raft::formation::Inquirer;
 use raft::identity::ClusterId;
 use raft::lifecycle::Objection;
@@ -23,7 +24,7 @@ use tempfile::TempDir;
 
 use crate::cli::RecoverArgs;
 use crate::commands::snapshot::part::at;
-use crate::failure::Failure;
+use crate::failure::{Failure, NOT_DONE};
 use crate::net::{NodeNet, PeerNet};
 use crate::output::json::{damaged_version, json_id};
 use crate::output::table::aligned;
@@ -31,11 +32,24 @@ use crate::output::{print, print_json};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+static TEMPORARY_DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
 /// The directory as `raftkv serve` lays it out.
 pub(crate) fn data_dir(path: &Path) -> DataDir {
     let store = path.join("store");
     let kv = KvOptions::new(&store, StoreKind::Sled(SledOptions::new(&store)));
-    DataDir::new(Arc::new(RealDisk), path.to_owned(), kv)
+    DataDir::new(Arc::new(RealDisk), path.to_owned(), kv).with_panic_handler(|message| {
+        eprintln!("raftkv: {message}");
+        exit_at_panic(NOT_DONE)
+    })
+}
+
+/// Ends the process without running destructors.
+pub(crate) fn exit_at_panic(code: u8) -> ! {
+    for dir in TEMPORARY_DIRS.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        let _ = remove::tree(&RealDisk, dir, Replacement::Source);
+    }
+    std::process::exit(code.into())
 }
 
 /// Passes on a step of long work now and then.
@@ -56,7 +70,9 @@ pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
 
 /// A new directory in `parent`, which is removed when the result is dropped.
 pub(crate) fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
-    TempDir::with_prefix_in("raftkv-", parent).map_err(at(parent))
+    let dir = TempDir::with_prefix_in("raftkv-", parent).map_err(at(parent))?;
+    TEMPORARY_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(dir.path().to_owned());
+    Ok(dir)
 }
 
 pub(crate) fn failed(error: RecoveryError) -> Failure {

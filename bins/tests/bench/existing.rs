@@ -72,7 +72,7 @@ fn a_store_with_keys_or_history_is_refused_and_stays_as_it_is() {
 #[test]
 fn wrong_endpoints_and_options_are_refused_before_any_write() {
     let (one, other) = (Single::started(&[]), Single::started(&[]));
-    let unreachable = format!("cannot reach the member at {}", one.spare);
+    let unreachable = format!("cannot ask the member at {}", one.spare);
     for (second, expected) in [
         (&other.client, "in different clusters"),
         (&one.client, "the same member"),
@@ -104,6 +104,19 @@ fn a_run_cleans_up_when_it_is_interrupted_and_stops_for_other_writers() {
     let (exit, errors) = wait(bench);
     assert!(exit == Some(2) && errors.contains("the store is in use"), "{errors}");
     assert_eq!(contents(&node).0, 1);
+    let old = format!("get z --revision {}", written["header"]["revision"].as_str().unwrap());
+    assert_eq!(stdout(&command(&node.client, &old)), "1\n");
+}
+
+#[test]
+fn a_run_keeps_the_history_of_a_key_that_another_client_has_deleted_at_once() {
+    let node = Single::started(&[]);
+    let (bench, wait) = under_load(&node);
+    let written = node.post("kv/put", "", r#"{"key": "eg==", "value": "MQ=="}"#).body;
+    node.post("kv/deleterange", "", r#"{"key": "eg=="}"#);
+    let (exit, errors) = wait(bench);
+    assert!(exit == Some(2) && errors.contains("their history stays"), "{errors}");
+    let written: Value = serde_json::from_str(&written).unwrap();
     let old = format!("get z --revision {}", written["header"]["revision"].as_str().unwrap());
     assert_eq!(stdout(&command(&node.client, &old)), "1\n");
 }

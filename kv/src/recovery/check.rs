@@ -66,7 +66,7 @@ pub fn check(
     }
     if has_run {
         let (mut findings, store) = (check.findings.clone(), dir.kv.dir.clone());
-        let _on_panic = OnSledPanic::new(move |why| {
+        let _on_panic = OnSledPanic::fixed(move |why| {
             findings.push(Finding {
                 path: store,
                 what: format!("its engine cannot read it: {why}"),

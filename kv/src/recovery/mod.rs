@@ -67,13 +67,14 @@ pub struct DataDir {
     path: PathBuf,
     kv: KvOptions,
     temporary: Option<PathBuf>,
+    on_panic: fn(&str),
 }
 
 impl DataDir {
     /// `kv` are the options with which the member ran.
     #[must_use]
     pub const fn new(disk: SharedDisk, path: PathBuf, kv: KvOptions) -> Self {
-        Self { disk, path, kv, temporary: None }
+        Self { disk, path, kv, temporary: None, on_panic: |message| tracing::error!("{message}") }
     }
 
     /// Puts the temporary copy of the store's engine into this directory, which nothing else may use. By default, it is beside the
@@ -81,6 +82,13 @@ impl DataDir {
     #[must_use]
     pub fn with_temporary_dir(self, path: PathBuf) -> Self {
         Self { temporary: Some(path), ..self }
+    }
+
+    /// sled panics at some damaged files. Then `on_panic` gets a message for the operator, and may end the process. By default, the
+    /// message is logged. The next attempt does without that store.
+    #[must_use]
+    pub fn with_panic_handler(self, on_panic: fn(&str)) -> Self {
+        Self { on_panic, ..self }
     }
 
     pub(crate) fn place(&self) -> (&dyn raft::disk::Disk, &std::path::Path) {

@@ -14,7 +14,7 @@ use raft::snapshot::open_despite_damaged_links;
 use raft::state_machine::{StateMachine, StateMachineError};
 
 use super::log::Log;
-use super::scratch::Scratch;
+use super::scratch::{self, Scratch};
 use super::survivor::{Base, Source, Survivor};
 use super::{Point, Progress, RecoveryError, values};
 use crate::backup::DamagedVersion;
@@ -137,6 +137,7 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
 /// Loads the base of a route into a temporary store.
 fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebuilt, RecoveryError> {
     let dir = &owner.dir;
+    let _on_panic = (route.base.source == Source::Store).then(|| scratch::note_panic(dir)).transpose()?;
     let scratch = match &route.base.source {
         Source::Store => Scratch::copy_of(dir, progress)?,
         Source::Empty => Scratch::empty(dir, None)?,

@@ -11,11 +11,14 @@ use crate::backup::space::{expect_space, store_bytes};
 use crate::state_machine::{KvOptions, open_read_only};
 use crate::store::current_copy;
 use crate::store::directory::{self, Current};
+use crate::store::panics::OnSledPanic;
 use crate::store::versions::Versions;
 use crate::store::{MemoryDisk, SledOptions, StoreError, StoreKind, values};
 use crate::version::ClusterVersion;
 
 const NAME: &str = "recovery.tmp";
+/// Says at which state of the store sled has panicked, and why.
+const FAILED: &str = "recovery.failed";
 const COPY_BYTES: usize = 1 << 20;
 
 /// Where the temporary store of `dir` is. It remains only if a recovery is killed.
@@ -42,6 +45,41 @@ fn current(dir: &DataDir) -> Result<Current, StoreError> {
     let found = directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)?;
     let found = found.unwrap_or_else(|| Err("its file CURRENT is missing".to_owned()));
     found.map_err(|why| StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why))
+}
+
+/// A panic of sled ends the process. Until the result is dropped, one leaves a note, with which the next attempt does without the
+/// store of `dir`. Fails if there is such a note.
+pub(super) fn note_panic(dir: &DataDir) -> Result<OnSledPanic, RecoveryError> {
+    let Current { number, durable, .. } = current(dir)?;
+    let (path, state) = (dir.kv.dir.join(FAILED), format!("store.{number} at entry {durable}: "));
+    if dir.disk.exists(&path).map_err(dir.failed())? {
+        let mut note = vec![0; 1 << 10];
+        let read = dir.disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut note, 0));
+        note.truncate(read.map_err(dir.failed())?);
+        if let Some(why) = String::from_utf8_lossy(&note).strip_prefix(&state) {
+            let why = format!("its engine cannot read it: {why}; to try again, delete {}", path.display());
+            return Err(StoreError::corrupt(format!("open {}", dir.kv.dir.display()), why).into());
+        }
+    }
+    let dir = dir.clone();
+    Ok(OnSledPanic::fixed(move |why| {
+        let _ = remove(&dir);
+        let written = remove_note(&dir).and_then(|()| dir.disk.open(&path, OpenMode::CreateNew));
+        let advice = match written.and_then(|file| file.write_at((state + why).as_bytes(), 0)) {
+            Ok(()) => "run this again, and it does without that store".to_owned(),
+            Err(error) => {
+                format!("cannot write {}: {error}; correct that, and run this again", path.display())
+            }
+        };
+        (dir.on_panic)(&format!(
+            "{} is damaged: its engine cannot read it. No data was changed; {advice}",
+            dir.kv.dir.display()
+        ));
+    }))
+}
+
+fn remove_note(dir: &DataDir) -> io::Result<()> {
+    remove::file(&*dir.disk, &dir.kv.dir.join(FAILED), Replacement::NoData)
 }
 
 /// The size of the files of a store, without its values.
@@ -103,7 +141,7 @@ pub(super) fn read_store<T>(
     progress: Progress<'_>,
     read: impl FnOnce(&Versions, Progress<'_>) -> Result<T, StoreError>,
 ) -> Result<T, RecoveryError> {
-    let current = current(dir)?;
+    let (current, _on_panic) = (current(dir)?, note_panic(dir)?);
     let engine = TemporaryEngine::copy_of(dir, current, progress)?;
     progress(format_args!("verifying the store in {}", dir.path.display()));
     let versions = open_read_only(dir.disk.clone(), &dir.kv.dir, current, &engine.kind)?;

@@ -9,11 +9,15 @@ type Handler = Box<dyn FnOnce(&str)>;
 
 thread_local! {
     static HANDLER: Cell<Option<Handler>> = const { Cell::new(None) };
+    static IS_FIXED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Gives this thread its earlier handler back when it is dropped.
 #[must_use]
-pub(crate) struct OnSledPanic(Option<Handler>);
+pub(crate) struct OnSledPanic {
+    earlier: Option<Handler>,
+    is_active: bool,
+}
 
 impl OnSledPanic {
     /// Calls `handler` with the message if sled panics on this thread. The process's panic hook still runs, before that.
@@ -32,12 +36,23 @@ impl OnSledPanic {
                 }
             }));
         });
-        Self(HANDLER.replace(Some(Box::new(handler))))
+        let is_active = !IS_FIXED.get();
+        Self { earlier: is_active.then(|| HANDLER.replace(Some(Box::new(handler)))).flatten(), is_active }
+    }
+
+    /// The same, but later handlers do not take its place.
+    pub(crate) fn fixed(handler: impl FnOnce(&str) + 'static) -> Self {
+        let guard = Self::new(handler);
+        IS_FIXED.set(true);
+        guard
     }
 }
 
 impl Drop for OnSledPanic {
     fn drop(&mut self) {
-        HANDLER.set(self.0.take());
+        if self.is_active {
+            HANDLER.set(self.earlier.take());
+            IS_FIXED.set(false);
+        }
     }
 }

@@ -81,7 +81,9 @@ impl IndexFile {
         let saved = saved.map_err(|error| self.failed("read", error))?;
         if saved.is_none() {
             raft::sometimes!("store/index-refused");
-            tracing::info!("the saved index is damaged or belongs to another store; reading all blocks");
+            tracing::info!(
+                "the saved index is of another release or store, or is damaged; reading all blocks"
+            );
             self.remove()?;
         }
         Ok(saved)

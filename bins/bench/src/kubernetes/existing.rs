@@ -42,7 +42,7 @@ pub(super) async fn run(args: &Rc<BenchArgs>, nodes: u64) -> Result<Run, Failure
     let stores = stores.collect::<Result<Vec<_>, _>>()?;
     let first = stores.first().ok_or_else(|| Failure::NotDone("--endpoints names no member".to_owned()))?;
     check_members(&stores).await?;
-    check_empty(first).await?;
+    let revision = check_empty(first).await?;
     let name = Existing.read(host).await.iter().find_map(|reading| reading.server).unwrap_or("server");
     let load = Load::new(args, nodes, host.endpoints(), Rc::clone(&login))?;
 
@@ -67,6 +67,7 @@ pub(super) async fn run(args: &Rc<BenchArgs>, nodes: u64) -> Result<Run, Failure
     host.warn(&format!(
         "the store is empty; this run writes below {ROOT}, compacts, and deletes its keys at the end"
     ));
+    let _watches = load.watch_foreign_keys(revision + 1);
     let mut trial = Trial::new(args, Rc::clone(&load), name, Existing);
     let measure = async {
         trial.fill().await?;
@@ -78,13 +79,7 @@ pub(super) async fn run(args: &Rc<BenchArgs>, nodes: u64) -> Result<Run, Failure
         trial.progress.suspend(|| host.warn("cleaning up; Ctrl-C leaves the keys in the store"));
         clock::sleep(&RealClock, CLEANUP_PAUSE).await;
     }
-    let cleaner = Cleaner {
-        host,
-        login: &login,
-        stores: &stores,
-        lease: load.lease.get(),
-        is_raftkv: name == "raftkv",
-    };
+    let cleaner = Cleaner { host, login: &login, stores: &stores, load: &load, is_raftkv: name == "raftkv" };
     let cleanup = signals.interrupt(cleaner.run(&mut trial)).await;
     let cleanup = cleanup.unwrap_or_else(|| Cleanup::Failed(left_behind("the cleanup was interrupted")));
     let mut run = trial.finish();
@@ -119,7 +114,7 @@ fn refusal(store: &Store, what: &str, status: &Status) -> Failure {
 async fn check_members(stores: &[Store]) -> Result<(), Failure> {
     let mut seen: Vec<(&str, u64, u64)> = Vec::new();
     for (store, status) in stores.iter().zip(join_all(stores.iter().map(Store::status)).await) {
-        let status = status.map_err(|status| refusal(store, "reach the member", &status))?;
+        let status = status.map_err(|status| refusal(store, "ask the member", &status))?;
         let (endpoint, header) = (store.endpoint.as_str(), status.header.unwrap_or_default());
         let refuse = |message| Err(Failure::NotDone(message));
         if !status.errors.is_empty() {
@@ -142,7 +137,8 @@ async fn check_members(stores: &[Store]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn check_empty(store: &Store) -> Result<(), Failure> {
+/// Returns the revision at which the store is empty.
+async fn check_empty(store: &Store) -> Result<i64, Failure> {
     let unknown = |status| refusal(store, "check that the store is empty", &status);
     let all = store.all_keys().await.map_err(unknown)?;
     if all.keys != 0 {
@@ -160,11 +156,14 @@ async fn check_empty(store: &Store) -> Result<(), Failure> {
             all.revision
         )));
     }
-    store.check_root().await.map_err(|status| refusal(store, "check the right to compact", &status))
+    store.check_root().await.map_err(|status| refusal(store, "check the right to compact", &status))?;
+    Ok(all.revision)
 }
 
 fn how_to_clean_up() -> String {
-    format!("run `del --prefix {ROOT}` with raftkv or etcdctl, and compact")
+    format!(
+        "run `del --prefix {ROOT}` with raftkv or etcdctl. The next run then names the revision to compact"
+    )
 }
 
 fn left_behind(reason: &str) -> String {
@@ -176,8 +175,7 @@ struct Cleaner<'a> {
     host: &'a dyn Host,
     login: &'a Rc<Login>,
     stores: &'a [Store],
-    /// The lease of the events, once it is granted.
-    lease: Option<i64>,
+    load: &'a Load,
     is_raftkv: bool,
 }
 
@@ -222,14 +220,14 @@ impl Cleaner<'_> {
 
     /// Removes the lease and the history, once the keys are deleted.
     async fn finish(&self, store: &Store) -> Result<Cleanup, Status> {
-        if let Some(lease) = self.lease {
+        if let Some(lease) = self.load.lease.get() {
             store.revoke(lease).await?;
         }
         let own = store.own_keys().await?;
         if own.keys != 0 {
             return Err(Status::aborted("keys are still being written"));
         }
-        let mut state = if store.foreign_keys().await? == 0 {
+        let mut state = if store.foreign_keys().await? == 0 && !self.load.is_shared.get() {
             store.compact(own.revision, false).await?;
             format!("the store is empty again, and compacted at revision {}", own.revision)
         } else {

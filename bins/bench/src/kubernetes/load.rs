@@ -17,10 +17,10 @@ use raft::core::SplitMix64;
 use tokio::task::JoinSet;
 use tonic::codegen::tokio_stream::{self, StreamExt};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::objects::{Kind, REGISTRY, Values, bytes_per_node};
-use super::store::{ROOT, Store};
+use super::store::{FOREIGN, ROOT, Store};
 use crate::grpc::describe;
 use crate::histogram::Histogram;
 use crate::login::Login;
@@ -78,6 +78,10 @@ pub(super) struct Load {
     /// The size of all acknowledged values.
     pub(super) bytes: Cell<u64>,
     pub(super) results: RefCell<Results>,
+    /// Whether another client has written a key.
+    pub(super) is_shared: Cell<bool>,
+    /// The revision of the last compaction.
+    compacted: Cell<i64>,
 }
 
 impl Load {
@@ -105,6 +109,8 @@ impl Load {
             random: RefCell::new(SplitMix64::new(args.seed)),
             revision: Cell::new(0),
             bytes: Cell::new(0),
+            is_shared: Cell::new(false),
+            compacted: Cell::new(0),
             results: RefCell::new(Results { writes, gets, lists, events: 0, errors: 0, last_error: None }),
         }))
     }
@@ -331,15 +337,14 @@ impl Load {
     /// Compacts at intervals, up to the revision of the previous time. Ends only if another client has written keys, whose history
     /// must stay.
     pub(super) async fn keep_compacting(&self) -> Failure {
-        let mut compacted = 0;
         loop {
             let revision = self.revision.get();
             clock::sleep(&RealClock, self.args.compact_every).await;
             let foreign_keys =
                 if self.args.needs_cluster() { self.store.foreign_keys().await } else { Ok(0) };
-            match foreign_keys {
-                Ok(0) if revision > compacted => {
-                    compacted = revision;
+            match foreign_keys.map(|keys| keys + i64::from(self.is_shared.get())) {
+                Ok(0) if revision > self.compacted.get() => {
+                    self.compacted.set(revision);
                     self.compact(revision, false).await.unwrap_or_else(|it| self.failed("a compaction", &it));
                 }
                 Ok(0) => {}
@@ -354,10 +359,38 @@ impl Load {
         self.store.compact(revision, physical).await
     }
 
-    async fn watch(&self, member: usize, kind: Kind, start_revision: i64) -> Result<(), Status> {
-        let (key, range_end) = kind.bounds(self.root);
-        let create =
-            pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+    /// Watches the keys of other clients from now on. Counting them misses those that are deleted at once, such as locks.
+    pub(super) fn watch_foreign_keys(self: &Rc<Self>, from: i64) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        for (key, range_end) in FOREIGN {
+            let load = Rc::clone(self);
+            tasks.spawn_local(async move {
+                let (key, range_end) = (key.into(), range_end.into());
+                let mut create =
+                    pb::WatchCreateRequest { key, range_end, start_revision: from, ..Default::default() };
+                for channels in load.channels.iter().cycle() {
+                    if let Ok(mut responses) = load.open_watch(&channels[0], create.clone()).await {
+                        while let Ok(Some(response)) = responses.message().await {
+                            load.is_shared.set(load.is_shared.get() || !response.events.is_empty());
+                            if response.canceled {
+                                create.start_revision = create.start_revision.max(response.compact_revision);
+                                break;
+                            }
+                        }
+                    }
+                    create.start_revision = create.start_revision.max(load.compacted.get());
+                    clock::sleep(&RealClock, FAILURE_PAUSE).await;
+                }
+            });
+        }
+        tasks
+    }
+
+    async fn open_watch(
+        &self,
+        channel: &Channel,
+        create: pb::WatchCreateRequest,
+    ) -> Result<Streaming<pb::WatchResponse>, Status> {
         let request =
             pb::WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
         let send = async |channel: &Channel, request: Request<pb::WatchRequest>| {
@@ -368,7 +401,14 @@ impl Load {
             responses.get_mut().message().await?.as_ref().map_or(Ok(()), check_not_cancelled)?;
             Ok(responses)
         };
-        let mut responses = self.login.call(self.channel(member, kind), request, send).await?;
+        self.login.call(channel, request, send).await
+    }
+
+    async fn watch(&self, member: usize, kind: Kind, start_revision: i64) -> Result<(), Status> {
+        let (key, range_end) = kind.bounds(self.root);
+        let create =
+            pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+        let mut responses = self.open_watch(self.channel(member, kind), create).await?;
         let mut last = 0;
         while let Some(response) = responses.message().await? {
             check_not_cancelled(&response)?;

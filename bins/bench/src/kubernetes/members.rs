@@ -60,7 +60,7 @@ impl MemberUsage {
         if self.members.iter().any(|member| member.cpu_seconds.is_some()) {
             text += &format!(
                 "\n{server}: CPU seconds in {:.1} s under load, with {} writes. In brackets, calculated: the cores at \
-                 {TARGET_WRITES_PER_SECOND} writes per second, if CPU time grows linearly\n{}",
+                 {TARGET_WRITES_PER_SECOND} writes per second, if CPU time grows linearly; too high unless this load ran at full speed\n{}",
                 self.seconds,
                 self.writes,
                 host.table(&self.cpu_rows())

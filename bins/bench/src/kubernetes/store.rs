@@ -22,6 +22,8 @@ const ROOT_END: &str = "/raftkv-bench0";
 const CLAIM: &str = "/raftkv-bench/claim";
 /// As the start and the end of a range, this means all keys.
 const UNBOUNDED: &str = "\0";
+/// The ranges of keys outside [`ROOT`].
+pub(super) const FOREIGN: [(&str, &str); 2] = [(UNBOUNDED, ROOT), (ROOT_END, UNBOUNDED)];
 /// The keys that one request deletes.
 const DELETED_AT_ONCE: i64 = 5_000;
 
