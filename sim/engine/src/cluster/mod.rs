@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use machine::MachineState;
 pub use machine::{Machine, Remains};
 pub use observer::{SnapshotTransfer, Watch};
+pub(crate) use options::recycled_max;
 pub use options::{data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
 pub use probes::{LoggedError, take_errors};

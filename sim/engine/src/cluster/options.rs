@@ -24,6 +24,11 @@ pub fn low_space_bytes(scenario: &Scenario) -> u64 {
     (64 << 10).max(4 * scenario.storage.segment_bytes)
 }
 
+/// How many files a log may keep for reuse in this run.
+pub(crate) fn recycled_max() -> usize {
+    draw("recycled_max", 2, &[0, 1, 12])
+}
+
 /// The options of one start of a node, without an observer.
 pub(super) fn of_node(context: &RunContext, node: u8, seed: u64) -> NodeOptions {
     let (scenario, id) = (&*context.scenario, NodeId(u64::from(node)));
@@ -36,10 +41,7 @@ pub(super) fn of_node(context: &RunContext, node: u8, seed: u64) -> NodeOptions 
     }
     raft.join = node > scenario.nodes;
     raft.tick = Duration::from_nanos(scenario.raft.tick_ns);
-    raft.wal = WalOptions {
-        segment_bytes: storage.segment_bytes,
-        recycled_max: draw("recycled_max", 2, &[0, 1, 12]),
-    };
+    raft.wal = WalOptions { segment_bytes: storage.segment_bytes, recycled_max: recycled_max() };
     raft.peer = peer_options(scenario);
     raft.space = SpaceOptions {
         low_bytes: low_space_bytes(scenario),

@@ -9,6 +9,7 @@ use madsim::task::JoinHandle;
 use raft::core::Index;
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
+use crate::cluster::recycled_max;
 use crate::random::Random;
 use crate::report::{Failure, Witness};
 
@@ -18,8 +19,8 @@ const CHECKED_PER_MILLE: u32 = 300;
 const SEGMENT_BYTES_MAX: u64 = 8 << 10;
 /// This many entries fill every limit of such a run. After them, only slow snapshots are left to wait for.
 const ENTRIES_MAX: u64 = 1_000;
-/// Besides its live segments, a log has two for reuse, one that is being prepared, a lock and its extent.
-const SPARE_LOG_FILES_MAX: u64 = 5;
+/// Besides its live segments and those for reuse, a log has one that is being prepared, a lock and its extent.
+const OTHER_LOG_FILES_MAX: u64 = 3;
 /// The newest snapshot, one that is being written, and one that is being received or was in use.
 const SNAPSHOT_FILES_MAX: u64 = 3;
 
@@ -67,7 +68,7 @@ impl Simulation {
             Some(format!("has its snapshot at {snapshot} and its checkpoint at {}", status.checkpoint))
         } else if status.core.prev.index < old {
             Some(format!("still has {} bytes of log, from {} on", status.wal_bytes, status.core.prev))
-        } else if files("logs") > status.wal_segments + SPARE_LOG_FILES_MAX {
+        } else if files("logs") > status.wal_segments + recycled_max().max(2) as u64 + OTHER_LOG_FILES_MAX {
             Some(format!("has {} files for {} segments of the log", files("logs"), status.wal_segments))
         } else {
             (files("snapshots") > SNAPSHOT_FILES_MAX)
