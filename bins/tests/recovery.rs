@@ -402,12 +402,17 @@ fn a_survivor_saves_no_backup_that_lacks_writes_in_its_log() {
 #[test]
 fn a_store_at_which_sled_panics_is_left_out_of_the_next_attempt() {
     let mut cluster = filled();
+    cluster.take_snapshot(1);
+    put(&cluster, KEYS..KEYS + 1);
+    run(eventually("member 1 has the key", || async {
+        cluster.node_status(1).is_some_and(|status| status["revision"] == KEYS + 2)
+    }));
     (1..=3).for_each(|id| cluster.stop(id));
     // A page table that ends within a number, with its length and a right checksum.
     let table = [&[0; 8][..], &[0xFF], &9_u64.to_le_bytes(), &0xCB0B_FB23_u32.to_le_bytes()].concat();
     let store = cluster.data_dir(1).join("store");
     std::fs::write(store.join("store.1/snap.7FFFFFFFFFFFFFFF"), table).unwrap();
-    // Only the store has the first entries now.
+    // Only the store has the last key now.
     let log = files(&cluster.data_dir(1).join("logs"));
     log.keys().for_each(|path| std::fs::remove_file(path).unwrap());
     let before = files(&store);
@@ -416,10 +421,8 @@ fn a_store_at_which_sled_panics_is_left_out_of_the_next_attempt() {
     assert!(code(&first) == 2 && stderr(&first).contains("run this again"), "{first:?}");
     let mut after = files(&store);
     assert!(after.remove(&store.join("recovery.failed")).is_some() && after == before, "{after:?}");
-    let second = recover(&cluster, &[1], &[]);
-    assert!(code(&second) == 2 && stderr(&second).contains("its engine cannot read it"), "{second:?}");
-    assert!(!stderr(&second).contains("panicked"), "{second:?}");
-    assert_eq!(plan(&cluster, &[1, 2], &["--apply"])["chosen"], 2);
-    cluster.start(2);
-    expect_keys(&cluster, 2, KEYS);
+    let second = plan(&cluster, &[1], &["--apply"]).to_string();
+    assert!(second.contains("its engine cannot read it"), "{second}");
+    cluster.start(1);
+    expect_keys(&cluster, 1, KEYS);
 }

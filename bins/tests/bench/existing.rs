@@ -85,6 +85,8 @@ fn wrong_endpoints_and_options_are_refused_before_any_write() {
     let line = format!("--endpoints {} {SMALL} --raftkv x", one.client);
     let output = raftkv(&Vec::from_iter(line.split(' ')), "");
     assert!(stderr(&output).contains("--endpoints is ignored, because --raftkv"), "{output:?}");
+    let output = command(&one.client, &format!("{SMALL} --keys 5 --seconds 1"));
+    assert!(code(&output) == 0 && stderr(&output).contains("is ignored, because --keys"), "{output:?}");
     assert_eq!([contents(&one), contents(&other)], [(0, 1), (0, 1)]);
 }
 

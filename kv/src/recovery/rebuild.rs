@@ -115,6 +115,8 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
         if let Some(owner) = survivors.get_mut(route.owner).filter(|_| damaged > 0) {
             owner.note(format!("{} has damaged values: {damaged}", owner.dir.path.display()));
         }
+        let owner = survivors.get(route.owner).filter(|_| route.base.source == Source::Store);
+        let _on_panic = owner.map(|owner| scratch::note_panic(&owner.dir)).transpose()?;
         let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
         let Some((survivor, holder)) = holder else { return Ok(rebuilt) };
         // A store may have more than it has recorded, and more than a damaged log.

@@ -64,6 +64,12 @@ pub(super) fn note_panic(dir: &DataDir) -> Result<OnSledPanic, RecoveryError> {
     let dir = dir.clone();
     Ok(OnSledPanic::fixed(move |why| {
         let _ = remove(&dir);
+        // sled also panics if a sync of the copy fails, which says nothing about the store.
+        if why.contains("Os {") {
+            return (dir.on_panic)(&format!(
+                "the disk of a temporary store has failed: {why}; correct that, and run this again"
+            ));
+        }
         let written = remove_note(&dir).and_then(|()| dir.disk.open(&path, OpenMode::CreateNew));
         let advice = match written.and_then(|file| file.write_at((state + why).as_bytes(), 0)) {
             Ok(()) => "run this again, and it does without that store".to_owned(),

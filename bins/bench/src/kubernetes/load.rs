@@ -359,17 +359,21 @@ impl Load {
         self.store.compact(revision, physical).await
     }
 
-    /// Watches the keys of other clients from now on. Counting them misses those that are deleted at once, such as locks.
+    /// Watches the keys of other clients on every member. Counting them misses those that are deleted at once, such as locks.
     pub(super) fn watch_foreign_keys(self: &Rc<Self>, from: i64) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        for (key, range_end) in FOREIGN {
+        for (member, (key, range_end)) in
+            (0..self.channels.len()).flat_map(|member| FOREIGN.map(|range| (member, range)))
+        {
             let load = Rc::clone(self);
             tasks.spawn_local(async move {
                 let (key, range_end) = (key.into(), range_end.into());
                 let mut create =
                     pb::WatchCreateRequest { key, range_end, start_revision: from, ..Default::default() };
-                for channels in load.channels.iter().cycle() {
-                    if let Ok(mut responses) = load.open_watch(&channels[0], create.clone()).await {
+                loop {
+                    if let Ok(mut responses) =
+                        load.open_watch(&load.channels[member][0], create.clone()).await
+                    {
                         while let Ok(Some(response)) = responses.message().await {
                             load.is_shared.set(load.is_shared.get() || !response.events.is_empty());
                             if response.canceled {
