@@ -25,6 +25,8 @@ use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
 use raft::address;
 use raft::core::{self, NodeId};
+use raft::disk::RealDisk;
+use raft::disk::written::CountingDisk;
 use raft::identity::ClusterId;
 use raft::net::SharedNet;
 use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
@@ -101,8 +103,12 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
         ballast_bytes: disk.ballast_bytes,
         ..SpaceOptions::default()
     };
-    // A new segment is written twice, first with zeros. So those that a snapshot frees are kept until the next one.
-    let recycled_max = (disk.snapshot_log_bytes / disk.segment_bytes).clamp(1, 4) as usize;
+    // A new segment is written twice, first with zeros. So those that a snapshot frees are kept until the next one. With a large
+    // state, these are many more than the least log between two snapshots.
+    let recycled_max = match disk.snapshot_log_bytes / disk.segment_bytes {
+        few @ ..4 => few.max(1) as usize,
+        _ => 64,
+    };
     raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max };
     let store = config.data_dir.join("store");
     let StoreChoice::Sled = config.store;
@@ -324,7 +330,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         }
         setup.server.front_end = setup.server.front_end.map(|make| following.add_to(make));
     }
-    let environment = Environment { net: nets.peers, ..Environment::real() };
+    let disk = Arc::new(CountingDisk { disk: Arc::new(RealDisk), data_dir: config.data_dir.clone() });
+    let environment = Environment { net: nets.peers, disk, ..Environment::real() };
     let starter = Starter::new((&args, &config), founding, setup, environment)?;
     tracing::info!(
         id = config.id.0,

@@ -14,7 +14,7 @@ use raft::snapshot::open_despite_damaged_links;
 use raft::state_machine::{StateMachine, StateMachineError};
 
 use super::log::Log;
-use super::scratch::Scratch;
+use super::scratch::{self, Scratch};
 use super::survivor::{Base, Source, Survivor};
 use super::{Point, Progress, RecoveryError, values};
 use crate::backup::DamagedVersion;
@@ -115,6 +115,8 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
         if let Some(owner) = survivors.get_mut(route.owner).filter(|_| damaged > 0) {
             owner.note(format!("{} has damaged values: {damaged}", owner.dir.path.display()));
         }
+        let owner = survivors.get(route.owner).filter(|_| route.base.source == Source::Store);
+        let _on_panic = owner.map(|owner| scratch::note_panic(&owner.dir)).transpose()?;
         let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
         let Some((survivor, holder)) = holder else { return Ok(rebuilt) };
         // A store may have more than it has recorded, and more than a damaged log.
@@ -137,6 +139,7 @@ pub(super) fn best(survivors: &mut [Survivor], progress: Progress<'_>) -> Result
 /// Loads the base of a route into a temporary store.
 fn load(owner: &Survivor, route: &Route, progress: Progress<'_>) -> Result<Rebuilt, RecoveryError> {
     let dir = &owner.dir;
+    let _on_panic = (route.base.source == Source::Store).then(|| scratch::note_panic(dir)).transpose()?;
     let scratch = match &route.base.source {
         Source::Store => Scratch::copy_of(dir, progress)?,
         Source::Empty => Scratch::empty(dir, None)?,
@@ -234,15 +237,22 @@ impl Rebuilt {
     fn apply(&mut self, log: Log<'_>, through: Index, progress: Progress<'_>) -> Result<(), RecoveryError> {
         let step_bytes = self.scratch.options().step_bytes as u64;
         for entries in log.batches(self.last.entry.index, through, step_bytes) {
-            let entries = entries?;
-            self.apply_or_skip(&entries)?;
+            let (entries, mut bytes) = (entries?, 0);
+            // Compressed entries can expand to far more than a step.
+            let ends_step = |entry: &Entry| {
+                bytes = if bytes >= step_bytes { 0 } else { bytes } + KvStateMachine::expansion_bytes(entry);
+                bytes >= step_bytes
+            };
+            for entries in entries.split_inclusive(ends_step) {
+                self.apply_or_skip(entries)?;
+                if self.machine.unsaved_bytes() >= CHECKPOINT_STEPS * step_bytes {
+                    self.machine.begin_checkpoint().run()?;
+                }
+            }
             for entry in entries {
                 if let Payload::Configuration(configuration) = entry.payload {
                     self.configurations.push(configuration);
                 }
-            }
-            if self.machine.unsaved_bytes() >= CHECKPOINT_STEPS * step_bytes {
-                self.machine.begin_checkpoint().run()?;
             }
             self.last = Point { entry: self.reader.applied(), revision: self.reader.revision() };
             progress(format_args!(

@@ -26,9 +26,9 @@ enum Step {
     CleanUp(usize),
     /// Begins a checkpoint and a snapshot, applies entries, and then runs the steps of both jobs in turn.
     Overlapped(Vec<Option<Command>>),
-    /// A crash, or a shutdown.
+    /// A crash, after which the index is read from its file or built from all rows.
     Stop {
-        is_closed: bool,
+        keeps_index: bool,
     },
     /// Installs a snapshot on a new node and compares the two.
     Restore,
@@ -212,7 +212,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Checkpoint),
         4 => (1..8_usize).prop_map(Step::CleanUp),
         2 => group().prop_map(Step::Overlapped),
-        2 => any::<bool>().prop_map(|is_closed| Step::Stop { is_closed }),
+        2 => any::<bool>().prop_map(|keeps_index| Step::Stop { keeps_index }),
         1 => Just(Step::Restore),
         1 => Just(Step::HandOver),
         2 => Just(Step::Raise),
@@ -331,10 +331,10 @@ impl Run {
                     assert_eq!(other.fingerprint(), cut);
                 }
             }
-            Step::Stop { is_closed } => {
+            Step::Stop { keeps_index } => {
                 let before = self.node.fingerprint();
-                if *is_closed {
-                    self.node.machine().close();
+                if !keeps_index {
+                    self.node.lose_saved_index();
                 }
                 self.node.crash();
                 assert_eq!(self.node.machine().lost(), None);
@@ -367,8 +367,10 @@ fn run(kind: Kind, steps: &[Step]) {
         run.step(step);
     }
     run.read_everything();
-    run.step(&Step::Stop { is_closed: false });
-    run.read_everything();
+    for keeps_index in [true, false] {
+        run.step(&Step::Stop { keeps_index });
+        run.read_everything();
+    }
 }
 
 fn cases(default: u32) -> ProptestConfig {

@@ -6,7 +6,7 @@
 //! next.tmp                 a file of zeros for the next segment, growing or complete
 //! 0000000000000005-c8.cut  a segment that was cut off after damage (`cut`)
 //! 0000000000000007-….extent  an empty file: which segments the log must have (`extent`)
-//! CLOSED                   an empty file: the log was closed without an error
+//! CLOSED                   an empty file: no damage is known, so the next start need not read old segments
 //! ```
 //! A file gets its `.wal` name after its header and configuration are durable, and the name is durable before anything
 //! is appended. So neither is ever torn in a `.wal` file.
@@ -38,6 +38,22 @@ const CLOSED_NAME: &str = "CLOSED";
 const STRIDES: u64 = 16;
 const STRIDE_BYTES_MIN: u64 = 4 << 10;
 const STRIDE_BYTES_MAX: u64 = 1 << 20;
+
+/// Makes the next start read all segments, if this error has found damage in one. Otherwise that start would not repair it.
+pub(super) fn note_damage(disk: &dyn Disk, error: &WalError) {
+    let WalError::Decayed(fault) = error else { return };
+    let path = fault.path.with_file_name(CLOSED_NAME);
+    let remove = || {
+        if disk.exists(&path)? && !mutant!("log-damage-forgotten") {
+            remove::file(disk, &path, Replacement::NoData)?;
+            path.parent().map_or(Ok(()), |dir| disk.sync_dir(dir))?;
+        }
+        std::io::Result::Ok(())
+    };
+    if let Err(error) = remove() {
+        tracing::warn!(%error, "cannot remove {}; remove it, so that the next start repairs the log", path.display());
+    }
+}
 
 pub(super) struct Folder {
     pub(super) disk: SharedDisk,
@@ -255,7 +271,10 @@ impl Folder {
             .open(&path, OpenMode::Read)
             .and_then(|file| file.len())
             .during("get the length of", &path)?;
-        if self.spares.len() < self.options.recycled_max && bytes == self.options.segment_bytes {
+        // The rest of the start may need the space of the others.
+        if self.spares.len() < self.options.recycled_max.min(super::SPARES_KEPT)
+            && bytes == self.options.segment_bytes
+        {
             self.spares.push_back(Spare { path, bytes });
             return Ok(());
         }
@@ -354,6 +373,14 @@ impl Folder {
         self.sync_dir()
     }
 
+    /// Needs no sync: if the name reappears after a crash, it is a spare again.
+    pub(super) fn remove_spare(&mut self, kept: usize) -> Result<bool, WalError> {
+        let has_more = self.spares.len() > kept;
+        let Some(spare) = self.spares.pop_back_if(|_| has_more) else { return Ok(false) };
+        crate::sometimes!("wal/spare-removed");
+        self.remove(&spare.path, Replacement::NoData).map(|()| true)
+    }
+
     /// Grows the file for the next segment along with the log, which has reached `position` in its current segment.
     pub(super) fn keep_pace(&mut self, position: u64) -> Result<(), WalError> {
         if !self.spares.is_empty() || self.options.recycled_max == 0 {
@@ -380,10 +407,11 @@ impl Folder {
         Ok(())
     }
 
-    /// Tells the next process that this one has closed the log.
-    pub(super) fn close(&self) -> Result<(), WalError> {
+    /// Tells the next process that this one has found no damage, unless [`note_damage`] follows.
+    pub(super) fn mark_undamaged(&self) -> Result<(), WalError> {
         let path = self.dir.join(CLOSED_NAME);
         match self.disk.open(&path, OpenMode::CreateNew) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
             // Without the file, the next start only takes longer.
             Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
             created => created.during("create", &path).and_then(|_| self.sync_dir()),

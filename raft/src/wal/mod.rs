@@ -95,6 +95,9 @@ use recovery::{End, OpenEnd, ScannedLog};
 use scrub::Scrub;
 use tail::Tail;
 
+/// So many files are kept for reuse by an idle node, and across a start.
+pub(crate) const SPARES_KEPT: usize = 4;
+
 impl From<Fault> for WalError {
     fn from(Fault { path, offset, reason }: Fault) -> Self {
         Self::Corrupt { path, offset, reason }
@@ -476,7 +479,12 @@ impl Wal {
     /// The disk failed, now or before.
     pub fn close(&mut self) -> Result<(), WalError> {
         self.mark_synced()?;
-        self.folder.close()
+        self.mark_undamaged()
+    }
+
+    /// Lets the next start skip old segments even after a crash, unless damage is found before. Somebody must [`scrub`](Self::scrub).
+    pub(crate) fn mark_undamaged(&mut self) -> Result<(), WalError> {
+        self.guarded(|wal| wal.folder.mark_undamaged())
     }
 
     /// Durably records that the log lost entries up to `last`, unless it has them or knows that already. See
@@ -525,6 +533,11 @@ impl Wal {
     pub fn compact_step(&mut self, through: Index) -> Result<bool, WalError> {
         self.release_covered(through)?;
         self.guarded(|wal| wal.remove_unneeded(through))
+    }
+
+    /// Removes one of the files that are kept for reuse, if there are more than `kept`. Returns whether it has.
+    pub(crate) fn remove_spare(&mut self, kept: usize) -> Result<bool, WalError> {
+        self.guarded(|wal| wal.folder.remove_spare(kept))
     }
 
     fn remove_unneeded(&mut self, through: Index) -> Result<bool, WalError> {
@@ -630,7 +643,10 @@ impl Wal {
         if let Some(cause) = &self.poisoned {
             return Err(WalError::Poisoned { cause: cause.clone() });
         }
-        work(self).inspect_err(|error| self.poisoned = Some(error.to_string()))
+        work(self).inspect_err(|error| {
+            folder::note_damage(&*self.folder.disk, error);
+            self.poisoned = Some(error.to_string());
+        })
     }
 }
 

@@ -117,6 +117,24 @@ fn a_conflicting_suffix_is_truncated() {
 }
 
 #[test]
+fn removed_spares_free_their_space_and_the_log_goes_on() {
+    let case = Case::new();
+    let mut wal = case.create();
+    let entries: Vec<Entry> = (1..=100).map(|index| entry(1, index, 300)).collect();
+    wal.append(None, &entries[..60]).unwrap();
+    wal.sync().unwrap();
+    wal.compact(Index(50)).unwrap();
+    let before = wal.stats();
+    assert_eq!([1, 1].map(|kept| wal.remove_spare(kept).unwrap()), [true, false]);
+    assert_eq!((before.spares, wal.stats().spares), (2, 1));
+    assert_eq!(wal.stats().bytes, before.bytes - SMALL.segment_bytes);
+    wal.append(None, &entries[60..]).unwrap();
+    wal.sync().unwrap();
+    drop(wal);
+    assert_eq!(case.open().0.last().index, Index(100));
+}
+
+#[test]
 fn segments_are_rolled_compacted_and_recycled() {
     let case = Case::new();
     let mut wal = case.create();
@@ -384,6 +402,27 @@ fn damage_to_stored_entries_loses_no_later_ones() {
             assert!(!sealed[0].exists() && !sealed[1].exists());
             assert_eq!(open().1.old_fault, None);
         }
+    }
+}
+
+#[test]
+fn a_marked_log_skips_old_segments_after_a_crash_until_damage_is_found() {
+    for is_found_by_reader in [false, true] {
+        let (case, mut wal, sealed) = sixty_entries();
+        let stored = wal.segments[2].prev.index;
+        let retain = Retain { applied: stored, bytes: 0, stored };
+        let open = || Wal::open_if(disk(), &case.dir, IDENTITY, SMALL, retain, |_, _| false).unwrap();
+        wal.mark_undamaged().unwrap();
+        flip(&sealed[1], 1000);
+        let (mut wal, found) = open();
+        assert_eq!((found.old_fault, found.entries.last()), (None, Some(&entry(3, 60, 200))));
+        wal.mark_undamaged().unwrap();
+        let error = match is_found_by_reader {
+            true => wal.reader().read(Index(0), stored, u64::MAX).err(),
+            false => (0..9).find_map(|_| wal.scrub(4096).err()),
+        };
+        assert!(matches!(error, Some(WalError::Decayed(_))), "{error:?}");
+        assert_eq!(open().1.old_fault.map(|fault| fault.path).as_ref(), Some(&sealed[1]));
     }
 }
 

@@ -26,11 +26,13 @@ use prometheus::{
 };
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use raft::core::NodeId;
+use raft::disk::written;
 use raft::transport::PeerEvent;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::peers::{Peers, show_ids};
+use super::threads::ThreadCollector;
 use crate::ETCD_VERSION;
 use crate::messages::header::member_id;
 use crate::proto::raftkvpb::FollowReport;
@@ -101,13 +103,17 @@ fn family(name: &str, help: &str, kind: MetricType, value: f64) -> MetricFamily 
 /// A metric that is always 1. Its label holds the information.
 fn label(name: &str, help: &str, label: &str, value: &str) -> MetricFamily {
     let mut family = family(name, help, MetricType::GAUGE, 1.0);
+    for metric in family.mut_metric() {
+        metric.set_label(vec![pair(label, value)]);
+    }
+    family
+}
+
+fn pair(label: &str, value: &str) -> LabelPair {
     let mut pair = LabelPair::default();
     pair.set_name(label.to_owned());
     pair.set_value(value.to_owned());
-    for metric in family.mut_metric() {
-        metric.set_label(vec![pair.clone()]);
-    }
-    family
+    pair
 }
 
 /// The metrics from a node's status report.
@@ -186,6 +192,19 @@ fn gauges<'a>(
     };
     let mut all = family(name, help, MetricType::GAUGE, 0.0);
     all.set_metric(values.flat_map(one).collect());
+    all
+}
+
+fn of_disk() -> MetricFamily {
+    let (name, help) =
+        ("raftkv_disk_written_bytes_total", "The bytes written to the data directory, by cause.");
+    let one = |(cause, bytes): (&str, u64)| {
+        let mut metrics = family(name, help, MetricType::COUNTER, bytes as f64).take_metric();
+        metrics.iter_mut().for_each(|metric| metric.set_label(vec![pair("cause", cause)]));
+        metrics
+    };
+    let mut all = family(name, help, MetricType::COUNTER, 0.0);
+    all.set_metric(written::by_cause().flat_map(one).collect());
     all
 }
 
@@ -323,6 +342,7 @@ impl Metrics {
         registry.register(Box::new(watch_streams.clone()))?;
         registry.register(Box::new(log_writes.clone()))?;
         registry.register(Box::new(ProcessCollector::for_self()))?;
+        registry.register(Box::new(ThreadCollector::new()?))?;
         let peers = Peers::new(&registry)?;
         Ok(Self {
             registry,
@@ -395,6 +415,7 @@ impl Metrics {
         families
             .extend(of_totals(&api.monitor().totals().await).chain(of_damage(api.monitor().value_damage())));
         families.push(of_concerns(&api.monitor().concerns()));
+        families.push(of_disk());
         families.extend(of_following(&crate::follow::report(api).await));
         families.extend(of_memory(api.quotas().memory()));
         // The id depends on the cluster.

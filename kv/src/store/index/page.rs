@@ -182,6 +182,11 @@ impl Page {
         (summary.newest <= ceiling).then_some(summary.live)
     }
 
+    /// Whether no key has a version after this revision.
+    pub(super) fn is_unchanged_since(&self, revision: Revision) -> bool {
+        self.live(revision).is_some()
+    }
+
     pub(super) const fn is_empty(&self) -> bool {
         self.keys == 0
     }

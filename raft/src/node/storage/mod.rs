@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `log.rs` | writes the log with group commit, and reads back entries that have left memory |
 //! | `marks.rs` | decides when an idle log records how far it is durable |
+//! | `spares.rs` | decides when the log gives up the files that it keeps for reuse |
 //! | `machine.rs` | runs the state machine: apply, checkpoints, cleanup, snapshots, loading |
 //! | `blocked.rs` | decides what to do while an entry waits for a repair of the store |
 //! | `checkpoints.rs` | decides when a checkpoint or a cleanup is due, and when applying must wait |
@@ -25,6 +26,7 @@ mod machine;
 mod marks;
 mod snapshots;
 pub(crate) mod space;
+mod spares;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -53,11 +55,14 @@ use loading::Loading;
 use log::LogWork;
 use machine::Group;
 use marks::Marks;
+use spares::Spares;
 
 /// The log is verified in pieces of at least this size.
 const SCRUB_BYTES_MIN: u64 = 64 << 10;
 /// The maximum size of such a piece. Pieces grow while there is no time to verify them.
 const SCRUB_BYTES_MAX: u64 = 256 << 10;
+/// From this size on, a start after a crash leaves old segments to the background check. It verifies a shorter log in a moment.
+const LONG_LOG_BYTES: u64 = 256 << 20;
 /// If a group adds this much more to the state than to the log, that counts toward the next measurement of free space.
 const BEYOND_LOG_BYTES_MIN: u64 = 16 << 10;
 
@@ -79,8 +84,11 @@ pub(crate) struct Storage<S: StateMachine> {
     survey: SurveyTimer,
     wal: WalStats,
     marks: Marks,
+    spares: Spares,
     /// How many bytes of the log may be verified now.
     scrub_bytes: u64,
+    /// Whether the log has had [`LONG_LOG_BYTES`] since the start.
+    is_log_long: bool,
     /// How many ticks this node has led.
     ticks_led: u64,
 }
@@ -138,7 +146,9 @@ impl<S: StateMachine> Storage<S> {
             survey: SurveyTimer::default(),
             wal,
             marks: Marks::default(),
+            spares: Spares::default(),
             scrub_bytes: 0,
+            is_log_long: false,
             ticks_led: 0,
         }
     }
@@ -184,8 +194,17 @@ impl<S: StateMachine> Storage<S> {
         self.write_store();
         let limits = &self.limits;
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
+        if let Some(kept) = self.spares.tick(self.wal.spares, self.space.is_low()) {
+            self.log.submit(LogWork::RemoveSpares { kept });
+        }
         if self.marks.tick(is_quiet) {
             self.log.submit(LogWork::MarkSynced);
+        }
+        if !self.is_log_long && self.wal.bytes >= crate::drawn!(LONG_LOG_BYTES, 2_000) {
+            self.is_log_long = true;
+            if limits.scrub_bytes_per_tick > 0 {
+                self.log.submit(LogWork::MarkUndamaged);
+            }
         }
         if is_quiet && self.scrub_bytes >= crate::drawn!(SCRUB_BYTES_MIN, 300) && self.wal.segments > 1 {
             let bytes_max = std::mem::take(&mut self.scrub_bytes);
@@ -250,7 +269,8 @@ impl<S: StateMachine> Storage<S> {
 
     /// Applies a group. Groups that are held back count toward the log in memory, so in the end proposals are refused.
     pub(crate) fn apply(&mut self, entries: Vec<Entry>, waiters: Vec<Waiter<S::Response>>) {
-        self.held_back.push_back((entries, waiters));
+        let bytes_max = self.checkpoints.bytes();
+        self.held_back.extend(machine::divide((entries, waiters), bytes_max, S::expansion_bytes));
         self.continue_applying();
     }
 
@@ -259,7 +279,7 @@ impl<S: StateMachine> Storage<S> {
         while !self.checkpoints.applying_must_wait()
             && let Some((entries, waiters)) = self.held_back.pop_front()
         {
-            self.checkpoints.given(entries.iter().map(Entry::size_bytes).sum());
+            self.checkpoints.given(entries.iter().map(|it| it.size_bytes() + S::expansion_bytes(it)).sum());
             self.snapshots.applying(&entries);
             self.machine.apply(entries, waiters);
         }
