@@ -23,6 +23,7 @@ mod memory;
 mod metrics;
 mod moving;
 mod packed;
+mod placement;
 mod recovery;
 mod released;
 mod restore;

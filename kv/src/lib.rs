@@ -39,4 +39,4 @@ pub mod version;
 pub mod watch;
 
 #[doc(inline)]
-pub use kv_client::{client, command, dry_run, limits, undo, wire};
+pub use kv_client::{client, command, dry_run, limits, undo, wire, zones};

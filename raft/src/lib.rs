@@ -1,10 +1,14 @@
-//! Raft for replicated state machines: a consensus core without I/O, and everything else that a real server needs.
+//! Replicates a plain Rust type with Raft. The log, snapshots, connections, the replacement of lost disks and a deterministic simulation of
+//! your type are included.
 //!
-//! Implement [`machine::Machine`] for a plain type, and start a [`machine::Node`] on each member:
+//! Implement [`Machine`], and start a [`Node`] on each member. Here three of them run in one process:
 //!
-//! ```no_run
+//! ```
+//! # #[cfg(not(feature = "node"))]
+//! # fn main() {}
 //! # #[cfg(feature = "node")]
-//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use raft::machine::{Context, Machine, Node, Options};
 //!
 //! #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
@@ -20,41 +24,73 @@
 //!     }
 //! }
 //!
-//! let members = [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000"), (3, "10.0.0.3:7000")];
-//! let node = Node::<Sum>::start(Options::new(1, "data", members)).await?;
-//! println!("{}", node.call(5).await?);
+//! let members = [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002"), (3, "127.0.0.1:7003")];
+//! let data = std::path::Path::new("data");
+//! # let members = members.map(|(id, _)| (id, format!("127.0.0.1:{}", testkit::ports::free_port())));
+//! # let temporary = tempfile::tempdir()?;
+//! # let data = temporary.path().join(data);
+//! let start = |id: u64| Node::<Sum>::start(Options::new(id, data.join(id.to_string()), members.clone()));
+//! let (one, two, three) = tokio::try_join!(start(1), start(2), start(3))?;
+//!
+//! assert_eq!(one.call(5).await?, 5);
+//! one.shutdown().await;
+//! // Two of three go on. Any member takes commands, and each is applied once.
+//! assert_eq!(two.call(6).await?, 11);
+//! assert_eq!(three.read(|sum| sum.0).await?, 11);
+//! # tokio::join!(two.shutdown(), three.shutdown());
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! For a state that does not fit into memory, implement [`state_machine::StateMachine`] and call [`node::start`]. To bring your
-//! own storage and network, use [`core::Raft`].
+//! The package is `raftkv-raft`. A program also needs `tokio`, and `serde` with the feature `derive`.
 //!
-//! Each module may use only the modules above it:
+//! # Five types
 //!
-//! | module | what it does |
+//! | type | what you do with it |
 //! |---|---|
-//! | [`core`] | Raft itself: inputs in, effects out. No async code, clock, disk, socket or thread |
-//! | [`address`] | reads the addresses of members |
-//! | [`clock`], [`net`], [`disk`], [`blocking`] | traits for time, network, disk and threads |
-//! | [`codec`] | encodes values for streams, log records and files |
-//! | [`wal`] | the durable log: term, vote and entries |
-//! | [`snapshot`] | writes, verifies and reads snapshot files |
-//! | [`identity`] | records which member of which cluster a data directory belongs to |
-//! | [`lineage`] | tells from its id which cluster a recovered one has replaced |
-//! | [`transport`] | sends messages and snapshots to peers |
-//! | [`formation`] | forms a new cluster, or joins an existing one |
-//! | [`lifecycle`] | decides whether a member forms, joins, serves, recovers or stops |
-//! | [`state_machine`] | the trait for state machines with large states |
-//! | [`why`] | records what a member sees, and explains elections and stalls |
-//! | [`node`] | the event loop that feeds the core and carries out its effects |
-//! | [`machine`] | the simple way in: replicates a plain Rust type |
+//! | [`Machine`] | Implement it: the state, its commands and its [timers](machine::Machine::on_deadline). |
+//! | [`Context`] | Take the index, the time and random numbers from it. They are the same on every member. |
+//! | [`Node`] | [Call](machine::Node::call) and [read](machine::Node::read), [work while it leads](machine::Node::while_leading), [choose the leader](machine::Node::set_priority), [explain elections](machine::Node::why), [back up](machine::Node::backup), and [recover](machine::Node::recover) from a lost majority. |
+//! | [`Options`] | Start members with fixed ids, and change them yourself. |
+//! | [`Healing`] | Or start them with names: a member that has lost its disk then comes back by itself. |
 //!
-//! With `--no-default-features` only [`core`] is compiled.
+//! [`machine`] has the limits, and how to change a type that runs. The package `raftkv-sim-engine` runs your type through crashes, partitions and
+//! damaged disks in `cargo test`, and `raftkv-tls` encrypts the connections. In the repository, begin with `docs/tutorial.md`.
 //!
-//! The same source runs on tokio and, compiled with `--cfg madsim`, in a deterministic simulation. Nothing in this
-//! crate asks which of the two it runs in. In comments, "rule 5" refers to `docs/design-rules.md`, and "§3.4" to
-//! Ongaro's dissertation (see [`core`]).
+//! # Lower levels
+//!
+//! | if you need | use |
+//! |---|---|
+//! | a state that does not fit into memory | [`state_machine::StateMachine`] and [`node::start`] |
+//! | another network, disk or clock | [`node::Environment`] |
+//! | only the algorithm, without I/O | [`core::Raft`], which is all that `default-features = false` compiles |
+//!
+//! # Other libraries
+//!
+//! | | raftkv-raft | [openraft] | [raft-rs] | [hashicorp/raft] |
+//! |---|---|---|---|---|
+//! | language | Rust, on tokio | Rust, on any async runtime | Rust, without a runtime | Go |
+//! | log and network | included | you implement traits, or take an example | you write both, and the loop | a TCP transport; log stores are packages |
+//! | commands at a follower | forwarded, and applied once | you forward and deduplicate | forwarded; you deduplicate | you forward and deduplicate |
+//! | a lost disk | replaced by itself | you change the members | you change the members | you change the members |
+//! | choosing the leader | priorities, and transfers | transfers | priorities in elections, and transfers | transfers |
+//! | many groups in one process | each needs a port and threads | yes | thousands, in TiKV | each needs a transport |
+//! | in production | no known use | Databend and others | TiKV | Consul, Nomad, Vault |
+//!
+//! The others have years in production and more users, and let you choose the storage of the log. openraft also has flexible quorums and a
+//! Jepsen suite. This crate is tested on Linux only.
+//!
+//! [`Machine`]: machine::Machine
+//! [`Context`]: machine::Context
+//! [`Node`]: machine::Node
+//! [`Options`]: machine::Options
+//! [`Healing`]: machine::Healing
+//! [openraft]: https://github.com/databendlabs/openraft
+//! [raft-rs]: https://github.com/tikv/raft-rs
+//! [hashicorp/raft]: https://github.com/hashicorp/raft
+
+// `docs/architecture.md` has the layers of all modules. Hidden ones are public for the key-value store, the simulator and programs that
+// were written against a release. In comments, "rule 5" refers to `docs/design-rules.md`, and "§3.4" to Ongaro's dissertation.
 
 pub mod core;
 mod coverage;
@@ -64,27 +100,37 @@ mod mutants;
 mod renamed;
 
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod address;
 #[cfg(feature = "node")]
 pub mod blocking;
 #[cfg(feature = "node")]
 pub mod clock;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod codec;
 #[cfg(feature = "node")]
 pub mod disk;
 #[cfg(feature = "node")]
 #[deprecated(since = "0.2.0", note = "renamed to `node`")]
+#[doc(hidden)]
 pub mod driver;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod formation;
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod healing;
 #[cfg(feature = "node")]
 mod history;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod identity;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod lifecycle;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod lineage;
 #[cfg(feature = "node")]
 pub mod machine;
@@ -95,16 +141,22 @@ pub mod node;
 #[cfg(feature = "node")]
 mod preemption;
 #[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod recovery;
+#[cfg(feature = "node")]
 mod release;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod snapshot;
 #[cfg(feature = "node")]
 pub mod state_machine;
 #[doc(hidden)]
 pub mod text;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod transport;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod wal;
 #[cfg(feature = "node")]
 pub mod why;

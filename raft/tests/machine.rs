@@ -1,5 +1,6 @@
 //! A replicated type on three real nodes in this process.
 
+mod healing;
 mod operations;
 mod versions;
 

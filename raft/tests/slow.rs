@@ -1,5 +1,7 @@
 //! Slow is not dead: cores with the default settings, on disks and links that take time. A tick stands for 10 ms.
 
+mod priority;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -32,6 +34,8 @@ struct Cluster {
     rng: Rng,
     /// The terms that have had a leader.
     led: BTreeSet<Term>,
+    /// The members whose messages are lost, both ways.
+    cut: BTreeSet<NodeId>,
 }
 
 impl Cluster {
@@ -49,8 +53,8 @@ impl Cluster {
             ids().filter(|peer| *peer != id).for_each(|peer| raft.report_connected(peer));
             Host { node, fsync, syncing: None }
         });
-        let (network, led) = Default::default();
-        Self { hosts: hosts.collect(), link_ticks, network, now: 0, rng: Rng::new(seed), led }
+        let (network, led, cut) = Default::default();
+        Self { hosts: hosts.collect(), link_ticks, network, now: 0, rng: Rng::new(seed), led, cut }
     }
 
     fn raft(&mut self, at: usize) -> &mut Raft {
@@ -59,7 +63,10 @@ impl Cluster {
 
     fn leader(&self) -> Option<usize> {
         let leads = |raft: &Raft| raft.role() == RoleName::Leader;
-        self.hosts.iter().position(|host| host.node.raft.as_ref().is_some_and(leads))
+        let is_leader = |(id, host): (u64, &Host)| {
+            !self.cut.contains(&NodeId(id)) && host.node.raft.as_ref().is_some_and(leads)
+        };
+        (1..).zip(&self.hosts).position(is_leader)
     }
 
     fn tick(&mut self) {
@@ -71,6 +78,9 @@ impl Cluster {
         loop {
             (0..self.hosts.len()).for_each(|at| self.work(at));
             let Some((_, message)) = self.network.pop_front_if(|(at, _)| *at <= self.now) else { break };
+            if self.cut.contains(&message.from) || self.cut.contains(&message.to) {
+                continue;
+            }
             if let Some(raft) = &mut self.hosts[message.to.0 as usize - 1].node.raft {
                 raft.step(message).unwrap();
             }

@@ -30,5 +30,6 @@ raftkv_sim::test!(
             _ => jobs(step.before),
         };
         assert_eq!(jobs(step.after), expected, "a job was lost or done twice");
-    }
+    },
+    timer = |timer| assert_eq!(jobs(timer.after), jobs(timer.before), "a late job was lost")
 );

@@ -21,9 +21,13 @@ raftkv_sim::test!(
     },
     |step| {
         if let (Command::Acquire(name, _), Some(token)) = (step.command, step.response) {
-            let before = step.before.held.get(name);
-            assert!(before.is_none_or(|lock| lock.expires <= step.context.time()), "two holders");
+            assert!(!step.before.held.contains_key(name), "two holders");
             assert!(step.before.held.values().all(|lock| lock.token < *token), "tokens must grow");
+        }
+    },
+    timer = |timer| {
+        for (name, lock) in &timer.before.held {
+            assert_eq!(timer.after.held.contains_key(name), lock.expires > timer.context.time(), "{name}");
         }
     }
 );

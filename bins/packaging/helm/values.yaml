@@ -65,6 +65,9 @@ metrics:
   # For these two objects, so that a Prometheus selects them.
   labels: {}
 
+# The leader priority of the members in each zone, from 0 to 255, such as {eu-1a: 2, eu-1c: 0}. Other zones have 1.
+leaderPriority: {}
+
 # Further flags of `raftkv serve`, such as --auto-compaction-retention=1h.
 extraArgs: []
 # Added to the container's `env`, `envFrom` and `volumeMounts`, and to the pod's `volumes`.

@@ -25,8 +25,8 @@ use raft::core::NodeId;
 
 use crate::config::units;
 use crate::config::{
-    BackupArgs, ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, Scheme, check_address, read_text,
-    socket_path, split_url,
+    BackupArgs, ConfigError, LogFormat, MemberFlag, NodeConfig, Overrides, PlacementArgs, Scheme,
+    check_address, read_text, socket_path, split_url,
 };
 use crate::version::VERSION;
 
@@ -374,6 +374,8 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     pub(crate) version: bool,
     #[command(flatten)]
+    pub(crate) placement: PlacementArgs,
+    #[command(flatten)]
     pub(crate) backups: BackupArgs,
     #[command(flatten)]
     pub(crate) start: StartArgs,
@@ -385,7 +387,7 @@ pub(crate) struct ServeArgs {
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin`, [`StartArgs`] and [`FollowArgs`], which etcd does not
+    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin`, [`PlacementArgs`], [`StartArgs`] and [`FollowArgs`], which etcd does not
     /// have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
@@ -409,6 +411,7 @@ impl ServeArgs {
         let args = Self {
             config: self.config,
             stop_with_stdin: self.stop_with_stdin,
+            placement: self.placement.or(args.placement.clone()),
             backups: self.backups,
             start: self.start,
             follow: if self.follow.source.source.is_empty() { args.follow.clone() } else { self.follow },
@@ -467,6 +470,7 @@ impl ServeArgs {
             join: self.join,
             self_healing: self.self_healing,
             backups: self.backups.clone(),
+            placement: self.placement.clone(),
             client_threads: self.client_threads,
             memory_bytes: self.memory_bytes,
             log_format,

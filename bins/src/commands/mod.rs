@@ -24,6 +24,7 @@ pub(crate) mod upgrade;
 pub(crate) mod wal;
 pub(crate) mod watch;
 pub(crate) mod why;
+mod zones;
 
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -17,7 +17,7 @@ use crate::commands::diagnosis::{no_leader, nobody_answers};
 use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
-use crate::commands::{switch, yes_if};
+use crate::commands::{switch, yes_if, zones};
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
@@ -107,6 +107,8 @@ fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names:
             "blocked": conditions.get(&r.id).map(|it| it.blocked),
             "behind": conditions.get(&r.id).map(|it| it.behind),
             "backups_failing": conditions.get(&r.id).map(|it| it.backups_failing),
+            "zone": conditions.get(&r.id).map(|it| &it.zone).filter(|zone| !zone.is_empty()),
+            "leader_priority": conditions.get(&r.id).map(|it| it.leader_priority),
             "concerns": conditions.get(&r.id).map(|it| it.concerns.iter().map(concern).collect::<Value>()),
             "log_bytes": r.log_bytes,
             "log_segments": r.log_segments,
@@ -133,6 +135,7 @@ fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names:
     json!({
         "leader": leader(answers).map(|r| json_id(r.id)),
         "may_fail": quorum(answers, conditions).and_then(|quorum| quorum.may_fail()),
+        "zones": quorum(answers, conditions).map(|quorum| zones::json(&quorum, conditions)),
         "nodes": answers.iter().map(|answer| names.add_to(node(answer), id(answer))).collect::<Value>(),
     })
 }
@@ -218,7 +221,14 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
         text.push_str(&line);
         text.push('\n');
     }
-    text.extend(quorum(answers, conditions).map(|quorum| format!("{quorum}\n")));
+    if let Some(quorum) = quorum(answers, conditions) {
+        text.extend(
+            zones::remarks(&quorum, conditions)
+                .into_iter()
+                .chain([quorum.to_string()])
+                .map(|line| line + "\n"),
+        );
+    }
     text
 }
 

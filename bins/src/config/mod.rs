@@ -8,6 +8,7 @@ mod check;
 mod disk;
 mod limits;
 mod memory;
+mod placement;
 #[cfg(test)]
 mod tests;
 pub(crate) mod units;
@@ -34,6 +35,7 @@ pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
 pub(crate) use limits::{Limits, REQUEST_BYTES, Timeouts};
 pub(crate) use memory::MemoryLimits;
+pub(crate) use placement::{Placement, PlacementArgs};
 
 /// An error in the configuration, in one line.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +70,12 @@ struct File {
     /// `--initial-cluster-file`.
     #[serde(default, deserialize_with = "in_file::boolean")]
     self_healing: bool,
+    /// Its zone, such as its site or rack. `raftkv status` says whether the cluster survives the loss of each.
+    #[serde(default, deserialize_with = "placement::zone_in_file")]
+    zone: Option<String>,
+    /// From 0 to 255, or `"ZONE=N,.."`. The healthy voter with the highest leads, and one with 0 only if no other can. By default 1.
+    #[serde(default, deserialize_with = "placement::priority_in_file")]
+    leader_priority: Option<placement::Priority>,
     /// Where it saves backups. Members may share one directory. By default it saves none.
     backup_dir: Option<PathBuf>,
     /// The time between two backups, with a unit. By default `1h`.
@@ -162,6 +170,7 @@ pub(crate) struct Overrides {
     pub(crate) seeds: String,
     pub(crate) join: bool,
     pub(crate) self_healing: Option<bool>,
+    pub(crate) placement: PlacementArgs,
     pub(crate) log_format: Option<LogFormat>,
     /// The level of the log, if `RUST_LOG` is not set.
     pub(crate) log_level: Option<String>,
@@ -234,6 +243,7 @@ pub(crate) struct NodeConfig {
     /// Whether to join an existing cluster instead of forming one.
     pub(crate) join: bool,
     pub(crate) self_healing: bool,
+    pub(crate) placement: Placement,
     pub(crate) timeouts: Timeouts,
     pub(crate) limits: Limits,
     pub(crate) disk: DiskLimits,
@@ -288,6 +298,10 @@ impl NodeConfig {
             seeds: flags.seeds,
             join: flags.join || file.join,
             self_healing: flags.self_healing.unwrap_or(file.self_healing),
+            placement: flags
+                .placement
+                .or(PlacementArgs { zone: file.zone, leader_priority: file.leader_priority })
+                .resolve(),
             timeouts,
             memory: MemoryLimits::new(&limits, memory::available_bytes()),
             limits,

@@ -147,7 +147,7 @@ pub(crate) fn milliseconds<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 pub(crate) mod in_file {
     use super::{Deserialize, Deserializer, Error};
 
-    fn read<'de, D: Deserializer<'de>, T>(
+    pub(crate) fn read<'de, D: Deserializer<'de>, T>(
         value: D,
         parse: impl Fn(&str) -> Result<T, String>,
     ) -> Result<T, D::Error> {

@@ -343,6 +343,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         commit = crate::version::COMMIT,
         "starting"
     );
+    if config.placement.lacks_zone {
+        tracing::warn!("--leader-priority names zones, but this member has no --zone, so its priority is 1");
+    }
     config.memory.excess().inspect(|warning| tracing::warn!("{warning}"));
     loop {
         if let Some(code) =
@@ -369,6 +372,8 @@ async fn run(
         }
         node = starter.start() => node.map_err(|error| member_id::explain(&error, config))?,
     };
+    node.raft().set_priority(config.placement.priority);
+    config.placement.zone.iter().for_each(|zone| node.set_zone(zone.clone()));
     tokio::spawn(node.raft().search_for_members(config.seeds.clone()));
     let cluster = ClusterId(node.raft().cluster().unwrap_or_default());
     tracing::info!(id = node.raft().id().0, %cluster, "running");

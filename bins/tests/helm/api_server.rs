@@ -46,6 +46,8 @@ impl ApiServer {
         ]);
         server.args(["--service-account-key-file=public", "--service-account-signing-key-file=key"]);
         server.args(["--token-auth-file=tokens", "--disable-admission-plugins=ServiceAccount"]);
+        // It is on by default from 1.35 on.
+        server.arg("--feature-gates=PodTopologyLabelsAdmission=true");
         let child = server.current_dir(store.dir.path()).stderr(Stdio::null()).spawn().unwrap();
         let server = Self { _process: Process { child }, store, address: format!("127.0.0.1:{port}") };
         for path in ["/readyz", "/api/v1/namespaces/default"] {
@@ -159,6 +161,18 @@ fn the_last_release_is_upgraded_and_scaled() {
     is_refused(&scale(2), "scale to 3 first");
     succeeds(&scale(3));
     assert_eq!(security(), json!({"runAsNonRoot": true}));
+
+    let node = json!({"metadata": {"name": "host", "labels": {"topology.kubernetes.io/zone": "north"}}});
+    run(server.request("POST /api/v1/nodes", &node.to_string())).unwrap();
+    let container = &server.get(STATEFUL_SET)["spec"]["template"]["spec"]["containers"][0];
+    let pod = json!({"metadata": {"name": "probe"}, "spec": {"nodeName": "host", "containers": [{"name": "raftkv", "image": "raftkv"}]}});
+    run(eventually("a pod gets the zone of its node", || async {
+        let pod = server
+            .request("POST /api/v1/namespaces/default/pods?dryRun=All", &pod.to_string())
+            .await
+            .unwrap();
+        crate::from_labels(container, &pod["metadata"]["labels"]) == [("RAFTKV_ZONE", "north")]
+    }));
     server.get("/apis/policy/v1/namespaces/default/poddisruptionbudgets/kv-raftkv");
     server.get("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/kv-raftkv");
 }

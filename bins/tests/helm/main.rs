@@ -91,6 +91,16 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("{value} is no string"))
 }
 
+/// The variables that a kubelet takes from the labels of a pod.
+fn from_labels<'a>(container: &'a Value, labels: &'a Value) -> Vec<(&'a str, &'a str)> {
+    let variable = |variable: &'a Value| {
+        let path = variable["valueFrom"]["fieldRef"]["fieldPath"].as_str()?;
+        let label = path.strip_prefix("metadata.labels['")?.strip_suffix("']")?;
+        Some((text(&variable["name"]), labels[label].as_str().unwrap_or_default()))
+    };
+    items(&container["env"]).iter().filter_map(variable).collect()
+}
+
 /// The variables that a kubelet gives a container, except those from fields of the pod.
 fn environment<'a>(container: &'a Value, config_map: &'a Value) -> Vec<(&'a str, &'a str)> {
     let variable = |variable: &'a Value| {

@@ -142,6 +142,8 @@ impl Pods {
         for (name, value) in environment(container, self.objects.get("ConfigMap")) {
             command.env(name, self.localized(pod, value));
         }
+        let labels = serde_json::json!({"topology.kubernetes.io/zone": format!("zone-{}", pod % 3)});
+        command.envs(crate::from_labels(container, &labels));
         let path = self.dir.path().join(format!("log-{pod}"));
         let _ = std::fs::rename(&path, path.with_extension("previous"));
         command.env_remove("RUST_LOG").arg("--stop-with-stdin").stdin(Stdio::piped());

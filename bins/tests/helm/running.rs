@@ -26,6 +26,19 @@ fn pods_survive_deleted_volumes_and_scaling_without_a_command() {
 }
 
 #[test]
+fn the_leader_is_in_the_preferred_zone() {
+    let pods = Pods::installed(&["--set=leaderPriority.zone-2=2,leaderPriority.zone-0=0"]);
+    run(eventually("zone-2 leads", || async {
+        let status = pods.client.json(&["status"]);
+        let of =
+            |field: &str| items(&status["nodes"]).iter().map(|node| node[field].clone()).collect::<Vec<_>>();
+        of("leader_priority") == [0, 1, 2]
+            && of("role")[2] == "leader"
+            && status["zones"][2]["is_loss_survived"] == true
+    }));
+}
+
+#[test]
 fn tls_for_peers_is_turned_on_and_off_under_writes() {
     let clients = "--set=tls.clients.secretName=c";
     let prepared = [clients, "--set=tls.peers.secretName=p,tls.peers.prepareOnly=true"];

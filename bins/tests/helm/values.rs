@@ -22,6 +22,7 @@ fn the_chart_passes_lint_and_refuses_wrong_values() {
         ("recover=kv-raftkv-0:yes", "recover"),
         (&format!("{recover},restore=kv-raftkv-0:/backup.snap"), "only one of"),
         ("backups.abandon={all}", "abandon"),
+        ("leaderPriority.a=256", "leaderPriority"),
         ("backups.enabled=true,backups.interval=often", "must be a duration"),
         ("rootPassword.secretName=s,image.tag=0.2.0", "0.3.0 or later"),
         ("tls.peers.prepareOnly=true", "needs tls.peers.secretName"),

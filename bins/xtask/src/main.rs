@@ -75,7 +75,11 @@ const REAL_TIME: &[Task] = &[
     task("smoke", smoke::run, "the README's cluster, commands and client"),
     task("page", simulator::page, "the page of a failing run, in a browser"),
     task_with("planted", planted::run, "[ID..]: each planted bug is shown by its tests and its plan"),
-    task("library", suites::library, "the tutorial word for word, the job queue, the upgrade of a type"),
+    task(
+        "library",
+        suites::library,
+        "the tutorial word for word, and services that upgrade, heal and recover",
+    ),
     task_with("upgrade", releases::upgrade, "[FILTER]: rolling upgrades from the releases"),
     task_with("helm", suites::helm, "[FILTER]: the Helm chart, on a real kube-apiserver"),
     task_with("clients", clients::suites, "[go|python|java|kubernetes ..]: etcd's clients; CI runs go"),

@@ -32,8 +32,8 @@ pub(crate) fn run(only: &[String]) -> Result {
     let mut results = vec![tests(only)];
     if only.is_empty() {
         results.push(command("cargo sim mutants --saved").run());
-        results
-            .push(command("cargo test --locked --test upgrade").env("RAFTKV_SIM", "mutants --saved").run());
+        let of_types = "cargo test --locked --no-fail-fast --test upgrade --test locks";
+        results.push(command(of_types).env("RAFTKV_SIM", "mutants --saved").run());
         results.push(nondeterminism());
     }
     results.into_iter().collect()

@@ -69,7 +69,7 @@ pub(crate) fn upgrade(filter: &[String]) -> Result {
 
 /// Upgrades a service in the simulator, on real processes with TLS, and from 0.1.0. Then applies a million commands.
 pub(crate) fn service(filter: &[String]) -> Result {
-    RELEASES[0].source()?;
+    RELEASES.iter().try_for_each(|release| release.source().map(drop))?;
     command("cargo test --locked --test service -- --test-threads 1 --nocapture").args(filter).run()
 }
 

@@ -12,7 +12,8 @@ pub(crate) fn test(arguments: &[String]) -> Result {
 }
 
 pub(crate) fn library() -> Result {
-    command("cargo test --locked --no-fail-fast --test tutorial --test jobs --test upgrade").run()
+    command("cargo test --locked --no-fail-fast --test tutorial --test jobs --test upgrade").run()?;
+    crate::releases::service(&["healing::", "released::"].map(str::to_owned))
 }
 
 pub(crate) fn helm(filter: &[String]) -> Result {

@@ -26,5 +26,6 @@ mod renamed;
 pub mod undo;
 pub mod watch;
 pub mod wire;
+pub mod zones;
 
 pub use client::{Client, ClientError, ClientOptions, Consistency, Session, Writer};

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft::core::Index;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
+use raft::recovery::Damage;
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
 use raft::wal::{self, WalError};
 

@@ -1,38 +1,23 @@
 //! Recovers a cluster that has lost its majority for good, from the data directories that are left.
 //!
-//! Raft cannot do this: without a majority nobody knows which entries were committed. So it is a decision of the operator,
-//! in two steps, while the members are stopped:
-//!
-//! 1. [`Recovery::prepare`] reads the survivors and changes none of them. It rebuilds a state from a snapshot or a store,
-//!    and applies the most up-to-date log (§3.6.1) to its end. An entry in that log may have been acknowledged, so it is
-//!    kept. If it was not, its client was told that the outcome is unknown, which allows for that. The [`Plan`] says what is
-//!    kept and what may be missing.
-//! 2. [`Recovery::apply`] turns the directory with that log into the only member of a *new* cluster, exactly as if a
-//!    [backup](crate::backup) of the rebuilt state had been restored there. So revisions jump, watches end with "compacted",
-//!    sessions expire, and leases get their full time. The new cluster's id tells the old members that they were removed
-//!    ([`raft::lineage`]). Other members join it as new ones.
+//! [`Recovery::prepare`] reads the stopped survivors, and its [`Plan`] says what is kept and what may be missing. [`Recovery::apply`] turns
+//! one of them into the only member of a new cluster, exactly as if a [backup](crate::backup) of the rebuilt state had been restored there.
+//! So revisions jump, watches end with "compacted", sessions expire, and leases get their full time. The crate `raft` does the part that is
+//! the same for every program, and its module `recovery` says why each step is safe.
 //!
 //! Each damaged value and entry is taken from whichever survivor has it. [Keys](Plan::lost) and [entries](Plan::skipped) of which no
 //! copy is left are listed, and the operator must [accept](Recovery::accept_loss) their loss. [`check`] only lists the damage in one directory.
-//!
-//! # Crashes
-//!
-//! The new state is written beside the old files. Replacing the identity file then commits the recovery. Before that, the
-//! directory is still the old member's. After it, [`finish`] removes the old files, and can be repeated.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod check;
-mod containment;
-mod log;
+
 mod new_state;
 mod rebuild;
 mod scratch;
-mod survivor;
-mod switch;
+mod store_dir;
 pub(crate) mod values;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -40,6 +25,7 @@ use std::path::PathBuf;
 use raft::core::{Configuration, Index, LogId, NodeId};
 use raft::disk::{DirLock, SharedDisk};
 use raft::identity::{ClusterId, IdentityError};
+use raft::recovery::{self, Damage, Prepared};
 use raft::snapshot::SnapshotError;
 use raft::state_machine::StateMachineError;
 use raft::wal::WalError;
@@ -49,10 +35,7 @@ use crate::command::Revision;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 pub use check::{Finding, check};
-pub(crate) use containment::{is_contained, outline, stored_voters};
-use rebuild::Rebuilt;
-use survivor::Survivor;
-pub use switch::finish;
+pub(crate) use store_dir::StoreDir;
 
 /// Records in a data directory that the last start was asked to recover.
 pub(crate) const REQUEST_FILE: &str = "FORCED";
@@ -100,10 +83,7 @@ impl DataDir {
     }
 
     fn lock(&self) -> Result<DirLock, RecoveryError> {
-        self.disk.lock_dir(&self.path).map_err(|error| match error.kind() {
-            ErrorKind::WouldBlock => RecoveryError::InUse { path: self.path.clone() },
-            _ => self.failed()(error),
-        })
+        Ok(recovery::lock(&StoreDir(self.clone()))?)
     }
 }
 
@@ -281,35 +261,59 @@ impl RecoveryError {
         };
         source.kind() == ErrorKind::StorageFull
     }
+}
 
-    /// Describes the damage, if a file was read and found damaged. A recovery does without such a file. After any other
-    /// error it ends, because the data may still be good.
+#[doc(hidden)]
+impl Damage for RecoveryError {
     fn damage(&self) -> Option<String> {
-        let at = |path: &PathBuf, offset, reason| {
-            format!("{} is damaged at offset {offset} ({reason})", path.display())
-        };
         match self {
-            Self::Log(WalError::Corrupt { path, offset, reason })
-            | Self::Snapshot(SnapshotError::Corrupt { path, offset, reason }) => {
-                Some(at(path, offset, reason))
-            }
-            Self::Log(WalError::Decayed(fault)) => Some(at(&fault.path, &fault.offset, &fault.reason)),
-            Self::Log(WalError::Missing { dir }) => Some(format!("there is no log in {}", dir.display())),
-            Self::State(error) => {
-                matches!(error.source.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
-                    .then(|| error.to_string())
-            }
+            Self::Log(error) => error.damage(),
+            Self::Snapshot(error) => error.damage(),
+            Self::State(error) => error.damage(),
             _ => None,
         }
     }
 }
 
+/// The variants here are released, so they cannot be those of the engine.
+impl From<recovery::RecoveryError> for RecoveryError {
+    fn from(error: recovery::RecoveryError) -> Self {
+        use recovery::RecoveryError as Engine;
+        match error {
+            Engine::NoMember { path } => Self::NoMember { path },
+            Engine::Recovered { path } => Self::Recovered { path },
+            Engine::InUse { path } => Self::InUse { path },
+            Engine::SameMember { paths, member } => Self::SameMember { paths, member },
+            Engine::OtherCluster { paths, clusters } => Self::OtherCluster { paths, clusters },
+            Engine::Nothing { damage } => Self::Nothing { damage },
+            Engine::Directory { path, source } => Self::Directory { path, source },
+            Engine::Identity(error) => Self::Identity(error),
+            Engine::Log(error) => Self::Log(error),
+            Engine::Snapshot(error) => Self::Snapshot(error),
+            Engine::State(error) => Self::State(error),
+            Engine::NoIdentity { path } => Self::NoIdentity { path },
+            other => Self::State(StateMachineError {
+                context: "recovering".to_owned(),
+                source: io::Error::other(other),
+            }),
+        }
+    }
+}
+
+/// Completes a recovery that a crash has interrupted after it was committed, and removes the temporary files of any other.
+/// Call it before a node starts; otherwise the node refuses the old files. Returns whether the node is about to start for the
+/// first time as the only member of a new cluster.
+///
+/// # Errors
+/// The directory is in use, or the disk failed.
+pub fn finish(dir: &DataDir) -> Result<bool, RecoveryError> {
+    Ok(recovery::finish(&StoreDir(dir.clone()))?)
+}
+
 /// A recovery that is ready to be applied. It holds the locks of all directories. Dropping it leaves them as they were.
 pub struct Recovery {
     plan: Plan,
-    rebuilt: Rebuilt,
-    chosen: Survivor,
-    _others: Vec<Survivor>,
+    prepared: Prepared<StoreDir>,
     accepts_loss: bool,
 }
 
@@ -320,17 +324,12 @@ impl Recovery {
     /// # Errors
     /// See [`RecoveryError`].
     pub fn prepare(dirs: &[DataDir], progress: Progress<'_>) -> Result<Self, RecoveryError> {
-        let mut survivors = survivor::read_all(dirs, progress)?;
-        let rebuilt = rebuild::best(&mut survivors, progress)?;
-        let (follow, revision, _) = rebuilt.reader.follow();
+        let prepared = Prepared::new(&dirs.iter().cloned().map(StoreDir).collect::<Vec<_>>(), progress)?;
+        let (follow, revision, _) = prepared.rebuilt.state.reader.follow();
         if follow.is_loading(revision) {
             return Err(RecoveryError::Loading);
         }
-        let chosen = survivors.remove(rebuilt.survivor);
-        let mut all: Vec<&Survivor> = survivors.iter().collect();
-        all.insert(rebuilt.survivor, &chosen);
-        let plan = plan(&all, &chosen, &rebuilt)?;
-        Ok(Self { plan, rebuilt, chosen, _others: survivors, accepts_loss: false })
+        Ok(Self { plan: plan(&prepared)?, prepared, accepts_loss: false })
     }
 
     /// Lets [`apply`](Self::apply) go on without what is [lost](Plan::lost) and [skipped](Plan::skipped).
@@ -347,7 +346,7 @@ impl Recovery {
     /// Reads the state that [`apply`](Self::apply) would keep, with its old revisions.
     #[must_use]
     pub const fn reader(&self) -> &crate::state_machine::KvReader {
-        &self.rebuilt.reader
+        &self.prepared.rebuilt.state.reader
     }
 
     /// Makes the chosen survivor the only member of a new cluster, and returns that cluster's id. The other directories stay
@@ -360,43 +359,31 @@ impl Recovery {
         if self.plan.has_loss() && !self.accepts_loss {
             return Err(RecoveryError::Loss);
         }
-        switch::to_new_cluster(&self.chosen, self.rebuilt, seed, progress)
+        self.prepared.apply(seed, |rebuilt, dir, staging| dir.write_state(rebuilt, staging, progress))
     }
 }
 
-fn plan(survivors: &[&Survivor], chosen: &Survivor, rebuilt: &Rebuilt) -> Result<Plan, StoreError> {
-    let Rebuilt { safe, last, ref configurations, .. } = *rebuilt;
-    let log = chosen.log_of_kind(rebuilt.is_mended);
-    let kept = |index| log?.term_at(index).filter(|_| index <= last.entry.index);
-    let report = |survivor: &&Survivor| SurvivorReport {
-        member: survivor.identity.member,
-        path: survivor.dir.path.clone(),
-        last: survivor.last(),
-        dropped: survivor.entries_after(safe.entry.index).filter(|id| kept(id.index) != Some(id.term)).count()
-            as u64,
-        damage: survivor.damage.clone(),
-    };
-    let newest = survivors.iter().map(|survivor| survivor.newest_ever(safe.entry)).max();
-    let destroyed = newest.filter(|newest| *newest > last.entry);
-    // A damaged log knows how far it had come, which counts for `destroyed`.
-    let witnesses: BTreeSet<NodeId> =
-        survivors.iter().filter(|it| it.log.is_some()).map(|it| it.identity.member).collect();
-    // Whatever was committed next needed a majority of one of these sets of voters: the configuration after a known one
-    // is joint with it, or is its new half (§4.3).
-    let mut halves = configurations.iter().flat_map(|it| [&it.voters, &it.voters_outgoing]);
-    let needs_witness = |voters: &BTreeSet<NodeId>| voters.difference(&witnesses).count() <= voters.len() / 2;
-    Ok(Plan {
-        is_copy: !rebuilt.follow().takes_writes(),
-        cluster: chosen.record.cluster,
-        configuration: configurations.last().cloned().unwrap_or_default(),
-        survivors: survivors.iter().map(report).collect(),
-        chosen: chosen.identity.member,
-        safe,
+/// Adds revisions and keys to the plan of the engine.
+fn plan(prepared: &Prepared<StoreDir>) -> Result<Plan, StoreError> {
+    let (plan, state) = (prepared.plan.clone(), &prepared.rebuilt.state);
+    let report = |recovery::SurvivorReport { member, path, last, dropped, damage, .. }| SurvivorReport {
+        member,
+        path,
         last,
-        destroyed,
-        is_complete: destroyed.is_none()
-            && (halves.all(needs_witness) || raft::mutant!("recover-overclaims")),
-        lost: rebuilt.lost()?,
-        skipped: rebuilt.skipped.clone(),
+        dropped,
+        damage,
+    };
+    Ok(Plan {
+        is_copy: !state.follow().takes_writes(),
+        cluster: plan.cluster,
+        configuration: plan.configuration,
+        survivors: plan.survivors.into_iter().map(report).collect(),
+        chosen: plan.chosen,
+        safe: state.safe,
+        last: state.last(),
+        destroyed: plan.destroyed,
+        is_complete: plan.is_complete,
+        lost: state.lost()?,
+        skipped: plan.skipped,
     })
 }

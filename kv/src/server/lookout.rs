@@ -15,11 +15,11 @@ use raft::clock::{self, SharedClock};
 use raft::core::{Configuration, NodeId};
 use raft::disk::SharedDisk;
 use raft::formation::Inquirer;
+use raft::healing::is_set_aside;
 use raft::identity::ClusterId;
 use raft::node::Environment;
 use raft::transport::{PeerState, Probe, Reach};
 
-use super::healing::is_set_aside;
 use super::service::without_repeats;
 use super::{Concern, ConcernKind, MemberList, Node, NodeSetup, ReadMemberList};
 use crate::wire::Contact;

@@ -68,7 +68,7 @@ pub use options::ProcessMeters;
 pub use options::{AutoCompaction, ProcessMetrics, ServerLimits};
 pub use service::{
     Access, Api, BackupState, Cluster, Concern, ConcernKind, ConnectionQuota, Counts, Data,
-    MemberChangeError, MemberHealth, MemberState, Monitor, Proof, Quotas, RangePages, RangeParts,
+    MemberChangeError, MemberHealth, MemberState, Monitor, Placement, Proof, Quotas, RangePages, RangeParts,
     RequestPermit, SavedState, UpgradeError, ValueDamage, Watch, WatchEnd, WatchPermit, with_member_names,
 };
 #[doc(hidden)]

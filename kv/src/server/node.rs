@@ -177,6 +177,12 @@ impl Node {
         let _ = self.server.service.backup_state.set(Box::new(read));
     }
 
+    /// Names the zone of this member: the members that may fail together, such as those of one site. It only informs operators. Only the first
+    /// call counts. [`RaftHandle::set_priority`] decides where the leader is.
+    pub fn set_zone(&self, zone: String) {
+        let _ = self.server.service.zone.set(zone);
+    }
+
     /// Gives the node a wall clock, in milliseconds since 1970. With it, revisions get an [approximate time](crate::timeline)
     /// while this node leads. Only the first call counts.
     pub fn set_wall_clock(&self, unix_ms: impl Fn() -> u64 + Send + Sync + 'static) {

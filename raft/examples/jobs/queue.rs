@@ -40,8 +40,6 @@ impl Machine for Queue {
     type Response = Response;
 
     fn apply(&mut self, command: Command, context: &Context) -> Response {
-        let late = self.taken.extract_if(.., |_, (deadline, _)| *deadline <= context.time());
-        self.waiting.extend(late.map(|(_, (_, job))| job));
         match command {
             Command::Add(job) => {
                 self.waiting.push_back(job);
@@ -61,5 +59,14 @@ impl Machine for Queue {
                 None => Response::TooLate,
             },
         }
+    }
+
+    fn next_deadline(&self) -> Option<Duration> {
+        self.taken.values().map(|(deadline, _)| *deadline).min()
+    }
+
+    fn on_deadline(&mut self, context: &Context) {
+        let late = self.taken.extract_if(.., |_, (deadline, _)| *deadline <= context.time());
+        self.waiting.extend(late.map(|(_, (_, job))| job));
     }
 }

@@ -36,7 +36,7 @@ impl Machine for Locks {
 
     fn apply(&mut self, command: Command, context: &Context) -> Option<Token> {
         let now = context.time();
-        self.held.retain(|_, lock| lock.expires > now);
+
         match command {
             Command::Acquire(name, time) => {
                 if self.held.contains_key(&name) {
@@ -57,5 +57,13 @@ impl Machine for Locks {
                 Some(token)
             }
         }
+    }
+
+    fn next_deadline(&self) -> Option<Duration> {
+        self.held.values().map(|lock| lock.expires).min()
+    }
+
+    fn on_deadline(&mut self, context: &Context) {
+        self.held.retain(|_, lock| lock.expires > context.time());
     }
 }

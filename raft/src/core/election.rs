@@ -39,6 +39,7 @@ impl Raft {
         } else if self.tick_timeout() {
             self.on_election_timeout();
         }
+        self.tick_priorities();
     }
 
     fn on_election_timeout(&mut self) {
@@ -79,7 +80,7 @@ impl Raft {
     ///
     /// Configurations that are committed but not applied do not matter here, unlike in etcd (etcd#12133): a
     /// configuration is in force as soon as it is in the log, so votes are never counted by an older one.
-    fn may_campaign(&self) -> bool {
+    pub(super) fn may_campaign(&self) -> bool {
         let shared = &self.shared;
         // After a restart, `commit` can be older than the configuration that made this node a voter.
         let was_voter = || {
@@ -200,10 +201,13 @@ impl Raft {
         }
     }
 
-    /// Answers whether this node would vote for the sender. Changes nothing on this node (§9.6).
+    /// Answers whether this node would vote for the sender. Changes neither its term nor its vote (§9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, next_term: Term, last: LogId) {
         let is_kept = self.hears_leader() || self.shared.clock.is_bound();
-        let granted = next_term > self.shared.term() && !is_kept && self.is_up_to_date(last);
+        let granted = next_term > self.shared.term()
+            && !is_kept
+            && self.is_up_to_date(last)
+            && !self.takes_precedence(from, last);
         self.shared.respond(from, MessageBody::PreVoteResponse { next_term, granted });
     }
 
@@ -346,8 +350,9 @@ impl Raft {
             self.shared.tell(Event::RoleChanged { role: self.role.name(), term });
         }
         let leader = self.leader();
-        if leader.is_some() {
+        if let Some(leader) = leader {
             self.shared.leaderless_terms = 0;
+            self.shared.priorities.note_leader(leader);
         } else if term > old_term {
             self.back_off(0);
         } else if let (Role::Candidate(lost), Role::Follower(_)) = (&old, &self.role) {

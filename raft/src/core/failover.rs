@@ -84,9 +84,11 @@ impl Raft {
         if self.has_leases() {
             return;
         }
+        let later = self.ticks_behind_preferred();
         let Role::Follower(follower) = &mut self.role else { return };
         if !follower.timer.is_shortened {
-            follower.timer.shorten(self.shared.rng.within(0, self.shared.config.failover_ticks + 1));
+            let ticks = self.shared.rng.within(0, self.shared.config.failover_ticks + 1);
+            follower.timer.shorten(ticks.saturating_add(later));
         }
     }
 }

@@ -48,11 +48,16 @@ impl Latency {
         sorted[SAMPLES - 2]
     }
 
+    /// How long the entry that is being timed has taken so far.
+    pub(super) fn waiting_ticks(&self) -> u32 {
+        self.running.map_or(0, |(_, ticks)| ticks)
+    }
+
     /// How long a write may take now: also as long as the last one, and as the running one so far.
     pub(super) fn expected_ticks(&self) -> u32 {
         let last =
             if self.count < FEW_SAMPLES { self.samples[0].max(self.samples[1]) } else { self.samples[0] };
-        self.usual_ticks().max(last).max(self.running.map_or(0, |(_, ticks)| ticks))
+        self.usual_ticks().max(last).max(self.waiting_ticks())
     }
 }
 

@@ -22,6 +22,7 @@
 //! | `failover` | elections before the timeout, after a broken connection or when a connected quorum has no leader |
 //! | `membership`, `confchange` | joint consensus (§4.3), joining and leaving members (§4.2.1, §4.2.2) |
 //! | `transfer` | leadership transfer (§3.10): on request, when the leader is removed, or when its disk stalls |
+//! | `priority` | prefers some voters as leaders |
 //! | `read_index` | linearizable reads without log entries, on any member (§6.4) |
 //! | `lease` | reads without a round of heartbeats, if clock drift is bounded (§6.4.1) |
 //! | `space` | refuses proposals while a quorum is low on disk space |
@@ -136,6 +137,7 @@ mod membership;
 mod message;
 mod model;
 mod outcome;
+mod priority;
 mod progress;
 mod quorum;
 mod read_index;
@@ -162,6 +164,7 @@ pub use damage::Damage;
 pub use error::StepError;
 pub use message::*;
 pub use outcome::{Reason, RequestError};
+pub use priority::DEFAULT_PRIORITY;
 pub use progress::ProgressState;
 pub use quorum::majority;
 pub use ready::*;
@@ -173,6 +176,7 @@ pub use types::*;
 use clock::Clock;
 use configuration::Configurations;
 use log::Log;
+use priority::Priorities;
 use role::{Follower, Role};
 use shared::{Outbox, ReadBack, Shared};
 
@@ -234,6 +238,7 @@ impl Raft {
             connected: BTreeSet::new(),
             next_read_request,
             space: Space::Ample,
+            priorities: Priorities::default(),
             ready_number: ReadyNumber(0),
             writes: VecDeque::new(),
             outbox: Outbox::default(),

@@ -105,6 +105,8 @@ pub(super) struct Progress {
     /// The follower last reported that its state machine is too far behind to serve clients.
     pub(super) state_behind: bool,
     pub(super) latency: Latency,
+    /// For how many ticks it has been fit to lead (`priority`).
+    pub(super) fit_ticks: u32,
 }
 
 impl Progress {
@@ -125,6 +127,7 @@ impl Progress {
             space: Space::Ample,
             state_behind: false,
             latency: Latency::default(),
+            fit_ticks: 0,
         }
     }
 

@@ -214,6 +214,8 @@ pub(super) struct Transfer {
     pub(super) ticks: u32,
     /// Whether the target was asked to start an election.
     pub(super) is_asked: bool,
+    /// Whether it began because the target has a higher priority.
+    pub(super) is_for_priority: bool,
 }
 
 /// The rounds in which nodes promised a lease to the leader (§6.4.1).

@@ -7,6 +7,7 @@ use super::config::Config;
 use super::configuration::Configurations;
 use super::log::Log;
 use super::message::{Message, MessageBody};
+use super::priority::Priorities;
 use super::ready::{Event, LogRead, MachineState, ReadState, ReadyNumber, SnapshotLoad};
 use super::rng::SplitMix64;
 use super::role::Timer;
@@ -51,6 +52,7 @@ pub(super) struct Shared {
     pub(super) next_read_request: u64,
     /// The disk space, as reported by the caller.
     pub(super) space: Space,
+    pub(super) priorities: Priorities,
 }
 
 /// The changes that become durable with a Ready.

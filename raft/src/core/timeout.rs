@@ -11,7 +11,7 @@
 //! - The target of a transfer waits four times as long. On slow links, it would otherwise give up an election that it wins.
 //! - The candidates of a slow election that was split spread their next attempts over twice its length.
 //!
-//! A follower of a leader always has the plain timeout, so a dead leader is noticed as soon as on fast disks. All of this only
+//! A follower of a leader has none of these, so a dead leader is noticed as soon as on fast disks. All of this only
 //! delays elections. Safety depends on terms and votes, and that of leases on the clock (`lease`).
 //!
 //! Shown in `tests/slow.rs`.
@@ -32,7 +32,7 @@ impl Raft {
     pub(super) fn tick_timeout(&mut self) -> bool {
         let is_writing = self.leader().is_none() && self.shared.hard_state != self.shared.hard_state_durable;
         let write_ticks_max = self.shared.config.election_timeout_ticks.saturating_mul(WRITE_TIMEOUTS_MAX);
-        let later = self.ticks_behind_others();
+        let (later, ranked) = (self.ticks_behind_others(), self.ranked_timeout());
         let Some(timer) = self.role.timer() else { return false };
         if is_writing && !crate::mutant!("vote-write-counts") {
             timer.write_ticks = timer.write_ticks.saturating_add(1).min(write_ticks_max);
@@ -40,7 +40,11 @@ impl Raft {
         }
         timer.elapsed = timer.elapsed.saturating_add(1);
         let for_writes = if timer.is_shortened { 0 } else { timer.write_ticks.saturating_mul(2) };
-        timer.elapsed >= timer.timeout.saturating_add(for_writes).saturating_add(later)
+        let timeout = match ranked {
+            Some(ranked) if timer.is_shortened => ranked.min(timer.timeout),
+            ranked => ranked.unwrap_or(timer.timeout),
+        };
+        timer.elapsed >= timeout.saturating_add(for_writes).saturating_add(later)
     }
 
     /// Lengthens the timeout of the role that has just begun during an election. If this node has lost that election, it has

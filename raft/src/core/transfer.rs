@@ -50,7 +50,7 @@ impl Raft {
             None => self.best_successor(leader, |_| true).ok_or(Reason::NoSuccessor)?,
         };
         if let Role::Leader(leader) = &mut self.role {
-            leader.transfer = Some(Transfer { to, ticks: 0, is_asked: false });
+            leader.transfer = Some(Transfer { to, ticks: 0, is_asked: false, is_for_priority: false });
         }
         self.shared.tell(Event::TransferBegan { to });
         self.advance_transfer();
@@ -63,8 +63,8 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if !leader.lease.is_over)
     }
 
-    /// The suitable voter that has most of the log, among those that answered lately and whose state machine is not far
-    /// behind. In a joint configuration, a voter of the new half.
+    /// The suitable voter that has the highest priority and then most of the log, among those that answered lately and whose state
+    /// machine is not far behind. In a joint configuration, a voter of the new half.
     pub(super) fn best_successor(
         &self,
         leader: &Leader,
@@ -76,7 +76,10 @@ impl Raft {
         let able = followers.filter(|(_, progress)| {
             progress.silent_ticks < timeout_ticks && !progress.state_behind && is_suitable(progress)
         });
-        able.max_by_key(|(id, progress)| (progress.matched, std::cmp::Reverse(*id))).map(|(id, _)| id)
+        let rank = |(id, progress): &(NodeId, &Progress)| {
+            (self.priority_if_fit(*id, progress), progress.matched, std::cmp::Reverse(*id))
+        };
+        able.max_by_key(rank).map(|(id, _)| id)
     }
 
     /// Asks the target to start an election, if it has the whole log and was not asked yet.
@@ -133,6 +136,9 @@ impl Raft {
         let Some(transfer) = leader.transfer.take() else { return };
         crate::sometimes!("transfer/aborted");
         self.shared.tell(Event::TransferFailed { to: transfer.to });
+        if transfer.is_for_priority {
+            self.shared.priorities.note_failure(transfer.to);
+        }
         let is_left_out = self.shared.is_configuration_committed() && !self.shared.is_voter();
         if is_left_out || is_stalled {
             crate::sometimes!("transfer/steps-down-after-abort");

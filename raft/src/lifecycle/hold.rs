@@ -84,7 +84,8 @@ impl Hold {
     pub fn explain(&self, dir: &Path) -> String {
         format!(
             "this member stops with its data in place, which may be the only copy of acknowledged writes: {}. For a key-value store, run `raftkv conflict {}` \
-             with the endpoints of the other side: it shows what each side has, and how to go on with either",
+             with the endpoints of the other side: it shows what each side has, and how to go on with either. For a service, \
+             move these files away to go on with the other side, or stop that side and call `Node::recover` here",
             self.reason,
             dir.display()
         )

@@ -8,8 +8,12 @@ use super::versions::Versions;
 use crate::core::{Configuration, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, OpenMode, SharedDisk};
-use crate::snapshot::{ChunkReader, NO_CLUSTER, SnapshotDir, open_backup, restore_dir};
+use crate::identity;
+use crate::snapshot::{ChunkReader, NO_CLUSTER, Origin, SnapshotDir, open_backup, restore_dir};
 use crate::state_machine::Applied;
+
+/// In the order of their removal.
+const IDENTITY_FILES: [&str; 2] = [identity::COPY_FILE, identity::IDENTITY_FILE];
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
@@ -48,7 +52,15 @@ pub(super) fn restore(
 
     let staging = restore_dir(dir);
     let check_is_empty = || {
-        if disk.list(dir)?.iter().all(|name| name == LOCK_FILE || staging.ends_with(name)) {
+        // A node that has only waited for a cluster has promised nothing.
+        let has_waited =
+            identity::load(&**disk, dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()));
+        let is_free = |name: &String| {
+            name == LOCK_FILE
+                || staging.ends_with(name)
+                || (has_waited && IDENTITY_FILES.contains(&name.as_str()))
+        };
+        if disk.list(dir)?.iter().all(is_free) {
             return Ok(());
         }
         Err(io::Error::new(ErrorKind::DirectoryNotEmpty, "it is not empty; restore into a new directory"))
@@ -57,14 +69,31 @@ pub(super) fn restore(
     disk.create_dir_all(dir).and_then(|()| check_is_empty()).map_err(at(dir))?;
     let _lock = disk.lock_dir(dir).map_err(at(dir))?;
     check_is_empty()
+        // The restored member may have another id.
+        .and_then(|()| {
+            IDENTITY_FILES
+                .iter()
+                .try_for_each(|name| remove::file(disk.as_ref(), &dir.join(name), Replacement::NoData))
+        })
+        .and_then(|()| disk.sync_dir(dir))
         .and_then(|()| remove::tree(disk.as_ref(), &staging, Replacement::Source))
         .map_err(at(dir))?;
-    // The new cluster determines its own members when it forms.
-    let meta = SnapshotMeta { last: label.meta.last, configuration: Configuration::default() };
-    let mut writer = SnapshotDir::open(disk.clone(), &staging, NO_CLUSTER)?.create(&meta)?;
-    writer.write_all(&state)?;
-    writer.commit()?;
+    stage(disk, &staging, label.meta.last, |out| out.write_all(&state))?;
     // An ancestor that this process may not open was not created by it, and needs no sync.
     dir.ancestors().for_each(|ancestor| _ = disk.sync_dir(ancestor));
-    Ok(meta.last)
+    Ok(label.meta.last)
+}
+
+/// Writes the state with which a new cluster starts into an empty folder.
+pub(super) fn stage(
+    disk: &SharedDisk,
+    staging: &Path,
+    last: LogId,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<Origin> {
+    // The new cluster determines its own members when it forms.
+    let meta = SnapshotMeta { last, configuration: Configuration::default() };
+    let mut writer = SnapshotDir::open(disk.clone(), staging, NO_CLUSTER)?.create(&meta)?;
+    write(&mut writer)?;
+    Ok(writer.commit()?.origin())
 }

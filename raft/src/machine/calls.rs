@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,6 +43,8 @@ pub(super) struct Calls {
     opening: tokio::sync::Mutex<()>,
     /// Notified when a call ends.
     ended: Notify,
+    /// Those of the new member that self-healing has started in place of this one.
+    pub(super) successor: OnceLock<Arc<Self>>,
 }
 
 #[derive(Default)]
@@ -97,6 +99,7 @@ impl Calls {
             session: Mutex::default(),
             opening: tokio::sync::Mutex::default(),
             ended: Notify::new(),
+            successor: OnceLock::new(),
             raft,
             clock,
         }
@@ -214,7 +217,7 @@ impl Calls {
                 let result = tokio::select! {
                     biased;
                     result = self.attempt(leader, request()) => result,
-                    () = self.leader_is_not(leader) => Err(RequestError::Unknown(Reason::LeadershipLost)),
+                    () = self.until(|now| now.leader != Some(leader)) => Err(RequestError::Unknown(Reason::LeadershipLost)),
                 };
                 if !matches!(result, Err(RequestError::Unknown(_))) {
                     sent.store(before, Ordering::Relaxed);
@@ -293,7 +296,7 @@ impl Calls {
         self.perform(request).await
     }
 
-    fn stamp_time(&self) -> u64 {
+    pub(super) fn stamp_time(&self) -> u64 {
         let leadership = *self.leadership.borrow();
         // If this leader's state was behind when it was elected, the time catches up with it.
         self.time.stamp_applied(leadership, self.shared.time_ms())
@@ -304,15 +307,39 @@ impl Calls {
         self.leadership.has_changed().is_err()
     }
 
-    async fn leader_is_not(&self, leader: NodeId) {
+    /// Waits until the leadership is as wanted, or the node has stopped.
+    async fn until(&self, is_wanted: impl Fn(Leadership) -> bool) {
         loop {
             let mut news = pin!(self.news.notified());
             news.as_mut().enable();
-            let now = self.leadership.borrow().leader;
-            if now != Some(leader) || self.has_stopped() {
+            let now = *self.leadership.borrow();
+            if is_wanted(now) || self.has_stopped() {
                 return;
             }
             news.await;
+        }
+    }
+
+    /// Runs `work` once in each term that this node leads, and drops it when that ends. Returns when the node has stopped.
+    pub(super) async fn while_leading<F: Future<Output = ()>>(&self, mut work: impl FnMut() -> F) {
+        while !self.has_stopped() {
+            self.until(|now| now.established).await;
+            let term = self.leadership.borrow().term;
+            let lead = async {
+                while self.catch_up().await.is_err() {
+                    sleep(&*self.clock, PAUSE).await;
+                }
+                work().await;
+                std::future::pending().await
+            };
+            let has_ended = |now: Leadership| {
+                (now.term != term || !now.established) && !crate::mutant!("machine-work-stays")
+            };
+            tokio::select! {
+                biased;
+                () = self.until(has_ended) => {}
+                () = lead => {}
+            }
         }
     }
 
@@ -370,7 +397,6 @@ impl Calls {
             }
         }
         self.news.notify_waiters();
-        self.shared.end_feeds();
     }
 }
 

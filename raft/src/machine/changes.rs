@@ -38,6 +38,16 @@ pub enum Change<M: Machine> {
         /// Whether it was in this member's log before its start, so that an earlier process may have seen it. If not, it is news.
         is_replay: bool,
     },
+    /// The type was [called at its deadline](Machine::on_deadline).
+    #[non_exhaustive]
+    Timer {
+        /// Its position in the log.
+        index: u64,
+        /// Its [time](super::Context::time).
+        time: Duration,
+        /// As for a command.
+        is_replay: bool,
+    },
 }
 
 /// The changes of a member's state, in order: see [`Node::changes`](super::Node::changes).
@@ -63,8 +73,9 @@ impl<M: Machine> Changes<M> {
 
     fn change(&self, item: FeedItem) -> Change<M> {
         match item {
-            FeedItem::State(last, state) => {
-                Change::State { index: last.index.0, state: state.into_machine() }
+            FeedItem::State(index, state) => Change::State { index, state: state.into_machine() },
+            FeedItem::Command(AppliedCommand { is_timer: true, index, time, .. }, is_replay) => {
+                Change::Timer { index, time, is_replay }
             }
             // An old command may have no counterpart in this version.
             FeedItem::Command(command, is_replay) => self

@@ -6,6 +6,18 @@ use std::time::Duration;
 use crate::core::{Index, SplitMix64};
 
 /// The position, time and random numbers that a command can use besides the state. They are the same on every member.
+///
+/// A unit test can make its own:
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use raft::machine::Context;
+///
+/// let [here, there] = [(); 2].map(|()| Context::new(7, Duration::from_secs(60)));
+/// assert_eq!((here.index(), here.time().as_secs()), (7, 60));
+/// assert_eq!(here.random(), there.random());
+/// ```
 #[derive(Clone, Debug)]
 pub struct Context {
     index: Index,
@@ -23,7 +35,7 @@ impl Context {
     }
 
     /// The command's position in the log. Each command has a higher one than all before it, so it can serve as an id or
-    /// a fencing token.
+    /// a fencing token. Each [recovery](super::Node::recover) adds a billion, so that this also holds for commands that it has lost.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index.0

@@ -1,36 +1,6 @@
 //! Replicates a plain Rust type: the simple way to use this library.
 //!
-//! Implement [`Machine`] for your type, and start a [`Node`] on each member:
-//!
-//! ```no_run
-//! use raft::machine::{Context, Machine, Node, Options};
-//! use serde::{Deserialize, Serialize};
-//!
-//! #[derive(Default, Clone, Serialize, Deserialize)]
-//! struct Counter {
-//!     value: i64,
-//! }
-//!
-//! impl Machine for Counter {
-//!     type Command = i64;
-//!     type Response = i64;
-//!
-//!     fn apply(&mut self, add: i64, _: &Context) -> i64 {
-//!         self.value += add;
-//!         self.value
-//!     }
-//! }
-//!
-//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let members = [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000"), (3, "10.0.0.3:7000")];
-//! let node = Node::<Counter>::start(Options::new(1, "data", members)).await?;
-//! println!("{}", node.call(5).await?);
-//! println!("{}", node.read(|counter| counter.value).await?);
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! [`Node::call`] works on every member, and applies a command once, however often it has to be sent. [`Node::read`] is
+//! Implement [`Machine`] for your type, and start a [`Node`] on each member, as on the [front page](crate). [`Node::call`] works on every member, and applies a command once, however often it has to be sent. [`Node::read`] is
 //! linearizable. Both survive crashes and changes of leader.
 //!
 //! # Limits
@@ -92,6 +62,8 @@
 //!
 //! # Changing the members
 //!
+//! With [`Healing`], change the list. With fixed ids:
+//!
 //! ```no_run
 //! # use raft::machine::{Machine, Node, Options};
 //! # async fn run<M: Machine>(node: Node<M>) -> Result<(), Box<dyn std::error::Error>> {
@@ -110,20 +82,27 @@ mod calls;
 mod changes;
 mod context;
 mod encoding;
+mod healing;
+mod life;
 mod members;
 mod metrics;
 mod node;
 mod observer;
+mod options;
 mod position;
 #[doc(hidden)]
 pub mod raw;
+mod recovery;
 mod replica;
 mod sessions;
 mod shared;
 mod state;
 mod switch;
+mod timers;
 mod versions;
 mod wire;
+
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -131,13 +110,22 @@ use serde::de::DeserializeOwned;
 pub use changes::{Change, Changes};
 pub use context::Context;
 pub use encoding::{decode, encode};
+pub use healing::Healing;
 pub use metrics::Metrics;
-pub use node::{Node, Options};
+pub use node::Node;
 pub use observer::Observer;
+pub use options::Options;
+pub use recovery::Recovery;
 pub use versions::Previous;
+#[doc(hidden)]
 pub use wire::Reply;
 
+#[doc(inline)]
 pub use crate::core::{Reason, RequestError};
+#[doc(inline)]
+pub use crate::lifecycle::Objection;
+#[doc(inline)]
+pub use crate::recovery::{Plan, RecoveryError, SurvivorReport};
 
 /// A type that can be replicated. Its default value is the state of a new cluster.
 ///
@@ -154,6 +142,29 @@ pub use crate::core::{Reason, RequestError};
 ///
 /// The simulator finds violations and says which rule it was: see `docs/tutorial.md`. In a running cluster, the leader
 /// compares the responses of all members, and a member that differs from a majority stops.
+///
+/// A type needs no cluster to be tested:
+///
+/// ```
+/// use raft::machine::{Context, Machine};
+///
+/// /// Gives each name a number that no other gets.
+/// #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+/// struct Numbers(std::collections::BTreeMap<String, u64>);
+///
+/// impl Machine for Numbers {
+///     type Command = String;
+///     type Response = u64;
+///
+///     fn apply(&mut self, name: String, context: &Context) -> u64 {
+///         *self.0.entry(name).or_insert(context.index())
+///     }
+/// }
+///
+/// let (mut numbers, at) = (Numbers::default(), |index| Context::new(index, Default::default()));
+/// assert_eq!(numbers.apply("ada".into(), &at(7)), 7);
+/// assert_eq!(numbers.apply("ada".into(), &at(8)), 7);
+/// ```
 pub trait Machine: Default + Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A request that can change the state.
     type Command: Serialize + DeserializeOwned + Send + 'static;
@@ -179,4 +190,61 @@ pub trait Machine: Default + Clone + Serialize + DeserializeOwned + Send + Sync 
 
     /// Applies a command. Refuse a command with a response that says so, not with a panic: a panic stops all members.
     fn apply(&mut self, command: Self::Command, context: &Context) -> Self::Response;
+
+    /// The [cluster time](Context::time) at which [`on_deadline`](Self::on_deadline) is to be called. With several timers, return the
+    /// earliest. It must follow from the state alone. It is asked after commands, so it should be quick.
+    ///
+    /// To add deadlines to a type that runs, raise its [`VERSION`](Self::VERSION).
+    fn next_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Is called by an entry in the log when the deadline has come: once, never early, and at the same point on every member, also across
+    /// changes of leader and restarts. It is late while there is no leader, and commands can come between the deadline and the call.
+    ///
+    /// It has the same rules as `apply`. It must handle everything that is due at [`Context::time`], so that the next deadline is later.
+    /// For a deadline that stays, it is not called again.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use raft::machine::{Change, Context, Machine, Node, Options};
+    /// #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// struct Alarm {
+    ///     at: Option<Duration>,
+    ///     rings: u32,
+    /// }
+    ///
+    /// impl Machine for Alarm {
+    ///     type Command = Duration;
+    ///     type Response = ();
+    ///
+    ///     fn apply(&mut self, after: Duration, context: &Context) {
+    ///         self.at = Some(context.time().saturating_add(after));
+    ///     }
+    ///
+    ///     fn next_deadline(&self) -> Option<Duration> {
+    ///         self.at
+    ///     }
+    ///
+    ///     fn on_deadline(&mut self, _: &Context) {
+    ///         (self.at, self.rings) = (None, self.rings + 1);
+    ///     }
+    /// }
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let node = Node::<Alarm>::start(Options::new(1, dir.path(), [(1, "127.0.0.1:0")])).await?;
+    /// let mut changes = node.changes();
+    /// changes.next().await;
+    /// node.call(Duration::from_millis(50)).await?;
+    /// while !matches!(changes.next().await, Some(Change::Timer { .. }) | None) {}
+    /// assert_eq!(node.read(|alarm| alarm.rings).await?, 1);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    fn on_deadline(&mut self, context: &Context) {
+        let _ = context;
+    }
 }

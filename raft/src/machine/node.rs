@@ -1,70 +1,55 @@
 //! One member of a cluster that replicates a [`Machine`].
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::changes::Changes;
 use super::encoding::{decode, encode};
+use super::healing::Healing;
 use super::metrics::Metrics;
 use super::observer::{Observer, Typed};
-use super::raw::{RawNode, RawObserver};
+use super::options::Options;
+use super::raw::{Known, Parts, RawNode, RawObserver, RawRecovery};
+use super::recovery::Recovery;
 use super::versions::Versions;
 use super::wire::Reply;
 use super::{Machine, backup, members};
-use crate::core::{Config, LogId, Member, NodeId, Reason, RequestError};
-use crate::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
-
-/// The options of a [`Node`].
-#[derive(Clone)]
-pub struct Options {
-    /// Consensus, log and connections.
-    pub raft: NodeOptions,
-    /// How long calls and reads try before they fail.
-    pub timeout: Duration,
-}
-
-impl Options {
-    /// Options for member `id`, which keeps its log and snapshots in `dir`. `members` lists the ids and addresses of
-    /// all members that form the cluster, including this one. The node listens on its own address; to listen on another
-    /// one, such as `0.0.0.0:7000`, set `raft.listen`.
-    #[must_use]
-    pub fn new<A: Into<String>>(
-        id: u64,
-        dir: impl Into<PathBuf>,
-        members: impl IntoIterator<Item = (u64, A)>,
-    ) -> Self {
-        let members: BTreeMap<_, _> =
-            members.into_iter().map(|(id, address)| (NodeId(id), Member::at(address))).collect();
-        let listen = members.get(&NodeId(id)).map(|member| member.address.clone()).unwrap_or_default();
-        // The standard library draws the keys of its hash maps from the system.
-        let seed = RandomState::new().hash_one(id);
-        let mut raft =
-            NodeOptions::new(Config { seed, ..Config::new(NodeId(id)) }, dir.into(), listen, members);
-        // Without a store, a start applies the log since the newest snapshot again.
-        raft.snapshot_log_bytes = 32 << 20;
-        // Even the largest commands reach that size first.
-        raft.snapshot_entries = 16;
-        // The log shrinks by whole segments.
-        raft.wal.segment_bytes = 8 << 20;
-        Self { raft, timeout: Duration::from_secs(10) }
-    }
-
-    /// For a new member of a running cluster. `members` then lists itself and some members that it can ask. It starts
-    /// when one of them has called [`Node::add_member`].
-    #[must_use]
-    pub fn joining(mut self) -> Self {
-        self.raft.join = true;
-        self
-    }
-}
+use crate::core::{LogId, NodeId, Reason, RequestError};
+use crate::node::{Environment, RaftHandle, StartError, StopReason};
+use crate::recovery::RecoveryError;
+use crate::why::Report;
 
 /// A running member. Clones refer to the same one. It runs until [`shutdown`](Self::shutdown), even if all clones are
 /// dropped.
+///
+/// ```
+/// # use raft::machine::{Node, Options};
+/// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+/// # struct Sum(i64);
+/// # impl raft::machine::Machine for Sum {
+/// #     type Command = i64;
+/// #     type Response = i64;
+/// #     fn apply(&mut self, add: i64, _: &raft::machine::Context) -> i64 { self.0 += add; self.0 }
+/// # }
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let temporary = tempfile::tempdir()?;
+/// # let dir = temporary.path();
+/// # let address = format!("127.0.0.1:{}", testkit::ports::free_port());
+/// let options = Options::new(1, dir, [(1, address)]);
+/// let node = Node::<Sum>::start(options.clone()).await?;
+/// assert_eq!(node.call(5).await?, 5);
+/// node.shutdown().await;
+///
+/// let node = Node::<Sum>::start(options).await?;
+/// assert_eq!(node.read(|sum| sum.0).await?, 5);
+/// # node.shutdown().await;
+/// # Ok(())
+/// # }
+/// ```
 pub struct Node<M: Machine> {
     raw: RawNode,
     machine: PhantomData<fn() -> M>,
@@ -96,12 +81,53 @@ impl<M: Machine> Node<M> {
         environment: Environment,
         observer: Option<Arc<dyn Observer<M>>>,
     ) -> Result<Self, StartError> {
+        Self::start_as(Known::ById(options), environment, observer).await
+    }
+
+    /// Starts a member of a cluster that heals itself: see [`Healing`]. A member with an empty disk waits until it has formed or joined a
+    /// cluster. [`ready`](Self::ready) says when it votes.
+    ///
+    /// If the member is removed although the list names it, or a recovery with all of its commands replaces its cluster, it moves its files to
+    /// the folder `removed-ID` and joins again. This `Node` goes on working. If it has commands that the other side lacks, it stops and keeps
+    /// them.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub async fn start_healing(healing: Healing) -> Result<Self, StartError> {
+        Self::start_healing_with(healing, Environment::real(), None).await
+    }
+
+    /// The same in another environment, or with an observer.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub async fn start_healing_with(
+        healing: Healing,
+        environment: Environment,
+        observer: Option<Arc<dyn Observer<M>>>,
+    ) -> Result<Self, StartError> {
+        Self::start_as(Known::ByName(healing), environment, observer).await
+    }
+
+    async fn start_as(
+        known: Known,
+        environment: Environment,
+        observer: Option<Arc<dyn Observer<M>>>,
+    ) -> Result<Self, StartError> {
         let versions = Arc::new(Versions::of::<M>());
         let observer = observer.map(|observer| {
             Arc::new(Typed { observer, versions: Arc::clone(&versions) }) as Arc<dyn RawObserver>
         });
-        let raw = RawNode::start(versions, options.raft, options.timeout, environment, observer).await?;
-        Ok(Self { raw, machine: PhantomData })
+        let parts = Parts { versions, environment, observer, wall_clock: Some(Arc::new(unix_ms)) };
+        Ok(Self { raw: RawNode::start(known, parts).await?, machine: PhantomData })
+    }
+
+    /// Waits until this member votes, no change of the voters is under way, and it has caught up. Then the next member may be stopped.
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn ready(&self) -> Result<(), Reason> {
+        self.raw.ready().await
     }
 
     /// Applies a command and returns its response. Works on every member, and applies the command once, even if the
@@ -154,7 +180,54 @@ impl<M: Machine> Node<M> {
     /// ```
     #[must_use]
     pub fn changes(&self) -> Changes<M> {
-        Changes::new(Arc::clone(&self.raw.calls.shared))
+        Changes::new(Arc::clone(&self.raw.calls().shared))
+    }
+
+    /// Runs a future while this member leads: `work` is called once after each of its elections, when its state is current. The future is
+    /// dropped when the member learns that it no longer leads. Returns when the node has stopped.
+    ///
+    /// A leader that is paused or cut off learns that late, so the work of two members can overlap. Make each effect depend on a command, and
+    /// pass its [index](super::Context::index) on as a fencing token.
+    ///
+    /// ```
+    /// # use raft::machine::{Node, Options};
+    /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Sum(i64);
+    /// # impl raft::machine::Machine for Sum {
+    /// #     type Command = i64;
+    /// #     type Response = i64;
+    /// #     fn apply(&mut self, add: i64, _: &raft::machine::Context) -> i64 { self.0 += add; self.0 }
+    /// # }
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let temporary = tempfile::tempdir()?;
+    /// # let dir = temporary.path();
+    /// # let node = Node::<Sum>::start(Options::new(1, dir, [(1, "127.0.0.1:0")])).await?;
+    /// node.while_leading(|| async {
+    ///     assert_eq!(node.call(1).await, Ok(1));
+    ///     node.shutdown().await;
+    /// })
+    /// .await;
+    /// # node.stopped().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn while_leading<F: Future<Output = ()>>(&self, work: impl FnMut() -> F) {
+        self.raw.while_leading(work).await;
+    }
+
+    /// Sets this member's leader priority; the default is 1. Call it after each start.
+    ///
+    /// The voter with the highest priority gets the leadership once it has been healthy for ten election timeouts, or for longer if it has
+    /// failed repeatedly. One with priority 0 leads only if no other can, so a small machine can be the deciding vote.
+    pub fn set_priority(&self, priority: u8) {
+        self.raft().set_priority(priority);
+    }
+
+    /// Explains the recent elections and stalls, from what all members that answer within a second have seen. Needs no leader. Its
+    /// `to_string()` has a line for each.
+    pub async fn why(&self) -> Report {
+        self.raw.why(unix_ms()).await
     }
 
     /// The [version](Machine::VERSION) of the cluster's state, linearizable. Before the first command, that of `M`.
@@ -163,7 +236,7 @@ impl<M: Machine> Node<M> {
     /// As for [`read`](Self::read).
     pub async fn version(&self) -> Result<u32, Reason> {
         self.raw.catch_up().await?;
-        Ok(self.raw.calls.shared.version().unwrap_or(M::VERSION))
+        Ok(self.raw.calls().shared.version().unwrap_or(M::VERSION))
     }
 
     /// This member's figures; `None` if it has stopped. Their `to_string()` is a page for Prometheus.
@@ -189,13 +262,68 @@ impl<M: Machine> Node<M> {
         backup::restore(&Environment::real().disk, &Versions::of::<M>(), backup.as_ref(), dir.as_ref())
     }
 
+    /// Prepares to recover a cluster that has lost its majority for good, from the data of this member, which must not run. Changes nothing
+    /// until [`Recovery::apply`]. With self-healing, pass [`Healing::options`].
+    ///
+    /// Commands that only the lost members had are lost. So that no [index](super::Context::index) is used twice, all later ones are higher by
+    /// a billion.
+    ///
+    /// ```
+    /// # use raft::machine::{Healing, Node};
+    /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Sum(i64);
+    /// # impl raft::machine::Machine for Sum {
+    /// #     type Command = i64;
+    /// #     type Response = i64;
+    /// #     fn apply(&mut self, add: i64, _: &raft::machine::Context) -> i64 { self.0 += add; self.0 }
+    /// # }
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let temporary = tempfile::tempdir()?;
+    /// # let dir = temporary.path();
+    /// # let members = ["a", "b"].map(|name| (name, format!("127.0.0.1:{}", testkit::ports::free_port())));
+    /// # let healing = |name| Healing::new(name, dir.join(name), members.clone());
+    /// # let (a, b) = tokio::try_join!(Node::<Sum>::start_healing(healing("a")), Node::<Sum>::start_healing(healing("b")))?;
+    /// # a.call(5).await?;
+    /// # tokio::join!(a.shutdown(), b.shutdown());
+    /// let recovery = Node::<Sum>::recover(&healing("a").options).await?;
+    /// println!("{}", recovery.plan());
+    /// recovery.apply().await?;
+    /// let a = Node::<Sum>::start_healing(healing("a")).await?;
+    /// assert_eq!(a.call(1).await?, 6);
+    /// # a.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`RecoveryError`].
+    pub async fn recover(options: &Options) -> Result<Recovery<M>, RecoveryError> {
+        Self::recover_with(options, Environment::real(), Vec::new()).await
+    }
+
+    /// The same in another environment, or with copies of the data directories of `others` that are left. The most up-to-date one is
+    /// chosen, and entries that are damaged in one log are taken from another.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`].
+    pub async fn recover_with(
+        options: &Options,
+        environment: Environment,
+        others: Vec<PathBuf>,
+    ) -> Result<Recovery<M>, RecoveryError> {
+        let raw = Box::pin(RawRecovery::prepare(Arc::new(Versions::of::<M>()), options, environment, others))
+            .await?;
+        Ok(Recovery { raw, machine: PhantomData })
+    }
+
     /// Adds a member. Works on every member. Start the new one before, with [`Options::joining`]. Returns when it has
     /// caught up and votes, which may take longer than [`Options::timeout`] as long as it answers.
     ///
     /// # Errors
     /// The member was not added, or the outcome is unknown: [`RaftHandle::membership`] shows it.
     pub async fn add_member(&self, id: u64, address: &str) -> Result<(), RequestError> {
-        members::add(&self.raw.calls, NodeId(id), address).await
+        members::add(self.raw.running().await, NodeId(id), address).await
     }
 
     /// Adds the member `new`, waits until it votes, and then removes `old`, which need not run. Works on every member.
@@ -203,7 +331,7 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// As for [`add_member`](Self::add_member). Calling it again does the rest.
     pub async fn replace_member(&self, old: u64, new: u64, address: &str) -> Result<(), RequestError> {
-        members::replace(&self.raw.calls, NodeId(old), NodeId(new), address).await
+        members::replace(self.raw.running().await, NodeId(old), NodeId(new), address).await
     }
 
     /// Removes a member permanently, for example one whose disk is lost. Its node stops, and its id is never used again.
@@ -212,10 +340,10 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// As for [`add_member`](Self::add_member).
     pub async fn remove_member(&self, id: u64) -> Result<(), RequestError> {
-        members::remove(&self.raw.calls, NodeId(id)).await
+        members::remove(self.raw.running().await, NodeId(id)).await
     }
 
-    /// The node's consensus: its status, leadership and membership.
+    /// The node's consensus: its status, leadership and membership. With self-healing, that of the member that runs now.
     #[must_use]
     pub fn raft(&self) -> &RaftHandle<Reply> {
         self.raw.raft()
@@ -224,11 +352,18 @@ impl<M: Machine> Node<M> {
     /// Stops the node. If it leads, it first transfers the leadership. Not needed for safety: a process may end at any
     /// time.
     pub async fn shutdown(&self) -> Arc<StopReason> {
-        self.raft().shutdown().await
+        self.raw.shutdown().await
     }
 
     /// Waits until the node has stopped for any reason, and returns it. Calls then fail with [`Reason::Stopped`].
     pub async fn stopped(&self) -> Arc<StopReason> {
-        self.raft().stopped().await
+        self.raw.stopped().await
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "it only labels explanations")]
+fn unix_ms() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

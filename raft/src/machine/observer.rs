@@ -19,6 +19,11 @@ pub trait Observer<M: Machine>: Send + Sync + 'static {
     /// response are encoded: see [`decode`](super::decode).
     fn applied(&self, context: &Context, command: &[u8], response: &[u8], after: &M);
 
+    /// The type was [called at its deadline](Machine::on_deadline). By default, this counts as a new state.
+    fn timer(&self, context: &Context, after: &M) {
+        self.restored(Index(context.index()), after);
+    }
+
     /// The state was replaced by that of a snapshot, or converted to a new version. It ends at `last`.
     fn restored(&self, last: Index, after: &M) {
         let _ = (last, after);
@@ -46,6 +51,9 @@ impl<M: Machine> Typed<M> {
 impl<M: Machine> RawObserver for Typed<M> {
     fn applied(&self, applied: &AppliedCommand, after: &Instance) {
         let context = Context::new(applied.index, applied.time);
+        if applied.is_timer {
+            return self.with_state(after, |after| self.observer.timer(&context, after));
+        }
         let response = self.versions.upgrade_response(applied.version, &applied.response).unwrap_or_default();
         self.with_state(after, |after| self.observer.applied(&context, &applied.command, &response, after));
     }

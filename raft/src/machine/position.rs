@@ -15,6 +15,7 @@ use crate::core::LogId;
 use crate::disk::{Disk, File, OpenMode, read_despite_damage};
 use crate::identity;
 
+const NAME: &str = "applied";
 const MAGIC: &[u8] = b"raftkvA\x01";
 
 pub(super) struct PositionFile {
@@ -25,10 +26,18 @@ pub(super) struct PositionFile {
 impl PositionFile {
     /// Opens or creates the file in a data directory. Also returns its entry, if it has a valid one.
     pub(super) fn open(disk: &dyn Disk, dir: &Path) -> io::Result<(Self, Option<LogId>)> {
+        let mode = if disk.exists(&dir.join(NAME))? { OpenMode::Write } else { OpenMode::CreateNew };
+        Self::open_as(disk, dir, mode)
+    }
+
+    /// The entry in the file of a member that does not run, if it has a valid one.
+    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Option<LogId> {
+        Self::open_as(disk, dir, OpenMode::Read).ok()?.1
+    }
+
+    fn open_as(disk: &dyn Disk, dir: &Path, mode: OpenMode) -> io::Result<(Self, Option<LogId>)> {
         let incarnation = identity::load(disk, dir).map_err(io::Error::other)?.map_or(0, |it| it.incarnation);
-        let path = dir.join("applied");
-        let file =
-            disk.open(&path, if disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew })?;
+        let file = disk.open(&dir.join(NAME), mode)?;
         let mut bytes = [0; 28];
         read_despite_damage(&*file, &mut bytes, 0)?;
         let (words, _) = bytes.as_chunks();

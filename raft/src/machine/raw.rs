@@ -8,34 +8,30 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use tokio::sync::mpsc;
-
-use super::calls::{Calls, timed_out, unless};
+use super::calls::{Calls, PAUSE, timed_out, unless};
 pub use super::encoding::{Misfit, UnknownFields};
+use super::healing::NAMING;
+use super::life::Life;
+pub use super::life::{Known, Parts, WallClock};
 use super::metrics::{CallCounters, Metrics};
-use super::position::PositionFile;
+pub use super::recovery::{Kept, MachineDir, RawRecovery, Rebuilding};
 pub use super::replica::RawObserver;
-use super::replica::Replica;
-use super::shared::Shared;
 pub use super::state::AppliedCommand;
 pub use super::versions::{ApplyError, Instance, Version, Versions};
 use super::wire::Reply;
 use super::{backup, switch};
 use crate::blocking::run_on;
-use crate::clock::{BoxFuture, timeout};
-use crate::core::{LogId, Reason, RequestError, SplitMix64};
-use crate::node::{Environment, NodeOptions, RaftHandle, StartError, start};
-use crate::state_machine::StateMachineError;
-
-/// How many requests of other members may wait for this node's task.
-const REQUESTS_MAX: usize = 1024;
+use crate::clock::{BoxFuture, sleep, timeout};
+use crate::core::{LogId, Reason, RequestError};
+use crate::healing::role_obstacle;
+use crate::node::{Environment, RaftHandle, StartError, StopReason};
+use crate::why::{Report, with_names};
 
 /// A running member. Clones refer to the same one.
 #[derive(Clone)]
 pub struct RawNode {
-    pub(super) calls: Arc<Calls>,
+    life: Arc<Life>,
     counters: Arc<CallCounters>,
     environment: Environment,
 }
@@ -43,44 +39,22 @@ pub struct RawNode {
 impl RawNode {
     /// Starts a member.
     #[must_use]
-    pub fn start(
-        versions: Arc<Versions>,
-        mut options: NodeOptions,
-        timeout: Duration,
-        environment: Environment,
-        observer: Option<Arc<dyn RawObserver>>,
-    ) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(known: Known, parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            let (sender, requests) = mpsc::channel(REQUESTS_MAX);
-            options.requests = Some(sender);
-            let clock = Arc::clone(&environment.clock);
-            // The seed alone may be that of an earlier start, if the caller has set it. This process would then get the answers
-            // to the calls of that one.
-            let process = SplitMix64::derived(options.core.seed, clock.now().0).next_u64();
-            let shared = Arc::new(Shared::new(versions));
-            let (state, disk, dir) =
-                (Arc::clone(&shared), Arc::clone(&environment.disk), options.data_dir.clone());
-            let open = move || {
-                let position = match PositionFile::open(disk.as_ref(), &dir) {
-                    Ok(position) => Some(position),
-                    Err(error) if error.kind() == io::ErrorKind::StorageFull => None,
-                    Err(source) => {
-                        return Err(StateMachineError {
-                            context: "opening the file `applied`".to_owned(),
-                            source,
-                        });
-                    }
-                };
-                Ok(Replica::new(state, observer, position))
-            };
-            let raft = start(options, environment.clone(), open).await?;
-            let calls = Arc::new(Calls::new(raft, clock, process, shared, timeout));
-            tokio::spawn(Arc::clone(&calls).serve(requests));
-            if calls.shared.versions.newest().number() > 1 {
-                tokio::spawn(switch::switch_when_ready(Arc::clone(&calls)));
-            }
-            Ok(Self { calls, counters: Arc::default(), environment })
+            let environment = parts.environment.clone();
+            Ok(Self { life: Life::begin(known, parts).await?, counters: Arc::default(), environment })
         })
+    }
+
+    /// Those of the newest member.
+    pub(super) fn calls(&self) -> &Arc<Calls> {
+        self.life.calls()
+    }
+
+    /// The same, but if that has stopped and another one may follow it, waits for that as long as for a call.
+    pub(super) async fn running(&self) -> &Arc<Calls> {
+        let calls = self.calls();
+        timeout(&*calls.clock, calls.timeout, self.life.running()).await.unwrap_or(calls)
     }
 
     /// Applies a command of the program's newest version, and returns a response of that version.
@@ -88,40 +62,45 @@ impl RawNode {
     /// # Errors
     /// See [`Node::call`](super::Node::call).
     pub async fn call(&self, command: &[u8]) -> Result<Vec<u8>, RequestError> {
-        let Calls { clock, timeout: within, .. } = &*self.calls;
+        let Calls { clock, timeout: within, .. } = &**self.calls();
         let (sent, began) = (AtomicBool::new(false), clock.now());
-        let result = timeout(&**clock, *within, self.call_any_version(command, &sent)).await;
+        let result = timeout(&**clock, *within, async {
+            Self::call_any_version(self.life.running().await, command, &sent).await
+        })
+        .await;
         let result = result.unwrap_or_else(|_| Err(unless(&sent, timed_out(*within))));
         self.counters.count(&result, clock.now().since(began));
         result
     }
 
-    async fn call_any_version(&self, command: &[u8], sent: &AtomicBool) -> Result<Vec<u8>, RequestError> {
-        let versions = &self.calls.shared.versions;
+    async fn call_any_version(
+        calls: &Arc<Calls>,
+        command: &[u8],
+        sent: &AtomicBool,
+    ) -> Result<Vec<u8>, RequestError> {
+        let versions = &calls.shared.versions;
         // In the log, a command that cannot be read would stop all members.
         versions.newest().read_command(command).map_err(|misfit| Reason::Encoding(misfit.to_string()))?;
         loop {
             let (version, command) = match versions.newest().number() {
-                newest if newest == self.calls.shared.version().unwrap_or(1) => {
-                    (newest, Cow::Borrowed(command))
-                }
-                _ => Box::pin(self.translate(command)).await?,
+                newest if newest == calls.shared.version().unwrap_or(1) => (newest, Cow::Borrowed(command)),
+                _ => Box::pin(Self::translate(calls, command)).await?,
             };
-            if let Some(response) = self.calls.call(version, &command, sent).await? {
+            if let Some(response) = calls.call(version, &command, sent).await? {
                 let response = versions.upgrade_response(version, &response);
                 return response.map_err(|error| RequestError::Unknown(Reason::Encoding(error)));
             }
-            self.calls.catch_up().await?;
+            calls.catch_up().await?;
         }
     }
 
     /// The version of the state, and the command in it.
-    async fn translate<'a>(&self, command: &'a [u8]) -> Result<(u32, Cow<'a, [u8]>), Reason> {
-        let Calls { shared, .. } = &*self.calls;
+    async fn translate<'a>(calls: &Arc<Calls>, command: &'a [u8]) -> Result<(u32, Cow<'a, [u8]>), Reason> {
+        let Calls { shared, .. } = &**calls;
         let (newest, mut is_current) = (shared.versions.newest().number(), false);
         loop {
             let version = match shared.version() {
-                None if is_current && switch::begin(&self.calls).await? => Some(1),
+                None if is_current && switch::begin(calls).await? => Some(1),
                 version => version,
             };
             match version.map(|version| (version, version < newest)) {
@@ -138,7 +117,7 @@ impl RawNode {
                 },
                 None => {}
             }
-            self.calls.catch_up().await?;
+            calls.catch_up().await?;
             is_current = true;
         }
     }
@@ -148,29 +127,81 @@ impl RawNode {
     /// # Errors
     /// No majority confirmed that in time.
     pub async fn catch_up(&self) -> Result<(), Reason> {
-        self.calls.catch_up().await
+        self.running().await.catch_up().await
     }
 
     /// Reads the state in the program's newest version.
     pub fn read<T>(&self, read: impl FnOnce(LogId, &Instance) -> T) -> T {
-        let live = self.calls.shared.live();
-        read(live.state.applied.last, self.calls.shared.newest(&live))
+        let live = self.calls().shared.live();
+        read(live.state.applied.last, self.calls().shared.newest(&live))
     }
 
     /// Reads the state in its own version; `None` before the first command.
     pub fn read_unconverted<T>(&self, read: impl FnOnce(LogId, Option<&Instance>) -> T) -> T {
-        let state = &self.calls.shared.live().state;
+        let state = &self.calls().shared.live().state;
         read(state.applied.last, state.version().map(|_| &state.machine))
     }
 
     /// The node's consensus.
     #[must_use]
     pub fn raft(&self) -> &RaftHandle<Reply> {
-        &self.calls.raft
+        &self.calls().raft
+    }
+
+    /// See [`Node::while_leading`](super::Node::while_leading).
+    pub async fn while_leading<F: Future<Output = ()>>(&self, mut work: impl FnMut() -> F) {
+        loop {
+            let calls = self.life.running().await;
+            if calls.has_stopped() && self.life.has_ended() {
+                return;
+            }
+            calls.while_leading(&mut work).await;
+        }
+    }
+
+    /// See [`Node::ready`](super::Node::ready).
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn ready(&self) -> Result<(), Reason> {
+        while !self.life.has_ended() {
+            let calls = self.life.running().await;
+            let votes = role_obstacle(calls.raft.id(), Some(&calls.raft.membership().borrow())).is_none();
+            if votes && calls.catch_up().await.is_ok() {
+                return Ok(());
+            }
+            sleep(&*calls.clock, PAUSE).await;
+        }
+        Err(Reason::Stopped)
+    }
+
+    /// See [`Node::why`](super::Node::why). `unix_ms` is the current time.
+    pub async fn why(&self, unix_ms: u64) -> Report {
+        let (mut report, membership) =
+            (self.raft().why(unix_ms).await, self.raft().membership().borrow().clone());
+        let members = membership.configuration.nodes.iter();
+        let names: Vec<_> = members.map(|(id, member)| (*id, (NAMING.read)(&member.context))).collect();
+        for explanation in &mut report.explanations {
+            for sentence in explanation.evidence.iter_mut().chain([&mut explanation.summary]) {
+                *sentence = with_names(sentence, &names);
+            }
+        }
+        report
+    }
+
+    /// Stops the node, and waits until it has stopped.
+    pub async fn shutdown(&self) -> Arc<StopReason> {
+        self.life.ask_to_stop();
+        self.stopped().await
+    }
+
+    /// Waits until the node has stopped for good.
+    pub async fn stopped(&self) -> Arc<StopReason> {
+        self.life.ended().await
     }
 
     pub(super) async fn metrics(&self) -> Option<Metrics> {
-        Some(Metrics::new(&self.raft().status().await?, &self.calls.shared, &self.counters))
+        Some(Metrics::new(&self.raft().status().await?, &self.calls().shared, &self.counters))
     }
 
     pub(super) async fn backup(&self, path: PathBuf) -> io::Result<LogId> {

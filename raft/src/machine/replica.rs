@@ -16,7 +16,7 @@ use crate::state_machine::{
 
 /// Like [`Observer`](super::Observer), for states of any version.
 pub trait RawObserver: Send + Sync + 'static {
-    /// A command was applied.
+    /// A command was applied, or the type was called at its deadline.
     fn applied(&self, command: &AppliedCommand, after: &Instance);
 
     /// The state was converted to a newer version, or a new cluster has begun at one.
@@ -53,6 +53,13 @@ impl Replica {
     ) -> Self {
         let hashes = Arc::new(StateHashes::default());
         hashes.reset(Index::ZERO, 0);
+        // A member that has given up its files begins again.
+        shared.change(|state| {
+            if std::mem::replace(state, State::new(&shared.versions)).applied.last != LogId::ZERO {
+                shared.publish_state();
+            }
+        });
+        shared.publish_deadline();
         let (log_end, base, journal) = (LogId::ZERO, None, Vec::new());
         Self { shared, hashes, observer, position, log_end, base, journal }
     }
@@ -155,7 +162,9 @@ impl StateMachine for Replica {
             let context = || "writing the file `applied`".to_owned();
             file.write(last).map_err(|source| StateMachineError { context: context(), source })?;
         }
-        entries.iter().map(|entry| self.apply_entry(entry)).collect()
+        let replies = entries.iter().map(|entry| self.apply_entry(entry)).collect();
+        self.shared.publish_deadline();
+        replies
     }
 
     fn unsaved_bytes(&self) -> u64 {
@@ -191,6 +200,7 @@ impl StateMachine for Replica {
             self.shared.publish_state();
         });
         self.rebase();
+        self.shared.publish_deadline();
         if let Some(observer) = &self.observer {
             let state = &self.shared.live().state;
             observer.restored(meta.last.index, state.version().map(|_| &state.machine));

@@ -9,10 +9,12 @@ use tokio::sync::Notify;
 
 use super::state::{AppliedCommand, State};
 use super::versions::{Instance, Versions};
-use crate::core::LogId;
 
 /// How much may wait for one subscriber. One that is slower gets the whole state instead.
 const FEED_BYTES_MAX: usize = 16 << 20;
+
+/// No cluster time reaches it.
+const NO_DEADLINE: u64 = u64::MAX;
 
 pub(super) struct Shared {
     pub(super) versions: Arc<Versions>,
@@ -21,6 +23,12 @@ pub(super) struct Shared {
     /// Copies from the state, which can be read without waiting for commands. The version is 0 if there is none yet.
     time_ms: AtomicU64,
     version: AtomicU32,
+    /// [`NO_DEADLINE`] if there is none.
+    deadline_ms: AtomicU64,
+    /// Notified when the deadline has changed.
+    pub(super) deadline_changed: Notify,
+    /// Whether `next_deadline` has panicked the last time, so that this is logged once.
+    has_panicked: AtomicBool,
     pub(super) skipped_commands: AtomicU64,
     /// Notified when the next start should not apply the log so far again.
     pub(super) snapshot_wanted: Notify,
@@ -44,7 +52,7 @@ pub(super) struct Feed {
 
 /// The next thing that a subscriber gets.
 pub(super) enum FeedItem {
-    State(LogId, Instance),
+    State(u64, Instance),
     Command(AppliedCommand, bool),
 }
 
@@ -63,6 +71,9 @@ impl Shared {
             versions,
             time_ms: AtomicU64::new(0),
             version: AtomicU32::new(0),
+            deadline_ms: AtomicU64::new(NO_DEADLINE),
+            deadline_changed: Notify::new(),
+            has_panicked: AtomicBool::new(false),
             skipped_commands: AtomicU64::new(0),
             snapshot_wanted: Notify::new(),
             feeds: Mutex::default(),
@@ -107,6 +118,24 @@ impl Shared {
         Some(self.version.load(Ordering::Relaxed)).filter(|version| *version > 0)
     }
 
+    /// The state's deadline, when it was last [published](Self::publish_deadline).
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        Some(self.deadline_ms.load(Ordering::Acquire)).filter(|deadline| *deadline != NO_DEADLINE)
+    }
+
+    /// Asks the type for its deadline. That may take long, so it is done once for many commands.
+    pub(super) fn publish_deadline(&self) {
+        let deadline = self.live().state.deadline_ms();
+        if let (false, Err(panic)) = (self.has_panicked.swap(deadline.is_err(), Ordering::Relaxed), &deadline)
+        {
+            tracing::error!("the type has no deadline, because `next_deadline` panicked: {panic}");
+        }
+        let deadline = deadline.ok().flatten().unwrap_or(NO_DEADLINE);
+        if self.deadline_ms.swap(deadline, Ordering::AcqRel) != deadline {
+            self.deadline_changed.notify_one();
+        }
+    }
+
     pub(super) fn subscribe(&self) -> Arc<Mutex<Feed>> {
         let feed = Arc::new(Mutex::new(Feed { commands: None, bytes: 0, waker: None }));
         let mut feeds = lock(&self.feeds);
@@ -129,7 +158,7 @@ impl Shared {
         self.update_feeds(|feed| feed.commands = None);
     }
 
-    /// The node has stopped.
+    /// The node has stopped, and no other follows it.
     pub(super) fn end_feeds(&self) {
         self.has_stopped.store(true, Ordering::Release);
         self.update_feeds(|_| {});
@@ -166,6 +195,6 @@ impl Shared {
     pub(super) fn restart_feed(&self, feed: &Mutex<Feed>) -> FeedItem {
         let live = self.live();
         *lock(feed) = Feed { commands: Some(VecDeque::new()), bytes: 0, waker: None };
-        FeedItem::State(live.state.applied.last, self.newest(&live).clone())
+        FeedItem::State(live.state.visible(live.state.applied.last.index), self.newest(&live).clone())
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A snapshot is a MessagePack map. Format 1 has the keys `time_ms`, `hash`, `sessions` and `machine`. Format 2 begins with
 //! `format` and `version`, which 0.1.0 ignores. From version 2 of the type on, the last key is `state`, so that 0.1.0 stops.
+//! Format 3 adds `spent_ms` and `index_offset`.
 
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -15,13 +16,16 @@ use super::Context;
 use super::encoding::UnknownFields;
 use super::sessions::Sessions;
 use super::versions::{ApplyError, Instance, Versions};
-use super::wire::{Body, FORMAT, Reply, Stamp, unpack_entry};
+use super::wire::{Body, Content, FORMAT_MAX, Reply, Stamp, unpack_entry};
 use crate::core::{Entry, Index, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
 const NEWER_RELEASE: &str = "it is damaged, or other members run a newer program: update this one";
 const NEEDS_VERSION: &str =
     "the type was changed without a new `Machine::VERSION`; start the program that has written it";
+
+/// By how much a recovery raises the indexes that the type sees. The lost members may have used those that follow the kept log.
+const INDEX_JUMP: u64 = 1_000_000_000;
 
 #[derive(Clone)]
 pub(super) struct State {
@@ -33,10 +37,14 @@ pub(super) struct State {
     /// The newest format among the applied entries.
     format: u8,
     sessions: Sessions,
+    /// A deadline for which the type was called, and that it still names.
+    spent_ms: Option<u64>,
+    /// Added to positions in the log before a user sees them.
+    index_offset: u64,
     pub(super) machine: Instance,
 }
 
-/// A command that was applied, in the encoding of the state's version.
+/// A command that was applied, in the encoding of the state's version, or a call at a deadline.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct AppliedCommand {
@@ -50,6 +58,8 @@ pub struct AppliedCommand {
     pub command: Bytes,
     /// The response; empty if it cannot be encoded.
     pub response: Bytes,
+    /// Whether it is a call at a deadline, which has neither a command nor a response.
+    pub is_timer: bool,
 }
 
 /// What an entry has done to the user's state.
@@ -79,12 +89,30 @@ impl State {
     pub(super) fn new(versions: &Versions) -> Self {
         let (applied, sessions, machine) =
             (Applied::default(), Sessions::default(), versions.oldest().initial());
-        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, machine }
+        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, spent_ms: None, index_offset: 0, machine }
     }
 
     /// The version of the type; `None` in a new cluster, which can still begin at any version.
     pub(super) fn version(&self) -> Option<u32> {
         (self.hash != 0).then(|| self.machine.version())
+    }
+
+    /// An entry's [index](Context::index), as users see it.
+    pub(super) const fn visible(&self, index: Index) -> u64 {
+        index.0.saturating_add(self.index_offset)
+    }
+
+    /// Makes this the first state of a recovered cluster.
+    pub(super) fn mark_recovered(&mut self) {
+        self.format = FORMAT_MAX;
+        if !crate::mutant!("machine-index-reused") {
+            self.index_offset = self.index_offset.saturating_add(INDEX_JUMP);
+        }
+    }
+
+    /// When the type is to be called next. The error is the message of its panic.
+    pub(super) fn deadline_ms(&self) -> Result<Option<u64>, String> {
+        Ok(self.machine.deadline_ms()?.filter(|deadline| Some(*deadline) != self.spent_ms))
     }
 
     pub(super) fn apply(
@@ -113,10 +141,16 @@ impl State {
         entry: &Bytes,
         mode: Mode<'_>,
     ) -> Result<(Reply, Effect), Fault> {
-        let (time_ms, body, format) =
+        let (time_ms, content, format) =
             unpack_entry(entry).ok_or_else(|| Fault::Unsupported(NEWER_RELEASE.to_owned()))?;
         self.time_ms = self.time_ms.max(time_ms);
         self.format = self.format.max(format);
+        let body = match content {
+            Content::Body(body) => body,
+            Content::Timer { version } => {
+                return Ok((Reply::Nothing, self.fire(versions, index, version, mode)?));
+            }
+        };
         let (version, stamp, command) = match body {
             Body::Open { member, process } => {
                 return Ok((Reply::Opened(self.sessions.open(member, process, index)), Effect::None));
@@ -147,6 +181,52 @@ impl State {
         self.call(index, &stamp, entry.slice_ref(command), unknown_fields(format))
     }
 
+    /// The state decides whether the deadline has come. So a second entry for the same deadline does nothing.
+    fn fire(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        version: u32,
+        mode: Mode<'_>,
+    ) -> Result<Effect, Fault> {
+        if version != self.version().unwrap_or(1) {
+            return Ok(Effect::None);
+        }
+        versions.get(version).map_err(Fault::Unsupported)?;
+        let is_due = |deadline: &u64| *deadline <= self.time_ms || crate::mutant!("machine-timer-unchecked");
+        let Some(deadline) = self.deadline_ms().ok().flatten().filter(is_due) else {
+            return Ok(Effect::None);
+        };
+        let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
+        let effect = match mode {
+            Mode::Skip(_) => Effect::None,
+            Mode::Apply => {
+                self.machine.on_deadline(&Context::new(visible, time)).map_err(Fault::Panicked)?;
+                let (command, response) = Default::default();
+                Effect::Command(AppliedCommand {
+                    index: visible,
+                    time,
+                    version,
+                    command,
+                    response,
+                    is_timer: true,
+                })
+            }
+        };
+        self.add_to_hash(index, if let Mode::Apply = mode { b"\xc1timer" } else { SKIPPED });
+        self.spent_ms = Some(deadline);
+        self.forget_spent();
+        if self.spent_ms.is_some() {
+            tracing::error!(%index, "`on_deadline` has not moved the deadline, so it is not called again until a command does");
+        }
+        Ok(effect)
+    }
+
+    /// Once the type names another deadline, the same one may come again.
+    fn forget_spent(&mut self) {
+        self.spent_ms.take_if(|spent| self.machine.deadline_ms() != Ok(Some(*spent)));
+    }
+
     fn call(
         &mut self,
         index: Index,
@@ -154,8 +234,8 @@ impl State {
         command: Bytes,
         unknown: UnknownFields,
     ) -> Result<(Reply, Effect), Fault> {
-        let time = Duration::from_millis(self.time_ms);
-        let (response, reply) = match self.machine.apply(&command, unknown, &Context::new(index.0, time)) {
+        let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
+        let (response, reply) = match self.machine.apply(&command, unknown, &Context::new(visible, time)) {
             Ok(response) => {
                 let response = Bytes::from(response);
                 (response.clone(), Reply::Done(response))
@@ -167,12 +247,23 @@ impl State {
             Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
         };
         self.answered(index, stamp, Some(&response));
+        self.forget_spent();
         let version = self.machine.version();
-        Ok((reply, Effect::Command(AppliedCommand { index: index.0, time, version, command, response })))
+        Ok((
+            reply,
+            Effect::Command(AppliedCommand {
+                index: visible,
+                time,
+                version,
+                command,
+                response,
+                is_timer: false,
+            }),
+        ))
     }
 
     fn answered(&mut self, index: Index, stamp: &Stamp, response: Option<&Bytes>) {
-        self.add_to_hash(index, response.map_or(b"\xc1skipped", |response| &response[..]));
+        self.add_to_hash(index, response.map_or(SKIPPED, |response| &response[..]));
         self.sessions.keep(stamp, response);
     }
 
@@ -196,18 +287,21 @@ impl State {
             None => versions.get(to)?.initial(),
         };
         self.add_to_hash(index, &to.to_le_bytes());
+        self.spent_ms = None;
         Ok(Effect::Switch)
     }
 
     pub(super) fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let out = &mut BufWriter::new(out);
         let version = self.version().filter(|_| !crate::mutant!("machine-snap-version")).unwrap_or(1);
-        if self.format == 1 {
-            out.write_all(&[MAP | 4])?;
-        } else {
-            out.write_all(&[MAP | 6])?;
+        out.write_all(&[MAP | (2 + 2 * self.format)])?;
+        if self.format >= 2 {
             write_pair(out, "format", &self.format)?;
             write_pair(out, "version", &version)?;
+        }
+        if self.format >= 3 {
+            write_pair(out, "spent_ms", &self.spent_ms)?;
+            write_pair(out, "index_offset", &self.index_offset)?;
         }
         write_pair(out, "time_ms", &self.time_ms)?;
         write_pair(out, "hash", &self.hash)?;
@@ -224,8 +318,10 @@ impl State {
         loop {
             match take::<String>(&mut rest)?.as_str() {
                 "format" => state.format = take(&mut rest)?,
-                _ if state.format > FORMAT => return Err(NEWER_RELEASE.to_owned()),
+                _ if state.format > FORMAT_MAX => return Err(NEWER_RELEASE.to_owned()),
                 "version" => version = take(&mut rest)?,
+                "spent_ms" => state.spent_ms = take(&mut rest)?,
+                "index_offset" => state.index_offset = take(&mut rest)?,
                 "time_ms" => state.time_ms = take(&mut rest)?,
                 "hash" => state.hash = take(&mut rest)?,
                 "sessions" => state.sessions = take(&mut rest)?,
@@ -240,6 +336,9 @@ impl State {
         Ok(state)
     }
 }
+
+/// Stands in the hash for the response of a command that was skipped.
+const SKIPPED: &[u8] = b"\xc1skipped";
 
 /// The first byte of a MessagePack map, without its length.
 const MAP: u8 = 0x80;

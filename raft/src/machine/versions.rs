@@ -7,6 +7,7 @@ use std::any::{Any, type_name};
 use std::io::Write;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use super::encoding::{Misfit, UnknownFields, decode, decode_whole, difference, encode, parse};
 use super::{Context, Machine};
@@ -218,6 +219,8 @@ pub struct Instance(Box<dyn AnyMachine>);
 trait AnyMachine: Any + Send + Sync {
     fn number(&self) -> u32;
     fn duplicate(&self) -> Instance;
+    fn deadline(&self) -> Option<Duration>;
+    fn fire(&mut self, context: &Context);
     fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error>;
     fn run(
         &mut self,
@@ -234,6 +237,14 @@ impl<M: Machine> AnyMachine for M {
 
     fn duplicate(&self) -> Instance {
         Instance(Box::new(self.clone()))
+    }
+
+    fn deadline(&self) -> Option<Duration> {
+        self.next_deadline()
+    }
+
+    fn fire(&mut self, context: &Context) {
+        self.on_deadline(context);
     }
 
     fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
@@ -302,6 +313,24 @@ impl Instance {
         context: &Context,
     ) -> Result<Vec<u8>, ApplyError> {
         self.0.run(command, unknown, context)
+    }
+
+    /// Its [next deadline](Machine::next_deadline), rounded up to milliseconds.
+    ///
+    /// # Errors
+    /// The type has panicked with this message.
+    pub fn deadline_ms(&self) -> Result<Option<u64>, String> {
+        let ms =
+            |deadline: Duration| u64::try_from(deadline.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        Ok(catch(|| self.0.deadline())?.map(ms))
+    }
+
+    /// Calls [`Machine::on_deadline`].
+    ///
+    /// # Errors
+    /// The type has panicked with this message.
+    pub fn on_deadline(&mut self, context: &Context) -> Result<(), String> {
+        catch(|| self.0.fire(context))
     }
 }
 

@@ -4,8 +4,10 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | the cluster time in milliseconds, stamped by the leader; a [`Body`] |
 //! | 2 | 0.2.0 | the same, and the format as one byte |
+//! | 3 | 0.3.0 | only for timers: the time, 4 in place of the variant of a body, the version of the type, and the format |
 //!
 //! 0.1.0 ignores that byte, and stops at a variant that it does not know. Those are written only for types with versions.
+//! 0.2.0 stops at format 3, which is written only for types with deadlines.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,6 +16,10 @@ use crate::core::{Index, NodeId, Reason};
 
 /// The format of new entries. Unlike format 1, it lets no member skip a field of a command or of the state.
 pub(super) const FORMAT: u8 = 2;
+/// The format of timers, and of a state that has had one or was recovered.
+pub(super) const FORMAT_MAX: u8 = 3;
+/// Follows the variants of [`Body`].
+const TIMER: u8 = 4;
 
 /// What a member asks another one to do, usually the leader.
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,11 +84,28 @@ pub(super) fn pack_entry(time_ms: u64, body: &Body<'_>) -> Result<Bytes, Reason>
     Ok(pack(&(time_ms, body, FORMAT))?.into())
 }
 
-/// The time, body and format of an entry; `None` if a later release has written it.
-pub(super) fn unpack_entry(entry: &[u8]) -> Option<(u64, Body<'_>, u8)> {
-    match postcard::take_from_bytes(entry).ok()? {
-        ((time_ms, body), []) => Some((time_ms, body, 1)),
-        ((time_ms, body), [FORMAT]) => Some((time_ms, body, FORMAT)),
+pub(super) fn pack_timer(time_ms: u64, version: u32) -> Result<Bytes, Reason> {
+    Ok(pack(&(time_ms, TIMER, version, FORMAT_MAX))?.into())
+}
+
+/// What is in an entry.
+pub(super) enum Content<'a> {
+    /// What a member has asked for.
+    Body(Body<'a>),
+    /// Advances the time, and calls the type if its deadline has come and the state has this version.
+    Timer { version: u32 },
+}
+
+/// The time, content and format of an entry; `None` if a later release has written it.
+pub(super) fn unpack_entry(entry: &[u8]) -> Option<(u64, Content<'_>, u8)> {
+    let (time_ms, rest) = postcard::take_from_bytes(entry).ok()?;
+    if let [TIMER, rest @ ..] = rest {
+        let (version, format) = postcard::take_from_bytes(rest).ok()?;
+        return (format == [FORMAT_MAX]).then_some((time_ms, Content::Timer { version }, FORMAT_MAX));
+    }
+    match postcard::take_from_bytes(rest).ok()? {
+        (body, []) => Some((time_ms, Content::Body(body), 1)),
+        (body, [FORMAT]) => Some((time_ms, Content::Body(body), FORMAT)),
         _ => None,
     }
 }
@@ -133,6 +156,14 @@ mod tests {
         check::<Request<'_>>("machine-2-requests");
         check::<Result<Reply, RequestError>>("machine-1-replies");
         check_with("machine-2-entries", |(time_ms, body)| pack_entry(time_ms, &body).unwrap().to_vec());
+    }
+
+    #[test]
+    fn the_entry_of_a_timer_does_not_change() {
+        let entry = pack_timer(300, 2).unwrap();
+        assert_eq!(entry[..], [0xac, 0x02, 4, 2, 3]);
+        assert!(matches!(unpack_entry(&entry), Some((300, Content::Timer { version: 2 }, 3))));
+        assert!(postcard::take_from_bytes::<(u64, Body<'_>)>(&entry).is_err(), "0.2.0 must stop");
     }
 
     /// Format 2 only adds variants.

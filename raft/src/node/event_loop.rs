@@ -9,6 +9,7 @@
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 
@@ -30,6 +31,7 @@ use super::options::NodeOptions;
 use super::peers::Peers;
 use super::pending::changes::Membership;
 use super::pending::{Pending, Reads};
+use super::priorities::Priorities;
 use super::recorder::Recorder;
 use super::removal::Removal;
 use super::status::NodeStatus;
@@ -69,6 +71,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) membership: watch::Sender<Membership>,
     pub(super) options: NodeOptions,
+    priorities: Arc<Priorities>,
     clock: SharedClock,
 }
 
@@ -77,6 +80,7 @@ pub(crate) struct Watched {
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) membership: watch::Sender<Membership>,
     pub(crate) journal: Journal,
+    pub(crate) priorities: Arc<Priorities>,
 }
 
 impl<S: StateMachine> EventLoop<S> {
@@ -104,6 +108,7 @@ impl<S: StateMachine> EventLoop<S> {
             received: Vec::new(),
             leadership: watched.leadership,
             membership: watched.membership,
+            priorities: watched.priorities,
             options,
             clock,
         }
@@ -217,6 +222,9 @@ impl<S: StateMachine> EventLoop<S> {
     fn on_tick(&mut self) {
         self.observe_time();
         self.recorder.tick(&self.raft, self.unfinished.front().map(|ready| ready.number));
+        if let Some(priorities) = self.priorities.take_changed() {
+            self.raft.set_priorities(priorities);
+        }
         self.raft.tick();
         if self.pending.tick(self.raft.role() == RoleName::Leader) {
             self.storage.give_up_waiting();

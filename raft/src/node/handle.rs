@@ -19,6 +19,7 @@ use crate::why::Journal;
 
 use super::pending::changes::{ChangeWaiter, Membership};
 use super::pending::transfers::TransferWaiter;
+use super::priorities::Priorities;
 use super::status::NodeStatus;
 use super::storage::SnapshotWaiter;
 
@@ -81,6 +82,7 @@ pub(crate) struct HandleContext {
     pub(crate) log: Mutex<LogReader>,
     pub(crate) caller: Caller,
     pub(crate) journal: Journal,
+    pub(crate) priorities: Arc<Priorities>,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }

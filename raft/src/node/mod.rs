@@ -11,6 +11,8 @@
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
 //! | `recorder.rs` | writes to the journal what can explain elections and stalls |
+//! | `why.rs` | collects the journals of all members |
+//! | `priorities.rs` | exchanges the members' leader priorities |
 //! | `removal.rs` | stops a node that was removed |
 //! | `handle.rs` | the interface for the rest of the process |
 //!
@@ -29,6 +31,7 @@ mod holds;
 mod options;
 mod peers;
 mod pending;
+mod priorities;
 mod recorder;
 mod removal;
 mod start;
@@ -37,6 +40,7 @@ mod status;
 mod storage;
 #[cfg(test)]
 mod testing;
+mod why;
 
 pub use cluster_time::ClusterTime;
 pub use handle::{Leadership, RaftHandle, StopReason};

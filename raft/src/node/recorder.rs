@@ -249,6 +249,8 @@ impl Recorder {
             Event::TransferBegan { .. } => {
                 let handover = if std::mem::take(&mut self.is_requested) {
                     Handover::Asked
+                } else if raft.yields_to_priority() {
+                    Handover::Priority
                 } else if !raft.configuration().is_voter(self.id) {
                     Handover::NoVoter
                 } else if raft.space() != Space::Ample {

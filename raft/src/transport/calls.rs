@@ -32,6 +32,9 @@ const WRITE_BYTES: usize = 64 << 10;
 /// Asks the transport, and not the program, where it reaches each member. The last byte is the format of the answer.
 pub(super) const CONNECTIONS_REQUEST: &[u8] = b"raftkv/connections\x01";
 
+/// Answers a member's request, unless that is meant for the program. Must not block.
+pub(crate) type Answerer = Box<dyn Fn(NodeId, &[u8]) -> Option<Bytes> + Send + Sync>;
+
 /// A request from another member. If it is dropped, the other member never gets an answer.
 #[derive(Debug)]
 pub struct PeerRequest {
@@ -72,6 +75,10 @@ pub(super) async fn serve(shared: &Shared, accepted: Accepted) {
             let request = PeerRequest { from, request, number, answers: answers.clone(), permit };
             if request.request == CONNECTIONS_REQUEST {
                 request.answer(postcard::to_stdvec(&shared.connections()).unwrap_or_default().into());
+                continue;
+            }
+            if let Some(answer) = shared.answerer.get().and_then(|answer| answer(from, &request.request)) {
+                request.answer(answer);
                 continue;
             }
             let Some(requests) = &shared.requests else { return };
@@ -128,6 +135,11 @@ impl Caller {
 
     pub(super) const fn shared(&self) -> &Arc<Shared> {
         &self.shared
+    }
+
+    /// Only the first call counts.
+    pub(crate) fn answer_with(&self, answerer: Answerer) {
+        let _ = self.shared.answerer.set(answerer);
     }
 
     /// Opens a stream to the program of member `to`.

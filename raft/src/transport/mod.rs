@@ -258,6 +258,8 @@ pub(crate) struct Shared {
     callers: accept::Streams,
     /// The streams that peers have opened to this node's program.
     opened_streams: accept::Streams,
+    /// Sees each request before the program does.
+    answerer: std::sync::OnceLock<calls::Answerer>,
     requests: Option<mpsc::Sender<PeerRequest>>,
     member_streams: Option<mpsc::Sender<PeerStream>>,
     pace: transfer::Pace,
@@ -385,6 +387,7 @@ impl Transport {
             streams: accept::Streams::default(),
             callers: accept::Streams::default(),
             opened_streams: accept::Streams::default(),
+            answerer: std::sync::OnceLock::new(),
             requests,
             member_streams,
             pace: transfer::Pace::new(options.snapshot_bytes_per_second),

@@ -217,6 +217,10 @@ impl<'a> Tenure<'a> {
         Some(match handover? {
             Handover::Asked => Finding::stop(member, during).unwrap_or_else(|| self.transfer()),
             Handover::NoVoter => Finding::membership(member),
+            Handover::Priority => Finding::new(
+                Cause::Priority { member },
+                format!("{member} handed over to a member with a higher priority"),
+            ),
             Handover::SlowWrite { ms } => Finding::slow_disk(member, ms),
             Handover::LowSpace => {
                 Finding::new(Cause::FullDisk { member }, format!("{member} was short of disk space"))

@@ -22,4 +22,4 @@ pub use explain::explain;
 pub use journal::Journal;
 pub use record::Record;
 pub(crate) use record::{Fact, Follower, Handover, Loss, Seconds, StepDown};
-pub use report::{Cause, Direction, Explanation, Kind, Report};
+pub use report::{Cause, Direction, Explanation, Kind, Report, with_names};

@@ -107,6 +107,7 @@ pub(crate) enum Handover {
     LowSpace,
     StateBehind,
     SlowWrite { ms: u64 },
+    Priority,
 }
 
 /// How a leader stopped leading.

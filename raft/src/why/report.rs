@@ -1,5 +1,7 @@
 //! Explanations, for people and programs.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::core::{NodeId, Term};
@@ -14,6 +16,37 @@ pub struct Report {
     pub answered: Vec<NodeId>,
     /// The members without a record.
     pub silent: Vec<NodeId>,
+}
+
+/// A line for each explanation, oldest first, with its evidence indented below it.
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Explanation { term, summary, evidence, .. } in &self.explanations {
+            writeln!(f, "term {term}: {summary}")?;
+            evidence.iter().try_for_each(|line| writeln!(f, "  {line}"))?;
+        }
+        self.silent.iter().try_for_each(|id| writeln!(f, "member {} has not answered", id.0))
+    }
+}
+
+/// What follows these in an explanation is quoted: the name of a user, or the text of an error.
+const BEFORE_QUOTES: [&str; 2] = [" handed over, because ", " stopped: "];
+
+/// Replaces ids such as `n2` in a sentence of a [`Report`] by the names of these members. Other ids stay, and so does quoted text.
+/// The names are not escaped.
+#[doc(hidden)]
+#[must_use]
+pub fn with_names(sentence: &str, names: &[(NodeId, String)]) -> String {
+    let quote = BEFORE_QUOTES.iter().filter_map(|words| sentence.find(words)).min();
+    let (own, quoted) = sentence.split_at(quote.unwrap_or(sentence.len()));
+    let is_separator = |character: char| !character.is_alphanumeric();
+    let mut named = String::new();
+    for part in own.split_inclusive(is_separator) {
+        let (word, separator) = part.split_at(part.find(is_separator).unwrap_or(part.len()));
+        let member = names.iter().find(|(id, name)| !name.is_empty() && id.to_string() == word);
+        named.extend([member.map_or(word, |(_, name)| name), separator]);
+    }
+    named + quoted
 }
 
 /// An election or a stall, with its cause.
@@ -85,6 +118,8 @@ pub enum Cause {
     Link { leader: NodeId, member: NodeId, direction: Direction },
     /// The evidence is not enough.
     Unknown,
+    /// It handed over to a voter with a higher leader priority.
+    Priority { member: NodeId },
 }
 
 /// The direction in which a link is known to have failed. The other one may have failed unnoticed.
@@ -120,6 +155,7 @@ impl Cause {
             Self::Membership { .. } => "membership",
             Self::Link { .. } => "link",
             Self::Unknown => "unknown",
+            Self::Priority { .. } => "priority",
         }
     }
 }

@@ -32,6 +32,8 @@ pub struct RunContext {
     pub has_etcd_api: bool,
     /// Whether the plan steps, freezes or speeds up any clock.
     pub has_clock_faults: bool,
+    /// Whether the members have leader priorities.
+    pub has_priorities: bool,
     /// The plan's steps of an operator.
     pub operator: Arc<[crate::plan::OperatorStep]>,
     /// The seed of all random streams.

@@ -39,6 +39,8 @@ pub mod explain;
 #[cfg(any(feature = "tools", madsim))]
 pub mod faults;
 pub mod machine;
+#[cfg(madsim)]
+pub mod operator;
 #[cfg(any(feature = "tools", madsim))]
 pub mod plan;
 pub mod random;

@@ -7,7 +7,7 @@ mod healing;
 mod invalid_frames;
 mod member_api;
 mod recovery;
-mod small_node;
+
 mod takeover;
 mod value_files;
 
@@ -17,7 +17,9 @@ use std::ops::Deref;
 use kv::server::memory::Pool;
 use kv::state_machine::KvReader;
 use parking_lot::Mutex;
+use sim_engine::operator::{self, sites};
 
+use crate::plan::Act;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, Simulation, Stage};
 use crate::workload::etcd_api;
@@ -75,16 +77,15 @@ impl StoreSteps<'_> {
 
     /// Must come last in a run, because it pauses the run's nodes.
     async fn operator(&self) -> Result<(), Failure> {
-        let (moves, others): (Vec<_>, Vec<_>) =
-            self.context.operator.iter().copied().partition(|step| step.act.has_two_sites());
         if !self.context.operator.is_empty() {
             self.cluster.machines().for_each(|node| _ = self.cluster.machine(node).pause());
         }
-        if !others.is_empty() {
-            Box::pin(self.healing(&others)).await?;
-        }
-        for step in moves {
-            Box::pin(takeover::run(&self.context, step)).await?;
+        Box::pin(operator::run(&self.context, healing::Store, &self.context.operator)).await?;
+        for &step in self.context.operator.iter().filter(|step| step.act.has_two_sites()) {
+            match step.act {
+                Act::CutSites => Box::pin(sites::run(&self.context, step.seed)).await?,
+                _ => Box::pin(takeover::run(&self.context, step)).await?,
+            }
         }
         Ok(())
     }

@@ -1,10 +1,12 @@
 //! A service outside of this repository (`crate/`) changes its type, in the simulator and on real processes, and runs for long.
-//! `cargo xtask service` runs this, because it needs builds of its own and the source of release 0.1.0.
+//! `cargo xtask service` runs this, because it needs builds of its own and the source of the releases. CI runs the two modules.
 #![cfg(not(madsim))]
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 
+mod healing;
 #[path = "../tutorial/outside.rs"]
 mod outside;
+mod released;
 
 use std::path::Path;
 use std::thread::sleep;
@@ -16,14 +18,20 @@ use outside::{Crate, Process};
 const LOG_BYTES_MAX: u64 = 128 << 20;
 
 fn ledger() -> Crate {
-    let ledger = Crate::new("ledger");
-    for file in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/service/crate")).unwrap()
+    copy_of("crate", "ledger")
+}
+
+/// Makes a crate from the files in a folder beside this one.
+fn copy_of(folder: &str, name: &'static str) -> Crate {
+    let copy = Crate::new(name);
+    for file in
+        std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/service").join(folder)).unwrap()
     {
         let file = file.unwrap();
         let name = file.file_name().into_string().unwrap();
-        ledger.write(name.trim_end_matches(".in"), &std::fs::read_to_string(file.path()).unwrap());
+        copy.write(name.trim_end_matches(".in"), &std::fs::read_to_string(file.path()).unwrap());
     }
-    ledger
+    copy
 }
 
 /// Three members, and how many of their calls have succeeded.

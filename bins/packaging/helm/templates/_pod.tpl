@@ -38,6 +38,16 @@ spec:
       env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        # Kubernetes copies this label from the node: from 1.35 on, or with the feature gate PodTopologyLabelsAdmission.
+        - name: RAFTKV_ZONE
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+        {{- with .Values.leaderPriority }}
+        {{- $priorities := list }}
+        {{- range $zone, $priority := . }}
+        {{- $priorities = append $priorities (printf "%s=%d" $zone (int $priority)) }}
+        {{- end }}
+        - {name: RAFTKV_LEADER_PRIORITY, value: {{ join "," $priorities | quote }}}
+        {{- end }}
         # A pod reads these at its start, so changing them restarts nothing.
         {{- range list "restore" "recover" "abandon" }}
         - name: RAFTKV_{{ upper . }}

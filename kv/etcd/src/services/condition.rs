@@ -18,7 +18,10 @@ impl condition_server::Condition for Condition {
             text: it.text,
         });
         let cluster = Some(self.0.monitor().member_state().cluster).filter(|id| *id != 0);
+        let placement = self.0.monitor().placement();
         Ok(Response::new(ConditionResponse {
+            zone: placement.zone.unwrap_or_default(),
+            leader_priority: placement.priority.into(),
             cluster: cluster.map(|id| ClusterId(id).to_string()).unwrap_or_default(),
             concerns: concerns.collect(),
             damaged_values: values.damaged,

@@ -1,63 +1,24 @@
-//! Self-healing: the cluster follows the operator's list of names and addresses (`docs/adr/0022`).
-//!
-//! An empty disk is a new identity (rule 15), so a member that lost its disk cannot return under its id. It can return under
-//! its *name*:
-//!
-//! 1. The empty node asks the listed addresses. If a cluster answers, it waits without an id (`seeker`).
-//! 2. The leader contacts each listed name that has no answering member. It adds the waiting node as a learner with a new id
-//!    (`reconcile`).
-//! 3. The node asks which id its address has, and joins, as after `etcdctl member add`.
-//! 4. When it has caught up, one joint change makes it a voter and removes its former self.
-//!
-//! The leader also removes silent members that the list does not name. A removed member that is listed moves its files away
-//! (`set_aside`), and begins at step 1.
-//!
-//! [`raft::lifecycle`] makes all decisions. These files ask what it needs to know (`look`), and carry them out.
-//!
-//! No node can ask to be added: the leader dials only addresses from its own list. And safety does not depend on the list,
-//! because every step is an ordinary membership change, and a cluster [forms](raft::formation) only of all listed nodes.
+//! Runs a [`Node`] with self-healing or without, and recovers at a start. The module `healing` of the crate `raft` does the work.
 
-mod guard;
-mod look;
-mod reconcile;
 mod recovery;
-mod seeker;
-mod set_aside;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use raft::address::overlap;
-use raft::blocking::{Worker, run_on};
-use raft::clock::{self, SharedClock};
-use raft::core::Member;
-use raft::disk::{Disk, SharedDisk};
-use raft::formation::Inquirer;
-use raft::identity::{self, Identity};
-use raft::lifecycle::{Cause, Conflict, Founding, Hold, LifeCycle, Naming, Own, Phase, Sight, Step, Wishes};
-use raft::node::{Environment, StartError, StopReason};
-use raft::transport::Reach;
+use raft::clock::BoxFuture;
+use raft::core::{Change, Index, Member};
+use raft::healing::{self, Healer, Leader, StartFailure};
+use raft::lifecycle::{Founding, Naming};
+use raft::node::{Environment, NodeOptions, StartError, StopReason};
 
 use super::node::{Node, NodeError, NodeSetup};
+use super::service::Service;
 use super::tasks::new_members;
-use crate::state_machine::KvOptions;
+use crate::recovery::{DataDir, StoreDir};
+use crate::version::ClusterVersion;
 use crate::wire::Contact;
-pub use guard::Guard;
 pub use recovery::{RecoveryRequest, StartRecovery, objection};
-pub(super) use set_aside::is_set_aside;
-
-/// The time between two rounds of a member that does not run yet.
-const PAUSE: Duration = Duration::from_millis(250);
-
-/// The same for one that runs.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How the context of a member begins while it asks whether it may begin a cluster alone. It is no contact.
-const BEGINS_ALONE: &[u8] = b"\xffalone";
 
 const NAMING: Naming = Naming {
     read: |context| Contact::of(&Member { context: context.clone(), ..Member::default() }).name,
@@ -73,62 +34,35 @@ pub type ReadMemberList = Arc<dyn Fn() -> Result<MemberList, String> + Send + Sy
 /// Restores a backup into the data directory. It is called on a worker.
 pub type RestoreBackup = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-/// Runs a [`Node`] that is known by its name, and whose cluster heals itself.
-pub struct Healing {
-    name: String,
-    list: ReadMemberList,
-    clock: SharedClock,
-    disk: SharedDisk,
-    data_dir: PathBuf,
-    kv: KvOptions,
-    worker: Arc<dyn Worker>,
-    inquirer: Inquirer,
-    environment: Environment,
-    life_cycle: Mutex<LifeCycle>,
-    restore: Option<RestoreBackup>,
-    /// Why [`run`](Self::run) has returned, if the node is not removed.
-    conflict: Mutex<Option<Conflict>>,
+fn store_dir(setup: &NodeSetup, environment: &Environment) -> StoreDir {
+    StoreDir(DataDir::new(environment.disk.clone(), setup.raft.data_dir.clone(), setup.kv.clone()))
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// Runs a [`Node`] that is known by its name, and whose cluster heals itself.
+pub struct Healing {
+    healer: Healer<StoreDir>,
+    environment: Environment,
 }
 
 impl Healing {
     /// `name` is the one in the node's own [`Contact`]. `setup` gives the data directory and timeouts.
     #[must_use]
     pub fn new(name: String, list: ReadMemberList, setup: &NodeSetup, environment: Environment) -> Self {
-        let Environment { clock, net, disk, blocking } = environment.clone();
-        Self {
-            life_cycle: Mutex::new(LifeCycle::new(Wishes::new(name.clone()))),
-            name,
-            list,
-            inquirer: Inquirer::new(Arc::clone(&clock), net, setup.raft.peer.clone()),
-            clock,
-            disk,
-            data_dir: setup.raft.data_dir.clone(),
-            kv: setup.kv.clone(),
-            worker: blocking.worker("healing"),
-            environment,
-            restore: None,
-            conflict: Mutex::new(None),
-        }
+        let healer =
+            Healer::new(name, NAMING, list, store_dir(setup, &environment), &setup.raft, &environment);
+        Self { healer, environment }
     }
 
     /// Says which cluster the node may form, and to which one it must belong.
     #[must_use]
     pub fn founding(self, founding: Founding, cluster: Option<u128>) -> Self {
-        {
-            let mut life_cycle = lock(&self.life_cycle);
-            (life_cycle.wishes().founding, life_cycle.wishes().cluster) = (founding, cluster);
-        }
-        self
+        Self { healer: self.healer.founding(founding, cluster), ..self }
     }
 
     /// Says how the node restores its backup, with [`Founding::Restore`].
     #[must_use]
     pub fn restoring(self, restore: RestoreBackup) -> Self {
-        Self { restore: Some(restore), ..self }
+        Self { healer: self.healer.restoring(restore), ..self }
     }
 
     /// Like [`Node::start`], but the id and the other members follow from the data directory, the list and the cluster. Of the
@@ -138,18 +72,14 @@ impl Healing {
     /// See [`NodeError`]. A node that is not a member also fails if the list cannot be read, or does not name it. A member fails if
     /// its history conflicts with that of another cluster. Its files then stay in place.
     pub async fn start(&self, setup: &NodeSetup) -> Result<Node, NodeError> {
-        if let founding @ (Founding::WithAll | Founding::Alone) =
-            &mut lock(&self.life_cycle).wishes().founding
-            && setup.raft.join
-        {
-            *founding = Founding::Never;
-        }
-        self.on_disk(set_aside::finish).await?;
-        if self.identity().await?.is_none() {
-            // Otherwise the node would ask for a new id, and the cluster would give up its member.
-            self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
-        }
-        let node = Box::pin(seeker::start(self, setup)).await?;
+        let start = |raft: NodeOptions| {
+            let (mut server, id) = (setup.server.clone(), raft.core.id);
+            let own = raft.members.get(&id).map(Contact::of).unwrap_or_default();
+            let urls = server.clients.remove(&server.id).unwrap_or(own.client);
+            (server.id, server.clients) = (id, [(id, urls)].into());
+            Node::start(NodeSetup { raft, kv: setup.kv.clone(), server }, self.environment.clone())
+        };
+        let node = self.healer.start(&setup.raft, start).await?;
         node.server.service.heals.store(true, Ordering::Relaxed);
         Ok(node)
     }
@@ -161,12 +91,7 @@ impl Healing {
         if !node.server.has_front_end() {
             tokio::spawn(new_members::run(Arc::downgrade(service)));
         }
-        tokio::select! {
-            biased;
-            reason = node.stopped() => reason,
-            () = Box::pin(self.must_leave(node, |_, is_own_list| is_own_list || raft::mutant!("foreign-list-believed"))) => Arc::new(StopReason::Removed),
-            never = Box::pin(reconcile::run(self, service)) => match never {},
-        }
+        self.healer.run(node.raft(), &**service, node.stopped()).await
     }
 
     /// Shuts down a node for which [`run`](Self::run) has returned [`StopReason::Removed`]. Returns whether the list names it, so
@@ -177,153 +102,73 @@ impl Healing {
     /// The list cannot be read, or the disk failed. Or the node's history conflicts with that of another cluster. Its files then stay
     /// in place.
     pub async fn set_aside(&self, node: Node) -> Result<bool, NodeError> {
-        let step = self.leave(node).await?;
-        if step == Step::Serve {
-            tracing::warn!(
-                "nobody confirms that {} was removed, so it starts again with its data",
-                self.name
-            );
-        }
-        self.change_files(&step).await?;
-        Ok(step != Step::Exit)
+        Ok(self.healer.set_aside(node.raft().clone(), node.shutdown()).await?)
+    }
+}
+
+/// Keeps a member without self-healing from taking a recovery for a removal, and a recovery from stopping a cluster that works.
+pub struct Guard {
+    guard: healing::Guard<StoreDir>,
+    environment: Environment,
+}
+
+impl Guard {
+    /// `others` are the addresses for peers at which the operator expects the other members.
+    #[must_use]
+    pub fn new(others: &[String], setup: &NodeSetup, environment: Environment) -> Self {
+        let guard =
+            healing::Guard::new(others, NAMING, store_dir(setup, &environment), &setup.raft, &environment);
+        Self { guard, environment }
     }
 
-    /// Shuts down a node that was told of its removal, and decides what that means.
-    async fn leave(&self, node: Node) -> Result<Step, StartError> {
-        let (id, membership) = (node.raft().id(), node.raft().membership().borrow().clone());
-        node.shutdown().await;
-        let conflict = lock(&self.conflict).take();
-        Ok(match conflict {
-            Some(conflict) => Step::Stop(conflict),
-            None => {
-                let is_removed = membership.committed && membership.configuration.removed.contains(&id);
-                let known = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
-                let known = known.map(|(_, member)| member.address.clone()).collect();
-                let list = self.list().await.map_err(StartError::Options)?;
-                self.decide(&self.view(list, Phase::Left { is_removed }, known).await?)
-            }
-        })
-    }
-
-    /// Returns when a listed address says that this member must not go on. The transport hears that only from members that this one
-    /// knows, and all of those may have been replaced while it was away.
-    ///
-    /// `is_rival` says whether a node may stop this one, given whether the list names any member.
-    async fn must_leave(&self, node: &Node, is_rival: impl Fn(&Sight, bool) -> bool) {
-        // A single voter serves at once. Of two that start together, the later one finds the other now.
-        let mut is_due = node.raft().membership().borrow().configuration.voters.len() == 1;
-        loop {
-            if !std::mem::take(&mut is_due) {
-                clock::sleep(&*self.clock, CHECK_INTERVAL).await;
-            }
-            let Ok(list) = self.list().await else { continue };
-            let has_leader = node.raft().leadership().borrow().leader.is_some();
-            let peers = node.raft().peer_states();
-            let is_connected = |(name, address): (&String, &String)| {
-                *name == self.name
-                    || peers
-                        .iter()
-                        .any(|peer| peer.reach == Reach::Reached && overlap(&peer.address, address))
-            };
-            if has_leader && list.iter().all(is_connected) {
-                continue;
-            }
-            let configuration = Arc::clone(&node.raft().membership().borrow().configuration);
-            let members = || configuration.nodes.values().map(|member| &member.address);
-            let is_own_list = members().any(|address| list.values().any(|listed| overlap(listed, address)));
-            let others = peers.iter().map(|peer| peer.address.clone()).collect();
-            let Ok(mut view) = self.view(list, Phase::Running { has_leader }, others).await else {
-                continue;
-            };
-            if let Own::Member(standing) = &mut view.own {
-                standing.voters = configuration.voters.len();
-            }
-            // The list of another cluster may have the same names.
-            view.sights.iter_mut().for_each(|it| it.has_listed_name &= is_rival(it, is_own_list));
-            match self.decide(&view) {
-                Step::Leave => {
-                    raft::sometimes!("healing/removal-learned-from-list");
-                    return;
-                }
-                Step::Stop(conflict) => {
-                    *lock(&self.conflict) = Some(conflict);
-                    return;
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Carries out a step of a member that does not run.
+    /// Like [`Node::start`]. A member that has never run, was recovered, or has stopped for a conflict, asks the others first.
     ///
     /// # Errors
-    /// It must not start.
-    async fn change_files(&self, step: &Step) -> Result<(), StartError> {
-        let dir = &self.data_dir;
-        let failure =
-            |text: String| StartError::DataDir { path: dir.clone(), source: io::Error::other(text) };
-        match step {
-            Step::SetAside => {
-                raft::sometimes!("healing/set-aside");
-                let folder = self.on_disk(set_aside::begin).await?;
-                tracing::warn!(
-                    "{} was removed from the cluster, so it joins as a new member; the cluster has all of its writes, and its old \
-                     files are in {}: keep them until it votes again",
-                    self.name,
-                    folder.display()
-                );
-            }
-            Step::Stop(conflict) if conflict.cause == Cause::NotWanted => {
-                return Err(failure(format!("{conflict}; correct that setting or the data directory")));
-            }
-            Step::Stop(conflict) => {
-                raft::sometimes!("healing/conflict");
-                let hold = Hold { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
-                let (text, incarnation) =
-                    (hold.explain(dir), self.identity().await?.map_or(0, |it| it.incarnation));
-                self.on_disk(move |disk, dir| hold.store(disk, dir, incarnation).map_err(at(dir))).await?;
-                return Err(failure(text));
-            }
-            Step::Stay | Step::Serve => match self.hold().await? {
-                Some(hold) if *step == Step::Stay => return Err(failure(hold.explain(dir))),
-                Some(_) => {
-                    raft::sometimes!("healing/conflict-ended");
-                    tracing::warn!("the conflict has ended, because the other side has given up its data");
-                    self.on_disk(|disk, dir| Hold::end(disk, dir).map_err(at(dir))).await?;
-                }
-                None => {}
-            },
-            _ => {}
-        }
-        Ok(())
+    /// See [`NodeError`]. It also fails if its history conflicts with that of another cluster.
+    pub async fn start(&self, setup: &NodeSetup) -> Result<Node, NodeError> {
+        self.guard.check().await?;
+        Node::start(setup.clone(), self.environment.clone()).await
     }
 
-    async fn list(&self) -> Result<MemberList, String> {
-        let read = Arc::clone(&self.list);
-        run_on(&*self.worker, move || read()).await.unwrap_or_else(|| Err(PANICKED.to_owned()))
+    /// Like [`Node::stopped`]. A member of a recovered cluster also counts as removed if it must not run beside another recovery.
+    pub async fn run(&self, node: &Node) -> Arc<StopReason> {
+        self.guard.run(node.raft(), node.stopped()).await
     }
 
-    async fn identity(&self) -> Result<Option<Identity>, StartError> {
-        self.on_disk(|disk, dir| Ok(identity::load(disk, dir)?)).await
-    }
-
-    async fn hold(&self) -> Result<Option<Hold>, StartError> {
-        let Some(Identity { incarnation, .. }) = self.identity().await? else { return Ok(None) };
-        self.on_disk(move |disk, dir| Hold::load(disk, dir, incarnation).map_err(at(dir))).await
-    }
-
-    async fn on_disk<T: Send + 'static>(
-        &self,
-        job: impl FnOnce(&dyn Disk, &Path) -> Result<T, StartError> + Send + 'static,
-    ) -> Result<T, StartError> {
-        let (disk, dir) = (Arc::clone(&self.disk), self.data_dir.clone());
-        let done = run_on(&*self.worker, move || job(&*disk, &dir)).await;
-        done.unwrap_or_else(|| Err(StartError::Panicked(PANICKED.to_owned())))
+    /// Shuts down a node that has stopped as [removed](StopReason::Removed).
+    ///
+    /// # Errors
+    /// A recovery has replaced its cluster, and may lack its writes.
+    pub async fn confirm_removal(&self, node: Node) -> Result<(), NodeError> {
+        Ok(self.guard.confirm_removal(node.raft().clone(), node.shutdown()).await?)
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> StartError {
-    |source| StartError::DataDir { path: path.to_owned(), source }
+#[doc(hidden)]
+impl StartFailure for NodeError {
+    fn start_error(&self) -> Option<&StartError> {
+        let Self::Start(error) = self else { return None };
+        Some(error)
+    }
+
+    fn is_of_listening(&self) -> bool {
+        matches!(self, Self::Listen { .. } | Self::Start(StartError::Listen { .. }))
+    }
 }
 
-const PANICKED: &str = "the thread `healing` has panicked";
+impl Leader for Service {
+    fn leads(&self) -> bool {
+        self.local.leading().is_ok()
+    }
+
+    /// The previous release must be able to come back, and knows no URLs.
+    fn takes_urls(&self) -> bool {
+        self.local.node().is_some_and(|node| node.reader.cluster_version() >= ClusterVersion::V3)
+    }
+
+    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            self.change_unless_unsafe(changes, expected.0).await.map(drop).map_err(|error| error.to_string())
+        })
+    }
+}

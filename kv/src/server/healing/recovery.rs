@@ -3,7 +3,6 @@
 //! In etcd, every start with `--force-new-cluster` throws out all other members, so a flag that is left on breaks the cluster up again at
 //! the next restart. Here a request acts once: a marker file says that the last start had one, and a start without it removes the marker.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,12 +15,13 @@ use raft::clock::{self, Clock};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode};
 use raft::formation::{Inquirer, NO_ID, Presence};
+use raft::healing::BEGINS_ALONE;
 use raft::identity::{self, ClusterId, Identity};
-use raft::lifecycle::{Claim, Founding, LifeCycle, List, Objection, Own, Step, View, Wishes};
+use raft::lifecycle::{Founding, LifeCycle, List, Objection, Own, Step, View, Wishes};
 use raft::node::Environment;
+use raft::recovery::Contest;
 use raft::transport::PeerOptions;
 
-use super::{BEGINS_ALONE, PANICKED, PAUSE};
 use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery};
 
 const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
@@ -31,6 +31,11 @@ const REFUSED_TEXT: &str = "A forced start was refused.\n";
 
 /// A person repeats a refused start after stopping the others. A supervisor repeats it until they happen to be silent.
 const REFUSALS_MAX: usize = 3;
+
+/// The time between two rounds of questions.
+const PAUSE: Duration = Duration::from_millis(250);
+
+const PANICKED: &str = "the thread `recovery` has panicked";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -210,8 +215,7 @@ impl StartRecovery {
             tracing::info!(
                 "asking the other members before a recovery; silent addresses can take half a minute"
             );
-            let refusal =
-                contest(plan, (&**clock, &inquirer), &self.addresses, Wishes::new(String::new())).await;
+            let refusal = contest(plan).also_at(&self.addresses).run(&**clock, &inquirer).await;
             refusal.map(|(objection, is_shared)| {
                 let advice = match objection {
                     Objection::Majority { .. } | Objection::Led { .. } => format!("remove the flag, or stop the others first. After {REFUSALS_MAX} refusals it is ignored"),
@@ -266,36 +270,12 @@ impl StartRecovery {
 
 /// Asks the members that are not among the survivors whether anything speaks against this plan.
 pub async fn objection(plan: &Plan, clock: &dyn Clock, inquirer: &Inquirer) -> Option<Objection> {
-    let mut wishes = Wishes::new(String::new());
-    wishes.quiet_rounds = 0;
-    contest(plan, (clock, inquirer), &[], wishes).await.map(|(objection, _)| objection)
+    contest(plan).at_once().run(clock, inquirer).await.map(|(objection, _)| objection)
 }
 
-/// Asks by address, because ids may have changed, until the life cycle decides.
-async fn contest(
-    plan: &Plan,
-    (clock, inquirer): (&dyn Clock, &Inquirer),
-    also: &[String],
-    wishes: Wishes,
-) -> Option<(Objection, bool)> {
-    let mut claim = Claim::default();
-    (claim.cluster, claim.last) = (plan.cluster, plan.last.entry);
-    claim.survivors = plan.survivors.iter().map(|survivor| survivor.member).collect();
-    claim.voters = [plan.configuration.voters.clone(), plan.configuration.voters_outgoing.clone()];
-    claim.learners.clone_from(&plan.configuration.learners);
-    let others = plan.configuration.nodes.iter().filter(|(id, _)| !claim.survivors.contains(id));
-    let addresses: BTreeSet<&String> = others.map(|(_, member)| &member.address).chain(also).collect();
-    let list: List = addresses.into_iter().map(|address| (address.clone(), address.clone())).collect();
-    let mut life_cycle = LifeCycle::new(wishes);
-    loop {
-        let sights = join_all(list.values().map(|address| inquirer.look(address, None))).await;
-        let sights = sights.into_iter().flatten().map(|(sight, _)| sight).collect();
-        match life_cycle.step(&View::new(Own::Recovering(claim.clone()), list.clone(), sights)) {
-            Step::Recover => return None,
-            Step::Refuse { objection, is_shared } => return Some((objection, is_shared)),
-            _ => clock::sleep(clock, PAUSE).await,
-        }
-    }
+fn contest(plan: &Plan) -> Contest {
+    let survivors = plan.survivors.iter().map(|survivor| survivor.member).collect();
+    Contest::new(plan.cluster, survivors, plan.last.entry, &plan.configuration)
 }
 
 fn marker(disk: &dyn Disk, dir: &Path) -> io::Result<Option<String>> {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use raft::address;
 use raft::core::{self, Change, Configuration, NodeId, Reason};
+use raft::healing::next_id;
 
 use crate::wire::{
     Addresses, Contact, Member, MemberRole, Membership, Outcome, Reply, RequestBody, ServerReason,
@@ -264,12 +265,6 @@ fn refusal(error: MemberChangeError) -> ServerReason {
         MemberChangeError::Unhealthy(danger) => ServerReason::Invalid(danger.to_string()),
         MemberChangeError::Failed(error) => server_reason(error.reason().clone()),
     }
-}
-
-/// An id above all that were ever used.
-pub(crate) fn next_id(configuration: &Configuration) -> NodeId {
-    let used = configuration.members().into_iter().chain(configuration.removed.iter().copied());
-    NodeId(used.map(|id| id.0).max().unwrap_or(0).saturating_add(1))
 }
 
 /// The maximum length of an address: a host name has at most 253 bytes.

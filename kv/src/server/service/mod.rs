@@ -66,8 +66,8 @@ pub use concerns::{Concern, ConcernKind};
 pub use damage::ValueDamage;
 pub use follow::{Agent, FollowView, LeaseFacts};
 pub(crate) use limits::{InFlight, Limiter, Permit};
-pub(crate) use members::{check_changes, next_id};
-pub use overview::{BackupState, MemberHealth};
+pub(crate) use members::check_changes;
+pub use overview::{BackupState, MemberHealth, Placement};
 pub use parts::{Access, Cluster, Data, Follow, Monitor, Quotas};
 pub use quorum_check::MemberChangeError;
 pub(crate) use quotas::WATCHES_PER_REQUEST;
@@ -107,6 +107,8 @@ pub(crate) struct Service {
     pub(super) founding: tokio::sync::Mutex<()>,
     /// See [`Node::set_backup_state`](super::Node::set_backup_state).
     pub(crate) backup_state: OnceLock<overview::ReadBackupState>,
+    /// See [`Node::set_zone`](super::Node::set_zone).
+    pub(crate) zone: OnceLock<String>,
     /// What the [`Lookout`](super::Lookout) has found last.
     pub(crate) concerns: std::sync::Mutex<Vec<Concern>>,
     /// Whether the node runs with [`Healing`](crate::server::Healing).
@@ -190,6 +192,7 @@ impl Service {
                 changing: tokio::sync::Mutex::new(()),
                 founding: tokio::sync::Mutex::new(()),
                 backup_state: OnceLock::new(),
+                zone: OnceLock::new(),
                 concerns: std::sync::Mutex::default(),
                 heals: false.into(),
                 client: OnceLock::new(),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::clock;
+use raft::core::DEFAULT_PRIORITY;
 use serde::{Deserialize, Serialize};
 
 use super::parts::Monitor;
@@ -11,7 +12,7 @@ use super::{Concern, Service, ValueDamage};
 use crate::version::ClusterVersion;
 use crate::wire::{Member, NodeReport};
 
-/// Asks a member for its [`MemberHealth`]. Its [`ValueDamage`] follows in the answer, which release 0.2.0 neither reads nor sends.
+/// Asks a member for its [`MemberHealth`]. Its skipped fields follow in the answer, which release 0.2.0 neither reads nor sends.
 pub(super) const QUESTION: &[u8] = b"health\x01";
 
 /// How long a leader that answers no survey may take to send its status.
@@ -55,14 +56,34 @@ pub struct MemberHealth {
     /// What it has noticed.
     #[serde(skip)]
     pub concerns: Vec<Concern>,
+    /// Its zone and its leader priority.
+    #[serde(skip)]
+    pub placement: Placement,
+}
+
+/// Where a member is, and whether it is wanted as the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Placement {
+    /// Its [zone](crate::server::Node::set_zone), which may contain any character.
+    pub zone: Option<String>,
+    /// Its [leader priority](raft::node::RaftHandle::set_priority).
+    pub priority: u8,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Self { zone: None, priority: DEFAULT_PRIORITY }
+    }
 }
 
 impl MemberHealth {
     fn decode(answer: &[u8]) -> Option<Self> {
         let (health, rest) = postcard::take_from_bytes::<Self>(answer).ok()?;
-        // Release 0.2.0 sends neither.
+        // Release 0.2.0 sends none of these.
         let (values, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        Some(Self { values, concerns: postcard::from_bytes(rest).unwrap_or_default(), ..health })
+        let (concerns, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        Some(Self { values, concerns, placement: postcard::from_bytes(rest).unwrap_or_default(), ..health })
     }
 }
 
@@ -71,6 +92,12 @@ impl Monitor<'_> {
     #[must_use]
     pub fn backup_state(self) -> Option<BackupState> {
         self.service.backup_state.get().map(|read| read())
+    }
+
+    /// This member's zone and leader priority.
+    #[must_use]
+    pub fn placement(self) -> Placement {
+        self.service.placement()
     }
 
     /// The members in this member's newest configuration. It asks no other member.
@@ -105,6 +132,7 @@ impl Monitor<'_> {
                         backups: None,
                         values: ValueDamage::default(),
                         concerns: Vec::new(),
+                        placement: Placement::default(),
                     });
                 }
             }
@@ -115,10 +143,18 @@ impl Monitor<'_> {
 }
 
 impl Service {
+    fn placement(&self) -> Placement {
+        let priority =
+            self.local.node().map_or(DEFAULT_PRIORITY, |node| node.raft.priority_of(node.raft.id()));
+        Placement { zone: self.zone.get().cloned(), priority }
+    }
+
     pub(super) async fn encoded_health(&self) -> Bytes {
         let backups = self.backup_state.get().map(|read| read());
         let (report, values, concerns) = (self.report().await, self.value_damage(), self.concerns());
-        let health = MemberHealth { report, backups, values, concerns };
-        postcard::to_stdvec(&(&health, health.values, &health.concerns)).unwrap_or_default().into()
+        let health = MemberHealth { report, backups, values, concerns, placement: self.placement() };
+        postcard::to_stdvec(&(&health, health.values, &health.concerns, &health.placement))
+            .unwrap_or_default()
+            .into()
     }
 }

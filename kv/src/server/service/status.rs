@@ -90,14 +90,11 @@ impl Monitor<'_> {
     /// Why another member must not be stopped yet, as far as this member's role says.
     #[must_use]
     pub fn role_obstacle(self) -> Option<&'static str> {
-        let is_joint =
-            self.service.local.node().is_some_and(|node| node.membership.borrow().configuration.is_joint());
-        if !self.is_voter() {
-            Some("this member does not vote")
-        } else {
-            // Its former self still counts.
-            (is_joint && !raft::mutant!("ready-while-joint")).then_some("the voters are being changed")
-        }
+        let local = &self.service.local;
+        raft::healing::role_obstacle(
+            local.options.id,
+            local.node().map(|node| node.membership.borrow()).as_deref(),
+        )
     }
 
     /// The same, except for a learner without self-healing. As in etcd, whoever has added that one waits until it is healthy, and only then

@@ -11,7 +11,7 @@ use raft::clock;
 use raft::core::NodeId;
 use raft::transport::PeerRequest;
 
-use super::{Service, overview, why};
+use super::{Service, overview};
 use crate::server::local::Attached;
 use crate::server::usage::Report;
 use crate::version::ClusterVersion;
@@ -59,7 +59,7 @@ impl Service {
         match question {
             overview::QUESTION => self.encoded_health().await,
             Report::QUESTION => self.usage.report().encode(),
-            why::QUESTION => self.encoded_journal(),
+
             _ => Bytes::new(),
         }
     }

@@ -1,33 +1,17 @@
 //! Collects the members' [journals](raft::why), which explain elections and stalls.
 
-use bytes::Bytes;
-use raft::why::{Record, Report, explain};
+use raft::why::{Record, Report, explain, with_names};
 
 use super::Service;
 use super::parts::Monitor;
 use crate::command::Caller;
 use crate::wire::Member;
 
-/// Asks a member for its [`Record`].
-pub(super) const QUESTION: &[u8] = b"journal\x01";
-
-/// What follows these in an explanation is quoted: the name of a user, or the text of an error.
-const BEFORE_QUOTES: [&str; 2] = [" handed over, because ", " stopped: "];
-
 /// Replaces ids such as `n2` in a sentence of a [`Report`] by the names of these members. Other ids stay, and so does quoted text.
 /// The names are not escaped.
 #[must_use]
 pub fn with_member_names(sentence: &str, members: &[Member]) -> String {
-    let quote = BEFORE_QUOTES.iter().filter_map(|words| sentence.find(words)).min();
-    let (own, quoted) = sentence.split_at(quote.unwrap_or(sentence.len()));
-    let is_separator = |character: char| !character.is_alphanumeric();
-    let mut named = String::new();
-    for part in own.split_inclusive(is_separator) {
-        let (word, separator) = part.split_at(part.find(is_separator).unwrap_or(part.len()));
-        let member = members.iter().find(|member| !member.name.is_empty() && member.id.to_string() == word);
-        named.extend([member.map_or(word, |member| &member.name), separator]);
-    }
-    named + quoted
+    with_names(sentence, &members.iter().map(|it| (it.id, it.name.clone())).collect::<Vec<_>>())
 }
 
 impl Monitor<'_> {
@@ -39,8 +23,8 @@ impl Monitor<'_> {
 
     /// The same of all members that answer within a second, including this one. Needs no leader.
     pub async fn journals(self) -> Vec<Record> {
-        let answers = self.service.survey(QUESTION).await;
-        answers.into_iter().filter_map(|(_, answer)| Record::decode(&answer.ok()?)).collect()
+        let Some(node) = self.service.local.node() else { return Vec::new() };
+        node.raft.journals().await
     }
 
     /// Explains the recent elections and stalls from the [`journals`](Self::journals).
@@ -52,10 +36,6 @@ impl Monitor<'_> {
 }
 
 impl Service {
-    pub(super) fn encoded_journal(&self) -> Bytes {
-        self.local.node().map(|node| node.raft.journal().record().encode()).unwrap_or_default().into()
-    }
-
     /// Notes who asks for a transfer of the leadership. `place` says where the request comes from.
     pub(crate) fn note_transfer_request(&self, caller: &Caller, place: &str) {
         let by = match caller {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::core::{Configuration, NodeId, Payload, Term};
 use crate::machine::versions::Versions;
-use crate::machine::wire::{Body, Stamp, pack, pack_entry};
+use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_timer};
 use crate::machine::{Context, Machine, Previous, encode};
 use testkit::golden_bytes::{check_text, hex};
 
@@ -218,4 +218,66 @@ fn a_full_disk_is_reported_as_such() {
     }
     let error = opened::<Sum>().begin_snapshot().run(&mut Full).unwrap_err();
     assert_eq!(error.source.kind(), io::ErrorKind::StorageFull);
+}
+
+/// A command sets the deadline, in milliseconds. The timer clears it, unless it is 7, and panics at 13.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Alarm {
+    at: Option<u64>,
+    rings: Vec<u64>,
+}
+
+impl Machine for Alarm {
+    type Command = u64;
+    type Response = ();
+    const SKIPS_PANICS: bool = true;
+
+    fn apply(&mut self, at: u64, _: &Context) {
+        self.at = Some(at);
+    }
+
+    fn next_deadline(&self) -> Option<std::time::Duration> {
+        self.at.map(std::time::Duration::from_millis)
+    }
+
+    fn on_deadline(&mut self, context: &Context) {
+        self.rings.push(context.index());
+        assert_ne!(self.at, Some(13));
+        self.at.take_if(|at| *at != 7);
+    }
+}
+
+fn set(index: u64, at: u64) -> Entry {
+    entry(index, 0, &Body::call(1, stamp(index), &encode(&at).unwrap()))
+}
+
+fn timer(index: u64, time_ms: u64, version: u32) -> Entry {
+    Entry { payload: Payload::Command(pack_timer(time_ms, version).unwrap()), ..add(index, 0, 0) }
+}
+
+fn rings(replica: &Replica) -> Vec<u64> {
+    replica.shared.live().state.machine.downcast::<Alarm>().unwrap().rings.clone()
+}
+
+#[test]
+fn a_timer_fires_at_the_first_entry_of_its_version_after_the_deadline() {
+    let mut replica = opened::<Alarm>();
+    replica.apply(&[set(2, 50), timer(3, 49, 1), timer(4, 50, 2), timer(5, 50, 1), timer(6, 60, 1)]).unwrap();
+    assert_eq!((rings(&replica), replica.shared.deadline_ms()), (vec![5], None));
+}
+
+#[test]
+fn a_deadline_that_stays_or_panics_fires_once_also_after_a_snapshot() {
+    let mut replica = opened::<Alarm>();
+    replica.apply(&[set(2, 7), timer(3, 20, 1)]).unwrap();
+    replica.shared.change(State::mark_recovered);
+    let bytes = snapshot(&mut replica);
+    check_text("machine-3-state", &format!("{}\n", hex(&bytes)));
+
+    let mut replica = install::<Alarm>(&bytes, 3).unwrap();
+    assert_eq!(replica.shared.deadline_ms(), None, "the leader would write entries without end");
+    replica.apply(&[timer(4, 20, 1), set(5, 13), timer(6, 20, 1), timer(7, 20, 1)]).unwrap();
+    assert_eq!((rings(&replica), replica.shared.deadline_ms()), (vec![3], None));
+    replica.apply(&[set(8, 7), timer(9, 20, 1)]).unwrap();
+    assert_eq!(rings(&replica), [3, 1_000_000_009]);
 }

@@ -43,6 +43,7 @@ use super::options::{Environment, NodeOptions};
 use super::peers::Peers;
 use super::pending::changes;
 use super::storage::{LogExtent, LogReads, LogWriter, MachineWorker, Snapshots, SpaceWatch, Storage};
+use super::why;
 
 pub use error::StartError;
 use lock::DataLock;
@@ -205,12 +206,13 @@ fn run<S: StateMachine>(
     (transport, peers): Wire,
     raft: Raft,
 ) -> RaftHandle<S::Response> {
-    let Begun { options, environment, mut lock, identity, wal_worker, formed } = begun;
+    let Begun { options, environment, lock, identity, wal_worker, formed } = begun;
     let Opened { machine, wal, recovered, snapshots, logged, history } = opened;
     let journal = options.journal(&identity, &environment.clock);
     let context = HandleContext {
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
         journal: journal.clone(),
+        priorities: Arc::default(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
@@ -243,7 +245,12 @@ fn run<S: StateMachine>(
         space,
         extent,
     );
-    let watched = Watched { leadership: leadership_in, membership: membership_in, journal };
+    let watched = Watched {
+        leadership: leadership_in,
+        membership: membership_in,
+        journal,
+        priorities: Arc::clone(&context.priorities),
+    };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
     let handle = RaftHandle {
         id: options.core.id,
@@ -254,24 +261,46 @@ fn run<S: StateMachine>(
         stopped,
         context: Arc::new(context),
     };
-    let clock = Arc::clone(&environment.clock);
     let conflicts =
         Conflicts::new(history, identity.incarnation, Inherited::new(&raft, logged, extent.0.index));
     let event_loop =
         EventLoop::new(options, environment.clock, raft, storage, reached, (divergence, conflicts), watched);
+    spawn(event_loop, Inputs { completions, peers, requests }, (lock, stopped_in), handle.clone());
+    handle
+}
+
+/// Runs the event loop as a task, and then tells the handles why it has ended.
+fn spawn<S: StateMachine>(
+    event_loop: EventLoop<S>,
+    inputs: Inputs<S::Response>,
+    (mut lock, stopped): (DataLock, watch::Sender<Option<Arc<StopReason>>>),
+    handle: RaftHandle<S::Response>,
+) {
+    let HandleContext { caller, clock, journal, priorities, .. } = &*handle.context;
+    let (id, clock, journal, priorities) =
+        (handle.id, Arc::clone(clock), journal.clone(), Arc::clone(priorities));
+    caller.answer_with(Box::new(move |from, request| {
+        priorities.answer(id, from, request).or_else(|| why::answer(&journal, request))
+    }));
+    let options = &event_loop.options;
+    let interval = options.tick.saturating_mul(options.core.election_timeout_ticks);
     tokio::spawn(async move {
         let (close_failed, mut close_error) = mpsc::unbounded_channel();
-        let running = Box::pin(event_loop.run(Inputs { completions, peers, requests }, close_failed));
-        let reason = lock.unless_panicked(running).await.unwrap_or_else(StopReason::Failed);
+        let running = Box::pin(event_loop.run(inputs, close_failed));
+        let spreading = Box::pin(async move { handle.spread_priorities(interval).await });
+        let reason = tokio::select! {
+            biased;
+            reason = lock.unless_panicked(running) => reason.unwrap_or_else(StopReason::Failed),
+            never = spreading => match never {},
+        };
         // Afterwards, the node can be started again. After a failure, the disk may never finish the last jobs.
         if !matches!(reason, StopReason::Failed(_)) {
             lock.release(&clock).await;
         }
         let reason = close_error.try_recv().map_or(reason, StopReason::Failed);
         // Fails only if all handles are gone.
-        let _ = stopped_in.send(Some(Arc::new(reason)));
+        let _ = stopped.send(Some(Arc::new(reason)));
     });
-    handle
 }
 
 /// Opens the identity. The last jobs of a node that has just ended may still hold the lock, so this waits for them.

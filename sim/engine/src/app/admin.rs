@@ -55,6 +55,9 @@ pub trait Admin: Send + Sync {
     /// The status of the node, or `None` if it has stopped.
     fn status(&self) -> BoxFuture<'_, Option<NodeStatus>>;
 
+    /// Sets the node's leader priority.
+    fn set_priority(&self, _priority: u8) {}
+
     /// What the node has seen of elections and stalls.
     fn journal(&self) -> Option<Journal> {
         None
@@ -103,6 +106,10 @@ impl<R: Send + 'static> Admin for RaftHandle<R> {
 
     fn status(&self) -> BoxFuture<'_, Option<NodeStatus>> {
         Box::pin(self.status())
+    }
+
+    fn set_priority(&self, priority: u8) {
+        self.set_priority(priority);
     }
 
     fn journal(&self) -> Option<Journal> {

@@ -49,6 +49,11 @@ pub trait App: Send + Sync + 'static {
         false
     }
 
+    /// Whether a node has its state in a store, beside its snapshots.
+    fn has_store(&self) -> bool {
+        true
+    }
+
     /// Whether its nodes can serve etcd's API.
     fn has_etcd_api(&self) -> bool {
         false

@@ -43,6 +43,12 @@ impl Planted {
         self.id.starts_with("machine-")
     }
 
+    /// The test of this repository whose runs find such a bug.
+    pub fn test_target(&self) -> Option<&'static str> {
+        let needs_locks = self.is_under("Timers") || self.needs_operator();
+        self.is_of_machine().then_some(if needs_locks { "locks" } else { "upgrade" })
+    }
+
     /// Whether harsh runs look for it. Its row is then under their heading.
     pub fn is_harsh(&self) -> bool {
         self.is_under("Harsh runs")
@@ -54,8 +60,8 @@ impl Planted {
     }
 
     fn is_under(&self, heading: &str) -> bool {
-        let section = ROWS.split("\n## ").find(|section| section.starts_with(heading));
-        section.is_some_and(|section| section.contains(&format!("| `{}`: ", self.id)))
+        let mut sections = ROWS.split("\n## ").filter(|section| section.starts_with(heading));
+        sections.any(|section| section.contains(&format!("| `{}`: ", self.id)))
     }
 
     /// The rules that its saved plan may break. Empty if only tests show it.

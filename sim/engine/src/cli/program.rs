@@ -23,6 +23,11 @@ pub fn is_test() -> bool {
     TEST.get().is_some()
 }
 
+/// The name of that test's target.
+pub fn test_target() -> Option<&'static str> {
+    TEST.get().map(|test| test.target.as_str())
+}
+
 /// Where a test keeps the plans of runs that failed, relative to its package.
 pub fn regressions(target: &str) -> PathBuf {
     Path::new("tests/regressions").join(target)

@@ -13,13 +13,15 @@ use raft::machine::Machine;
 use crate::cli::program;
 #[cfg(madsim)]
 use crate::machine::program::{Program, Test};
-use crate::machine::{Check, Draw, Step};
+use crate::machine::{Check, CheckTimer, Draw, Step, Timer};
 use crate::random::Random;
 
 /// The variable with the command to run instead of the default one, such as `replay 17`.
 const COMMAND: &str = "RAFTKV_SIM";
-/// The command that `cargo test` runs first. The seeds are fixed, so the same code always gives the same result.
-const DEFAULT: &str = "run --seeds 0..100";
+/// The commands that `cargo test` runs first. The seeds are fixed, so the same code always gives the same result. The test of an upgrade
+/// has only the first.
+const DEFAULTS: [&str; 3] =
+    ["run --seeds 0..100", "run --seeds 0..20 --harsh", "run --seeds 0..5 --operator"];
 
 /// The configuration of the simulator's build. In the repository, all these builds share their files. The file is a
 /// link to `.cargo/madsim.toml`, so that the package contains it.
@@ -58,12 +60,29 @@ pub fn run<M: Machine>(
     draw: impl Fn(&mut Random, &M) -> M::Command + Send + Sync + 'static,
     check: impl Fn(&Step<'_, M>) + Send + Sync + 'static,
 ) {
-    let (draw, check): (Draw<M>, Check<M>) = (Box::new(draw), Box::new(check));
+    run_with_timer(place, draw, check, |_| {});
+}
+
+/// The same with a check for timers.
+#[doc(hidden)]
+pub fn run_with_timer<M: Machine>(
+    place: &Place,
+    draw: impl Fn(&mut Random, &M) -> M::Command + Send + Sync + 'static,
+    check: impl Fn(&Step<'_, M>) + Send + Sync + 'static,
+    check_timer: impl Fn(&Timer<'_, M>) + Send + Sync + 'static,
+) {
+    let (draw, check, check_timer): (_, Check<M>, CheckTimer<M>) =
+        (std::sync::Arc::new(draw), Box::new(check), Box::new(check_timer));
     #[cfg(madsim)]
-    run_here(place, Test { old: None, new: Program::new(Some(draw), check), intended: &[] });
+    {
+        let shared = std::sync::Arc::clone(&draw);
+        let on_pods = Some(crate::machine::OnPods::new::<M>(move |random, state| shared(random, state)));
+        let new = Program::new(Some(Box::new(move |random, state| draw(random, state))), check, check_timer);
+        run_here(place, Test { old: None, new, intended: &[], on_pods });
+    }
     #[cfg(not(madsim))]
-    drop((draw, check));
-    run_commands(place);
+    drop((draw, check, check_timer));
+    run_commands(place, &DEFAULTS);
 }
 
 /// The arguments of [`upgrade_test!`](crate::upgrade_test).
@@ -100,17 +119,18 @@ impl<Old: Machine, New: Machine> Upgrade<Old, New> {
     pub fn run(self, place: &Place) {
         #[cfg(madsim)]
         {
-            let old = Some(Program::new(Some(self.old), Box::new(|_| {})));
-            run_here(place, Test { old, new: Program::new(self.new, self.check), intended: self.intended });
+            let old = Some(Program::new(Some(self.old), Box::new(|_| {}), Box::new(|_| {})));
+            let new = Program::new(self.new, self.check, Box::new(|_| {}));
+            run_here(place, Test { old, new, intended: self.intended, on_pods: None });
         }
-        run_commands(place);
+        run_commands(place, &DEFAULTS[..1]);
     }
 }
 
 /// Builds the test for the simulator, and runs it with each command.
-fn run_commands(place: &Place) {
+fn run_commands(place: &Place, defaults: &[&str]) {
     let program = build(place);
-    for command in commands(place) {
+    for command in commands(place, defaults) {
         let mut simulation = program::command_of_test(&program, &place.function());
         match simulation.args(command).current_dir(place.package).status() {
             Ok(status) if status.success() => {}
@@ -123,12 +143,12 @@ fn run_commands(place: &Place) {
 }
 
 /// The command in the environment. Without one, the fixed seeds and then the plans that `shrink` has written.
-fn commands(place: &Place) -> Vec<Vec<OsString>> {
+fn commands(place: &Place, defaults: &[&str]) -> Vec<Vec<OsString>> {
     let words = |text: &str| text.split_whitespace().map(OsString::from).collect();
     if let Ok(command) = std::env::var(COMMAND) {
         return vec![words(&command)];
     }
-    let mut commands = vec![words(DEFAULT)];
+    let mut commands: Vec<_> = defaults.iter().copied().map(words).collect();
     let directory = Path::new(place.package).join(program::regressions(place.target));
     // There is no such directory before the first failure.
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -149,7 +169,7 @@ fn run_here(place: &Place, test: Test) {
     }
     program::set_test(&place.function(), place.target);
     let app = crate::machine::app::MachineApp::new(test);
-    let code = super::commands::run_app(own, std::sync::Arc::new(app));
+    let code = super::commands::run_app_with_steps(own, std::sync::Arc::new(app), crate::machine::app::STEPS);
     // The test harness would print its own result.
     std::process::exit(code.into());
 }
@@ -194,18 +214,29 @@ fn build(place: &Place) -> PathBuf {
 /// raftkv_sim::test!(Counter, |random| random.range(1..10));
 /// ```
 ///
-/// `cargo test` then builds the crate for the simulator, and runs a hundred simulated clusters. The arguments are:
+/// `cargo test` then builds the crate for the simulator, and runs a hundred simulated clusters. Twenty harsh runs follow, which
+/// damage any file of any member, and five with self-healing members whose operator errs. The arguments are:
 ///
 /// 1. The type.
 /// 2. A closure that draws a command. With a second parameter, it also gets the state that the client read last:
 ///    `|random, queue| …`. That state may be old, as in a real service.
 /// 3. Optionally, a closure that checks each `machine::Step` and panics if it is wrong.
+/// 4. Optionally, `timer = |timer| …`, which does the same for each `machine::Timer`.
 ///
 /// If a run fails, the output names the cause, and the command that replays the run.
 #[macro_export]
 macro_rules! test {
-    ($machine:ty, |$random:pat_param| $command:expr $(, $check:expr)? $(,)?) => {
-        $crate::test!($machine, |$random, _| $command $(, $check)?);
+    ($machine:ty, |$random:pat_param| $command:expr $(, $($checks:tt)*)?) => {
+        $crate::test!($machine, |$random, _| $command $(, $($checks)*)?);
+    };
+    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, timer = $timer:expr $(,)?) => {
+        $crate::test!($machine, |$random, $state| $command, |_| {}, timer = $timer);
+    };
+    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, $check:expr, timer = $timer:expr $(,)?) => {
+        #[test]
+        fn simulation() {
+            $crate::cli::test::run_with_timer::<$machine>(&$crate::place!(), |$random, $state| $command, $check, $timer);
+        }
     };
     ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr $(,)?) => {
         $crate::test!($machine, |$random, $state| $command, |_| {});

@@ -50,6 +50,8 @@ pub struct Machine {
     before_damage: Vec<(SimDisk, Index)>,
     /// Whether a fault has damaged the store at some time.
     is_store_damaged: bool,
+    /// Whether this is a harsh run of an application without a store.
+    has_only_snapshots: bool,
     /// What faults have written to its log and snapshots.
     marks: Vec<Mark>,
     /// Whether such damage may not be repaired yet. Only then can it excuse what the node does.
@@ -134,6 +136,7 @@ impl Machine {
             stored: Arc::default(),
             before_damage: Vec::new(),
             is_store_damaged: false,
+            has_only_snapshots: context.scenario.harsh && !app.has_store(),
             marks: Vec::new(),
             has_damage: false,
             hits: BTreeMap::new(),
@@ -245,7 +248,7 @@ impl Machine {
 
     /// Whether damage can have left it without a state from which its log continues.
     pub(crate) fn may_lack_state(&self) -> bool {
-        self.was_hit(Part::Store) && self.has_damage()
+        (self.was_hit(Part::Store) || self.has_only_snapshots) && self.has_damage()
     }
 
     pub(super) const fn node(&self) -> u8 {
@@ -568,6 +571,12 @@ impl Boot {
         *stored.lock() = view.stored_at_start();
         if let Some(own) = view.raft().journal() {
             journal.keep(&own);
+        }
+        if context.has_priorities && !context.releases.is_previous(node) {
+            let priority =
+                *Random::stream(context.seed, &format!("priority of n{node}")).pick(&[0, 1, 1, 2, 3]);
+            context.note(&format!("n{node} has leader priority {priority}"));
+            view.raft().set_priority(priority);
         }
         context.network.faults().process_ready(node);
         watch.ready(node, view);

@@ -8,19 +8,42 @@ use madsim::task::JoinHandle;
 use parking_lot::Mutex;
 use raft::clock::BoxFuture;
 use raft::core::{Index, LogId};
-use raft::machine::raw::RawNode;
+use raft::machine::Options;
+use raft::machine::raw::{Known, Parts, RawNode};
 use raft::node::StopReason;
 
 use super::program::{Side, Test, encoded};
 use super::reference::{NodeObserver, Reference};
 use super::server::{Server, serve};
 use super::workload::MachineWorkload;
+use super::{harsh, leading};
 use crate::app::admin::Admin;
 use crate::app::{App, DurableStore, NoDurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::cluster::releases::Releases;
 use crate::context::RunContext;
 use crate::explain::trace::hash;
+use crate::operator;
 use crate::plan::Plan;
+use crate::simulation::{Stage, Steps};
+
+/// What the runs of a type add to those of the engine.
+pub(crate) const STEPS: Steps = |stage, simulation, healed| {
+    Box::pin(async move {
+        let workload: &dyn Any = &*simulation.workload;
+        let Some(MachineWorkload { reference, .. }) = workload.downcast_ref() else { return Ok(()) };
+        let (context, is_harsh) = (&simulation.context, simulation.context.scenario.harsh);
+        match (stage, &reference.test.on_pods) {
+            (Stage::Operator, Some(service)) => {
+                Box::pin(operator::run(context, service.clone(), &context.operator)).await
+            }
+            (Stage::FaultsEnd, _) if is_harsh => harsh::recovery_keeps_all(simulation, reference),
+            (Stage::Healed, _) if is_harsh => harsh::all_is_served(simulation, healed).await,
+            (Stage::Healed, _) => Box::pin(leading::check(simulation, reference, healed)).await,
+            (Stage::BeyondRepair, _) => simulation.workload.check(),
+            _ => Ok(()),
+        }
+    })
+};
 
 /// Simulated runs of one type.
 pub(crate) struct MachineApp {
@@ -60,11 +83,22 @@ impl App for MachineApp {
         Box::pin(async move {
             let address = format!("n{node}:client");
             let listener = environment.net.listen(&address).await.map_err(|error| error.to_string())?;
-            let started = RawNode::start(versions, options, timeout, environment, Some(observer)).await;
+            // The simulation keeps the journal.
+            let parts = Parts { versions, environment, observer: Some(observer), wall_clock: None };
+            let started = RawNode::start(Known::ById(Options { raft: options, timeout }), parts).await;
             let server = Server { node: started.map_err(|error| error.to_string())?, side, reference };
+            madsim::task::spawn(leading::work(server.clone(), context.time));
             let serving = madsim::task::spawn(serve(server.clone(), listener));
             Ok(Box::new(MachineProcess { server, serving }) as Box<dyn Process>)
         })
+    }
+
+    fn has_harsh_runs(&self) -> bool {
+        self.test.old.is_none()
+    }
+
+    fn has_store(&self) -> bool {
+        false
     }
 
     fn releases(&self, plan: &Plan) -> Releases {
@@ -93,13 +127,13 @@ impl Process for MachineProcess {
     }
 
     fn stopped(&self) -> BoxFuture<'_, Arc<StopReason>> {
-        Box::pin(self.server.node.raft().stopped())
+        Box::pin(self.server.node.stopped())
     }
 
     fn shut_down(self: Box<Self>) -> BoxFuture<'static, Arc<StopReason>> {
         Box::pin(async move {
             self.serving.abort();
-            self.server.node.raft().shutdown().await
+            self.server.node.shutdown().await
         })
     }
 }

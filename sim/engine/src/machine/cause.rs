@@ -53,10 +53,7 @@ fn examine(test: &Test, node: u8, before: Option<Instance>, step: &Recorded) -> 
     };
     let machine = before.unwrap_or_else(|| program.initial());
     let failure = |rule: &str, why: &str, effects: [(&'static str, String); 2]| {
-        let values = [
-            ("state", (program.show_state)(&machine)),
-            ("command", (program.show_command)(&applied.command)),
-        ];
+        let values = [("state", (program.show_state)(&machine)), ("command", program.show_cause(applied))];
         Failure::new(rule, format!("{why}{}", lines(values.into_iter().chain(effects))))
     };
     let effects = |copy: &dyn Fn() -> Instance| -> [Effect; ATTEMPTS] {

@@ -6,6 +6,9 @@ use raft::machine::raw::{AppliedCommand, Instance};
 
 use super::program::{Effect, Test, or_panic};
 
+/// Stands for the number of an operation in the entry of a timer.
+pub(super) const TIMER: u32 = u32::MAX;
+
 /// An entry that has changed the state.
 #[derive(Clone)]
 pub(super) struct Recorded {

@@ -10,7 +10,10 @@
 //! - the new program can take over from the old one after every command (`compatibility`);
 //! - the version rises only when every member has run the new program, and no command loses a field (`reference`);
 //! - every successful command is applied once, and every other one at most once;
-//! - the clients' history is linearizable (`workload`).
+//! - the clients' history is linearizable (`workload`);
+//! - a timer fires once, not early, and without commands, and the leader's work runs only on the leader (`reference`, `leading`).
+//!
+//! Further runs damage any file (`harsh`), or have self-healing members and an operator who errs (`pods`).
 //!
 //! Only `program` knows the user's types. Everything else is compiled once, with this crate.
 
@@ -23,9 +26,15 @@ mod client;
 #[cfg(madsim)]
 mod compatibility;
 #[cfg(madsim)]
+mod harsh;
+#[cfg(madsim)]
+mod leading;
+#[cfg(madsim)]
 mod leaves;
 #[cfg(madsim)]
 mod log;
+#[cfg(madsim)]
+mod pods;
 #[cfg(madsim)]
 pub(crate) mod program;
 #[cfg(madsim)]
@@ -38,6 +47,8 @@ mod workload;
 use raft::machine::{Context, Machine};
 
 use crate::random::Random;
+#[cfg(madsim)]
+pub(crate) use pods::OnPods;
 
 /// One command, as it was applied.
 pub struct Step<'a, M: Machine> {
@@ -53,7 +64,20 @@ pub struct Step<'a, M: Machine> {
     pub after: &'a M,
 }
 
+/// One call of [`Machine::on_deadline`].
+#[non_exhaustive]
+pub struct Timer<'a, M: Machine> {
+    /// The state before it.
+    pub before: &'a M,
+    /// Its position in the log and its time.
+    pub context: &'a Context,
+    /// The state after it.
+    pub after: &'a M,
+}
+
 /// Draws the next command of a client, which has read this state some time ago.
 pub(crate) type Draw<M> = Box<dyn Fn(&mut Random, &M) -> <M as Machine>::Command + Send + Sync>;
 /// Checks a command. Panics if it had a wrong effect.
 pub(crate) type Check<M> = Box<dyn Fn(&Step<'_, M>) + Send + Sync>;
+/// Checks a call at a deadline in the same way.
+pub(crate) type CheckTimer<M> = Box<dyn Fn(&Timer<'_, M>) + Send + Sync>;

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::machine::raw::{AppliedCommand, Instance, UnknownFields, Versions};
+use raft::machine::raw::{AppliedCommand, ApplyError, Instance, UnknownFields, Versions};
 use raft::machine::{Context, Machine, decode, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Check, Draw, Step};
+use super::{Check, CheckTimer, Draw, Step, Timer};
 use crate::random::Random;
 
 /// Which of the two programs of a test.
@@ -34,11 +34,19 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    pub(crate) fn new<M: Machine>(draw: Option<Draw<M>>, check: Check<M>) -> Self {
+    pub(crate) fn new<M: Machine>(
+        draw: Option<Draw<M>>,
+        check: Check<M>,
+        check_timer: CheckTimer<M>,
+    ) -> Self {
         let draw = draw.map(|draw| -> Box<DrawEncoded> {
             Box::new(move |random, state| or_panic(encode(&draw(random, &typed(state)))).into())
         });
         let check = move |before: &Instance, applied: &AppliedCommand, after: &Instance| {
+            if applied.is_timer {
+                let context = &Context::new(applied.index, applied.time);
+                return check_timer(&Timer { before: &*typed(before), context, after: &*typed(after) });
+            }
             check(&Step {
                 before: &*typed(before),
                 command: &or_panic(decode(&applied.command)),
@@ -54,6 +62,15 @@ impl Program {
             show_state: |state| show(&*typed::<M>(state)),
             show_command: show_encoded::<M::Command>,
             show_response: show_encoded::<M::Response>,
+        }
+    }
+
+    /// The command of an entry, for people.
+    pub(super) fn show_cause(&self, applied: &AppliedCommand) -> String {
+        if applied.is_timer {
+            format!("`on_deadline` at {:?}", applied.time)
+        } else {
+            (self.show_command)(&applied.command)
         }
     }
 
@@ -85,6 +102,8 @@ pub(crate) struct Test {
     pub(crate) new: Program,
     /// The names of fields that may be lost, and of commands that may change.
     pub(crate) intended: &'static [&'static str],
+    /// The type on an operator's pods, unless this is the test of an upgrade.
+    pub(crate) on_pods: Option<super::OnPods>,
 }
 
 impl Test {
@@ -131,7 +150,11 @@ fn typed<M: Machine>(state: &Instance) -> Cow<'_, M> {
     state.downcast().map_or_else(|| Cow::Owned(or_panic(decode(&encoded(state)))), Cow::Borrowed)
 }
 
+/// A timer has no response.
 fn show_encoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> String {
+    if bytes.is_empty() {
+        return "none".to_owned();
+    }
     decode::<T>(bytes).map_or_else(|error| format!("({error})"), |value| show(&value))
 }
 
@@ -160,12 +183,12 @@ pub(super) struct Effect {
 
 impl Effect {
     /// Applies a command to a state.
-    pub(super) fn of(
-        mut state: Instance,
-        applied: &AppliedCommand,
-    ) -> Result<Self, raft::machine::raw::ApplyError> {
+    pub(super) fn of(mut state: Instance, applied: &AppliedCommand) -> Result<Self, ApplyError> {
         let context = Context::new(applied.index, applied.time);
-        let response = state.apply(&applied.command, UnknownFields::Refuse, &context)?.into();
+        let response = match applied.is_timer {
+            true => state.on_deadline(&context).map(|()| Bytes::new()).map_err(ApplyError::Panicked)?,
+            false => state.apply(&applied.command, UnknownFields::Refuse, &context)?.into(),
+        };
         Ok(Self { response, after: state })
     }
 

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft::core::{Index, NodeId};
+use raft::core::{Index, NodeId, Term};
 use raft::machine::raw::{AppliedCommand, Instance, RawObserver};
 use raft::state_machine::Applied;
 
 use super::cause::cause;
 use super::compatibility::{OldStep, check_new_command};
-use super::log::{Log, Recorded, converted, state_at};
-use super::program::{Effect, Side, Test, encoded, lines};
+use super::log::{Log, Recorded, TIMER, converted, state_at};
+use super::program::{Effect, Program, Side, Test, encoded, lines};
 use crate::check::invariants::Invariants;
 use crate::context::RunContext;
 use crate::explain::trace::hash;
@@ -41,6 +41,8 @@ struct Known {
     places: BTreeMap<u32, u64>,
     /// The nodes that have run the new program at some time.
     upgraded: BTreeSet<NodeId>,
+    /// The terms in which the work of a leader has begun.
+    worked: BTreeSet<Term>,
 }
 
 pub(super) struct Reference {
@@ -71,6 +73,26 @@ impl Reference {
     /// The position of an operation's command in the log.
     pub(super) fn place(&self, number: u32) -> Option<u64> {
         self.known.lock().places.get(&number).copied()
+    }
+
+    /// The deadline of the newest state, and the time of its last entry, in milliseconds.
+    pub(super) fn deadline(&self) -> Option<(u64, u64)> {
+        let known = self.known.lock();
+        let deadline = match &known.machine {
+            Some(machine) => machine.deadline_ms(),
+            None => self.test.new.initial().deadline_ms(),
+        };
+        let last = known.log.values().rev().find_map(|step| step.call.as_ref());
+        Some((deadline.ok()??, last.map_or(0, |(_, applied)| applied.time.as_millis() as u64)))
+    }
+
+    /// Notes that the work of a leader has begun. Returns false if it had already in this term.
+    pub(super) fn begin_work(&self, term: Term) -> bool {
+        self.known.lock().worked.insert(term)
+    }
+
+    pub(super) fn has_worked(&self, term: Term) -> bool {
+        self.known.lock().worked.contains(&term)
     }
 
     /// A node starts with the new program.
@@ -110,8 +132,12 @@ impl Reference {
         let before = known.machine.take().unwrap_or_else(|| program.initial());
         let effect = Effect::again(before.clone(), &applied);
         applied.response = effect.response.clone();
-        let seen_in = |failure: Failure| failure.seen_in([Witness::Operation { number }]);
-        if let Some(old) = self.test.old.as_ref().filter(|old| old.version() == applied.version) {
+        let seen_in =
+            |failure: Failure| failure.seen_in((number != TIMER).then_some(Witness::Operation { number }));
+        self.report(check_deadlines(program, &before, &applied, &effect.after));
+        if let Some(old) =
+            self.test.old.as_ref().filter(|old| old.version() == applied.version && !applied.is_timer)
+        {
             let step = OldStep { test: &self.test, old, before: &before, applied: &applied, effect: &effect };
             self.report(step.check().map_err(seen_in));
         }
@@ -154,7 +180,7 @@ impl Reference {
         };
         let values = lines([
             ("state before", (program.show_state)(before)),
-            ("command", (program.show_command)(&applied.command)),
+            ("command", program.show_cause(applied)),
             ("response", (program.show_response)(&applied.response)),
             ("state after", (program.show_state)(after)),
         ]);
@@ -191,6 +217,45 @@ impl Reference {
         }
         let after = converted(&self.test, known.machine.as_ref(), version);
         self.record(known, index, None, after);
+    }
+}
+
+/// A timer fires only when its deadline has come, and moves it. So none fires twice.
+fn check_deadlines(
+    program: &Program,
+    before: &Instance,
+    applied: &AppliedCommand,
+    after: &Instance,
+) -> Result<(), Failure> {
+    let failure = |rule: &str, why: &str| {
+        let states = [("state before", before), ("state after", after)]
+            .map(|(name, state)| (name, (program.show_state)(state)));
+        Err(Failure::new(
+            rule,
+            format!("{why}{}", lines([("command", program.show_cause(applied))].into_iter().chain(states))),
+        ))
+    };
+    let next = match after.deadline_ms() {
+        Ok(next) => next,
+        Err(panic) => return failure("`next_deadline` must not panic", &panic),
+    };
+    if !applied.is_timer {
+        return Ok(());
+    }
+    match before.deadline_ms().ok().flatten() {
+        Some(due) if u128::from(due) <= applied.time.as_millis() => {
+            match next.is_some_and(|next| next <= due) {
+                true => failure(
+                    "`on_deadline` must move the deadline",
+                    "the next deadline is not later. Handle everything whose deadline is at or before `context.time()`.",
+                ),
+                false => Ok(()),
+            }
+        }
+        due => failure(
+            "a timer fires once, and not early",
+            &format!("the deadline is {:?}", due.map(std::time::Duration::from_millis)),
+        ),
     }
 }
 
@@ -235,9 +300,13 @@ impl NodeObserver {
 impl RawObserver for NodeObserver {
     fn applied(&self, applied: &AppliedCommand, after: &Instance) {
         let (mut known, mut applied) = (self.reference.known.lock(), applied.clone());
-        let number = applied.command.split_off(applied.command.len() - size_of::<u32>());
+        let number = match applied.is_timer {
+            true => TIMER,
+            false => bytes::Buf::get_u32_le(
+                &mut applied.command.split_off(applied.command.len() - size_of::<u32>()),
+            ),
+        };
         if !known.log.contains_key(&applied.index) {
-            let number = bytes::Buf::get_u32_le(&mut &number[..]);
             self.reference.add_command(&mut known, number, applied.clone());
         }
         self.compare(&known, applied.index, Some(&applied), after);

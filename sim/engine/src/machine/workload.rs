@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use raft::machine::raw::Instance;
 
 use super::client::Client;
-use super::log::Log;
+use super::log::{Log, TIMER};
 use super::program::{Side, Test, encoded};
 use super::reference::Reference;
 use super::server::{Answer, Request};
@@ -69,7 +69,7 @@ impl Record {
 }
 
 pub(super) struct MachineWorkload {
-    reference: Arc<Reference>,
+    pub(super) reference: Arc<Reference>,
     setup: WorkloadSetup,
     record: Arc<Mutex<Record>>,
     next_last_number: Arc<AtomicU32>,
@@ -246,7 +246,9 @@ fn operation(number: u32) -> [Witness; 1] {
 
 /// The position of each command, and the number of its operation.
 fn calls(log: &Log) -> impl Iterator<Item = (u64, u32)> {
-    log.iter().filter_map(|(index, step)| Some((*index, step.call.as_ref()?.0)))
+    log.iter()
+        .filter_map(|(index, step)| Some((*index, step.call.as_ref()?.0)))
+        .filter(|(_, number)| *number != TIMER)
 }
 
 /// No command is in the log twice, and none that failed.

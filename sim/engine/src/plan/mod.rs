@@ -26,7 +26,7 @@ pub use operator::{Act, OperatorStep};
 use crate::scenario::Scenario;
 
 /// The version of the file format.
-pub const FORMAT: u32 = 10;
+pub const FORMAT: u32 = 11;
 /// The oldest format that can be read.
 const FORMAT_MIN: u32 = 7;
 /// From this format on, the seed of a plan also decides whether the cluster is upgraded.
@@ -35,6 +35,9 @@ pub const FORMAT_WITH_UPGRADES: u32 = 8;
 pub const FORMAT_WITH_ETCD_API: u32 = 9;
 /// From this format on, the seed also decides the timeouts, sizes and limits that the scenario does not name.
 pub const FORMAT_WITH_CONSTANTS: u32 = 10;
+
+/// From this format on, the seed also decides the leader priorities.
+pub const FORMAT_WITH_PRIORITIES: u32 = 11;
 
 const DAY_NS: u64 = 86_400_000_000_000;
 

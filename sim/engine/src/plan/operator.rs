@@ -14,6 +14,9 @@ const STEPS: usize = 4;
 /// How many of 1,000 operators go on with two sites.
 const TWO_SITES_PER_MILLE: u32 = 500;
 
+/// How many of 1,000 runs that have only an operator end with leader priorities.
+const PRIORITIES_PER_MILLE: u32 = 250;
+
 /// One thing that an operator does. The next one begins when the cluster is whole again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperatorStep {
@@ -68,12 +71,14 @@ pub enum Act {
     TakeOver,
     /// Two sites are each other's standby in turn, until one is lost.
     PromoteStandby,
+    /// The sites of a cluster with leader priorities are cut off in turn, and then the preferred one flaps.
+    CutSites,
 }
 
 impl Act {
-    /// Whether the step has two clusters of its own.
+    /// Whether the step has clusters of its own, at several sites.
     pub const fn has_two_sites(self) -> bool {
-        matches!(self, Self::TakeOver | Self::PromoteStandby)
+        matches!(self, Self::TakeOver | Self::PromoteStandby | Self::CutSites)
     }
 }
 
@@ -86,6 +91,9 @@ pub(super) fn steps(seed: u64, scenario: &Scenario) -> Vec<OperatorStep> {
     if has_steps && random.chance(TWO_SITES_PER_MILLE) {
         let act = *random.pick(&[Act::TakeOver, Act::TakeOver, Act::PromoteStandby]);
         steps.push(OperatorStep { act, seed: random.next_u64() });
+    }
+    if scenario.operator && random.chance(PRIORITIES_PER_MILLE) {
+        steps.push(OperatorStep { act: Act::CutSites, seed: random.next_u64() });
     }
     steps
 }

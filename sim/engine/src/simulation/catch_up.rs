@@ -210,7 +210,7 @@ impl Simulation {
     }
 
     /// Asks the leader to hand over to this node. It may refuse.
-    pub(super) async fn hand_over(&self, to: u8) {
+    pub(crate) async fn hand_over(&self, to: u8) {
         let Some(view) = self.cluster.leader().and_then(|leader| self.cluster.view(leader)) else { return };
         let _ = self.answer(SECOND, view.raft().transfer(Some(NodeId(u64::from(to))))).await;
     }

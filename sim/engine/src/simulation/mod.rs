@@ -38,7 +38,7 @@ use crate::env::network::Network;
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Print, Source, Trace};
 use crate::faults::Nemesis;
-use crate::plan::{FORMAT_WITH_ETCD_API, Fault, Lost, Operation, Plan};
+use crate::plan::{FORMAT_WITH_ETCD_API, FORMAT_WITH_PRIORITIES, Fault, Lost, Operation, Plan};
 use crate::random::{Random, derive};
 use crate::report::{Failure, Report};
 use crate::scenario::StoreKind;
@@ -69,6 +69,9 @@ pub const HEAL_NS_MAX: u64 = 120 * SECOND;
 pub const WATCH_NS: u64 = 20 * MILLISECOND;
 /// How often one of the nodes is asked for a read index. Any member must answer, whatever happens to its messages.
 const READ_NS: u64 = 100 * MILLISECOND;
+
+/// In how many of 1,000 runs the members have leader priorities.
+const PRIORITIES_PER_MILLE: u32 = 150;
 
 /// The points of a run at which an application can add steps of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +130,7 @@ fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scrat
     runtime.set_allow_system_thread(plan.scenario.store == StoreKind::Sled);
     runtime.block_on(async move {
         let is_supported = !(plan.scenario.harsh || plan.scenario.operator) || app.has_harsh_runs();
-        assert!(is_supported, "only the key-value store has harsh runs and an operator");
+        assert!(is_supported, "the test of an upgrade has no harsh runs and no operator");
         let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
         let failure =
             simulation.run(plan, steps).await.err().map(|failure| simulation.with_differences(failure));
@@ -181,6 +184,8 @@ impl Simulation {
                     Fault::ClockStep { .. } | Fault::ClockDrift { .. } | Fault::ClockFreeze { .. }
                 )
             }),
+            has_priorities: plan.format >= FORMAT_WITH_PRIORITIES
+                && Random::stream(plan.seed, "priorities").chance(PRIORITIES_PER_MILLE),
             operator: plan.operator.clone().into(),
             seed: plan.seed,
             scratch,

@@ -130,7 +130,7 @@ fn is_right(cause: &Cause, active: &[Condition]) -> bool {
         active.contains(&Condition::Cut(from, to)) || active.contains(&Condition::Disturbed(from, to))
     };
     match *cause {
-        Cause::Transfer { member, .. } => held(Condition::Transfers, member),
+        Cause::Transfer { member, .. } | Cause::Priority { member } => held(Condition::Transfers, member),
         Cause::Shutdown { member } => held(Condition::ShutDown, member),
         Cause::Crash { member } => held(Condition::Crashed, member),
         Cause::Pause { member } => held(Condition::Paused, member),

@@ -22,8 +22,8 @@ use crate::explain::trace::{Print, Trace};
 use crate::random::Random;
 use crate::report::Failure;
 use crate::scenario::NetworkScenario;
-use crate::steps::small_node::{self, DATA_DIR};
 use crate::workload::grpc::{self, Channel};
+use sim_engine::operator::small_node::{self, DATA_DIR};
 
 pub(super) const OLD: Range<usize> = 0..3;
 pub(super) const NEW: Range<usize> = 3..6;

@@ -92,11 +92,18 @@ fn quorum(overview: &Overview, leader: Option<&NodeReport>) -> Value {
     }
     let answering = overview.iter().filter(|(member, health)| answers(member, health, leader));
     quorum.answering = answering.map(|(member, _)| member.id).collect();
+    let named = overview
+        .iter()
+        .filter_map(|(member, health)| Some((member.id, health.as_ref().ok()?.placement.zone.clone()?)));
+    let zones = kv::zones::zones(&quorum, &named.collect()).into_iter();
+    let zones =
+        zones.map(|zone| json!({ "name": printable(&zone.name), "is_loss_survived": zone.is_loss_survived }));
     json!({
         "voters": quorum.voters.len(),
         "answering": quorum.voters.intersection(&quorum.answering).count(),
         "needed": quorum.needed(),
         "may_fail": quorum.may_fail(),
+        "zones": zones.collect::<Value>(),
     })
 }
 
@@ -125,6 +132,8 @@ fn describe_member(
         "name": if member.name.is_empty() { member.id.to_string() } else { printable(&member.name) },
         "address": printable(&member.client),
         "role": role,
+        "zone": health.as_ref().ok().and_then(|health| health.placement.zone.as_ref()).map(printable),
+        "leader_priority": health.as_ref().ok().map(|health| health.placement.priority),
         "answers": answers(member, health, leader),
         "no_report": health.as_ref().err(),
         "release": report.map(|report| printable(&report.version)),

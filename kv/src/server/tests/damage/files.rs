@@ -194,7 +194,8 @@ fn a_recovered_cluster_does_not_contain_the_entries_that_a_member_has_cut_off() 
         members.setups[0].kv.store = StoreKind::Memory(MemoryDisk::default());
         members.nodes[0] = members.started(0).await;
         members.stop(0).await;
-        let is_contained = |kept| recovery::is_contained(&members.data_dir(0), kept).unwrap();
+        let is_contained =
+            |kept| raft::recovery::is_contained(&recovery::StoreDir(members.data_dir(0)), kept).unwrap();
         assert!(!is_contained(LogId { index: last.index.prev(), ..last }));
         assert!(is_contained(LogId::new(last.term.0 + 9, last.index.0 + 9)));
     });

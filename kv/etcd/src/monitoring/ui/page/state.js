@@ -12,7 +12,7 @@
  * @property {string | null} leader
  * @property {number} term
  * @property {boolean} has_alarm
- * @property {{voters: number, answering: number, needed: number, may_fail: number | null}} quorum
+ * @property {{voters: number, answering: number, needed: number, may_fail: number | null, zones?: Zone[]}} quorum
  * @property {Member[]} members
  * @property {Event[]} events Newest first.
  * @property {{total: Row, has_sizes: boolean, prefixes: Row[], clients: Row[], history: Second[]}} usage
@@ -25,6 +25,8 @@
  * @property {string} address
  * @property {string[]} origins Where a browser may reach it.
  * @property {string} role
+ * @property {string | null} [zone] Release 0.2.0 sends neither this nor the priority.
+ * @property {number | null} [leader_priority]
  * @property {boolean} answers Whether it answers the leader. Without a leader, whether it sent a report.
  * @property {string | null} no_report Why it sent no report.
  * @property {string | null} release
@@ -37,6 +39,12 @@
  * @property {{kind: string, member: string | null, text: string}[]} [concerns] Each text follows its name. Release 0.2.0 sends none.
  * @property {number | null} diverged
  * @property {{interval_s: number, age_s: number | null} | null} backups
+ */
+
+/**
+ * @typedef {object} Zone
+ * @property {string} name
+ * @property {boolean | null} is_loss_survived null if that depends on where the voters without a zone are.
  */
 
 /**

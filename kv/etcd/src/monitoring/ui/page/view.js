@@ -7,7 +7,7 @@ import { LAG_MAX, newestBackup } from "./verdict.js";
 /** @import { Event, Member, Row, Second, State } from "./state.js" */
 
 /** Causes that an operator has asked for. */
-const INTENDED = ["start", "transfer", "shutdown", "membership"];
+const INTENDED = ["start", "transfer", "shutdown", "membership", "priority"];
 
 /** @type {(title: string, value: string, note: string, tone?: string) => HTMLElement} */
 const tile = (title, value, note, tone = "") =>
@@ -33,6 +33,30 @@ function backupTile(state) {
 }
 
 /**
+ * None if no voter has a zone.
+ * @param {State} state
+ */
+function zoneTiles(state) {
+  const zones = state.quorum.zones ?? [];
+  /** @type {(outcome: boolean | null) => string[]} */
+  const names = (outcome) => zones.filter((zone) => zone.is_loss_survived === outcome).map((zone) => zone.name);
+  const [survived, fatal, open] = [names(true), names(false), names(null)];
+  const notes = [
+    fatal.length ? `stops without ${fatal.join(" or ")}` : "",
+    open.length ? `unknown for ${open.join(" and ")}, because a voter has no zone` : "",
+    survived.length ? `survives the loss of ${survived.join(" or ")}` : "",
+  ];
+  const value = survived.length === zones.length ? "any one" : survived.length ? survived.join(" or ") : "none";
+  const tone = survived.length === zones.length ? "" : "warn";
+  return zones.length ? [tile("Zones that may fail", value, notes.filter(Boolean).join("; "), tone)] : [];
+}
+
+/** @param {Member} member */
+function placeOf({ address, zone, leader_priority: priority }) {
+  return [address, zone ? `zone ${zone}` : "", (priority ?? 1) === 1 ? "" : `leader priority ${priority}`].filter(Boolean).join(", ");
+}
+
+/**
  * @param {State} state
  * @param {number} now
  */
@@ -48,6 +72,7 @@ function tiles(state, now) {
     mayFail === null
       ? tile("Members that may fail", "no majority", quorum, "bad")
       : tile("Members that may fail", String(mayFail), quorum, mayFail === 0 ? "warn" : ""),
+    ...zoneTiles(state),
     tile("Load", `${number(total.reads + total.writes)} requests/s`, stored + count(total.watchers, "watcher")),
     backupTile(state),
   ];
@@ -62,7 +87,7 @@ function memberRow(member) {
   return element(
     "tr",
     "",
-    cell(element("b", "", member.name), " ", element("small", "", member.address)),
+    cell(element("b", "", member.name), " ", element("small", "", placeOf(member))),
     cell(badge),
     cell(member.release ?? "–"),
     element("td", (lag ?? 0) > LAG_MAX ? "warn" : "", lag === null ? "–" : number(lag)),

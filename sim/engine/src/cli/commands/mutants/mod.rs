@@ -68,13 +68,13 @@ pub fn run(arguments: &Arguments) -> Ended {
         return Err(format!("there is no planted bug {unknown:?}; docs/planted-bugs.md lists them").into());
     }
     bugs.retain(|bug| arguments.only.is_empty() || arguments.only.iter().any(|id| id == bug.id));
-    if let Some(bug) =
-        bugs.iter().find(|bug| !arguments.only.is_empty() && bug.is_of_machine() && !program::is_test())
+    if let Some((id, test)) = bugs.iter().find_map(|bug| Some((bug.id, bug.test_target()?)))
+        && !arguments.only.is_empty()
+        && !program::is_test()
     {
-        let id = bug.id;
-        return Err(format!("the store's runs do not contain {id}; use RAFTKV_SIM='mutants --only {id}' cargo test --test upgrade").into());
+        return Err(format!("the store's runs do not contain {id}; use RAFTKV_SIM='mutants --only {id}' cargo test --test {test}").into());
     }
-    bugs.retain(|bug| !arguments.only.is_empty() || bug.is_of_machine() == program::is_test());
+    bugs.retain(|bug| !arguments.only.is_empty() || bug.test_target() == program::test_target());
     if !arguments.saved && !arguments.refresh {
         println!("| bug | runs (median) | worst | noticed by |\n|---|---|---|---|");
         return Ok((bugs.iter().filter(|bug| !arguments.measure(bug)).count() > 0).into());

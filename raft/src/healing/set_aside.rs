@@ -6,12 +6,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raft::core::NodeId;
-use raft::disk::Disk;
-use raft::disk::remove::{self, Replacement};
-use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
-use raft::lifecycle::{HISTORY_FILE, HOLD_FILE};
-use raft::node::StartError;
+use crate::core::NodeId;
+use crate::disk::Disk;
+use crate::disk::remove::{self, Replacement};
+use crate::identity::{self, COPY_FILE, IDENTITY_FILE};
+use crate::lifecycle::{HISTORY_FILE, HOLD_FILE};
+use crate::node::StartError;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
 const PREFIX: &str = "removed-";
@@ -43,8 +43,8 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let incarnation =
         |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
     let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
-    for name in FILES.into_iter().filter(|_| !is_new || raft::mutant!("new-member-set-aside")) {
-        if name == "restore" && raft::mutant!("backup-left-behind") {
+    for name in FILES.into_iter().filter(|_| !is_new || crate::mutant!("new-member-set-aside")) {
+        if name == "restore" && crate::mutant!("backup-left-behind") {
             continue;
         }
         let from = dir.join(name);
@@ -76,7 +76,8 @@ fn unused(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<PathBuf> {
 }
 
 /// Whether a name in a data directory is that of such a folder.
-pub(in crate::server) fn is_set_aside(name: &str) -> bool {
+#[must_use]
+pub fn is_set_aside(name: &str) -> bool {
     name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
 }
 
@@ -111,8 +112,8 @@ fn failure(dir: &Path, source: io::Error) -> StartError {
 mod tests {
     use std::fs;
 
-    use raft::disk::RealDisk;
-    use raft::identity::{ClusterRecord, Identity};
+    use crate::disk::RealDisk;
+    use crate::identity::{ClusterRecord, Identity};
 
     use super::*;
 

@@ -4,34 +4,29 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft::address::overlap;
-use raft::blocking::run_on;
-use raft::clock;
-use raft::core::LogId;
-use raft::identity::Identity;
-use raft::lifecycle::{Own, Phase, Sight, Standing, Step, View};
-use raft::lineage;
-use raft::node::StartError;
-use raft::snapshot::{self, restore_dir};
 
-use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, lock};
-use crate::recovery::{self, DataDir, RecoveryError};
+use super::{BEGINS_ALONE, Healer, PANICKED, lock};
+use crate::address::overlap;
+use crate::blocking::run_on;
+use crate::clock;
+use crate::core::LogId;
+use crate::identity::Identity;
+use crate::lifecycle::{List, Own, Phase, Sight, Standing, Step, View};
+use crate::lineage;
+use crate::node::StartError;
+use crate::recovery::{self, Recoverable};
+use crate::snapshot::{self, restore_dir};
 
 /// How long a member that starts waits for the others. It asks again while it runs.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Healing {
+impl<D: Recoverable> Healer<D> {
     pub(super) fn decide(&self, view: &View) -> Step {
         lock(&self.life_cycle).step(view)
     }
 
     /// Reads the disk, and asks the listed addresses and those in `also`. `phase` counts if the disk is that of a member.
-    pub(super) async fn view(
-        &self,
-        list: MemberList,
-        phase: Phase,
-        also: Vec<String>,
-    ) -> Result<View, StartError> {
+    pub(super) async fn view(&self, list: List, phase: Phase, also: Vec<String>) -> Result<View, StartError> {
         let identity = self.identity().await?;
         let mut own = self.own(identity.as_ref(), phase).await?;
         let (held, is_hurried) = match &own {
@@ -53,7 +48,7 @@ impl Healing {
             sight.is_recovering |= context.starts_with(BEGINS_ALONE);
             // A list without names has the addresses in their place.
             sight.has_listed_name =
-                [&(NAMING.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
+                [&(self.naming.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
             Some(sight)
         };
         let mut sights: Vec<Sight> =
@@ -66,7 +61,7 @@ impl Healing {
                 if let Some(parent) = sight.parent.filter(|parent| parent.cluster == cluster) {
                     sight.contains_own = self.is_contained(parent.kept).await;
                 }
-                if sight.says_removed && has_run && !raft::mutant!("removal-uncompared") {
+                if sight.says_removed && has_run && !crate::mutant!("removal-uncompared") {
                     let own = self.read(recovery::outline).await.map_err(|error| {
                         StartError::Options(format!("another member says that this one was removed, but their histories cannot be compared: {error}"))
                     })?;
@@ -77,7 +72,7 @@ impl Healing {
         if let Own::Member(standing @ Standing { has_founded_alone: true, has_run: true, .. }) = &mut own
             && !matches!(phase, Phase::Running { .. })
             && sights.iter().any(|it| it.cluster.is_some_and(|other| other != standing.cluster))
-            && !raft::mutant!("founder-counts-alone")
+            && !crate::mutant!("founder-counts-alone")
         {
             // In doubt it starts, and decides when it knows its configuration.
             standing.voters = self.read(recovery::stored_voters).await.unwrap_or(list.len());
@@ -88,11 +83,11 @@ impl Healing {
     async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<Own, StartError> {
         let Some((record, has_run)) = identity.and_then(|it| Some((it.cluster.as_ref()?, it.log_created)))
         else {
-            let disk = self.disk.clone();
+            let disk = self.dir.disk().clone();
             let has_backup = self.on_disk(move |_, dir| {
                 let path = restore_dir(dir);
                 let is_begun =
-                    raft::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
+                    crate::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
                 Ok(is_begun || !snapshot::files(&disk, &path)?.is_empty())
             });
             return Ok(if has_backup.await? { Own::Backup } else { Own::Empty });
@@ -107,9 +102,9 @@ impl Healing {
 
     async fn read<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&DataDir) -> Result<T, RecoveryError> + Send + 'static,
+        job: impl FnOnce(&D) -> Result<T, D::Error> + Send + 'static,
     ) -> Result<T, String> {
-        let dir = DataDir::new(self.disk.clone(), self.data_dir.clone(), self.kv.clone());
+        let dir = self.dir.clone();
         let read = run_on(&*self.worker, move || job(&dir).map_err(|it| it.to_string()));
         read.await.unwrap_or_else(|| Err(PANICKED.to_owned()))
     }

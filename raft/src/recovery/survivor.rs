@@ -2,38 +2,44 @@
 
 use std::path::PathBuf;
 
-use raft::core::{Index, LogId, Term};
-use raft::disk::DirLock;
-use raft::identity::{self, ClusterRecord, Identity, IdentityError};
-use raft::snapshot::{self, SnapshotError, open_backup};
-use raft::wal::{self, MendedLog, Salvage, StoredLog, WalError, WalIdentity};
-
 use super::log::Log;
-use super::{DataDir, Progress, RecoveryError};
-use crate::store::directory;
-use crate::version::ClusterVersion;
+use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
+use crate::core::{Index, LogId, Term};
+use crate::disk::DirLock;
+use crate::identity::{self, ClusterRecord, Identity, IdentityError};
+use crate::snapshot::{self, SnapshotError, open_backup};
+use crate::wal::{self, MendedLog, Salvage, StoredLog, WalError, WalIdentity};
 
 /// A state from which entries can be applied. All entries in it are committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Base {
+pub struct Base {
     /// The last entry in it. A store may have later ones too.
-    pub(super) last: LogId,
-    pub(super) source: Source,
+    pub last: LogId,
+    /// Where it is.
+    pub source: Source,
 }
 
+/// Where a [`Base`] is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub enum Source {
+    /// Nowhere: it is the state of a new cluster.
     Empty,
+    /// In this file.
     Snapshot(PathBuf),
+    /// In the program's own store.
     Store,
 }
 
 /// A locked data directory.
-pub(super) struct Survivor {
-    pub(super) dir: DataDir,
+pub struct Survivor<D> {
+    /// The directory.
+    pub dir: D,
     pub(super) identity: Identity,
     pub(super) record: ClusterRecord,
-    pub(super) bases: Vec<Base>,
+    /// The states that it has.
+    pub bases: Vec<Base>,
+    /// See [`Recoverable::committed`].
+    noted: Option<LogId>,
     /// `None` if it cannot be read.
     pub(super) log: Option<StoredLog>,
     /// Its log with the intact entries of all survivors, if any of their logs is damaged.
@@ -43,58 +49,63 @@ pub(super) struct Survivor {
 }
 
 /// Reads different members of one cluster.
-pub(super) fn read_all(dirs: &[DataDir], progress: Progress<'_>) -> Result<Vec<Survivor>, RecoveryError> {
-    let mut survivors: Vec<Survivor> = Vec::new();
+pub(super) fn read_all<D: Recoverable>(
+    dirs: &[D],
+    progress: Progress<'_>,
+) -> Result<Vec<Survivor<D>>, D::Error> {
+    let mut survivors: Vec<Survivor<D>> = Vec::new();
     for dir in dirs {
         // Before the lock, which would leave a file in a directory that was named by mistake.
         let (Identity { member, .. }, record) = identity_of(dir)?;
         for earlier in &survivors {
-            let paths = (earlier.dir.path.clone(), dir.path.clone());
+            let paths = (earlier.dir.path().to_owned(), dir.path().to_owned());
             if earlier.record.cluster != record.cluster {
                 return Err(RecoveryError::OtherCluster {
                     paths,
                     clusters: (earlier.record.cluster, record.cluster),
-                });
+                }
+                .into());
             }
             if earlier.identity.member == member {
-                return Err(RecoveryError::SameMember { paths, member });
+                return Err(RecoveryError::SameMember { paths, member }.into());
             }
         }
-        progress(format_args!("reading {}", dir.path.display()));
+        progress(format_args!("reading {}", dir.path().display()));
         survivors.push(Survivor::read(dir)?);
     }
     let mut needs_mending = false;
     for survivor in &survivors {
         needs_mending |= survivor.has_log_damage()?;
     }
-    if needs_mending && !raft::mutant!("recover-unmended") {
+    if needs_mending && !crate::mutant!("recover-unmended") {
         mend(&mut survivors, progress)?;
     }
     Ok(survivors)
 }
 
-fn mend(survivors: &mut [Survivor], progress: Progress<'_>) -> Result<(), RecoveryError> {
+fn mend<D: Recoverable>(survivors: &mut [Survivor<D>], progress: Progress<'_>) -> Result<(), RecoveryError> {
     let mut salvage = Salvage::default();
     for survivor in &*survivors {
-        progress(format_args!("looking for intact entries in {}", survivor.dir.path.display()));
+        progress(format_args!("looking for intact entries in {}", survivor.dir.path().display()));
         let reached = survivor.log.as_ref().map(|log| log.lost().unwrap_or_else(|| log.last()));
         let states: Vec<LogId> = survivor.bases.iter().map(|base| base.last).collect();
-        salvage.add(&survivor.dir.disk, &survivor.logs_dir(), survivor.owner(), reached, &states)?;
+        salvage.add(survivor.dir.disk(), &survivor.logs_dir(), survivor.owner(), reached, &states)?;
     }
     survivors.iter_mut().zip(salvage.mend()).for_each(|(survivor, mended)| survivor.mended = mended);
     Ok(())
 }
 
 /// Whether this is the only member of a restored or recovered cluster, before its first start.
-pub(super) fn is_unstarted(identity: &Identity) -> bool {
+pub(crate) fn is_unstarted(identity: &Identity) -> bool {
     let is_alone =
         |record: &ClusterRecord| record.origin.is_some() && record.members.keys().eq([&identity.member]);
     !identity.log_created && identity.cluster.as_ref().is_some_and(is_alone)
 }
 
-fn identity_of(dir: &DataDir) -> Result<(Identity, ClusterRecord), RecoveryError> {
-    let path = dir.path.clone();
-    let identity = match identity::load(&*dir.disk, &dir.path) {
+/// The identity of a member that has run.
+pub(crate) fn identity_of(dir: &impl Recoverable) -> Result<(Identity, ClusterRecord), RecoveryError> {
+    let path = dir.path().to_owned();
+    let identity = match identity::load(&**dir.disk(), dir.path()) {
         Err(IdentityError::Damaged { .. }) => return Err(RecoveryError::NoIdentity { path }),
         identity => identity?,
     };
@@ -105,9 +116,9 @@ fn identity_of(dir: &DataDir) -> Result<(Identity, ClusterRecord), RecoveryError
     started.and_then(|it| Some((it.clone(), it.cluster?))).ok_or(RecoveryError::NoMember { path })
 }
 
-impl Survivor {
-    pub(super) fn read(dir: &DataDir) -> Result<Self, RecoveryError> {
-        let _lock = dir.lock()?;
+impl<D: Recoverable> Survivor<D> {
+    pub(super) fn read(dir: &D) -> Result<Self, D::Error> {
+        let _lock = lock(dir)?;
         let (identity, record) = identity_of(dir)?;
         let bases = vec![Base { last: LogId::ZERO, source: Source::Empty }];
         let mut survivor = Self {
@@ -115,29 +126,30 @@ impl Survivor {
             identity,
             record,
             bases,
+            noted: dir.committed(),
             log: None,
             mended: None,
             damage: Vec::new(),
             _lock,
         };
-        match directory::read(&dir.disk, &dir.kv.dir, ClusterVersion::NEWEST)? {
-            Some(Ok(current)) => survivor.bases.push(Base { last: current.durable, source: Source::Store }),
+        match dir.store()? {
+            Some(Ok(last)) => survivor.bases.push(Base { last, source: Source::Store }),
             Some(Err(damage)) => survivor.damage.push(damage),
             None => {}
         }
-        for path in snapshot::files(&dir.disk, &dir.path.join("snapshots"))? {
+        for path in snapshot::files(dir.disk(), &dir.path().join("snapshots")).map_err(RecoveryError::from)? {
             let base = survivor.unless_damaged(survivor.snapshot(path))?;
             survivor.bases.extend(base.filter(|base| base.last != LogId::ZERO));
         }
         survivor.log = survivor.unless_damaged(survivor.open_log())?;
         if let Some(fault) = survivor.log.as_ref().and_then(StoredLog::fault).cloned() {
-            survivor.damage.extend(RecoveryError::Log(fault.into()).damage());
+            survivor.damage.extend(WalError::from(fault).damage());
         }
         Ok(survivor)
     }
 
     fn snapshot(&self, path: PathBuf) -> Result<Base, RecoveryError> {
-        let (label, _) = open_backup(&self.dir.disk, &path)?;
+        let (label, _) = open_backup(self.dir.disk(), &path)?;
         let (found, expected) = (label.cluster, self.record.cluster);
         if found != expected {
             return Err(SnapshotError::WrongCluster { path, found, expected }.into());
@@ -146,28 +158,28 @@ impl Survivor {
     }
 
     fn logs_dir(&self) -> PathBuf {
-        self.dir.path.join("logs")
+        self.dir.path().join("logs")
     }
 
-    const fn owner(&self) -> WalIdentity {
+    fn owner(&self) -> WalIdentity {
         let Identity { member, incarnation, .. } = self.identity;
         WalIdentity { cluster: self.record.cluster, member, incarnation }
     }
 
     fn open_log(&self) -> Result<StoredLog, RecoveryError> {
         let dir = self.logs_dir();
-        if !self.dir.disk.exists(&dir).map_err(self.dir.failed())? {
+        if !self.dir.disk().exists(&dir).map_err(failed(&self.dir))? {
             return Err(WalError::Missing { dir }.into());
         }
         let stored = self.bases.iter().map(|base| base.last.index).max().unwrap_or_default();
-        Ok(StoredLog::open(self.dir.disk.clone(), &dir, self.owner(), stored)?)
+        Ok(StoredLog::open(self.dir.disk().clone(), &dir, self.owner(), stored)?)
     }
 
-    /// Notes damage, and returns other errors.
-    pub(super) fn unless_damaged<T>(
-        &mut self,
-        result: Result<T, RecoveryError>,
-    ) -> Result<Option<T>, RecoveryError> {
+    /// Notes damage.
+    ///
+    /// # Errors
+    /// Any other error.
+    pub fn unless_damaged<T, E: Damage>(&mut self, result: Result<T, E>) -> Result<Option<T>, E> {
         let error = match result {
             Ok(value) => return Ok(Some(value)),
             Err(error) => error,
@@ -176,7 +188,8 @@ impl Survivor {
         Ok(None)
     }
 
-    pub(super) fn note(&mut self, damage: String) {
+    /// Adds a line about damage to its report.
+    pub fn note(&mut self, damage: String) {
         if !self.damage.contains(&damage) {
             self.damage.push(damage);
         }
@@ -188,7 +201,7 @@ impl Survivor {
     }
 
     /// Its own log, and the mended one.
-    pub(super) fn logs(&self) -> impl Iterator<Item = Log<'_>> {
+    pub fn logs(&self) -> impl Iterator<Item = Log<'_>> {
         self.log.iter().map(Log::Own).chain(self.mended.iter().map(Log::Mended))
     }
 
@@ -216,9 +229,14 @@ impl Survivor {
             .filter_map(|index| Some(LogId { term: self.term_at(index)?, index }))
     }
 
-    /// Entries that it knows to be committed. A log drops only such entries.
-    pub(super) fn committed(&self) -> impl Iterator<Item = LogId> {
+    /// The committed entries up to which it has or had a state. A log drops only such entries.
+    pub(super) fn applied(&self) -> impl Iterator<Item = LogId> {
         self.bases.iter().map(|base| base.last).chain(self.log.as_ref().map(StoredLog::start))
+    }
+
+    /// Entries that it knows to be committed.
+    pub(super) fn committed(&self) -> impl Iterator<Item = LogId> {
+        self.applied().chain(self.noted)
     }
 
     /// The newest entry that it is known to have had, and that may follow the committed entry `safe`.
@@ -232,7 +250,7 @@ impl Survivor {
     fn has_log_damage(&self) -> Result<bool, RecoveryError> {
         let Some(log) = &self.log else { return Ok(true) };
         // A log also starts after damage, if a base has those entries. But that base may turn out to be damaged.
-        let (disk, dir) = (&self.dir.disk, self.logs_dir());
+        let (disk, dir) = (self.dir.disk(), self.logs_dir());
         Ok(log.lost().is_some() || log.has_damage() || !wal::cut_segments(disk, &dir)?.is_empty())
     }
 }

@@ -16,7 +16,7 @@ pub(super) const ONE_CLUSTER: &str = "members that reach each other acknowledge 
 const GRACE_NS: u64 = 4 * SECOND;
 
 /// Keys, by their numbers.
-pub(super) type Keys = BTreeSet<u32>;
+pub type Keys = BTreeSet<u32>;
 
 #[derive(Default)]
 pub(super) struct Ledger {

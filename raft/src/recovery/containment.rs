@@ -2,27 +2,27 @@
 //!
 //! A member forgets at a restart how much of its log is committed. So each write in its log counts as acknowledged.
 
-use raft::core::{Entry, Index, LogId, Payload};
-use raft::lifecycle::Outline;
-use raft::snapshot::open_backup;
-
 use super::survivor::{Source, Survivor};
-use super::{DataDir, RecoveryError};
-use crate::command::{Caller, CommandBody, Operation};
-use crate::state_machine::compressed;
+use super::{Recoverable, RecoveryError};
+use crate::core::{Index, LogId, Payload};
+use crate::lifecycle::Outline;
+use crate::snapshot::open_backup;
 
 /// How much of the log is in memory at a time.
 const BATCH_BYTES: u64 = 1 << 20;
 
 /// Whether a recovery of this member's cluster that kept the entries up to `kept` has all of its writes. False in doubt. Blocks.
-pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryError> {
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Error> {
     let member = Survivor::read(dir)?;
     let Some(log) = member.log.as_ref().filter(|log| log.fault().is_none()) else { return Ok(false) };
     if log.lost().is_some_and(|lost| lost > kept) {
         // The segments that were cut off its log may have the only copy of these entries.
         return Ok(false);
     }
-    if member.committed().any(|entry| entry > log.last()) {
+    if member.applied().any(|entry| entry > log.last()) {
         // Its state is ahead of its log.
         return Ok(false);
     }
@@ -34,8 +34,8 @@ pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryE
     // that wrote `kept`, both logs are the same (§3.5).
     let mut indexes = (log.start().index.0..=kept.index.0).rev().map(Index);
     let Some(shared) = indexes.find(|index| log.term_at(*index) == Some(kept.term)) else { return Ok(false) };
-    for entries in log.batches(shared, log.last().index, raft::drawn!(BATCH_BYTES)) {
-        if entries?.iter().any(is_write) {
+    for entries in log.batches(shared, log.last().index, crate::drawn!(BATCH_BYTES)) {
+        if entries.map_err(RecoveryError::from)?.iter().any(D::is_write) {
             return Ok(false);
         }
     }
@@ -43,26 +43,29 @@ pub(crate) fn is_contained(dir: &DataDir, kept: LogId) -> Result<bool, RecoveryE
 }
 
 /// The outline of the entries that the member knows to be committed. Blocks.
-pub(crate) fn outline(dir: &DataDir) -> Result<Outline, RecoveryError> {
+pub(crate) fn outline<D: Recoverable>(dir: &D) -> Result<Outline, D::Error> {
     let member = Survivor::read(dir)?;
     let committed = member.committed().max().unwrap_or_default();
-    Ok(Outline::load(&*dir.disk, &dir.path, member.identity.incarnation, committed))
+    Ok(Outline::load(&**dir.disk(), dir.path(), member.identity.incarnation, committed))
 }
 
 /// The number of voters in the newest configuration of the member's log or snapshot. Blocks.
-pub(crate) fn stored_voters(dir: &DataDir) -> Result<usize, RecoveryError> {
-    let member = Survivor::read(dir)?;
+pub(crate) fn stored_voters<D: Recoverable>(dir: &D) -> Result<usize, D::Error> {
+    Ok(voters_of(&Survivor::read(dir)?)?)
+}
+
+fn voters_of<D: Recoverable>(member: &Survivor<D>) -> Result<usize, RecoveryError> {
     let (mut newest, mut voters) = (Index::ZERO, member.record.members.len());
     for base in &member.bases {
         if let Source::Snapshot(path) = &base.source
             && base.last.index > newest
         {
             (newest, voters) =
-                (base.last.index, open_backup(&dir.disk, path)?.0.meta.configuration.voters.len());
+                (base.last.index, open_backup(member.dir.disk(), path)?.0.meta.configuration.voters.len());
         }
     }
     let Some(log) = &member.log else { return Ok(voters) };
-    for entries in log.batches(log.start().index, log.last().index, raft::drawn!(BATCH_BYTES)) {
+    for entries in log.batches(log.start().index, log.last().index, crate::drawn!(BATCH_BYTES)) {
         for entry in entries?.into_iter().filter(|entry| entry.index > newest) {
             if let Payload::Configuration(configuration) = entry.payload {
                 voters = configuration.voters.len();
@@ -70,17 +73,4 @@ pub(crate) fn stored_voters(dir: &DataDir) -> Result<usize, RecoveryError> {
         }
     }
     Ok(voters)
-}
-
-/// Whether a client has asked for a change. The new cluster ends leases and compacts by itself.
-fn is_write(entry: &Entry) -> bool {
-    let Payload::Command(payload) = &entry.payload else { return false };
-    match compressed::decode(payload).map(|(command, _)| command.body) {
-        Ok(CommandBody::Operate {
-            caller: Caller::Cluster,
-            operation: Operation::RevokeLease { .. } | Operation::Compact { .. },
-            ..
-        }) => false,
-        body => matches!(body, Ok(CommandBody::Operate { .. })),
-    }
 }

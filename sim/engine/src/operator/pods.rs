@@ -2,26 +2,25 @@
 //! started again.
 
 use std::collections::BTreeMap;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv::command::{KeyRange, Range};
-use kv::recovery::{DataDir, Recovery, RecoveryError};
-use kv::server::{Api, MemberList, Node};
-use kv::state_machine::KvReader;
-use kv::store::MemoryDisk;
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 use raft::clock::timeout;
-use raft::core::NodeId;
-use raft::disk::Disk;
+use raft::core::{Index, NodeId};
+
+use raft::disk::remove::{self, Replacement};
+use raft::disk::{Disk, OpenMode};
 use raft::identity::{self, Identity};
-use raft::lifecycle::{Founding, Hold};
+use raft::lifecycle::{Founding, Hold, List};
 use raft::lineage;
-use raft::node::RaftHandle;
+use raft::node::{Environment, RaftHandle};
 
 use super::ledger::{Keys, Ledger};
+use super::small_node::{self, DATA_DIR};
 use crate::context::RunContext;
 use crate::env::clock::SimClock;
 use crate::env::disk::SimDisk;
@@ -31,41 +30,69 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::scenario::NetworkScenario;
 use crate::simulation::SECOND;
-pub(super) use crate::steps::small_node::DATA_DIR;
+
+/// The program on the pods.
+pub trait Service: Clone + Send + Sync + 'static {
+    /// That of its state machine.
+    type Response: Send + 'static;
+    /// What a volume has beside the simulated disk.
+    type Store: Default + Send;
+    /// Reads the state of a running member.
+    type Reader: Clone + Send;
+    /// What a process leaves with its pod until it ends.
+    type Attachment: Send;
+
+    /// The store loses what is not durable.
+    fn cut_power(_: &Self::Store) {}
+
+    /// The last entry in a member's state, and the keys of the writes in it.
+    fn read(&self, reader: &Self::Reader) -> (Index, Keys);
+
+    /// The process on a pod, with a client that writes through its member. Returns when it ends by itself, with its message if it fails.
+    fn serve(
+        pods: &Pods<Self>,
+        pod: usize,
+        seed: u64,
+        disk: &SimDisk,
+    ) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Recovers from the volumes of stopped pods, and asks nobody. `prepared` is called before any file changes.
+    fn recover(pods: &Pods<Self>, from: &[usize], seed: u64, prepared: impl FnOnce()) -> Result<(), String>;
+}
 
 pub(super) const PODS: usize = 5;
 
 /// The time until a process that has exited is started again.
 const RESTART_NS: u64 = 2 * SECOND;
 
-pub(super) fn name(pod: usize) -> String {
+pub fn name(pod: usize) -> String {
     format!("p{pod}")
 }
 
 /// The list of the first `count` pods.
-pub(super) fn list(count: usize) -> MemberList {
+pub(super) fn list(count: usize) -> List {
     (0..count).map(|pod| (name(pod), format!("p{pod}:peer"))).collect()
 }
 
 /// A disk, and the store that belongs to it.
-pub(super) struct Volume {
+pub struct Volume<S: Service> {
     /// Tells it from all others but its copies.
     number: u64,
-    pub(super) disk: SimDisk,
-    pub(super) store: MemoryDisk,
+    pub disk: SimDisk,
+    pub store: S::Store,
     /// The member that has run on it last.
     member: Option<Identity>,
     /// The keys that this member has applied.
     keys: Keys,
 }
 
-impl Volume {
+impl<S: Service> Volume<S> {
     fn empty(random: &mut Random) -> Self {
         let number = random.next_u64();
         Self {
             number,
             disk: SimDisk::new(number),
-            store: MemoryDisk::default(),
+            store: S::Store::default(),
             member: None,
             keys: Keys::new(),
         }
@@ -74,48 +101,42 @@ impl Volume {
     fn lose_power(&mut self, seed: u64) {
         let image = self.disk.power_loss_image(seed);
         self.disk.power_off();
-        self.store.cut_power();
+        S::cut_power(&self.store);
         self.disk = image;
     }
 
-    /// Empties the store if the member's files are gone.
-    pub(super) fn follow_files(&self) {
-        if !self.disk.is_off() && matches!(self.disk.exists(&Path::new(DATA_DIR).join("store")), Ok(false)) {
-            self.store.clear();
-        }
-    }
-
-    pub(super) fn identity(&self) -> Option<Identity> {
+    pub fn identity(&self) -> Option<Identity> {
         identity::load(&self.disk.process_crash_image(), DATA_DIR.as_ref()).ok().flatten()
     }
 }
 
-pub(super) type Raft = RaftHandle<kv::command::Response>;
+pub(super) type Raft<S> = RaftHandle<<S as Service>::Response>;
 
-pub(super) struct Pod {
-    pub(super) volume: Volume,
+pub struct Pod<S: Service> {
+    pub volume: Volume<S>,
     /// Its copy of the operator's list, which can be out of date.
-    pub(super) list: MemberList,
+    pub list: List,
     /// The pod whose name it has.
-    pub(super) name: usize,
-    pub(super) is_forced: bool,
+    pub name: usize,
+    pub is_forced: bool,
     /// Which cluster it may form, and to which one it is pinned.
-    pub(super) founding: (Founding, Option<u128>),
+    pub founding: (Founding, Option<u128>),
     /// Without self-healing, it must be a member.
-    pub(super) heals: bool,
-    pub(super) api: Option<Api>,
-    pub(super) is_ready: bool,
+    pub heals: bool,
+    pub attachment: Option<S::Attachment>,
+    pub is_ready: bool,
     process: Option<NodeHandle>,
     /// Set while the process runs a member.
-    member: Option<(Raft, KvReader)>,
+    member: Option<(Raft<S>, S::Reader)>,
     /// The leader that the timeline has named last.
     leader: Option<NodeId>,
     restart_ns: Option<u64>,
     last_exit: Option<String>,
 }
 
-pub(super) struct State {
-    pub(super) pods: Vec<Pod>,
+pub(super) struct State<S: Service> {
+    service: S,
+    pods: Vec<Pod<S>>,
     random: Random,
     ledger: Ledger,
     /// The file that `--restore` names.
@@ -130,7 +151,7 @@ pub(super) struct State {
     is_apart: bool,
 }
 
-impl State {
+impl<S: Service> State<S> {
     /// Records what the member on a pod knows, or that it has given up its files.
     fn take_stock(&mut self, pod: usize) {
         let Pod { volume, member, .. } = &mut self.pods[pod];
@@ -156,33 +177,26 @@ impl State {
         if let Some((raft, reader)) = member {
             let cluster = raft.cluster().unwrap_or_default();
             volume.member = now;
-            volume.keys.extend(keys(reader));
+            volume.keys.extend(self.service.read(reader).1);
             self.ledger.applied(cluster, &volume.keys);
             self.ledger.removed(cluster, &raft.membership().borrow().configuration.removed);
         }
     }
 }
 
-fn keys(reader: &KvReader) -> Keys {
-    let all = reader.range(&Range { keys_only: true, ..Range::of(KeyRange::Prefix("k".into())) });
-    all.iter()
-        .flat_map(|all| &all.kvs)
-        .filter_map(|pair| str::from_utf8(&pair.key[1..]).ok()?.parse().ok())
-        .collect()
-}
-
 /// All pods, on a network of their own. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Pods {
-    pub(super) context: RunContext,
+pub struct Pods<S: Service> {
+    pub context: RunContext,
+    pub service: S,
     /// Takes the events of the network and the workers. The run's trace has only notes, because its node numbers are taken.
     pub(super) trace: Trace,
     pub(super) network: Network,
-    pub(super) state: Arc<Mutex<State>>,
+    pub(super) state: Arc<Mutex<State<S>>>,
 }
 
-impl Pods {
-    pub(super) fn new(context: &RunContext) -> Self {
+impl<S: Service> Pods<S> {
+    pub(super) fn new(context: &RunContext, service: S) -> Self {
         let (trace, mut random) = (Trace::new(Print::Nothing), Random::stream(context.seed, "pods"));
         // The rules need to know who is silent, so only faults may silence a member.
         let links = NetworkScenario { loss_per_mille: 0, bandwidth: 0, ..context.scenario.network.clone() };
@@ -195,7 +209,7 @@ impl Pods {
             is_forced: false,
             founding: (Founding::WithAll, None),
             heals: true,
-            api: None,
+            attachment: None,
             is_ready: false,
             process: None,
             member: None,
@@ -204,6 +218,7 @@ impl Pods {
             last_exit: None,
         };
         let state = State {
+            service: service.clone(),
             pods: (0..PODS).map(pod).collect(),
             random,
             ledger: Ledger::default(),
@@ -214,18 +229,18 @@ impl Pods {
             has_clients: true,
             is_apart: false,
         };
-        Self { context: context.clone(), trace, network, state: Arc::new(Mutex::new(state)) }
+        Self { context: context.clone(), service, trace, network, state: Arc::new(Mutex::new(state)) }
     }
 
-    pub(super) fn note(&self, text: &str) {
+    pub fn note(&self, text: &str) {
         self.context.note(text);
     }
 
-    fn fail(&self, rule: &str, text: String) {
+    pub fn fail(&self, rule: &str, text: String) {
         self.context.invariants.fail(Failure::new(rule, text));
     }
 
-    pub(super) fn clock(&self) -> SimClock {
+    pub fn clock(&self) -> SimClock {
         SimClock::new(self.context.time.clone(), 0, 0)
     }
 
@@ -238,14 +253,14 @@ impl Pods {
         self.ledger(|ledger| ledger.disturb(self.context.time.now_ns()));
     }
 
-    pub(super) fn acknowledge(&self, cluster: u128, key: u32, sent_ns: u64) {
+    pub fn acknowledge(&self, cluster: u128, key: u32, sent_ns: u64) {
         let state = &mut *self.state.lock();
         if let Err(failure) = state.ledger.acknowledge(cluster, key, sent_ns, !state.is_apart) {
             self.context.invariants.fail(failure);
         }
     }
 
-    pub(super) fn has_clients(&self) -> bool {
+    pub fn has_clients(&self) -> bool {
         self.state.lock().has_clients
     }
 
@@ -278,16 +293,16 @@ impl Pods {
     }
 
     /// The member that runs on a pod.
-    pub(super) fn raft(&self, pod: usize) -> Option<Raft> {
+    pub(super) fn raft(&self, pod: usize) -> Option<Raft<S>> {
         self.state.lock().pods[pod].member.as_ref().map(|(raft, _)| raft.clone())
     }
 
     /// Changes the flags or the list of a pod.
-    pub(super) fn configure<T>(&self, pod: usize, change: impl FnOnce(&mut Pod) -> T) -> T {
+    pub fn configure<T>(&self, pod: usize, change: impl FnOnce(&mut Pod<S>) -> T) -> T {
         change(&mut self.state.lock().pods[pod])
     }
 
-    pub(super) fn set_list(&self, pod: usize, list: MemberList) {
+    pub(super) fn set_list(&self, pod: usize, list: List) {
         self.disturb();
         self.configure(pod, |pod| pod.list = list);
     }
@@ -312,41 +327,43 @@ impl Pods {
     pub(super) async fn confirmed_keys(&self, pod: usize) -> Option<Keys> {
         let (raft, reader) = self.state.lock().pods[pod].member.clone()?;
         let index = timeout(&self.clock(), Duration::from_secs(2), raft.read_index()).await.ok()?.ok()?;
-        (reader.applied().index >= index).then(|| keys(&reader))
+        let (applied, keys) = self.service.read(&reader);
+        (applied >= index).then_some(keys)
     }
 
     pub(super) fn take_stock(&self) {
         (0..PODS).for_each(|pod| self.state.lock().take_stock(pod));
     }
 
-    /// What `raftkv recover --apply` does for the volumes of stopped pods, if it reaches nobody. The power may fail after some disk calls.
-    pub(super) fn recover(&self, pods: &[usize], seed: u64, calls: Option<u64>) -> Result<(), RecoveryError> {
+    /// Recovers from the volumes of stopped pods. It reaches nobody. The power may fail after some disk calls.
+    pub(super) fn recover(&self, pods: &[usize], seed: u64, calls: Option<u64>) -> Result<(), String> {
         self.note(&format!(
             "the operator recovers from {:?}",
             pods.iter().map(|pod| name(*pod)).collect::<Vec<_>>()
         ));
-        let disk = |pod: usize| self.state.lock().pods[pod].volume.disk.clone();
-        let dir =
-            |pod: &usize| DataDir::new(Arc::new(disk(*pod)), DATA_DIR.into(), self.setup(*pod, seed).kv);
-        let recovery = Recovery::prepare(&pods.iter().map(dir).collect::<Vec<_>>(), &mut |_| {})?;
-        calls.into_iter().for_each(|calls| disk(pods[0]).set_crash_after(calls));
-        let applied = recovery.apply(seed, &mut |_| {});
-        if calls.is_some() {
+        let mut is_armed = false;
+        let applied = S::recover(self, pods, seed, || {
+            is_armed = calls.is_some();
+            calls
+                .into_iter()
+                .for_each(|calls| self.configure(pods[0], |it| it.volume.disk.set_crash_after(calls)));
+        });
+        if is_armed {
             self.state.lock().pods[pods[0]].volume.lose_power(seed);
         }
-        applied.map(drop)
+        applied
     }
 
     /// The store is not on the simulated disk, so it does not go with the files of a member.
-    pub(super) fn renew_store(&self, pod: usize) {
+    pub fn renew_store(&self, pod: usize) {
         let volume = &mut self.state.lock().pods[pod].volume;
         if volume.identity().is_none_or(|identity| !identity.log_created) {
-            volume.store = MemoryDisk::default();
+            volume.store = S::Store::default();
         }
     }
 
     /// Stops a pod and gives it another volume, by default an empty one. Returns the one that it had.
-    pub(super) fn swap_volume(&self, pod: usize, volume: Option<Volume>) -> Volume {
+    pub(super) fn swap_volume(&self, pod: usize, volume: Option<Volume<S>>) -> Volume<S> {
         self.stop(pod);
         self.note(&format!(
             "p{pod} gets {} volume",
@@ -358,11 +375,11 @@ impl Pods {
     }
 
     /// Stops a pod and copies its disk. The member must rebuild the store of the copy.
-    pub(super) fn copy_volume(&self, pod: usize) -> Volume {
+    pub(super) fn copy_volume(&self, pod: usize) -> Volume<S> {
         self.stop(pod);
         let Volume { number, disk, member, keys, .. } = &self.state.lock().pods[pod].volume;
         let (member, keys) = (member.clone(), keys.clone());
-        Volume { number: *number, disk: disk.durable_image(), store: MemoryDisk::default(), member, keys }
+        Volume { number: *number, disk: disk.durable_image(), store: S::Store::default(), member, keys }
     }
 
     /// Cuts the power of a pod, if it runs.
@@ -375,10 +392,10 @@ impl Pods {
         let mut state = self.state.lock();
         (0..PODS).for_each(|pod| state.take_stock(pod));
         let (seed, is_silent) = (state.random.next_u64(), state.random.chance(300));
-        let Pod { volume, process, member, api, is_ready, restart_ns, .. } = &mut state.pods[pod];
+        let Pod { volume, process, member, attachment, is_ready, restart_ns, .. } = &mut state.pods[pod];
         (*is_ready, *restart_ns) = (false, None);
         let Some(process) = process.take() else { return };
-        let handles = (member.take(), api.take());
+        let handles = (member.take(), attachment.take());
         volume.lose_power(seed);
         drop((state, handles));
         if loses_power {
@@ -406,7 +423,7 @@ impl Pods {
         let process = Handle::current().create_node().name(name(pod)).build();
         let (pods, seed, disk) = (self.clone(), state.random.next_u64(), state.pods[pod].volume.disk.clone());
         process.spawn(async move {
-            let exit = Box::pin(pods.serve(pod, seed, &disk)).await.err();
+            let exit = Box::pin(S::serve(&pods, pod, seed, &disk)).await.err();
             if !disk.is_off() {
                 pods.exited(pod, exit);
             }
@@ -451,8 +468,8 @@ impl Pods {
         }
     }
 
-    pub(super) fn started(&self, pod: usize, node: &Node) {
-        let (state, raft) = (&mut *self.state.lock(), node.raft());
+    pub fn started(&self, pod: usize, raft: &RaftHandle<S::Response>, reader: S::Reader) {
+        let state = &mut *self.state.lock();
         let (id, cluster) = (raft.id(), raft.cluster().unwrap_or_default());
         self.note(&format!("p{pod} runs as member {} of cluster {}", id.0, identity::ClusterId(cluster)));
         let (formed, allowed) = &mut state.formed;
@@ -465,13 +482,29 @@ impl Pods {
         } else if *state.volumes.entry((raft.cluster(), id)).or_insert(volume) != volume {
             self.fail("an empty disk is a new identity", format!("p{pod} runs as {id} with another disk"));
         }
-        state.pods[pod].member = Some((raft.clone(), node.reader().clone()));
+        state.pods[pod].member = Some((raft.clone(), reader));
         state.pods[pod].last_exit = None;
         state.take_stock(pod);
     }
 
+    /// The number of a new write.
+    pub fn next_key(&self) -> u32 {
+        self.ledger(Ledger::next_key)
+    }
+
+    /// Writes the backup that a pod may restore.
+    pub fn copy_backup(&self, disk: &dyn Disk, path: &Path) -> std::io::Result<()> {
+        let file = self.state.lock().backup.clone();
+        remove::file(disk, path, Replacement::NoData)?;
+        disk.open(path, OpenMode::CreateNew)?.write_at(&file, 0)
+    }
+
+    pub fn environment(&self, pod: usize, seed: u64, disk: &SimDisk) -> Environment {
+        small_node::environment(&self.context, (&self.network, &self.trace), pod, seed, disk)
+    }
+
     /// Within its next few disk calls.
-    pub(super) fn may_lose_power(&self, pod: usize) {
+    pub fn may_lose_power(&self, pod: usize) {
         let mut state = self.state.lock();
         let calls = state.random.below(25);
         if state.random.chance(500) {
@@ -480,7 +513,7 @@ impl Pods {
     }
 
     /// The power may fail while a removed member moves its files.
-    pub(super) fn ended(&self, pod: usize, is_removed: bool) {
+    pub fn ended(&self, pod: usize, is_removed: bool) {
         if is_removed {
             self.may_lose_power(pod);
         }

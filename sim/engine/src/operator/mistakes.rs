@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raft::lifecycle::Founding;
 
 use super::ledger::{Keys, NOTHING_DISCARDED, ONE_CLUSTER};
-use super::{Operator, PATIENCE_NS, pods};
+use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND, WATCH_NS};
 
@@ -15,7 +15,7 @@ const CONFLICT: &str = "stops with its data in place";
 const ADVICE_HELPS: &str = "following the advice helps";
 const UNDISTURBED: &str = "a cluster that works is not stopped by a smaller one";
 
-impl Operator<'_> {
+impl<S: Service> Operator<'_, S> {
     /// The listed pods in a random order.
     fn shuffled(&mut self) -> Vec<usize> {
         let mut pods: Vec<usize> = (0..self.size).collect();

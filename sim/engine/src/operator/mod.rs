@@ -2,7 +2,7 @@
 //! manual are here, and the others in `mistakes`. Nobody changes the membership by hand.
 //!
 //! Here a machine changes its id, which the run's cluster cannot do. So the operator has a cluster of its own (`pods`), on each member of
-//! which a client writes. The rules:
+//! which a client writes. The pods run the store or a user's type ([`Service`]). The rules:
 //!
 //! - No cluster forms beside another, and no id runs with two disks.
 //! - Members that reach each other do not acknowledge writes for two clusters, and automation discards no acknowledged write (`ledger`).
@@ -13,49 +13,54 @@
 mod ledger;
 mod mistakes;
 mod pods;
-mod process;
+pub mod sites;
+pub mod small_node;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raft::core::{NodeId, RoleName};
 
-use super::StoreSteps;
 use crate::context::RunContext;
 use crate::plan::{Act, OperatorStep};
 use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND, WATCH_NS};
-use pods::{PODS, Pods};
+pub use ledger::Keys;
+use pods::PODS;
+pub use pods::{Pod, Pods, Service, Volume, name};
 
 /// Longer than a leader waits before it removes a silent member, and a member before it asks whether it was removed.
 const PATIENCE_NS: u64 = 6 * SECOND;
 
-impl StoreSteps<'_> {
-    pub(super) async fn healing(&self, steps: &[OperatorStep]) -> Result<(), Failure> {
-        self.note("a self-healing cluster starts, of the pods p0 to p2");
-        let mut operator = Operator {
-            context: &self.context,
-            pods: Pods::new(&self.context),
-            random: Random::new(0),
-            size: 3,
-        };
-        let result = Box::pin(operator.run(steps)).await;
-        (0..PODS).for_each(|pod| operator.pods.stop(pod));
-        result
+/// Starts a cluster of the service, and carries out those steps that need no cluster of their own.
+pub async fn run<S: Service>(
+    context: &RunContext,
+    service: S,
+    steps: &[OperatorStep],
+) -> Result<(), Failure> {
+    let steps: Vec<OperatorStep> = steps.iter().copied().filter(|step| !step.act.has_two_sites()).collect();
+    if steps.is_empty() {
+        return Ok(());
     }
+    context.note("a self-healing cluster starts, of the pods p0 to p2");
+    let mut operator =
+        Operator { context, pods: Pods::new(context, service), random: Random::new(0), size: 3 };
+    let result = Box::pin(operator.run(&steps)).await;
+    (0..PODS).for_each(|pod| operator.pods.stop(pod));
+    result
 }
 
-struct Operator<'a> {
+struct Operator<'a, S: Service> {
     context: &'a RunContext,
-    pods: Pods,
+    pods: Pods<S>,
     /// That of the current step.
     random: Random,
     /// How many pods are listed.
     size: usize,
 }
 
-impl Operator<'_> {
+impl<S: Service> Operator<'_, S> {
     async fn run(&mut self, steps: &[OperatorStep]) -> Result<(), Failure> {
         self.start_all();
         self.settle().await?;
@@ -101,7 +106,9 @@ impl Operator<'_> {
             Act::OldVolume => self.old_volume().await,
             Act::LoseAll => self.lose_all().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
-            Act::TakeOver | Act::PromoteStandby => unreachable!("{act:?} has clusters of its own"),
+            Act::TakeOver | Act::PromoteStandby | Act::CutSites => {
+                unreachable!("{act:?} has clusters of its own")
+            }
         }
     }
 
@@ -236,8 +243,8 @@ impl Operator<'_> {
     /// The ids of the listed pods, if each of them knows that these are the voters, and the only members.
     fn voters(&self) -> Option<BTreeSet<NodeId>> {
         let members: Vec<_> = (0..self.size).map(|pod| self.pods.raft(pod)).collect::<Option<_>>()?;
-        let ids: BTreeSet<NodeId> = members.iter().map(pods::Raft::id).collect();
-        let agrees = |raft: &pods::Raft| {
+        let ids: BTreeSet<NodeId> = members.iter().map(|raft| raft.id()).collect();
+        let agrees = |raft: &pods::Raft<S>| {
             let membership = raft.membership().borrow().clone();
             let configuration = &membership.configuration;
             membership.committed

@@ -4,20 +4,20 @@
 //! any moment: without the cluster's record a node neither votes nor acknowledges entries, and with it, its role is fixed.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft::blocking::run_on;
-use raft::clock::{self, Monotonic};
-use raft::core::{Member, NodeId, SplitMix64};
-use raft::formation::{FormationError, NO_ID, Presence, Recognition};
-use raft::identity::{Identity, IdentityError};
-use raft::lifecycle::{Founding, Own, Phase, Step, View};
-use raft::node::StartError;
 
-use super::{BEGINS_ALONE, Healing, MemberList, NAMING, PANICKED, PAUSE, lock};
-use crate::server::node::{Node, NodeError, NodeSetup};
-use crate::wire::Contact;
+use super::{BEGINS_ALONE, Healer, PANICKED, PAUSE, lock};
+use crate::blocking::run_on;
+use crate::clock::{self, Monotonic};
+use crate::core::{Member, NodeId, SplitMix64};
+use crate::formation::{FormationError, NO_ID, Presence, Recognition};
+use crate::identity::{Identity, IdentityError};
+use crate::lifecycle::{Founding, List, Own, Phase, Step, View};
+use crate::node::{NodeOptions, StartError};
+use crate::recovery::Recoverable;
 
 /// The time between two log lines while the node waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,6 +27,23 @@ const LISTEN_FAILURES_MAX: u32 = 4;
 
 /// How often a member with a hold looks again before it ends. The other side may have been emptied, and started at the same time.
 const HELD_ROUNDS_MAX: u32 = 12;
+
+/// Why the node of a program did not start.
+pub trait StartFailure: From<StartError> + fmt::Display {
+    /// The error of its consensus or storage, if it is one.
+    fn start_error(&self) -> Option<&StartError>;
+
+    /// Whether it could not listen on one of its ports.
+    fn is_of_listening(&self) -> bool {
+        matches!(self.start_error(), Some(StartError::Listen { .. }))
+    }
+}
+
+impl StartFailure for StartError {
+    fn start_error(&self) -> Option<&StartError> {
+        Some(self)
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -72,31 +89,32 @@ impl Role {
                 }
     }
 
-    fn setup(&self, mut setup: NodeSetup) -> NodeSetup {
-        let mut own = setup.raft.members.remove(&setup.raft.core.id).unwrap_or_default();
+    fn options(&self, mut options: NodeOptions) -> NodeOptions {
+        let mut own = options.members.remove(&options.core.id).unwrap_or_default();
         own.address = self.addresses.get(&self.id).cloned().unwrap_or(own.address);
-        let urls = setup.server.clients.remove(&setup.server.id);
-        setup.server.clients = [(self.id, urls.unwrap_or_else(|| Contact::of(&own).client))].into();
         let listed = self.addresses.iter().map(|(id, address)| (*id, Member::at(address)));
-        setup.raft.members = listed.chain([(self.id, own)]).collect();
-        setup.raft.join =
+        options.members = listed.chain([(self.id, own)]).collect();
+        options.join =
             matches!(self.kind, Kind::Joiner { .. } | Kind::Early | Kind::Member { is_founder: false });
-        setup.raft.overrides = false;
-        (setup.raft.core.id, setup.server.id) = (self.id, self.id);
-        setup
+        (options.core.id, options.overrides) = (self.id, false);
+        options
     }
 }
 
-pub(super) async fn start(healing: &Healing, setup: &NodeSetup) -> Result<Node, NodeError> {
-    let mut seeker = Seeker { healing, listen: &setup.raft.listen, logged: None, has_list: false };
+pub(super) async fn start<D: Recoverable, N, E: StartFailure, F: Future<Output = Result<N, E>>>(
+    healer: &Healer<D>,
+    options: &NodeOptions,
+    start: impl Fn(NodeOptions) -> F,
+) -> Result<N, E> {
+    let mut seeker = Seeker { healer, listen: &options.listen, logged: None, has_list: false };
     let (mut role, mut listen_failures) = (seeker.first_role().await?, 0);
     loop {
-        let mut setup = role.setup(setup.clone());
+        let mut options = role.options(options.clone());
         // The seed must differ between starts.
-        setup.raft.core.seed = SplitMix64::derived(setup.raft.core.seed, healing.clock.now().0).next_u64();
+        options.core.seed = SplitMix64::derived(options.core.seed, healer.clock.now().0).next_u64();
         let ended = tokio::select! {
             biased;
-            started = Box::pin(Node::start(setup, healing.environment.clone())) => match started {
+            started = Box::pin(start(options)) => match started {
                 Ok(node) => return Ok(node),
                 Err(error) => Err(error),
             },
@@ -108,59 +126,55 @@ pub(super) async fn start(healing: &Healing, setup: &NodeSetup) -> Result<Node, 
                 // The server closes its ports meanwhile.
                 PAUSE / 10
             }
-            Err(NodeError::Listen { .. } | NodeError::Start(StartError::Listen { .. }))
-                if listen_failures < LISTEN_FAILURES_MAX =>
-            {
+            Err(error) if error.is_of_listening() && listen_failures < LISTEN_FAILURES_MAX => {
                 listen_failures += 1;
                 PAUSE
             }
-            Err(error) if role.kind != Kind::Restored && is_wrong_role(&error) => {
+            Err(error) if role.kind != Kind::Restored && error.start_error().is_some_and(is_wrong_role) => {
                 tracing::debug!(%error, "this node looks for its cluster again");
                 PAUSE
             }
             Err(error) => return Err(error),
         };
-        clock::sleep(&*healing.clock, pause).await;
+        clock::sleep(&*healer.clock, pause).await;
         role = seeker.first_role().await?;
     }
 }
 
 /// Whether a start failed because the cluster or the data directory has changed since the role was chosen.
-const fn is_wrong_role(error: &NodeError) -> bool {
+const fn is_wrong_role(error: &StartError) -> bool {
     use FormationError::{FormedWithout, Removed, Wiped};
     matches!(
         error,
-        NodeError::Start(
-            StartError::Formation(Wiped { .. } | FormedWithout { .. } | Removed { .. })
-                | StartError::Identity(IdentityError::OtherMember { .. })
-        )
+        StartError::Formation(Wiped { .. } | FormedWithout { .. } | Removed { .. })
+            | StartError::Identity(IdentityError::OtherMember { .. })
     )
 }
 
-struct Seeker<'a> {
-    healing: &'a Healing,
+struct Seeker<'a, D> {
+    healer: &'a Healer<D>,
     listen: &'a str,
     logged: Option<(String, Monotonic)>,
     /// Whether the list has named this node. After that, a list that does not may be half-written.
     has_list: bool,
 }
 
-impl Seeker<'_> {
+impl<D: Recoverable> Seeker<'_, D> {
     /// Carries out the steps that need no node, until one does.
     async fn first_role(&mut self) -> Result<Role, StartError> {
-        let (healing, mut presence, mut listen_failures) = (self.healing, None::<Presence>, 0);
+        let (healer, mut presence, mut listen_failures) = (self.healer, None::<Presence>, 0);
         let mut held_rounds = 0;
         loop {
             let (step, view) = self.round(presence.as_ref().is_some_and(Presence::is_called)).await?;
             if step == Step::Stay && held_rounds < HELD_ROUNDS_MAX {
                 held_rounds += 1;
-                clock::sleep(&*healing.clock, PAUSE).await;
+                clock::sleep(&*healer.clock, PAUSE).await;
                 continue;
             }
-            healing.change_files(&step).await?;
+            healer.change_files(&step).await?;
             if let Some(role) = self.role(&step, &view).await? {
                 if presence.take().is_some() {
-                    clock::sleep(&*healing.clock, PAUSE / 10).await;
+                    clock::sleep(&*healer.clock, PAUSE / 10).await;
                 }
                 return Ok(role);
             }
@@ -183,14 +197,14 @@ impl Seeker<'_> {
                     self.silent(&view)
                 )),
             }
-            clock::sleep(&*healing.clock, PAUSE).await;
+            clock::sleep(&*healer.clock, PAUSE).await;
         }
     }
 
     /// Returns when a node that starts needs another role than `role`.
     async fn outgrows(&mut self, role: &Role) {
         loop {
-            clock::sleep(&*self.healing.clock, PAUSE).await;
+            clock::sleep(&*self.healer.clock, PAUSE).await;
             let next = async {
                 if let Some(member) = self.member_role().await? {
                     return Ok(Some(member));
@@ -215,11 +229,11 @@ impl Seeker<'_> {
     }
 
     async fn round(&mut self, is_called: bool) -> Result<(Step, View), StartError> {
-        let list = self.healing.list().await;
+        let list = self.healer.list().await;
         let mut view =
-            self.healing.view(list.clone().unwrap_or_default(), Phase::Starting, Vec::new()).await?;
+            self.healer.view(list.clone().unwrap_or_default(), Phase::Starting, Vec::new()).await?;
         view.is_called = is_called;
-        let step = self.healing.decide(&view);
+        let step = self.healer.decide(&view);
         if step == Step::Exit && !self.has_list {
             return Err(StartError::Options(list.err().unwrap_or_else(|| self.unlisted())));
         }
@@ -239,36 +253,36 @@ impl Seeker<'_> {
     }
 
     async fn member_role(&self) -> Result<Option<Role>, StartError> {
-        Ok(self.healing.identity().await?.as_ref().and_then(Role::of_member))
+        Ok(self.healer.identity().await?.as_ref().and_then(Role::of_member))
     }
 
     async fn presence(&self) -> Result<Presence, StartError> {
-        let Healing { inquirer, name, .. } = self.healing;
+        let Healer { inquirer, name, .. } = self.healer;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
-        let identity = self.healing.identity().await?.unwrap_or(new);
-        let restores = lock(&self.healing.life_cycle).wishes().founding == Founding::Restore;
-        let context = if restores { BEGINS_ALONE.into() } else { (NAMING.write)(name) };
+        let identity = self.healer.identity().await?.unwrap_or(new);
+        let restores = lock(&self.healer.life_cycle).wishes().founding == Founding::Restore;
+        let context = if restores { BEGINS_ALONE.into() } else { (self.healer.naming.write)(name) };
         let begun = Presence::begin(inquirer, self.listen, identity, context).await;
         begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
     }
 
     async fn restore(&self) -> Result<(), StartError> {
-        let restore = self.healing.restore.clone().ok_or("there is no backup to restore".to_owned());
-        let restored = run_on(&*self.healing.worker, move || restore?()).await;
+        let restore = self.healer.restore.clone().ok_or("there is no backup to restore".to_owned());
+        let restored = run_on(&*self.healer.worker, move || restore?()).await;
         restored.unwrap_or_else(|| Err(PANICKED.to_owned())).map_err(StartError::Options)
     }
 
     /// The founders have the ids 1, 2, 3 and so on, in the order of their names.
     fn founder(&self, view: &View, is_alone: bool) -> Role {
         let mut founders = view.list.clone();
-        founders.retain(|name, _| *name == self.healing.name || !is_alone);
+        founders.retain(|name, _| *name == self.healer.name || !is_alone);
         // A silent node may have the old cluster, so a majority of empty ones is not enough.
-        if 2 * (view.sights.len() + 1) > founders.len() && raft::mutant!("heal-forms-by-majority") {
+        if 2 * (view.sights.len() + 1) > founders.len() && crate::mutant!("heal-forms-by-majority") {
             founders.retain(|name, at| {
-                *name == self.healing.name || view.sights.iter().any(|it| it.address == *at)
+                *name == self.healer.name || view.sights.iter().any(|it| it.address == *at)
             });
         }
-        let before = founders.keys().take_while(|name| **name != self.healing.name).count();
+        let before = founders.keys().take_while(|name| **name != self.healer.name).count();
         Role {
             kind: if view.own == Own::Backup { Kind::Restored } else { Kind::Founder },
             id: NodeId(before as u64 + 1),
@@ -280,19 +294,19 @@ impl Seeker<'_> {
         }
     }
 
-    fn without_id(&self, list: &MemberList, waits_for: String) -> Role {
-        let id = |(name, id): (&String, u64)| if *name == self.healing.name { NO_ID } else { NodeId(id) };
+    fn without_id(&self, list: &List, waits_for: String) -> Role {
+        let id = |(name, id): (&String, u64)| if *name == self.healer.name { NO_ID } else { NodeId(id) };
         let mut addresses: BTreeMap<NodeId, String> =
             list.keys().zip(1..).map(id).zip(list.values().cloned()).collect();
         // A node that joins needs somebody to ask. Its own answer says nothing.
-        let own = list.get(&self.healing.name).cloned().unwrap_or_default();
+        let own = list.get(&self.healer.name).cloned().unwrap_or_default();
         addresses.extend((list.len() == 1).then_some((NodeId(1), own)));
         Role { kind: Kind::Joiner { is_added: false }, id: NO_ID, addresses, waits_for }
     }
 
     /// Takes the id that the cluster has at this node's address, unless that is the id of its former self.
     async fn joiner(&self, view: &View, cluster: u128) -> Result<Role, StartError> {
-        let Healing { inquirer, name, .. } = self.healing;
+        let Healer { inquirer, name, .. } = self.healer;
         let own = view.list.get(name).map_or("", String::as_str);
         let waits_for = format!(
             "the cluster exists: waiting until its leader has added {name} at {own}; the leader must have self-healing on and \
@@ -314,7 +328,7 @@ impl Seeker<'_> {
         if let Some(member) =
             found.iter().filter_map(|(it, _)| it.member).max().filter(|id| !addresses.contains_key(id))
         {
-            let incarnation = self.healing.identity().await?.map_or(0, |identity| identity.incarnation);
+            let incarnation = self.healer.identity().await?.map_or(0, |identity| identity.incarnation);
             let identity = Identity { member, incarnation, cluster: None, log_created: false };
             let asked = addresses.iter().map(|(by, at)| inquirer.recognition((*by, at), (&identity, own)));
             let answers: Vec<Recognition> = join_all(asked).await.into_iter().flatten().collect();
@@ -330,7 +344,7 @@ impl Seeker<'_> {
     /// Names the listed nodes that do not answer.
     fn silent(&self, view: &View) -> String {
         let is_silent = |(name, address): &(&String, &String)| {
-            **name != self.healing.name && view.sights.iter().all(|sight| sight.address != **address)
+            **name != self.healer.name && view.sights.iter().all(|sight| sight.address != **address)
         };
         let lines =
             view.list.iter().filter(is_silent).map(|(name, at)| format!("; {name} does not answer at {at}"));
@@ -338,12 +352,12 @@ impl Seeker<'_> {
     }
 
     fn unlisted(&self) -> String {
-        format!("the list of members does not name {}", self.healing.name)
+        format!("the list of members does not name {}", self.healer.name)
     }
 
     /// A line is repeated only now and then.
     fn log(&mut self, line: &str) {
-        let now = self.healing.clock.now();
+        let now = self.healer.clock.now();
         if self.logged.as_ref().is_none_or(|(last, at)| last != line || now >= *at + LOG_INTERVAL) {
             self.logged = Some((line.to_owned(), now));
             tracing::info!("{line}");

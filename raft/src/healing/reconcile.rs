@@ -1,4 +1,4 @@
-//! The leader's loop: compares the members with the list, and makes the changes that `plan` finds.
+//! The leader's loop: compares the members with the list, and makes the changes that [`Situation`] finds.
 //!
 //! Everything follows from the configuration and the list, so the next leader continues where this one stops. While all listed
 //! members answer, the loop sends nothing.
@@ -8,15 +8,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft::clock::{self, Monotonic};
-use raft::core::{Change, Configuration, Index, Member, NodeId, Status};
-use raft::lifecycle::Situation;
 
-use super::{Healing, MemberList, NAMING};
-use crate::server::local::Attached;
-use crate::server::service::{Service, next_id};
-use crate::version::ClusterVersion;
-use crate::wire::Contact;
+use super::Healer;
+use crate::clock::{self, BoxFuture, Monotonic};
+use crate::core::{Change, Configuration, Index, Member, NodeId, Status};
+use crate::lifecycle::{List, Naming, Situation};
+use crate::node::RaftHandle;
+use crate::recovery::Recoverable;
 
 /// The time between two rounds.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -24,45 +22,74 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// A member counts as silent after this many election timeouts without an answer.
 const SILENT_TIMEOUTS: u32 = 2;
 
-pub(super) async fn run(healing: &Healing, service: &Service) -> Infallible {
+/// What self-healing needs from the program of a member that leads.
+pub trait Leader: Sync {
+    /// Whether this member leads, and can change the membership.
+    fn leads(&self) -> bool;
+
+    /// Whether all members understand URLs as addresses.
+    fn takes_urls(&self) -> bool;
+
+    /// Corrections of the members' records. They come before all other changes.
+    fn updates<'a>(&'a self, _: &'a Configuration, _: &'a List) -> BoxFuture<'a, Vec<Change>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    /// Makes changes that were planned for the configuration at `expected`. The error is one line for the log.
+    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>>;
+}
+
+/// An id above all that were ever used.
+#[must_use]
+pub fn next_id(configuration: &Configuration) -> NodeId {
+    let used = configuration.members().into_iter().chain(configuration.removed.iter().copied());
+    NodeId(used.map(|id| id.0).max().unwrap_or(0).saturating_add(1))
+}
+
+pub(super) async fn run<D: Recoverable, R: Send + 'static>(
+    healer: &Healer<D>,
+    raft: &RaftHandle<R>,
+    leader: &dyn Leader,
+) -> Infallible {
     let mut rounds =
-        Rounds { healing, service, last: None, disks: BTreeMap::new(), warnings: BTreeSet::new() };
+        Rounds { healer, raft, leader, last: None, disks: BTreeMap::new(), warnings: BTreeSet::new() };
     let mut warned = BTreeSet::new();
     loop {
-        clock::sleep(&*healing.clock, PAUSE).await;
-        let Ok(node) = service.local.leading() else {
+        clock::sleep(&*healer.clock, PAUSE).await;
+        if !leader.leads() {
             rounds.last = None;
             continue;
-        };
-        rounds.run_one(node).await;
+        }
+        rounds.run_one().await;
         // A lasting problem is logged once.
         rounds.warnings.difference(&warned).for_each(|warning| tracing::warn!("self-healing: {warning}"));
         warned = std::mem::take(&mut rounds.warnings);
     }
 }
 
-struct Rounds<'a> {
-    healing: &'a Healing,
-    service: &'a Service,
+struct Rounds<'a, D, R> {
+    healer: &'a Healer<D>,
+    raft: &'a RaftHandle<R>,
+    leader: &'a dyn Leader,
     /// The list and the commit index in the last round.
-    last: Option<(MemberList, Index)>,
+    last: Option<(List, Index)>,
     /// The incarnation of each member, and until when it may be starting. Its silence before it had one says nothing.
     disks: BTreeMap<NodeId, (u64, Monotonic)>,
     /// The problems in this round.
     warnings: BTreeSet<String>,
 }
 
-impl Rounds<'_> {
-    async fn run_one(&mut self, node: &Attached) {
-        let list = match self.healing.list().await {
+impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
+    async fn run_one(&mut self) {
+        let list = match self.healer.list().await {
             Ok(list) => list,
             Err(reason) => {
                 self.warnings.insert(format!("nothing is changed until the list can be read: {reason}"));
                 return;
             }
         };
-        let membership = node.membership.borrow().clone();
-        let Some(status) = node.raft.status().await.map(|status| status.core) else { return };
+        let membership = self.raft.membership().borrow().clone();
+        let Some(status) = self.raft.status().await.map(|status| status.core) else { return };
         // A file may be read while it is written, so a list counts when it was read twice.
         let last = self.last.replace((list.clone(), status.commit)).filter(|(last, _)| *last == list);
         let Some((_, committed)) = last else { return };
@@ -71,26 +98,31 @@ impl Rounds<'_> {
             return;
         }
         let mut situation = self.situation(configuration, &list, &status, committed);
-        let starting = self.starting(configuration, node.election_timeout * SILENT_TIMEOUTS);
-        situation.silent.retain(|id| !starting.contains(id) || raft::mutant!("heal-removes-newcomer"));
-        let mut changes = situation.removals();
+        let election_timeout = self.healer.tick.saturating_mul(self.healer.election_timeout_ticks);
+        let starting = self.starting(configuration, election_timeout * SILENT_TIMEOUTS);
+        situation.silent.retain(|id| !starting.contains(id) || crate::mutant!("heal-removes-newcomer"));
+        let mut changes = self.leader.updates(configuration, &list).await;
         if changes.is_empty() {
-            changes = self.admissions(node, &situation).await;
+            changes = situation.removals();
+        }
+        if changes.is_empty() {
+            changes = self.admissions(&situation).await;
         }
         if changes.is_empty() {
             return;
         }
-        let steps: Vec<String> = changes.iter().map(|change| describe(change, configuration)).collect();
+        let steps: Vec<String> =
+            changes.iter().map(|change| describe(change, configuration, self.healer.naming)).collect();
         let steps = steps.join(", ");
-        match self.service.change_unless_unsafe(changes, membership.index.0).await {
-            Ok(_) => tracing::info!("self-healing: {steps}"),
+        match self.leader.change(changes, membership.index).await {
+            Ok(()) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),
         }
     }
 
     /// The members that have got their disks within `patience`, as far as this node has seen it.
     fn starting(&mut self, configuration: &Configuration, patience: Duration) -> BTreeSet<NodeId> {
-        let now = self.healing.clock.now();
+        let now = self.healer.clock.now();
         let disk = |(id, member): (&NodeId, &Member)| match self.disks.get(id) {
             Some((known, until)) if *known == member.incarnation => (*id, (*known, *until)),
             Some(_) => (*id, (member.incarnation, now + patience)),
@@ -104,11 +136,11 @@ impl Rounds<'_> {
     fn situation<'a>(
         &self,
         configuration: &'a Configuration,
-        list: &'a MemberList,
+        list: &'a List,
         status: &Status,
         committed: Index,
     ) -> Situation<'a> {
-        let timeout_ticks = self.service.local.options.silent_ticks_max;
+        let timeout_ticks = self.healer.election_timeout_ticks;
         let peers = || status.peers.iter();
         let silent = peers().filter(|peer| peer.silent_ticks / SILENT_TIMEOUTS >= timeout_ticks);
         let caught_up = peers().filter(|peer| {
@@ -117,18 +149,18 @@ impl Rounds<'_> {
         Situation {
             configuration,
             list,
-            naming: NAMING,
+            naming: self.healer.naming,
             silent: silent.map(|peer| peer.id).collect(),
             caught_up: caught_up.map(|peer| peer.id).chain([status.id]).collect(),
         }
     }
 
     /// Contacts all vacancies, and adds the nodes that wait there.
-    async fn admissions(&mut self, own: &Attached, situation: &Situation<'_>) -> Vec<Change> {
-        let asked = situation.vacancies().map(|(_, address)| self.healing.inquirer.identify(address));
+    async fn admissions(&mut self, situation: &Situation<'_>) -> Vec<Change> {
+        let asked = situation.vacancies().map(|(_, address)| self.healer.inquirer.identify(address));
         let answers = join_all(asked).await;
         let found: Vec<_> = answers.iter().flatten().collect();
-        let is_outnumbered = own.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));
+        let is_outnumbered = self.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));
         let (mut changes, mut id) = (Vec::new(), next_id(situation.configuration));
         for ((name, address), node) in situation.vacancies().zip(answers) {
             let node = match node {
@@ -139,11 +171,11 @@ impl Rounds<'_> {
                     continue;
                 }
             };
-            let found = Contact::of(&Member { context: node.context.clone(), ..Member::default() }).name;
+            let found = (self.healer.naming.read)(&node.context);
             if found != *name {
                 self.warnings
                     .insert(format!("{name} is listed at {address}, but the node there is {found:?}"));
-            } else if node.cluster.is_some() && node.cluster != own.raft.cluster() {
+            } else if node.cluster.is_some() && node.cluster != self.raft.cluster() {
                 self.warnings.insert(format!(
                     "{name} at {address} has the data of another cluster; it joins if its data directory is empty"
                 ));
@@ -152,9 +184,7 @@ impl Rounds<'_> {
                     "{name} is not added, because as many listed nodes are in other clusters as in this one; stop those with the wrong data"
                 ));
             } else {
-                // The previous release must be able to come back, and knows no URLs.
-                let knows_urls = own.reader.cluster_version() >= ClusterVersion::V3;
-                let address = if knows_urls { address } else { raft::address::plain(address) };
+                let address = if self.leader.takes_urls() { address } else { crate::address::plain(address) };
                 let admission = situation.admission((name, address), &node, id);
                 id = NodeId(id.0.saturating_add((!admission.is_empty()).into()));
                 changes.extend(admission);
@@ -164,18 +194,21 @@ impl Rounds<'_> {
     }
 }
 
-fn describe(change: &Change, configuration: &Configuration) -> String {
-    let name = |id| configuration.nodes.get(id).map(Contact::of).unwrap_or_default().name;
+fn describe(change: &Change, configuration: &Configuration, naming: Naming) -> String {
+    let name = |id| configuration.nodes.get(id).map(|it| (naming.read)(&it.context)).unwrap_or_default();
     match change {
         Change::AddLearner { id, member, .. } => {
-            raft::sometimes!("healing/adds");
-            format!("member {} ({}) is added as a learner", id.0, Contact::of(member).name)
+            crate::sometimes!("healing/adds");
+            format!("member {} ({}) is added as a learner", id.0, (naming.read)(&member.context))
         }
         Change::Promote(id) => {
-            raft::sometimes!("healing/replaces");
+            crate::sometimes!("healing/replaces");
             format!("member {} ({}) takes over its vote", id.0, name(id))
         }
         Change::Remove(id) => format!("the silent member {} ({}) is removed", id.0, name(id)),
+        Change::Update { id, member } => {
+            format!("member {} ({}) is at {}", id.0, (naming.read)(&member.context), member.address)
+        }
         other => format!("{other:?}"),
     }
 }

@@ -18,9 +18,9 @@ use crate::env::network::Network;
 use crate::explain::trace::Trace;
 use crate::random::derive;
 
-pub(super) const DATA_DIR: &str = "/data";
+pub const DATA_DIR: &str = "/data";
 
-pub(super) fn environment(
+pub fn environment(
     context: &RunContext,
     (network, trace): (&Network, &Trace),
     host: usize,
@@ -38,7 +38,7 @@ pub(super) fn environment(
     }
 }
 
-pub(super) fn options(id: NodeId, seed: u64, peer: String, members: BTreeMap<NodeId, Member>) -> NodeOptions {
+pub fn options(id: NodeId, seed: u64, peer: String, members: BTreeMap<NodeId, Member>) -> NodeOptions {
     let mut raft = NodeOptions::new(core_config(id, derive(seed, "node")), DATA_DIR.into(), peer, members);
     raft.tick = Duration::from_millis(40);
     raft.wal = WalOptions { segment_bytes: 4 << 10, recycled_max: 1 };

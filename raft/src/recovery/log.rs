@@ -1,11 +1,14 @@
 //! The logs that a recovery can apply: a survivor's own, or that log mended with the entries of all survivors.
 
-use raft::core::{Entry, Index, LogId, Term};
-use raft::wal::{MendedLog, StoredLog, WalError};
+use crate::core::{Entry, Index, LogId, Term};
+use crate::wal::{MendedLog, StoredLog, WalError};
 
+/// A log of a survivor.
 #[derive(Clone, Copy)]
-pub(super) enum Log<'a> {
+pub enum Log<'a> {
+    /// As it is stored.
     Own(&'a StoredLog),
+    /// With the intact entries of all survivors.
     Mended(&'a MendedLog),
 }
 
@@ -15,14 +18,17 @@ impl<'a> Log<'a> {
     }
 
     /// The entry before the first one.
-    pub(super) fn start(self) -> LogId {
+    #[must_use]
+    pub fn start(self) -> LogId {
         match self {
             Self::Own(log) => log.start(),
             Self::Mended(log) => log.start(),
         }
     }
 
-    pub(super) fn last(self) -> LogId {
+    /// Its last entry.
+    #[must_use]
+    pub fn last(self) -> LogId {
         match self {
             Self::Own(log) => log.last(),
             Self::Mended(log) => log.last(),
@@ -49,7 +55,9 @@ impl<'a> Log<'a> {
         }
     }
 
-    pub(super) fn batches(
+    /// Reads the entries in a range, about `bytes_max` at a time.
+    #[must_use]
+    pub fn batches(
         self,
         after: Index,
         through: Index,

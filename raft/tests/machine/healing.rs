@@ -1,0 +1,108 @@
+//! Self-healing, recovery, priority and explanations.
+
+use raft::machine::{Healing, RecoveryError};
+use raft::node::StartError;
+
+use super::*;
+
+impl Cluster {
+    fn healing(&self, id: u64) -> Healing {
+        let Options { raft, timeout, .. } = self.options(id);
+        let mut healing = Healing::new(id, raft.data_dir, self.members.clone());
+        (healing.options.timeout, healing.options.raft.core.election_timeout_ticks) = (timeout, 200);
+        healing
+    }
+
+    async fn heal(&self, id: u64) -> Node<Words> {
+        let node = Node::start_healing(self.healing(id)).await.unwrap();
+        node.ready().await.unwrap();
+        node
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_with_ids_turns_healing_on_and_replaces_a_lost_disk() {
+    let cluster = Cluster::new();
+    let mut nodes = cluster.start_all().await;
+    for (at, id) in (0..).zip(1..=3) {
+        assert_eq!(nodes[at].call("word".to_owned()).await.unwrap(), at + 1);
+        nodes[at].shutdown().await;
+        nodes[at] = cluster.heal(id).await;
+        assert_eq!(nodes[at].raft().id(), NodeId(id));
+    }
+    nodes[2].shutdown().await;
+    std::fs::remove_dir_all(cluster.dir.path().join("3")).unwrap();
+    nodes[2] = cluster.heal(3).await;
+    assert_eq!(nodes[2].raft().membership().borrow().configuration.voters.len(), 3);
+    nodes[0].shutdown().await;
+    assert_eq!(nodes[2].call("word".to_owned()).await.unwrap(), 4);
+}
+
+#[tokio::test]
+async fn a_wrong_list_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    for (members, cause) in [
+        ([("b", "x:1"), ("c", "x:2")], "does not name \"a\""),
+        ([("a", "x:1"), ("a", "x:2")], "a name and an address of its own"),
+        ([("a", "x:1"), ("b", "x:1")], "a name and an address of its own"),
+        ([("a", "x:1"), ("b\n", "x:2")], "of one line"),
+    ] {
+        let refused = Node::<Words>::start_healing(Healing::new("a", dir.path(), members)).await.err();
+        assert!(matches!(&refused, Some(StartError::Options(why)) if why.contains(cause)), "{refused:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_recovery_needs_a_lost_majority_and_uses_no_index_again() {
+    let cluster = Cluster::new();
+    let nodes = cluster.start_all().await;
+    assert_eq!(nodes[0].call("word".to_owned()).await.unwrap(), 1);
+    let (options, old) = (cluster.options(1), nodes[0].raft().cluster());
+    assert!(matches!(Node::<Words>::recover(&options).await, Err(RecoveryError::InUse { .. })));
+    nodes[0].shutdown().await;
+    let refused = Node::<Words>::recover(&options).await.unwrap().apply().await;
+    assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
+
+    tokio::join!(nodes[1].shutdown(), nodes[2].shutdown());
+    let recovery = Node::<Words>::recover(&options).await.unwrap();
+    assert!(!recovery.plan().is_complete);
+    assert_eq!(recovery.read(|words| words.0.clone()), ["word"]);
+    let new = recovery.apply().await.unwrap();
+    let node = cluster.start(1).await;
+    assert!(node.raft().cluster() == Some(new) && Some(new) != old);
+    let mut changes = node.changes();
+    changes.next().await;
+    assert_eq!(node.call("next".to_owned()).await.unwrap(), 2);
+    let change = changes.next().await;
+    assert!(matches!(change, Some(raft::machine::Change::Command { index, .. }) if index > 1_000_000_000));
+}
+
+#[tokio::test]
+async fn the_last_resort_hands_over_with_the_work_and_says_why() {
+    let cluster = Cluster::new();
+    let nodes = cluster.start_all().await;
+    let (events, mut seen) = tokio::sync::mpsc::unbounded_channel();
+    for node in nodes.clone() {
+        let events = events.clone();
+        tokio::spawn(async move {
+            node.while_leading(|| async {
+                // The sender is dropped with the work.
+                let (_working, ended) = tokio::sync::oneshot::channel::<()>();
+                events.send((node.clone(), ended)).unwrap();
+                std::future::pending().await
+            })
+            .await;
+        });
+    }
+    let (first, ended) = seen.recv().await.unwrap();
+    first.set_priority(0);
+    ended.await.unwrap_err();
+    let (second, _) = seen.recv().await.unwrap();
+    assert_ne!(first.raft().id(), second.raft().id());
+    assert_eq!(second.call("word".to_owned()).await.unwrap(), 1);
+    let report = first.why().await;
+    assert!(
+        report.explanations.iter().any(|it| matches!(it.cause, raft::why::Cause::Priority { .. })),
+        "{report}"
+    );
+}
