@@ -36,6 +36,8 @@ struct Cluster {
     led: BTreeSet<Term>,
     /// The members whose messages are lost, both ways.
     cut: BTreeSet<NodeId>,
+    /// The same for single links.
+    cut_links: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Cluster {
@@ -53,8 +55,8 @@ impl Cluster {
             ids().filter(|peer| *peer != id).for_each(|peer| raft.report_connected(peer));
             Host { node, fsync, syncing: None }
         });
-        let (network, led, cut) = Default::default();
-        Self { hosts: hosts.collect(), link_ticks, network, now: 0, rng: Rng::new(seed), led, cut }
+        let (network, led, cut, cut_links) = Default::default();
+        Self { hosts: hosts.collect(), link_ticks, network, now: 0, rng: Rng::new(seed), led, cut, cut_links }
     }
 
     fn raft(&mut self, at: usize) -> &mut Raft {
@@ -78,7 +80,8 @@ impl Cluster {
         loop {
             (0..self.hosts.len()).for_each(|at| self.work(at));
             let Some((_, message)) = self.network.pop_front_if(|(at, _)| *at <= self.now) else { break };
-            if self.cut.contains(&message.from) || self.cut.contains(&message.to) {
+            let (low, high) = (message.from.min(message.to), message.from.max(message.to));
+            if self.cut.contains(&low) || self.cut.contains(&high) || self.cut_links.contains(&(low, high)) {
                 continue;
             }
             if let Some(raft) = &mut self.hosts[message.to.0 as usize - 1].node.raft {

@@ -1,5 +1,5 @@
 //! A replicated job queue, whose leader does the jobs. Run `cargo run -p raftkv-raft --example jobs N` with 1, 2 and 3 in three terminals,
-//! and type jobs. Stop the leader during one: the next leader does it when its time is up. Delete `data/jobs-N`: that member joins again.
+//! and type jobs. Stop the leader during one: the next leader does it when its time is up. Delete `data/queue-N`: that member joins again.
 
 #[allow(unreachable_pub, reason = "as in a library")]
 mod queue;
@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let name = std::env::args().nth(1).ok_or("which node is this: 1, 2 or 3?")?;
     let members = [(1, "127.0.0.1:7011"), (2, "127.0.0.1:7012"), (3, "127.0.0.1:7013")];
     let node =
-        Node::<Queue>::start_healing(Healing::new(&name, format!("data/jobs-{name}"), members)).await?;
+        Node::<Queue>::start_healing(Healing::new(&name, format!("data/queue-{name}"), members)).await?;
     println!("{} jobs are waiting", node.read(|queue| queue.waiting.len()).await?);
     let worker = node.clone();
     tokio::spawn(async move { worker.while_leading(|| work(&worker)).await });

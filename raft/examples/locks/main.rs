@@ -26,7 +26,7 @@ async fn report_free_locks(node: &Node<Locks>) {
 async fn main() -> Result<(), Box<dyn Error>> {
     let id = std::env::args().nth(1).ok_or("which node is this: 1, 2 or 3?")?.parse()?;
     let members = [(1, "127.0.0.1:7021"), (2, "127.0.0.1:7022"), (3, "127.0.0.1:7023")];
-    let node = Node::<Locks>::start(Options::new(id, format!("data/locks-{id}"), members)).await?;
+    let node = Node::<Locks>::start(Options::new(id, format!("data/lock-service-{id}"), members)).await?;
     println!("{} locks are held", node.read(|locks| locks.held.len()).await?);
     let reporter = node.clone();
     tokio::spawn(async move { reporter.while_leading(|| report_free_locks(&reporter)).await });

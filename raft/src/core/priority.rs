@@ -41,6 +41,8 @@ pub(super) struct Priorities {
     known: BTreeMap<NodeId, u8>,
     failures: BTreeMap<NodeId, Failures>,
     last_leader: Option<NodeId>,
+    /// The voter that this node has last asked to take over for its priority, until the outcome is known.
+    asked: Option<NodeId>,
     /// Whether this node has refused a last resort since it knew a leader.
     has_refused: bool,
 }
@@ -57,6 +59,7 @@ impl Priorities {
     }
 
     pub(super) fn note_failure(&mut self, id: NodeId) {
+        self.asked.take_if(|asked| *asked == id);
         let failures = self.failures.entry(id).or_default();
         *failures = Failures { count: failures.count.saturating_add(1), ticks_since_last: 0 };
     }
@@ -66,6 +69,10 @@ impl Priorities {
             return;
         }
         self.has_refused = false;
+        // It has deposed this node, and lost the election.
+        if let Some(asked) = self.asked.take().filter(|asked| *asked != leader) {
+            self.note_failure(asked);
+        }
         if let Some(former) = self.last_leader.replace(leader).filter(|it| self.of(*it) > self.of(leader)) {
             self.note_failure(former);
         }
@@ -80,7 +87,7 @@ impl Raft {
         let leader = self.leader();
         self.input(|raft| {
             raft.shared.priorities.known = priorities;
-            leader.into_iter().for_each(|leader| raft.shared.priorities.note_leader(leader));
+            raft.shared.priorities.last_leader = leader.or(raft.shared.priorities.last_leader);
         });
     }
 
@@ -187,6 +194,7 @@ impl Raft {
         {
             crate::sometimes!("transfer/to-a-higher-priority");
             leader.transfer.iter_mut().for_each(|transfer| transfer.is_for_priority = true);
+            self.shared.priorities.asked = Some(to);
         }
     }
 

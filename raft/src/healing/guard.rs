@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::Healer;
+use super::HealingError;
 use crate::identity::Identity;
 use crate::lifecycle::{List, Naming, Phase, Sight, Step};
 use crate::lineage::{self, supersedes};
-use crate::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
+use crate::node::{Environment, NodeOptions, RaftHandle, StopReason};
 use crate::recovery::Recoverable;
 
 /// Keeps a member without self-healing from taking a recovery for a removal, and a recovery from stopping a cluster that works.
@@ -31,14 +32,14 @@ impl<D: Recoverable> Guard<D> {
     ///
     /// # Errors
     /// Its history conflicts with that of another cluster.
-    pub async fn check(&self) -> Result<(), StartError> {
+    pub async fn check(&self) -> Result<(), HealingError> {
         let healer = &self.0;
         // The node reports a damaged identity, or repairs it.
         if let Ok(Some(identity)) = healer.identity().await
             && identity.cluster.is_some()
             && (!identity.log_created || is_recovered(&identity) || healer.hold().await?.is_some())
         {
-            let list = healer.list().await.map_err(StartError::Options)?;
+            let list = healer.list().await?;
             let mut view = healer.view(list, Phase::Starting, Vec::new()).await?;
             if identity.log_created {
                 view.sights
@@ -80,11 +81,11 @@ impl<D: Recoverable> Guard<D> {
         &self,
         raft: RaftHandle<R>,
         shutdown: impl Future,
-    ) -> Result<(), StartError> {
+    ) -> Result<(), HealingError> {
         self.carry_out(&self.0.leave(raft, shutdown).await?).await
     }
 
-    async fn carry_out(&self, step: &Step) -> Result<(), StartError> {
+    async fn carry_out(&self, step: &Step) -> Result<(), HealingError> {
         if *step == Step::SetAside { Ok(()) } else { self.0.change_files(step).await }
     }
 }

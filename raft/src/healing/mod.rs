@@ -18,16 +18,15 @@
 //! No node can ask to be added: the leader dials only addresses from its own list. And safety does not depend on the list,
 //! because every step is an ordinary membership change, and a cluster [forms](crate::formation) only of all listed nodes.
 
+mod error;
 mod guard;
 mod look;
 mod reconcile;
-
 mod seeker;
 mod set_aside;
 
 use std::io;
 use std::path::Path;
-
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -44,6 +43,7 @@ use crate::lifecycle::{
 use crate::node::{Environment, Membership, NodeOptions, RaftHandle, StartError, StopReason};
 use crate::recovery::Recoverable;
 use crate::transport::Reach;
+pub use error::{HealingError, ListError};
 pub use guard::Guard;
 pub use reconcile::{Leader, next_id};
 pub use seeker::StartFailure;
@@ -59,10 +59,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub const BEGINS_ALONE: &[u8] = b"\xffalone";
 
 /// Reads the operator's list. It is called often, on a worker, so it may block.
-pub type ReadMemberList = Arc<dyn Fn() -> Result<List, String> + Send + Sync>;
+pub type ReadMemberList = Arc<dyn Fn() -> Result<List, ListError> + Send + Sync>;
 
 /// Restores a backup into the data directory. It is called on a worker.
-pub type RestoreBackup = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+pub type RestoreBackup = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
 /// Runs a node that is known by its name, and whose cluster heals itself.
 pub struct Healer<D> {
@@ -182,7 +182,7 @@ impl<D: Recoverable> Healer<D> {
         &self,
         raft: RaftHandle<R>,
         shutdown: impl Future,
-    ) -> Result<bool, StartError> {
+    ) -> Result<bool, HealingError> {
         let step = self.leave(raft, shutdown).await?;
         if step == Step::Serve {
             tracing::warn!(
@@ -199,7 +199,7 @@ impl<D: Recoverable> Healer<D> {
         &self,
         raft: RaftHandle<R>,
         shutdown: impl Future,
-    ) -> Result<Step, StartError> {
+    ) -> Result<Step, HealingError> {
         let (id, membership) = (raft.id(), raft.membership().borrow().clone());
         drop(raft);
         shutdown.await;
@@ -210,7 +210,7 @@ impl<D: Recoverable> Healer<D> {
                 let is_removed = membership.committed && membership.configuration.removed.contains(&id);
                 let known = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
                 let known = known.map(|(_, member)| member.address.clone()).collect();
-                let list = self.list().await.map_err(StartError::Options)?;
+                let list = self.list().await?;
                 self.decide(&self.view(list, Phase::Left { is_removed }, known).await?)
             }
         })
@@ -273,10 +273,8 @@ impl<D: Recoverable> Healer<D> {
     ///
     /// # Errors
     /// It must not start.
-    async fn change_files(&self, step: &Step) -> Result<(), StartError> {
-        let dir = self.dir.path();
-        let failure =
-            |text: String| StartError::DataDir { path: dir.to_owned(), source: io::Error::other(text) };
+    async fn change_files(&self, step: &Step) -> Result<(), HealingError> {
+        let path = self.dir.path().to_owned();
         match step {
             Step::SetAside => {
                 crate::sometimes!("healing/set-aside");
@@ -289,18 +287,18 @@ impl<D: Recoverable> Healer<D> {
                 );
             }
             Step::Stop(conflict) if conflict.cause == Cause::NotWanted => {
-                return Err(failure(format!("{conflict}; correct that setting or the data directory")));
+                return Err(HealingError::OtherCluster { path, reason: conflict.to_string() });
             }
             Step::Stop(conflict) => {
                 crate::sometimes!("healing/conflict");
                 let hold = Hold { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
-                let (text, incarnation) =
-                    (hold.explain(dir), self.identity().await?.map_or(0, |it| it.incarnation));
-                self.on_disk(move |disk, dir| hold.store(disk, dir, incarnation).map_err(at(dir))).await?;
-                return Err(failure(text));
+                let (stored, incarnation) =
+                    (hold.clone(), self.identity().await?.map_or(0, |it| it.incarnation));
+                self.on_disk(move |disk, dir| stored.store(disk, dir, incarnation).map_err(at(dir))).await?;
+                return Err(HealingError::Conflict { path, hold });
             }
             Step::Stay | Step::Serve => match self.hold().await? {
-                Some(hold) if *step == Step::Stay => return Err(failure(hold.explain(dir))),
+                Some(hold) if *step == Step::Stay => return Err(HealingError::Conflict { path, hold }),
                 Some(_) => {
                     crate::sometimes!("healing/conflict-ended");
                     tracing::warn!("the conflict has ended, because the other side has given up its data");
@@ -313,9 +311,9 @@ impl<D: Recoverable> Healer<D> {
         Ok(())
     }
 
-    async fn list(&self) -> Result<List, String> {
+    async fn list(&self) -> Result<List, ListError> {
         let read = Arc::clone(&self.list);
-        run_on(&*self.worker, move || read()).await.unwrap_or_else(|| Err(PANICKED.to_owned()))
+        run_on(&*self.worker, move || read()).await.unwrap_or_else(|| Err(io::Error::other(PANICKED).into()))
     }
 
     async fn identity(&self) -> Result<Option<Identity>, StartError> {

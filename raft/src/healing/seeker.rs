@@ -4,12 +4,12 @@
 //! any moment: without the cluster's record a node neither votes nor acknowledges entries, and with it, its role is fixed.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::future::join_all;
 
-use super::{BEGINS_ALONE, Healer, PANICKED, PAUSE, lock};
+use super::{BEGINS_ALONE, Healer, HealingError, ListError, PANICKED, PAUSE, lock};
 use crate::blocking::run_on;
 use crate::clock::{self, Monotonic};
 use crate::core::{Member, NodeId, SplitMix64};
@@ -29,7 +29,7 @@ const LISTEN_FAILURES_MAX: u32 = 4;
 const HELD_ROUNDS_MAX: u32 = 12;
 
 /// Why the node of a program did not start.
-pub trait StartFailure: From<StartError> + fmt::Display {
+pub trait StartFailure: From<StartError> + From<HealingError> + fmt::Display {
     /// The error of its consensus or storage, if it is one.
     fn start_error(&self) -> Option<&StartError>;
 
@@ -39,9 +39,10 @@ pub trait StartFailure: From<StartError> + fmt::Display {
     }
 }
 
-impl StartFailure for StartError {
+impl StartFailure for HealingError {
     fn start_error(&self) -> Option<&StartError> {
-        Some(self)
+        let Self::Start(error) = self else { return None };
+        Some(error)
     }
 }
 
@@ -161,7 +162,7 @@ struct Seeker<'a, D> {
 
 impl<D: Recoverable> Seeker<'_, D> {
     /// Carries out the steps that need no node, until one does.
-    async fn first_role(&mut self) -> Result<Role, StartError> {
+    async fn first_role(&mut self) -> Result<Role, HealingError> {
         let (healer, mut presence, mut listen_failures) = (self.healer, None::<Presence>, 0);
         let mut held_rounds = 0;
         loop {
@@ -187,7 +188,7 @@ impl<D: Recoverable> Seeker<'_, D> {
                     }
                     begun => presence = Some(begun?),
                 },
-                Step::Exit => self.log(&self.unlisted()),
+                Step::Exit => self.log(&self.unlisted().to_string()),
                 _ if view.own == Own::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => self.log(
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
                      To go on with the backup, stop the others and move their files elsewhere",
@@ -211,7 +212,7 @@ impl<D: Recoverable> Seeker<'_, D> {
                 }
                 let (step, view) = self.round(false).await?;
                 let next = match step {
-                    Step::Exit => return Err(StartError::Options(self.unlisted())),
+                    Step::Exit => return Err(HealingError::List(self.unlisted())),
                     _ => self.role(&step, &view).await?,
                 };
                 // The running start may have got the record meanwhile.
@@ -228,14 +229,14 @@ impl<D: Recoverable> Seeker<'_, D> {
         }
     }
 
-    async fn round(&mut self, is_called: bool) -> Result<(Step, View), StartError> {
+    async fn round(&mut self, is_called: bool) -> Result<(Step, View), HealingError> {
         let list = self.healer.list().await;
         let mut view =
             self.healer.view(list.clone().unwrap_or_default(), Phase::Starting, Vec::new()).await?;
         view.is_called = is_called;
         let step = self.healer.decide(&view);
         if step == Step::Exit && !self.has_list {
-            return Err(StartError::Options(list.err().unwrap_or_else(|| self.unlisted())));
+            return Err(HealingError::List(list.err().unwrap_or_else(|| self.unlisted())));
         }
         self.has_list = true;
         Ok((step, view))
@@ -266,10 +267,11 @@ impl<D: Recoverable> Seeker<'_, D> {
         begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
     }
 
-    async fn restore(&self) -> Result<(), StartError> {
-        let restore = self.healer.restore.clone().ok_or("there is no backup to restore".to_owned());
+    async fn restore(&self) -> Result<(), HealingError> {
+        let restore =
+            self.healer.restore.clone().ok_or_else(|| io::Error::other("there is no backup to restore"));
         let restored = run_on(&*self.healer.worker, move || restore?()).await;
-        restored.unwrap_or_else(|| Err(PANICKED.to_owned())).map_err(StartError::Options)
+        restored.unwrap_or_else(|| Err(io::Error::other(PANICKED))).map_err(HealingError::Restore)
     }
 
     /// The founders have the ids 1, 2, 3 and so on, in the order of their names.
@@ -351,8 +353,8 @@ impl<D: Recoverable> Seeker<'_, D> {
         lines.collect()
     }
 
-    fn unlisted(&self) -> String {
-        format!("the list of members does not name {}", self.healer.name)
+    fn unlisted(&self) -> ListError {
+        ListError::Unlisted(self.healer.name.clone())
     }
 
     /// A line is repeated only now and then.

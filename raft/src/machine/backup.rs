@@ -37,17 +37,19 @@ pub(super) fn save(disk: &SharedDisk, mut frames: ChunkReader, path: &Path) -> i
     copy().inspect_err(|_| _ = remove::file(disk.as_ref(), &partial, Replacement::Source)).map_err(at(path))
 }
 
-/// Prepares an empty data directory, so that its node starts with the state in a backup.
+/// Prepares an empty data directory, so that its node starts with the state in a backup. With the time, the indexes jump as in a recovery.
+/// Then no other member can restore the same state.
 pub(super) fn restore(
     disk: &SharedDisk,
     versions: &Versions,
     backup: &Path,
     dir: &Path,
+    unix_ms: Option<u64>,
 ) -> io::Result<LogId> {
     let (label, mut reader) = open_backup(disk, backup)?;
     let mut state = Vec::new();
     reader.read_to_end(&mut state)?;
-    State::read(versions, Applied::default(), &state)
+    let mut decoded = State::read(versions, Applied::default(), &state)
         .map_err(|why| at(backup)(io::Error::new(ErrorKind::InvalidData, why)))?;
 
     let staging = restore_dir(dir);
@@ -56,7 +58,7 @@ pub(super) fn restore(
         let has_waited =
             identity::load(&**disk, dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()));
         let is_free = |name: &String| {
-            name == LOCK_FILE
+            [LOCK_FILE, "lost+found"].contains(&name.as_str())
                 || staging.ends_with(name)
                 || (has_waited && IDENTITY_FILES.contains(&name.as_str()))
         };
@@ -78,10 +80,15 @@ pub(super) fn restore(
         .and_then(|()| disk.sync_dir(dir))
         .and_then(|()| remove::tree(disk.as_ref(), &staging, Replacement::Source))
         .map_err(at(dir))?;
-    stage(disk, &staging, label.meta.last, |out| out.write_all(&state))?;
+    let last = decoded.visible_id(label.meta.last);
+    stage(disk, &staging, label.meta.last, |out| {
+        let Some(unix_ms) = unix_ms else { return out.write_all(&state) };
+        decoded.mark_recovered(unix_ms);
+        decoded.write_to(out)
+    })?;
     // An ancestor that this process may not open was not created by it, and needs no sync.
     dir.ancestors().for_each(|ancestor| _ = disk.sync_dir(ancestor));
-    Ok(label.meta.last)
+    Ok(last)
 }
 
 /// Writes the state with which a new cluster starts into an empty folder.

@@ -325,15 +325,18 @@ impl Calls {
         while !self.has_stopped() {
             self.until(|now| now.established).await;
             let term = self.leadership.borrow().term;
+            let has_ended = |now: Leadership| {
+                (now.term != term || !now.established) && !crate::mutant!("machine-work-stays")
+            };
             let lead = async {
                 while self.catch_up().await.is_err() {
                     sleep(&*self.clock, PAUSE).await;
                 }
-                work().await;
+                // The next leader may have answered before the news of it came.
+                if !has_ended(*self.leadership.borrow()) {
+                    work().await;
+                }
                 std::future::pending().await
-            };
-            let has_ended = |now: Leadership| {
-                (now.term != term || !now.established) && !crate::mutant!("machine-work-stays")
             };
             tokio::select! {
                 biased;

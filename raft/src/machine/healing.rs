@@ -12,7 +12,7 @@ use super::options::Options;
 use crate::address::overlap;
 use crate::clock::BoxFuture;
 use crate::core::{Change, Configuration, Index, Member, NodeId};
-use crate::healing::{Leader, ReadMemberList};
+use crate::healing::{Leader, ListError, ReadMemberList};
 use crate::lifecycle::{Founding, List, Naming};
 
 /// Begins the context of a member that has a name. A program may have put other bytes there.
@@ -70,7 +70,7 @@ pub struct Healing {
     pub(super) cluster: Option<u128>,
     pub(super) backup: Option<PathBuf>,
     /// What is wrong with the arguments of [`new`](Self::new).
-    pub(super) mistake: Option<String>,
+    pub(super) mistake: Option<ListError>,
 }
 
 impl Healing {
@@ -87,7 +87,7 @@ impl Healing {
         let options =
             Options::new(id.unwrap_or(0), dir, (1..).zip(members.iter().map(|(_, address)| address)));
         let list = checked(members);
-        let unlisted = id.is_none().then(|| format!("the list of members does not name {name:?}"));
+        let unlisted = id.is_none().then(|| ListError::Unlisted(name.clone()));
         let mistake = list.clone().err().or(unlisted);
         let (founding, list) = (Founding::WithAll, Arc::new(move || list.clone()));
         Self { options, name, list, founding, cluster: None, backup: None, mistake }
@@ -100,7 +100,7 @@ impl Healing {
         self,
         read: impl Fn() -> io::Result<L> + Send + Sync + 'static,
     ) -> Self {
-        Self { list: Arc::new(move || checked(named(read().map_err(|error| error.to_string())?))), ..self }
+        Self { list: Arc::new(move || checked(named(read()?))), ..self }
     }
 
     /// The member forms no empty cluster. Set this once the cluster exists: if all disks are lost, the members then wait for a
@@ -118,6 +118,7 @@ impl Healing {
 
     /// If all listed members answer and are empty, this one restores a [backup](super::Node::backup), and the others join it. They must be
     /// [`joining`](Self::joining) or have this option too. It does nothing while any member has data, so it can stay on.
+    /// [Indexes](super::Context::index) jump as after a recovery.
     #[must_use]
     pub fn restoring(self, backup: impl Into<PathBuf>) -> Self {
         Self { founding: Founding::Restore, backup: Some(backup.into()), ..self }
@@ -128,18 +129,17 @@ fn named<N: ToString, A: Into<String>>(members: impl IntoIterator<Item = (N, A)>
     members.into_iter().map(|(name, address)| (name.to_string(), address.into())).collect()
 }
 
-fn checked(members: Vec<(String, String)>) -> Result<List, String> {
+fn checked(members: Vec<(String, String)>) -> Result<List, ListError> {
     let mut list = BTreeMap::<String, String>::new();
     for (name, address) in members {
         if [&name, &address].iter().any(|text| text.is_empty() || text.contains(char::is_control)) {
-            return Err(format!(
-                "the list of members has {name:?} at {address:?}; each needs a name and an address of one line"
-            ));
+            return Err(ListError::Invalid { name, address });
         }
         if let Some((other, at)) = list.iter().find(|(other, at)| **other == name || overlap(at, &address)) {
-            return Err(format!(
-                "the list of members has {other} at {at} and {name} at {address}; each needs a name and an address of its own"
-            ));
+            return Err(ListError::Duplicate {
+                names: [other.clone(), name],
+                addresses: [at.clone(), address],
+            });
         }
         list.insert(name, address);
     }

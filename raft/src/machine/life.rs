@@ -21,7 +21,7 @@ use super::versions::Versions;
 use super::{backup, switch, timers};
 use crate::blocking::run_on;
 use crate::core::SplitMix64;
-use crate::healing::{Guard, Healer};
+use crate::healing::{Guard, Healer, HealingError};
 use crate::identity;
 use crate::node::{Environment, NodeOptions, StartError, StopReason, start};
 use crate::recovery;
@@ -59,18 +59,21 @@ pub(super) struct Life {
     first: Arc<Calls>,
     is_asked_to_stop: AtomicBool,
     ended: OnceLock<Arc<StopReason>>,
+    /// Why no other member has followed the last one.
+    pub(super) failure: OnceLock<HealingError>,
     /// Notified when there is a new member, at a request to stop, and at the end.
     news: Notify,
 }
 
 impl Life {
-    pub(super) async fn begin(known: Known, parts: Parts) -> Result<Arc<Self>, StartError> {
+    pub(super) async fn begin(known: Known, parts: Parts) -> Result<Arc<Self>, HealingError> {
         let starter = Starter::new(known, parts).await?;
         let first = starter.start().await?;
         let life = Arc::new(Self {
             first,
             is_asked_to_stop: AtomicBool::new(false),
             ended: OnceLock::new(),
+            failure: OnceLock::new(),
             news: Notify::new(),
         });
         let ending = Ending(Arc::clone(&life));
@@ -148,7 +151,7 @@ struct Starter {
 }
 
 impl Starter {
-    async fn new(known: Known, parts: Parts) -> Result<Self, StartError> {
+    async fn new(known: Known, parts: Parts) -> Result<Self, HealingError> {
         let Parts { versions, environment, .. } = &parts;
         let (Known::ById(options) | Known::ByName(Healing { options, .. })) = &known;
         let (mut options, id) = (options.clone(), options.raft.core.id);
@@ -158,7 +161,7 @@ impl Starter {
             Arc::clone(versions),
         );
         if let Known::ByName(Healing { mistake: Some(mistake), .. }) = known {
-            return Err(StartError::Options(mistake));
+            return Err(mistake.into());
         }
         // The only member of a recovered cluster founds it, even if it had joined the old one.
         options.raft.join &= !finish_recovery(&dir, environment).await?;
@@ -173,9 +176,11 @@ impl Starter {
                 let mut healer = Healer::new(name, NAMING, list, dir.clone(), &options.raft, environment)
                     .founding(founding, cluster);
                 if let Some(path) = backup {
-                    let restore = move || backup::restore(&dir.disk, &dir.versions, &path, &dir.path);
-                    healer = healer
-                        .restoring(Arc::new(move || restore().map(drop).map_err(|error| error.to_string())));
+                    let wall_clock = parts.wall_clock.clone();
+                    healer = healer.restoring(Arc::new(move || {
+                        let unix_ms = wall_clock.as_ref().map_or(0, |now| now());
+                        backup::restore(&dir.disk, &dir.versions, &path, &dir.path, Some(unix_ms)).map(drop)
+                    }));
                 }
                 Keeper::Healer(healer)
             }
@@ -183,7 +188,7 @@ impl Starter {
         Ok(Self { options, shared: Arc::new(Shared::new(Arc::clone(versions))), parts, keeper })
     }
 
-    async fn start(&self) -> Result<Arc<Calls>, StartError> {
+    async fn start(&self) -> Result<Arc<Calls>, HealingError> {
         match &self.keeper {
             Keeper::Guard(guard) => {
                 Box::pin(guard.check()).await?;
@@ -200,7 +205,7 @@ impl Starter {
         }
     }
 
-    async fn start_node(&self, mut options: NodeOptions) -> Result<Arc<Calls>, StartError> {
+    async fn start_node(&self, mut options: NodeOptions) -> Result<Arc<Calls>, HealingError> {
         let Parts { environment, observer, wall_clock, .. } = self.parts.clone();
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         options.requests = Some(sender);
@@ -240,9 +245,9 @@ impl Starter {
 
     /// Returns when a member has stopped, and no other follows it.
     async fn keep(&self, life: &Life) -> Arc<StopReason> {
-        let failed = |error: StartError| {
+        let failed = |error: HealingError| {
             tracing::error!("{error}");
-            Arc::new(StopReason::Failed(error.to_string()))
+            Arc::new(StopReason::Failed(life.failure.get_or_init(|| error).to_string()))
         };
         loop {
             let (calls, raft) = (life.calls(), &life.calls().raft);

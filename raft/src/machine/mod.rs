@@ -123,7 +123,9 @@ pub use wire::Reply;
 #[doc(inline)]
 pub use crate::core::{Reason, RequestError};
 #[doc(inline)]
-pub use crate::lifecycle::Objection;
+pub use crate::healing::{HealingError, ListError};
+#[doc(inline)]
+pub use crate::lifecycle::{Hold, Objection};
 #[doc(inline)]
 pub use crate::recovery::{Plan, RecoveryError, SurvivorReport};
 
@@ -203,7 +205,8 @@ pub trait Machine: Default + Clone + Serialize + DeserializeOwned + Send + Sync 
     /// changes of leader and restarts. It is late while there is no leader, and commands can come between the deadline and the call.
     ///
     /// It has the same rules as `apply`. It must handle everything that is due at [`Context::time`], so that the next deadline is later.
-    /// For a deadline that stays, it is not called again.
+    /// For a deadline that stays, it is not called again, which also holds up later ones. A call that is [skipped](Self::SKIPS_PANICS) is
+    /// repeated after a minute.
     ///
     /// ```
     /// # use std::time::Duration;

@@ -18,6 +18,7 @@ use super::versions::Versions;
 use super::wire::Reply;
 use super::{Machine, backup, members};
 use crate::core::{LogId, NodeId, Reason, RequestError};
+use crate::healing::HealingError;
 use crate::node::{Environment, RaftHandle, StartError, StopReason};
 use crate::recovery::RecoveryError;
 use crate::why::Report;
@@ -81,7 +82,7 @@ impl<M: Machine> Node<M> {
         environment: Environment,
         observer: Option<Arc<dyn Observer<M>>>,
     ) -> Result<Self, StartError> {
-        Self::start_as(Known::ById(options), environment, observer).await
+        Ok(Self::start_as(Known::ById(options), environment, observer).await?)
     }
 
     /// Starts a member of a cluster that heals itself: see [`Healing`]. A member with an empty disk waits until it has formed or joined a
@@ -92,20 +93,20 @@ impl<M: Machine> Node<M> {
     /// them.
     ///
     /// # Errors
-    /// See [`StartError`].
-    pub async fn start_healing(healing: Healing) -> Result<Self, StartError> {
+    /// See [`HealingError`].
+    pub async fn start_healing(healing: Healing) -> Result<Self, HealingError> {
         Self::start_healing_with(healing, Environment::real(), None).await
     }
 
     /// The same in another environment, or with an observer.
     ///
     /// # Errors
-    /// See [`StartError`].
+    /// See [`HealingError`].
     pub async fn start_healing_with(
         healing: Healing,
         environment: Environment,
         observer: Option<Arc<dyn Observer<M>>>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, HealingError> {
         Self::start_as(Known::ByName(healing), environment, observer).await
     }
 
@@ -113,7 +114,7 @@ impl<M: Machine> Node<M> {
         known: Known,
         environment: Environment,
         observer: Option<Arc<dyn Observer<M>>>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, HealingError> {
         let versions = Arc::new(Versions::of::<M>());
         let observer = observer.map(|observer| {
             Arc::new(Typed { observer, versions: Arc::clone(&versions) }) as Arc<dyn RawObserver>
@@ -160,7 +161,7 @@ impl<M: Machine> Node<M> {
     /// Reads this member's copy of the state as it is now, with the last entry applied to it. It may be old: on a new member, it
     /// is the default at first. It never shows a part of a command, even after a panic.
     pub fn read_local<T>(&self, read: impl FnOnce(LogId, &M) -> T) -> T {
-        self.raw.read(|last, state| read(last, state.as_machine()))
+        self.raw.read_visible(|last, state| read(last, state.as_machine()))
     }
 
     /// This member's state, and then every command that it applies. A slow receiver does not delay the member.
@@ -254,19 +255,19 @@ impl<M: Machine> Node<M> {
     }
 
     /// Puts the state of a [backup](Self::backup) into an empty data directory, and returns its last entry. Restore the same
-    /// file for every member, and [`start`](Self::start) them: they form a new cluster. This function blocks.
+    /// file for every member, and [`start`](Self::start) them: they form a new cluster, whose [indexes](super::Context::index) go on from the backup.
+    /// This function blocks.
     ///
     /// # Errors
     /// The file is damaged or of another type, the directory is not empty, or a disk failed.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> io::Result<LogId> {
-        backup::restore(&Environment::real().disk, &Versions::of::<M>(), backup.as_ref(), dir.as_ref())
+        backup::restore(&Environment::real().disk, &Versions::of::<M>(), backup.as_ref(), dir.as_ref(), None)
     }
 
     /// Prepares to recover a cluster that has lost its majority for good, from the data of this member, which must not run. Changes nothing
     /// until [`Recovery::apply`]. With self-healing, pass [`Healing::options`].
     ///
-    /// Commands that only the lost members had are lost. So that no [index](super::Context::index) is used twice, all later ones are higher by
-    /// a billion.
+    /// Commands that only the lost members had are lost. So that no [index](super::Context::index) is used twice, all later ones are far higher.
     ///
     /// ```
     /// # use raft::machine::{Healing, Node};
@@ -303,7 +304,7 @@ impl<M: Machine> Node<M> {
     }
 
     /// The same in another environment, or with copies of the data directories of `others` that are left. The most up-to-date one is
-    /// chosen, and entries that are damaged in one log are taken from another.
+    /// [chosen](super::Plan::chosen) and recovered in place, so that is the one to start. Entries that are damaged in one log are taken from another.
     ///
     /// # Errors
     /// See [`RecoveryError`].
@@ -314,7 +315,7 @@ impl<M: Machine> Node<M> {
     ) -> Result<Recovery<M>, RecoveryError> {
         let raw = Box::pin(RawRecovery::prepare(Arc::new(Versions::of::<M>()), options, environment, others))
             .await?;
-        Ok(Recovery { raw, machine: PhantomData })
+        Ok(Recovery { raw, unix_ms, machine: PhantomData })
     }
 
     /// Adds a member. Works on every member. Start the new one before, with [`Options::joining`]. Returns when it has
@@ -359,9 +360,18 @@ impl<M: Machine> Node<M> {
     pub async fn stopped(&self) -> Arc<StopReason> {
         self.raw.stopped().await
     }
+
+    /// The cause of a [stop](Self::stopped), if it is a conflict, or a member could not begin again after its removal.
+    #[must_use]
+    pub fn healing_error(&self) -> Option<&HealingError> {
+        self.raw.healing_error()
+    }
 }
 
-#[expect(clippy::disallowed_methods, reason = "it only labels explanations")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "it labels explanations, and a single member chooses the first index of a new cluster"
+)]
 fn unix_ms() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)

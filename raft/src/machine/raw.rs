@@ -24,8 +24,8 @@ use super::{backup, switch};
 use crate::blocking::run_on;
 use crate::clock::{BoxFuture, sleep, timeout};
 use crate::core::{LogId, Reason, RequestError};
-use crate::healing::role_obstacle;
-use crate::node::{Environment, RaftHandle, StartError, StopReason};
+use crate::healing::{HealingError, role_obstacle};
+use crate::node::{Environment, RaftHandle, StopReason};
 use crate::why::{Report, with_names};
 
 /// A running member. Clones refer to the same one.
@@ -39,7 +39,7 @@ pub struct RawNode {
 impl RawNode {
     /// Starts a member.
     #[must_use]
-    pub fn start(known: Known, parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(known: Known, parts: Parts) -> BoxFuture<'static, Result<Self, HealingError>> {
         Box::pin(async move {
             let environment = parts.environment.clone();
             Ok(Self { life: Life::begin(known, parts).await?, counters: Arc::default(), environment })
@@ -136,6 +136,12 @@ impl RawNode {
         read(live.state.applied.last, self.calls().shared.newest(&live))
     }
 
+    /// The same, with the last entry as users see it.
+    pub(super) fn read_visible<T>(&self, read: impl FnOnce(LogId, &Instance) -> T) -> T {
+        let live = self.calls().shared.live();
+        read(live.state.visible_id(live.state.applied.last), self.calls().shared.newest(&live))
+    }
+
     /// Reads the state in its own version; `None` before the first command.
     pub fn read_unconverted<T>(&self, read: impl FnOnce(LogId, Option<&Instance>) -> T) -> T {
         let state = &self.calls().shared.live().state;
@@ -166,8 +172,9 @@ impl RawNode {
     pub async fn ready(&self) -> Result<(), Reason> {
         while !self.life.has_ended() {
             let calls = self.life.running().await;
-            let votes = role_obstacle(calls.raft.id(), Some(&calls.raft.membership().borrow())).is_none();
-            if votes && calls.catch_up().await.is_ok() {
+            let votes = || role_obstacle(calls.raft.id(), Some(&calls.raft.membership().borrow())).is_none();
+            // Catching up may bring another configuration.
+            if votes() && calls.catch_up().await.is_ok() && votes() {
                 return Ok(());
             }
             sleep(&*calls.clock, PAUSE).await;
@@ -200,6 +207,10 @@ impl RawNode {
         self.life.ended().await
     }
 
+    pub(super) fn healing_error(&self) -> Option<&HealingError> {
+        self.life.failure.get()
+    }
+
     pub(super) async fn metrics(&self) -> Option<Metrics> {
         Some(Metrics::new(&self.raft().status().await?, &self.calls().shared, &self.counters))
     }
@@ -211,6 +222,7 @@ impl RawNode {
         let (raft, disk) = (self.raft().clone(), Arc::clone(&self.environment.disk));
         let save = move || backup::save(&disk, raft.snapshot_frames(&file)?, &path).map(|()| file.meta.last);
         let saved = run_on(&*self.environment.blocking.worker("snapshot"), save).await;
-        saved.unwrap_or_else(|| Err(io::Error::other(Reason::Stopped)))
+        let last = saved.unwrap_or_else(|| Err(io::Error::other(Reason::Stopped)))?;
+        Ok(self.calls().shared.live().state.visible_id(last))
     }
 }

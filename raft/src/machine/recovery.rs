@@ -35,14 +35,15 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(25);
 /// leaves them as they were.
 pub struct Recovery<M> {
     pub(super) raw: RawRecovery,
+    pub(super) unix_ms: fn() -> u64,
     pub(super) machine: PhantomData<fn() -> M>,
 }
 
 impl<M: Machine> Recovery<M> {
-    /// What it keeps, and what may be missing afterwards. Show this to the operator.
+    /// What it keeps, and what may be missing afterwards. Show this to the operator. It has the [indexes](super::Context::index) that the type has seen.
     #[must_use]
     pub fn plan(&self) -> &Plan {
-        self.raw.kept.plan()
+        &self.raw.shown
     }
 
     /// Reads the state that it keeps.
@@ -64,13 +65,14 @@ impl<M: Machine> Recovery<M> {
     /// [`RecoveryError::Refused`] if a majority answers, or another member has recovered the cluster or is about to. After any error, all
     /// data is still there.
     pub async fn apply(self) -> Result<u128, RecoveryError> {
-        self.raw.apply().await
+        self.raw.apply(self.unix_ms).await
     }
 }
 
 /// A [`Recovery`] without the type parameter.
 pub struct RawRecovery {
     kept: Kept,
+    shown: Plan,
     accepts_loss: bool,
     presence: Presence,
     inquirer: Inquirer,
@@ -119,19 +121,29 @@ impl RawRecovery {
         let addresses = others.map(|(_, member)| member.address.clone()).collect();
         // The caller may have set the same seed before.
         let seed = SplitMix64::derived(options.core.seed, clock.now().0).next_u64();
-        Ok(Self { kept, accepts_loss: false, presence, inquirer, addresses, clock, worker, seed })
+        Ok(Self {
+            shown: kept.visible_plan(),
+            kept,
+            accepts_loss: false,
+            presence,
+            inquirer,
+            addresses,
+            clock,
+            worker,
+            seed,
+        })
     }
 
     /// See [`Recovery::apply`].
     ///
     /// # Errors
     /// As there.
-    pub async fn apply(self) -> Result<u128, RecoveryError> {
-        let Self { kept, accepts_loss, presence, inquirer, addresses, clock, worker, seed } = self;
+    pub async fn apply(self, unix_ms: impl FnOnce() -> u64 + Send + 'static) -> Result<u128, RecoveryError> {
+        let Self { kept, shown, accepts_loss, presence, inquirer, addresses, clock, worker, seed } = self;
         let apply = async {
             let Plan { cluster, survivors, last, configuration, skipped, .. } = kept.plan();
             if !skipped.is_empty() && !accepts_loss {
-                return Err(RecoveryError::Loss { skipped: skipped.clone() });
+                return Err(RecoveryError::Loss { skipped: shown.skipped });
             }
             tracing::info!(
                 "asking the other members before a recovery; silent addresses can take half a minute"
@@ -142,7 +154,9 @@ impl RawRecovery {
                 Some((objection, _)) if !crate::mutant!("machine-asks-nobody") => {
                     Err(RecoveryError::Refused(objection))
                 }
-                _ => run_on(&*worker, move || kept.apply(seed)).await.ok_or(RecoveryError::Panicked)?,
+                _ => run_on(&*worker, move || kept.apply(seed, unix_ms()))
+                    .await
+                    .ok_or(RecoveryError::Panicked)?,
             }
         };
         let applied = Box::pin(apply).await;
@@ -179,6 +193,16 @@ impl Kept {
         &self.0.plan
     }
 
+    fn visible_plan(&self) -> Plan {
+        let (mut plan, state) = (self.plan().clone(), &self.0.rebuilt.state.shared.live().state);
+        let lasts = plan.survivors.iter_mut().filter_map(|it| it.last.as_mut());
+        for id in lasts.chain([&mut plan.safe, &mut plan.last]).chain(&mut plan.destroyed) {
+            *id = state.visible_id(*id);
+        }
+        plan.skipped.iter_mut().for_each(|index| *index = Index(state.visible(*index)));
+        plan
+    }
+
     /// Reads the state in the program's newest version.
     pub fn read<T>(&self, read: impl FnOnce(&Instance) -> T) -> T {
         let shared = &self.0.rebuilt.state.shared;
@@ -189,10 +213,10 @@ impl Kept {
     ///
     /// # Errors
     /// The disk failed or is full.
-    pub fn apply(self, seed: u64) -> Result<u128, RecoveryError> {
+    pub fn apply(self, seed: u64, unix_ms: u64) -> Result<u128, RecoveryError> {
         self.0.apply(seed, |rebuilt, dir, staging| {
             let staged = rebuilt.state.shared.change(|state| {
-                state.mark_recovered();
+                state.mark_recovered(unix_ms);
                 backup::stage(&dir.disk, staging, state.applied.last, |out| state.write_to(out))
             });
             staged.map_err(|source| RecoveryError::Directory { path: staging.to_owned(), source })

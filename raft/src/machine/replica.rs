@@ -118,7 +118,10 @@ impl Replica {
         match effect {
             Effect::None => {}
             Effect::Command(command) => observer.applied(command, &state.machine),
-            Effect::Switch => observer.switched(&state.applied, &state.machine),
+            Effect::Switch => {
+                let applied = Applied { last: state.visible_id(state.applied.last), ..state.applied.clone() };
+                observer.switched(&applied, &state.machine);
+            }
         }
     }
 
@@ -203,7 +206,7 @@ impl StateMachine for Replica {
         self.shared.publish_deadline();
         if let Some(observer) = &self.observer {
             let state = &self.shared.live().state;
-            observer.restored(meta.last.index, state.version().map(|_| &state.machine));
+            observer.restored(state.visible_id(meta.last).index, state.version().map(|_| &state.machine));
         }
         Ok(())
     }

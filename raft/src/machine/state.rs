@@ -2,7 +2,7 @@
 //!
 //! A snapshot is a MessagePack map. Format 1 has the keys `time_ms`, `hash`, `sessions` and `machine`. Format 2 begins with
 //! `format` and `version`, which 0.1.0 ignores. From version 2 of the type on, the last key is `state`, so that 0.1.0 stops.
-//! Format 3 adds `spent_ms` and `index_offset`.
+//! Format 3 adds `spent` and `index_offset`.
 
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -17,15 +17,18 @@ use super::encoding::UnknownFields;
 use super::sessions::Sessions;
 use super::versions::{ApplyError, Instance, Versions};
 use super::wire::{Body, Content, FORMAT_MAX, Reply, Stamp, unpack_entry};
-use crate::core::{Entry, Index, NodeId, Payload, SplitMix64};
+use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
 const NEWER_RELEASE: &str = "it is damaged, or other members run a newer program: update this one";
 const NEEDS_VERSION: &str =
     "the type was changed without a new `Machine::VERSION`; start the program that has written it";
 
-/// By how much a recovery raises the indexes that the type sees. The lost members may have used those that follow the kept log.
+/// By how much a recovery raises the indexes that the type sees, at least. The lost members may have used those that follow the kept log.
 const INDEX_JUMP: u64 = 1_000_000_000;
+
+/// The pause before a timer call that has panicked is repeated. Each one costs a snapshot.
+const RETRY_MS: u64 = 60_000;
 
 #[derive(Clone)]
 pub(super) struct State {
@@ -37,8 +40,8 @@ pub(super) struct State {
     /// The newest format among the applied entries.
     format: u8,
     sessions: Sessions,
-    /// A deadline for which the type was called, and that it still names.
-    spent_ms: Option<u64>,
+    /// A deadline for which the type was called, and that it still names. If the call was undone, also when to repeat it.
+    spent: Option<(u64, Option<u64>)>,
     /// Added to positions in the log before a user sees them.
     index_offset: u64,
     pub(super) machine: Instance,
@@ -89,7 +92,7 @@ impl State {
     pub(super) fn new(versions: &Versions) -> Self {
         let (applied, sessions, machine) =
             (Applied::default(), Sessions::default(), versions.oldest().initial());
-        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, spent_ms: None, index_offset: 0, machine }
+        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, spent: None, index_offset: 0, machine }
     }
 
     /// The version of the type; `None` in a new cluster, which can still begin at any version.
@@ -102,17 +105,26 @@ impl State {
         index.0.saturating_add(self.index_offset)
     }
 
-    /// Makes this the first state of a recovered cluster.
-    pub(super) fn mark_recovered(&mut self) {
+    pub(super) const fn visible_id(&self, id: LogId) -> LogId {
+        LogId { term: id.term, index: Index(self.visible(id.index)) }
+    }
+
+    /// Makes this the first state of a recovered cluster. Another one may have begun with the same state, or a later one. No cluster has
+    /// a million entries per second, so the microseconds since 1970 are beyond their indexes too.
+    pub(super) fn mark_recovered(&mut self, unix_ms: u64) {
         self.format = FORMAT_MAX;
         if !crate::mutant!("machine-index-reused") {
-            self.index_offset = self.index_offset.saturating_add(INDEX_JUMP);
+            self.index_offset =
+                self.index_offset.saturating_add(INDEX_JUMP).max(unix_ms.saturating_mul(1_000));
         }
     }
 
     /// When the type is to be called next. The error is the message of its panic.
     pub(super) fn deadline_ms(&self) -> Result<Option<u64>, String> {
-        Ok(self.machine.deadline_ms()?.filter(|deadline| Some(*deadline) != self.spent_ms))
+        Ok(match (self.machine.deadline_ms()?, self.spent) {
+            (Some(deadline), Some((spent, retry_ms))) if deadline == spent => retry_ms,
+            (deadline, _) => deadline,
+        })
     }
 
     pub(super) fn apply(
@@ -194,7 +206,9 @@ impl State {
         }
         versions.get(version).map_err(Fault::Unsupported)?;
         let is_due = |deadline: &u64| *deadline <= self.time_ms || crate::mutant!("machine-timer-unchecked");
-        let Some(deadline) = self.deadline_ms().ok().flatten().filter(is_due) else {
+        let (Some(_), Ok(Some(deadline))) =
+            (self.deadline_ms().ok().flatten().filter(is_due), self.machine.deadline_ms())
+        else {
             return Ok(Effect::None);
         };
         let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
@@ -214,9 +228,10 @@ impl State {
             }
         };
         self.add_to_hash(index, if let Mode::Apply = mode { b"\xc1timer" } else { SKIPPED });
-        self.spent_ms = Some(deadline);
+        let retry_ms = matches!(mode, Mode::Skip(_)).then(|| self.time_ms.saturating_add(RETRY_MS));
+        self.spent = Some((deadline, retry_ms));
         self.forget_spent();
-        if self.spent_ms.is_some() {
+        if let Some((_, None)) = self.spent {
             tracing::error!(%index, "`on_deadline` has not moved the deadline, so it is not called again until a command does");
         }
         Ok(effect)
@@ -224,7 +239,7 @@ impl State {
 
     /// Once the type names another deadline, the same one may come again.
     fn forget_spent(&mut self) {
-        self.spent_ms.take_if(|spent| self.machine.deadline_ms() != Ok(Some(*spent)));
+        self.spent.take_if(|(spent, _)| self.machine.deadline_ms() != Ok(Some(*spent)));
     }
 
     fn call(
@@ -287,7 +302,7 @@ impl State {
             None => versions.get(to)?.initial(),
         };
         self.add_to_hash(index, &to.to_le_bytes());
-        self.spent_ms = None;
+        self.spent = None;
         Ok(Effect::Switch)
     }
 
@@ -300,7 +315,7 @@ impl State {
             write_pair(out, "version", &version)?;
         }
         if self.format >= 3 {
-            write_pair(out, "spent_ms", &self.spent_ms)?;
+            write_pair(out, "spent", &self.spent)?;
             write_pair(out, "index_offset", &self.index_offset)?;
         }
         write_pair(out, "time_ms", &self.time_ms)?;
@@ -320,7 +335,7 @@ impl State {
                 "format" => state.format = take(&mut rest)?,
                 _ if state.format > FORMAT_MAX => return Err(NEWER_RELEASE.to_owned()),
                 "version" => version = take(&mut rest)?,
-                "spent_ms" => state.spent_ms = take(&mut rest)?,
+                "spent" => state.spent = take(&mut rest)?,
                 "index_offset" => state.index_offset = take(&mut rest)?,
                 "time_ms" => state.time_ms = take(&mut rest)?,
                 "hash" => state.hash = take(&mut rest)?,

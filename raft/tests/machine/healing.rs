@@ -1,7 +1,6 @@
 //! Self-healing, recovery, priority and explanations.
 
-use raft::machine::{Healing, RecoveryError};
-use raft::node::StartError;
+use raft::machine::{Healing, HealingError, ListError, RecoveryError};
 
 use super::*;
 
@@ -42,13 +41,43 @@ async fn a_cluster_with_ids_turns_healing_on_and_replaces_a_lost_disk() {
 async fn a_wrong_list_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     for (members, cause) in [
-        ([("b", "x:1"), ("c", "x:2")], "does not name \"a\""),
+        ([("b", "x:1"), ("c", "x:2")], "does not name a"),
         ([("a", "x:1"), ("a", "x:2")], "a name and an address of its own"),
         ([("a", "x:1"), ("b", "x:1")], "a name and an address of its own"),
         ([("a", "x:1"), ("b\n", "x:2")], "of one line"),
     ] {
         let refused = Node::<Words>::start_healing(Healing::new("a", dir.path(), members)).await.err();
-        assert!(matches!(&refused, Some(StartError::Options(why)) if why.contains(cause)), "{refused:?}");
+        assert!(
+            matches!(&refused, Some(HealingError::List(why)) if why.to_string().contains(cause)),
+            "{refused:?}"
+        );
+    }
+    let unreadable = || Err::<[(&str, &str); 0], _>(std::io::Error::other("no such file"));
+    let refused =
+        Node::<Words>::start_healing(Healing::new("a", dir.path(), [("a", "x:1")]).with_list(unreadable))
+            .await
+            .err();
+    assert!(matches!(refused, Some(HealingError::List(ListError::Unreadable(_)))), "{refused:?}");
+}
+
+#[tokio::test]
+async fn each_restore_onto_a_new_volume_has_higher_indexes() {
+    let cluster = Cluster::of::<1>();
+    let (dir, backup) = (cluster.dir.path().join("1"), cluster.dir.path().join("backup"));
+    let node = cluster.heal(1).await;
+    assert_eq!(node.call("word".to_owned()).await.unwrap(), 1);
+    let mut highest = node.backup(&backup).await.unwrap().index;
+    node.shutdown().await;
+    for calls in [10, 1] {
+        std::fs::remove_dir_all(&dir).unwrap();
+        std::fs::create_dir_all(dir.join("lost+found")).unwrap();
+        let node = Node::<Words>::start_healing(cluster.healing(1).restoring(&backup)).await.unwrap();
+        for place in 2..2 + calls {
+            assert_eq!(node.call("word".to_owned()).await.unwrap(), place);
+            let index = node.read_local(|last, _| last.index);
+            assert!(std::mem::replace(&mut highest, index) < index);
+        }
+        node.shutdown().await;
     }
 }
 
@@ -74,7 +103,13 @@ async fn a_recovery_needs_a_lost_majority_and_uses_no_index_again() {
     changes.next().await;
     assert_eq!(node.call("next".to_owned()).await.unwrap(), 2);
     let change = changes.next().await;
-    assert!(matches!(change, Some(raft::machine::Change::Command { index, .. }) if index > 1_000_000_000));
+    let last = node.read_local(|last, _| last.index.0);
+    assert!(
+        last > 1_000_000_000
+            && matches!(change, Some(raft::machine::Change::Command { index, .. }) if index == last)
+    );
+    node.shutdown().await;
+    assert_eq!(Node::<Words>::recover(&options).await.unwrap().plan().last.index.0, last);
 }
 
 #[tokio::test]

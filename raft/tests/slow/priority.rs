@@ -126,3 +126,11 @@ fn a_flapping_member_does_not_make_the_leadership_flap() {
         (0..SECOND).for_each(|_| cluster.tick());
     }
 }
+
+#[test]
+fn a_preferred_voter_that_reaches_only_the_leader_is_asked_ever_more_rarely() {
+    let mut cluster = Cluster::with_priorities(1, &[3, 2, 1, 1, 1]);
+    cluster.cut_links = [3, 4, 5].map(|other| (NodeId(1), NodeId(other))).into();
+    cluster.write_for(300 * TIMEOUT);
+    assert!((2..=9).contains(&cluster.led.len()), "{:?}", cluster.led);
+}

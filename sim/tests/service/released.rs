@@ -48,21 +48,27 @@ fn the_examples_of_the_release_work() {
         (Crate::new("released"), Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released/3d5380fa"));
     examples.write("Cargo.toml", MANIFEST);
     // Their ports may be in use.
-    let ports =
-        [7011, 7012, 7013].map(|port| (format!(":{port}"), format!(":{}", testkit::ports::free_port())));
+    let ports = [7001, 7002, 7003, 7011, 7012, 7013, 7021, 7022, 7023]
+        .map(|port| (format!(":{port}"), format!(":{}", testkit::ports::free_port())));
     for file in FILES {
         let text = std::fs::read_to_string(source.join(file)).unwrap();
         examples.write(file, &ports.iter().fold(text, |text, (old, new)| text.replace(old, new)));
     }
     assert!(examples.shell("cargo build").0);
-    let mut nodes =
-        [1, 2, 3].map(|id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/released_jobs\" {id}")));
-    nodes.iter_mut().for_each(|node| assert_eq!(node.line(), "0 jobs are waiting"));
-    assert_eq!(nodes[0].ask("add wash"), "Added");
-    let [first, mut second, _third] = nodes;
-    drop(first);
-    assert!(second.ask("take").contains("wash"));
+    for (example, greeting, [(command, response), (later, outcome)]) in [
+        ("counter", "the counter is 0", [("5", "5"), ("6", "11")]),
+        ("jobs", "0 jobs are waiting", [("add wash", "Added"), ("take", "wash")]),
+        ("locks", "0 locks are held", [("acquire door", "Some"), ("release window 1", "None")]),
+    ] {
+        let start = |id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/released_{example}\" {id}"));
+        let mut nodes = [1, 2, 3].map(start);
+        nodes.iter_mut().for_each(|node| assert_eq!(node.line(), greeting));
+        let [mut first, mut second, _third] = nodes;
+        assert!(first.ask(command).contains(response), "{example}");
+        drop(first);
+        assert!(second.ask(later).contains(outcome), "{example}");
+    }
 
-    let (passed, text) = examples.shell("RAFTKV_SIM='run --seeds 0..10' cargo test --test released_queue");
-    assert!(passed && text.contains("10 runs: 10 passed"));
+    let (passed, text) = examples.shell("cargo test --test released_queue");
+    assert!(passed && text.contains("100 runs: 100 passed"));
 }

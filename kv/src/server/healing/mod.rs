@@ -3,12 +3,13 @@
 mod recovery;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raft::clock::BoxFuture;
 use raft::core::{Change, Index, Member};
-use raft::healing::{self, Healer, Leader, StartFailure};
+use raft::healing::{self, Healer, HealingError, Leader, StartFailure};
 use raft::lifecycle::{Founding, Naming};
 use raft::node::{Environment, NodeOptions, StartError, StopReason};
 
@@ -48,6 +49,7 @@ impl Healing {
     /// `name` is the one in the node's own [`Contact`]. `setup` gives the data directory and timeouts.
     #[must_use]
     pub fn new(name: String, list: ReadMemberList, setup: &NodeSetup, environment: Environment) -> Self {
+        let list = Arc::new(move || list().map_err(|why| io::Error::other(why).into()));
         let healer =
             Healer::new(name, NAMING, list, store_dir(setup, &environment), &setup.raft, &environment);
         Self { healer, environment }
@@ -62,7 +64,7 @@ impl Healing {
     /// Says how the node restores its backup, with [`Founding::Restore`].
     #[must_use]
     pub fn restoring(self, restore: RestoreBackup) -> Self {
-        Self { healer: self.healer.restoring(restore), ..self }
+        Self { healer: self.healer.restoring(Arc::new(move || restore().map_err(io::Error::other))), ..self }
     }
 
     /// Like [`Node::start`], but the id and the other members follow from the data directory, the list and the cluster. Of the
@@ -141,6 +143,12 @@ impl Guard {
     /// A recovery has replaced its cluster, and may lack its writes.
     pub async fn confirm_removal(&self, node: Node) -> Result<(), NodeError> {
         Ok(self.guard.confirm_removal(node.raft().clone(), node.shutdown()).await?)
+    }
+}
+
+impl From<HealingError> for NodeError {
+    fn from(error: HealingError) -> Self {
+        Self::Start(error.into())
     }
 }
 

@@ -267,17 +267,19 @@ fn a_timer_fires_at_the_first_entry_of_its_version_after_the_deadline() {
 }
 
 #[test]
-fn a_deadline_that_stays_or_panics_fires_once_also_after_a_snapshot() {
+fn a_deadline_that_stays_fires_once_and_a_call_that_panics_is_repeated() {
     let mut replica = opened::<Alarm>();
     replica.apply(&[set(2, 7), timer(3, 20, 1)]).unwrap();
-    replica.shared.change(State::mark_recovered);
+    replica.shared.change(|state| state.mark_recovered(0));
     let bytes = snapshot(&mut replica);
     check_text("machine-3-state", &format!("{}\n", hex(&bytes)));
 
     let mut replica = install::<Alarm>(&bytes, 3).unwrap();
     assert_eq!(replica.shared.deadline_ms(), None, "the leader would write entries without end");
     replica.apply(&[timer(4, 20, 1), set(5, 13), timer(6, 20, 1), timer(7, 20, 1)]).unwrap();
-    assert_eq!((rings(&replica), replica.shared.deadline_ms()), (vec![3], None));
-    replica.apply(&[set(8, 7), timer(9, 20, 1)]).unwrap();
-    assert_eq!(rings(&replica), [3, 1_000_000_009]);
+    assert_eq!((rings(&replica), replica.shared.deadline_ms()), (vec![3], Some(60_020)));
+    replica.apply(&[timer(8, 60_020, 1)]).unwrap();
+    assert_eq!(replica.shared.deadline_ms(), Some(120_020));
+    replica.apply(&[set(9, 7), timer(10, 20, 1)]).unwrap();
+    assert_eq!(rings(&replica), [3, 1_000_000_010]);
 }

@@ -85,7 +85,9 @@ impl App for MachineApp {
             let listener = environment.net.listen(&address).await.map_err(|error| error.to_string())?;
             // The simulation keeps the journal.
             let parts = Parts { versions, environment, observer: Some(observer), wall_clock: None };
-            let started = RawNode::start(Known::ById(Options { raft: options, timeout }), parts).await;
+            let started = RawNode::start(Known::ById(Options { raft: options, timeout }), parts)
+                .await
+                .map_err(raft::node::StartError::from);
             let server = Server { node: started.map_err(|error| error.to_string())?, side, reference };
             madsim::task::spawn(leading::work(server.clone(), context.time));
             let serving = madsim::task::spawn(serve(server.clone(), listener));

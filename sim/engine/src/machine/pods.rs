@@ -104,11 +104,11 @@ impl Service for OnPods {
         let environment = pods.environment(pod, seed, disk);
         if pods.configure(pod, |it| !std::mem::replace(&mut it.volume.store.0, it.is_forced) && it.is_forced)
         {
-            let options = options(pods, pod, seed, NodeId(1));
+            let (options, unix_ms) = (options(pods, pod, seed, NodeId(1)), time.now_ns() / MILLISECOND);
             let recover = async {
                 RawRecovery::prepare(Arc::clone(&versions), &options, environment.clone(), Vec::new())
                     .await?
-                    .apply()
+                    .apply(move || unix_ms)
                     .await
             };
             match Box::pin(recover).await {
@@ -152,7 +152,7 @@ impl Service for OnPods {
         };
         let kept = Kept::of(&from.iter().map(dir).collect::<Vec<_>>(), &mut |_| {});
         kept.inspect(|_| prepared())
-            .and_then(|kept| kept.apply(seed))
+            .and_then(|kept| kept.apply(seed, pods.context.time.now_ns() / MILLISECOND))
             .map(drop)
             .map_err(|error| error.to_string())
     }

@@ -208,7 +208,10 @@ impl Workload for MachineWorkload {
     }
 
     fn write_through(&self, node: u8) -> JoinHandle<()> {
-        self.until_done(self.worker(1, &format!("through n{node}"), vec![node]), false)
+        // After a harsh run, that node may never start.
+        let scenario = &self.setup.context.scenario;
+        let nodes = if scenario.harsh { (1..=scenario.nodes).collect() } else { vec![node] };
+        self.until_done(self.worker(1, &format!("through n{node}"), nodes), false)
     }
 
     fn read_all(&self, nodes: &BTreeSet<u8>) -> JoinHandle<()> {

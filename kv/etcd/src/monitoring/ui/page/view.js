@@ -43,10 +43,10 @@ function zoneTiles(state) {
   const [survived, fatal, open] = [names(true), names(false), names(null)];
   const notes = [
     fatal.length ? `stops without ${fatal.join(" or ")}` : "",
-    open.length ? `unknown for ${open.join(" and ")}, because a voter has no zone` : "",
+    open.length ? `unknown for ${open.join(" and ")}, because the zone of a voter is not known` : "",
     survived.length ? `survives the loss of ${survived.join(" or ")}` : "",
   ];
-  const value = survived.length === zones.length ? "any one" : survived.length ? survived.join(" or ") : "none";
+  const value = survived.length === zones.length ? "any one" : survived.length ? survived.join(" or ") : open.length ? "unknown" : "none";
   const tone = survived.length === zones.length ? "" : "warn";
   return zones.length ? [tile("Zones that may fail", value, notes.filter(Boolean).join("; "), tone)] : [];
 }
