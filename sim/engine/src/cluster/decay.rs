@@ -12,6 +12,7 @@ use raft::disk::SharedDisk;
 use super::damage::{self, Mark, Region, files_in};
 use super::{Cluster, Machine, data_dir};
 use crate::check::conservation::UsableFiles;
+use crate::env::disk::SECTOR_BYTES;
 use crate::env::disk::SimDisk;
 use crate::plan::{Harm, Part};
 use crate::random::Random;
@@ -78,7 +79,7 @@ impl Cluster {
             && segments().last().is_some_and(|last| last.path == region.path);
         let harm =
             if is_open && matches!(harm, Harm::Truncate | Harm::Remove) { Harm::Overwrite } else { harm };
-        let Some(damaged) = do_harm(&disk, region, harm, random) else { return };
+        let Some(damaged) = do_harm(&disk, region, harm, is_open, random) else { return };
         self.machine(node).hit(part);
         if part == Part::Store {
             damage::lose_copy_of_current(&disk, &data_dir(node));
@@ -101,10 +102,18 @@ impl Cluster {
     }
 }
 
-/// Returns what it has done.
-fn do_harm(disk: &SimDisk, region: &Region, harm: Harm, random: &mut Random) -> Option<String> {
+/// Returns what it has done. `is_open`: a running node appends to its log after the region.
+fn do_harm(
+    disk: &SimDisk,
+    region: &Region,
+    harm: Harm,
+    is_open: bool,
+    random: &mut Random,
+) -> Option<String> {
     let (path, at) = (&region.path, random.between(region.from, region.to - 1));
     let shown = path.display();
+    // The next write makes this sector readable. Garbage before it would look like a torn last write; a real one comes from the page cache.
+    let is_written_again = is_open && at / SECTOR_BYTES == region.to / SECTOR_BYTES;
     match harm {
         Harm::Flip => {
             let byte = *disk.content(path).ok()?.get(at as usize)?;
@@ -112,7 +121,7 @@ fn do_harm(disk: &SimDisk, region: &Region, harm: Harm, random: &mut Random) -> 
         }
         Harm::Overwrite => damage::damage_region(disk, region, random).map(|mark| mark.to_string()),
         Harm::Unreadable | Harm::Outage => disk
-            .make_unreadable(path, at, harm == Harm::Outage)
+            .make_unreadable(path, at, harm == Harm::Outage || is_written_again)
             .ok()
             .map(|()| format!("byte {at} of {shown} cannot be read")),
         Harm::Truncate => disk.lose_end(path, at).ok().map(|()| format!("{shown} ends at {at}")),

@@ -7,7 +7,7 @@ use super::draw::Draw;
 use super::loss_pattern::LossPattern;
 
 /// The unit that a disk writes completely or not at all.
-pub(super) const SECTOR_BYTES: u64 = 512;
+pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// How many zeros [`FileState::trim`] leaves, so that a little can be written without making the file longer.
 const TRIMMED_BYTES: u64 = 2 * SECTOR_BYTES;

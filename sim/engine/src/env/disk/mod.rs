@@ -33,7 +33,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use draw::Draw;
-use file::{FileState, SECTOR_BYTES};
+use file::FileState;
+pub(crate) use file::SECTOR_BYTES;
 use loss_pattern::LossPattern;
 use parking_lot::Mutex;
 use raft::disk::{DirLock, Disk, File, OpenMode};
