@@ -36,8 +36,10 @@ fn the_leader_returns_to_its_zone_and_status_says_which_zones_may_fail() {
     );
 
     pods.wait("east leads", || leader_zone(&pods).filter(|zone| zone == "east"));
-    let why = stdout(&pods.raftkv(&["why"]));
-    assert!(why.contains("handed over to a member with a higher priority"), "{why}");
+    pods.wait("a transfer", || pods.raftkv(&["leader", "transfer", "2"]).status.success().then_some(()));
+    let is_named = |why: &String| why.contains("m1 handed over to a member with a higher priority");
+    pods.wait("the handover", || Some(stdout(&pods.raftkv(&["why"]))).filter(is_named));
+    pods.wait("east leads again", || leader_zone(&pods).filter(|zone| zone == "east"));
     pods.processes[0] = None;
     pods.wait("west leads", || leader_zone(&pods).filter(|zone| zone == "west"));
     says(&pods, &["zone third (node 3): its loss stops the cluster"]);

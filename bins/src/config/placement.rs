@@ -34,7 +34,7 @@ pub(crate) enum Priority {
 pub(crate) struct Placement {
     pub(crate) zone: Option<String>,
     pub(crate) priority: u8,
-    /// Whether priorities are given by zone, and this member has no zone.
+    /// Whether priorities are given by zone, and this member has no zone or is in another one.
     pub(crate) lacks_zone: bool,
 }
 
@@ -50,12 +50,16 @@ impl PlacementArgs {
 
     pub(super) fn resolve(self) -> Placement {
         let Self { zone, leader_priority } = self.or(Self::default());
-        let lacks_zone = zone.is_none() && matches!(leader_priority, Some(Priority::ByZone(_)));
+        let is_by_zone = matches!(leader_priority, Some(Priority::ByZone(_)));
         let priority = leader_priority.and_then(|priority| match priority {
             Priority::Own(own) => Some(own),
             Priority::ByZone(all) => all.get(zone.as_ref()?).copied(),
         });
-        Placement { zone, priority: priority.unwrap_or(DEFAULT_PRIORITY), lacks_zone }
+        Placement {
+            zone,
+            priority: priority.unwrap_or(DEFAULT_PRIORITY),
+            lacks_zone: is_by_zone && priority.is_none(),
+        }
     }
 }
 
@@ -110,7 +114,7 @@ mod tests {
         assert_eq!(resolved("", ""), Ok((1, false)));
         assert_eq!(resolved("", "0"), Ok((0, false)));
         assert_eq!(resolved("b", "a=2, b=0"), Ok((0, false)));
-        assert_eq!(resolved("c", "a=2,b=0"), Ok((1, false)));
+        assert_eq!(resolved("c", "a=2,b=0"), Ok((1, true)));
         assert_eq!(resolved("", "a=2"), Ok((1, true)));
         for (own, priorities, why) in [
             ("a b", "1", "is no zone"),

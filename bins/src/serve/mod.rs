@@ -344,7 +344,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         "starting"
     );
     if config.placement.lacks_zone {
-        tracing::warn!("--leader-priority names zones, but this member has no --zone, so its priority is 1");
+        tracing::warn!(
+            "--leader-priority names zones, but this member has no --zone among them, so its priority is 1"
+        );
     }
     config.memory.excess().inspect(|warning| tracing::warn!("{warning}"));
     loop {

@@ -33,8 +33,8 @@ fn two_empty_members_are_named_with_the_next_step_and_form_no_cluster_from_a_sho
     (0..2).for_each(|pod| pods.wipe(pod));
     let since = [0, 1].map(|pod| pods.log(pod).len());
     (0..2).for_each(|pod| pods.start(pod, &[]));
-    let status = pods.status_with("`raftkv recover`");
-    assert!(code(&status) == 1 && stdout(&status).contains("has lost its data"), "{status:?}");
+    let status = pods.status_with("has lost its data");
+    assert!(code(&status) == 1 && stdout(&status).contains("`raftkv recover`"), "{status:?}");
     pods.expect_concerns(2, "empty_member", 2);
     (0..2).for_each(|pod| pods.wait_for_line(pod, since[pod], "the cluster exists"));
 

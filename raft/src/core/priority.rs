@@ -17,10 +17,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::Raft;
 use super::progress::{Progress, ProgressState};
 use super::role::Role;
 use super::types::{LogId, NodeId, Space};
+use super::{Configuration, Raft};
 
 /// The priority of a member that has not set one.
 pub const DEFAULT_PRIORITY: u8 = 1;
@@ -64,6 +64,18 @@ impl Priorities {
         *failures = Failures { count: failures.count.saturating_add(1), ticks_since_last: 0 };
     }
 
+    /// A member that has lost its disk returns with a new id at the same address, while its former self is still a member.
+    fn inherit_failures(&mut self, configuration: &Configuration) {
+        for (old, failures) in self.failures.clone() {
+            let Some(former) = configuration.nodes.get(&old).filter(|it| !it.address.is_empty()) else {
+                continue;
+            };
+            for (new, _) in configuration.nodes.range(old..).filter(|(_, it)| it.address == former.address) {
+                self.failures.entry(*new).or_insert(failures);
+            }
+        }
+    }
+
     pub(super) fn note_leader(&mut self, leader: NodeId) {
         if self.known.is_empty() {
             return;
@@ -86,7 +98,13 @@ impl Raft {
         priorities.retain(|_, priority| *priority != DEFAULT_PRIORITY);
         let leader = self.leader();
         self.input(|raft| {
+            let behind = raft.ticks_behind_preferred();
             raft.shared.priorities.known = priorities;
+            // At a start, the early election may be set before the priorities are.
+            let later = raft.ticks_behind_preferred().saturating_sub(behind);
+            if let Role::Follower(follower) = &mut raft.role {
+                follower.timer.postpone(later);
+            }
             raft.shared.priorities.last_leader = leader.or(raft.shared.priorities.last_leader);
         });
     }
@@ -175,6 +193,7 @@ impl Raft {
             failures.ticks_since_last = failures.ticks_since_last.saturating_add(1);
             failures.ticks_since_last < timeout.saturating_mul(MEMORY_TIMEOUTS)
         });
+        priorities.inherit_failures(self.shared.configurations.current());
         let (Role::Leader(leader), false) = (&mut self.role, priorities.known.is_empty()) else { return };
         for (id, progress) in &mut leader.progress {
             let counts = is_fit(progress, timeout) && leader.transfer.is_none();

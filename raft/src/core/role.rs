@@ -60,6 +60,13 @@ impl Timer {
         self.timeout = self.timeout.min(self.elapsed.saturating_add(ticks));
         self.is_shortened = true;
     }
+
+    /// Lets a timeout that was shortened pass this much later.
+    pub(super) const fn postpone(&mut self, ticks: u32) {
+        if self.is_shortened {
+            self.timeout = self.timeout.saturating_add(ticks);
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

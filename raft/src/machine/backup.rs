@@ -49,7 +49,7 @@ pub(super) fn restore(
     let (label, mut reader) = open_backup(disk, backup)?;
     let mut state = Vec::new();
     reader.read_to_end(&mut state)?;
-    let mut decoded = State::read(versions, Applied::default(), &state)
+    let mut decoded = State::read(versions, Applied { last: label.meta.last, ..Applied::default() }, &state)
         .map_err(|why| at(backup)(io::Error::new(ErrorKind::InvalidData, why)))?;
 
     let staging = restore_dir(dir);

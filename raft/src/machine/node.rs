@@ -303,7 +303,7 @@ impl<M: Machine> Node<M> {
         Self::recover_with(options, Environment::real(), Vec::new()).await
     }
 
-    /// The same in another environment, or with copies of the data directories of `others` that are left. The most up-to-date one is
+    /// The same in another environment than the [real one](Environment::real), or with copies of the data directories of `others` that are left. The most up-to-date one is
     /// [chosen](super::Plan::chosen) and recovered in place, so that is the one to start. Entries that are damaged in one log are taken from another.
     ///
     /// # Errors

@@ -8,8 +8,8 @@ use super::position::PositionFile;
 use super::shared::Shared;
 use super::state::{AppliedCommand, Effect, Fault, Mode, State};
 use super::versions::Instance;
-use super::wire::Reply;
-use crate::core::{Entry, Index, LogId, SnapshotMeta};
+use super::wire::{Content, Reply, unpack_entry};
+use crate::core::{Entry, Index, LogId, Payload, SnapshotMeta};
 use crate::state_machine::{
     Applied, CheckpointJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
 };
@@ -67,13 +67,19 @@ impl Replica {
     fn apply_entry(&mut self, entry: &Entry) -> Result<Reply, StateMachineError> {
         let (shared, index) = (&*self.shared, entry.index);
         let mut is_skipped = false;
+        let culprit = || match &entry.payload {
+            Payload::Command(bytes) if matches!(unpack_entry(bytes), Some((_, Content::Timer { .. }, _))) => {
+                "`on_deadline`"
+            }
+            _ => "`apply`",
+        };
         let applied = shared.change(|state| {
             let mut result = state.apply(&shared.versions, entry, Mode::Apply);
             if let Err(Fault::Panicked(panic)) = &result
                 && self.undo(state)
                 && shared.versions.skips_panics
             {
-                tracing::error!(%index, "a command is skipped, because `apply` panicked: {panic}");
+                tracing::error!(%index, "a command is skipped, because {} panicked: {panic}", culprit());
                 is_skipped = true;
                 result = state.apply(&shared.versions, entry, Mode::Skip(panic));
             }
@@ -92,7 +98,7 @@ impl Replica {
             Fault::Unsupported(why) => unsupported(format!("cannot apply the entry at {index}"), why),
             // The other members will panic at the same entry.
             Fault::Panicked(panic) => unsupported(
-                format!("`apply` panicked at {index}"),
+                format!("{} panicked at {index}", culprit()),
                 format!("{panic}; correct it or set `Machine::SKIPS_PANICS`, and start all members again"),
             ),
         })?;

@@ -24,7 +24,7 @@ const NEWER_RELEASE: &str = "it is damaged, or other members run a newer program
 const NEEDS_VERSION: &str =
     "the type was changed without a new `Machine::VERSION`; start the program that has written it";
 
-/// By how much a recovery raises the indexes that the type sees, at least. The lost members may have used those that follow the kept log.
+/// By how much a recovery raises the indexes that the type sees, if the clock is behind. The lost members may have used those that follow the kept log.
 const INDEX_JUMP: u64 = 1_000_000_000;
 
 /// The pause before a timer call that has panicked is repeated. Each one costs a snapshot.
@@ -114,8 +114,10 @@ impl State {
     pub(super) fn mark_recovered(&mut self, unix_ms: u64) {
         self.format = FORMAT_MAX;
         if !crate::mutant!("machine-index-reused") {
-            self.index_offset =
-                self.index_offset.saturating_add(INDEX_JUMP).max(unix_ms.saturating_mul(1_000));
+            // The clock must be a second ahead, for the entries that are lost.
+            let ahead = unix_ms.saturating_mul(1_000).saturating_sub(self.visible(self.applied.last.index));
+            let jump = if ahead >= 1_000_000 { ahead } else { INDEX_JUMP };
+            self.index_offset = self.index_offset.saturating_add(jump);
         }
     }
 

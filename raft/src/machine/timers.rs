@@ -14,7 +14,7 @@ use super::switch;
 use super::wire::pack_timer;
 use crate::clock::{sleep, timeout};
 
-/// An idle leader writes the time as often as it has led so far, within these bounds. So at least half of its term counts.
+/// An idle leader writes the time again after a quarter of the time that it has led, within these bounds. So most of its term counts.
 const MARK_PAUSE_MIN: Duration = Duration::from_millis(250);
 const MARK_PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -25,6 +25,7 @@ pub(super) async fn run(calls: Arc<Calls>) {
 
 async fn lead(calls: &Arc<Calls>) {
     let (clock, shared, began) = (&*calls.clock, &*calls.shared, calls.clock.now());
+    let mut mark_pause = MARK_PAUSE_MIN;
     loop {
         let Some(version) = version(calls).await else {
             sleep(clock, MARK_PAUSE_MIN).await;
@@ -34,7 +35,7 @@ async fn lead(calls: &Arc<Calls>) {
             shared.deadline_changed.notified().await;
             continue;
         };
-        let mark_pause = clock.now().since(began).clamp(MARK_PAUSE_MIN, MARK_PAUSE_MAX);
+
         let mark_ms = shared.time_ms().saturating_add(mark_pause.as_millis() as u64);
         let due_ms =
             if crate::mutant!("machine-timer-time-lost") { deadline_ms } else { deadline_ms.min(mark_ms) };
@@ -47,6 +48,7 @@ async fn lead(calls: &Arc<Calls>) {
             let _ = timeout(clock, wait, shared.deadline_changed.notified()).await;
             continue;
         }
+        mark_pause = (clock.now().since(began) / 4).clamp(MARK_PAUSE_MIN, MARK_PAUSE_MAX);
         let Ok(entry) = pack_timer(now_ms, version) else { return };
         if calls.raft.propose(entry).await.is_err() {
             sleep(clock, PAUSE).await;

@@ -66,8 +66,13 @@ async fn each_restore_onto_a_new_volume_has_higher_indexes() {
     let (dir, backup) = (cluster.dir.path().join("1"), cluster.dir.path().join("backup"));
     let node = cluster.heal(1).await;
     assert_eq!(node.call("word".to_owned()).await.unwrap(), 1);
+    node.shutdown().await;
+    // The backup has indexes that have jumped before.
+    Node::<Words>::recover(&cluster.options(1)).await.unwrap().apply().await.unwrap();
+    let node = cluster.heal(1).await;
     let mut highest = node.backup(&backup).await.unwrap().index;
     node.shutdown().await;
+    raft::clock::sleep(&raft::clock::RealClock, Duration::from_millis(1_100)).await;
     for calls in [10, 1] {
         std::fs::remove_dir_all(&dir).unwrap();
         std::fs::create_dir_all(dir.join("lost+found")).unwrap();
@@ -140,4 +145,47 @@ async fn the_last_resort_hands_over_with_the_work_and_says_why() {
         report.explanations.iter().any(|it| matches!(it.cause, raft::why::Cause::Priority { .. })),
         "{report}"
     );
+}
+
+#[tokio::test]
+async fn of_two_survivors_the_newer_one_is_recovered() {
+    let cluster = Cluster::new();
+    let nodes = cluster.start_all().await;
+    nodes[0].call("all".to_owned()).await.unwrap();
+    nodes[0].shutdown().await;
+    nodes[1].call("two".to_owned()).await.unwrap();
+    tokio::join!(nodes[1].shutdown(), nodes[2].shutdown());
+    let others = vec![cluster.dir.path().join("2")];
+    let recovery =
+        Node::<Words>::recover_with(&cluster.options(1), Environment::real(), others).await.unwrap();
+    assert_eq!((recovery.plan().chosen, recovery.plan().is_complete), (NodeId(2), true));
+    recovery.apply().await.unwrap();
+    assert_eq!(cluster.start(2).await.read(|words| words.0.clone()).await.unwrap(), ["all", "two"]);
+}
+
+/// The next leader goes on from the last entry, so a short term must leave some.
+#[tokio::test]
+async fn a_new_leader_with_a_deadline_writes_the_time_often() {
+    #[derive(Default, Clone, Serialize, Deserialize)]
+    struct Waiting(());
+
+    impl Machine for Waiting {
+        type Command = ();
+        type Response = Duration;
+
+        fn apply(&mut self, (): (), context: &Context) -> Duration {
+            context.time()
+        }
+
+        fn next_deadline(&self) -> Option<Duration> {
+            Some(Duration::from_secs(3_600))
+        }
+    }
+
+    let cluster = Cluster::of::<1>();
+    let node = Node::<Waiting>::start(cluster.options(1)).await.unwrap();
+    while node.read_local(|last, _| last.index.0) < 8 {
+        raft::clock::sleep(&raft::clock::RealClock, Duration::from_millis(20)).await;
+    }
+    assert!(node.call(()).await.unwrap() < Duration::from_secs(20));
 }

@@ -1,6 +1,6 @@
 //! Leader priorities. The election timeout is `TIMEOUT` ticks.
 
-use raft::core::{Configuration, NodeId};
+use raft::core::{Change, Configuration, Member, NodeId};
 
 use super::{Cluster, FAST, SECOND, SEEDS};
 
@@ -133,4 +133,36 @@ fn a_preferred_voter_that_reaches_only_the_leader_is_asked_ever_more_rarely() {
     cluster.cut_links = [3, 4, 5].map(|other| (NodeId(1), NodeId(other))).into();
     cluster.write_for(300 * TIMEOUT);
     assert!((2..=9).contains(&cluster.led.len()), "{:?}", cluster.led);
+}
+
+#[test]
+fn a_priority_that_is_set_just_after_the_start_counts() {
+    for seed in 0..3 * SEEDS {
+        let mut cluster = Cluster::new(seed, &[FAST; 3], 1);
+        cluster.raft(1).set_priorities([(NodeId(2), 0)].into());
+        cluster.write();
+        assert_ne!(cluster.leader(), Some(1), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_member_keeps_its_failures_under_a_new_id() {
+    let mut voters = Configuration::of_voters([1, 2, 3].map(NodeId));
+    voters.nodes.insert(NodeId(1), Member::at("a:1"));
+    let mut cluster = Cluster::of(&voters, 1, &[FAST; 4], 1);
+    cluster.set_priorities(&[2, 1, 1, 2]);
+    for _ in 0..2 {
+        cluster.cut_off(&[]);
+        cluster.write_for(15 * TIMEOUT);
+        assert_eq!(cluster.leader(), Some(0));
+        cluster.cut_off(&[0]);
+        cluster.write_for(3 * TIMEOUT);
+    }
+    let leader = cluster.leader().unwrap();
+    let join = Change::AddLearner { id: NodeId(4), member: Member::at("a:1"), joining: true };
+    cluster.raft(leader).propose_change(&[join]).unwrap();
+    cluster.write_for(30 * TIMEOUT);
+    assert_eq!(cluster.leader(), Some(leader));
+    cluster.write_for(15 * TIMEOUT);
+    assert_eq!(cluster.leader(), Some(3));
 }

@@ -2,7 +2,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::core::{Configuration, NodeId, Payload, Term};
+use crate::core::{Configuration, NodeId, Term};
 use crate::machine::versions::Versions;
 use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_timer};
 use crate::machine::{Context, Machine, Previous, encode};
