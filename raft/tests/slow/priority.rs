@@ -34,8 +34,9 @@ impl Cluster {
 #[test]
 fn the_highest_priority_leads_and_stays() {
     for seed in 0..SEEDS {
-        let mut cluster = Cluster::with_priorities(seed, &[1, 2, 3]);
+        let mut cluster = Cluster::new(seed, &[FAST; 3], 1);
         cluster.write();
+        cluster.set_priorities(&[2, 3, 4]);
         cluster.write_for(12 * TIMEOUT);
         assert_eq!(cluster.leader(), Some(2), "seed {seed}");
         assert!(cluster.led.len() <= 2, "seed {seed}: it went by way of another member");
@@ -43,6 +44,17 @@ fn the_highest_priority_leads_and_stays() {
     let mut cluster = Cluster::with_priorities(1, &[2, 2, 1]);
     cluster.write_for(15 * TIMEOUT);
     assert_eq!(cluster.leader_changes(), 0, "between equals");
+}
+
+#[test]
+fn the_next_priority_follows_a_silent_leader() {
+    for seed in 0..SEEDS {
+        let mut cluster = Cluster::with_priorities(seed, &[3, 1, 1, 2, 1]);
+        cluster.write_for(12 * TIMEOUT);
+        cluster.cut_off(&[0]);
+        assert!(cluster.write() < 3 * TIMEOUT / 2, "seed {seed}");
+        assert_eq!(cluster.leader(), Some(3), "seed {seed}");
+    }
 }
 
 #[test]
@@ -65,7 +77,9 @@ fn two_sites_and_a_third_vote_lose_either_site() {
 #[test]
 fn the_last_resort_is_not_elected_if_another_can_be() {
     for seed in 0..3 * SEEDS {
-        let mut cluster = Cluster::with_priorities(seed, &[1, 0, 1]);
+        let mut cluster = Cluster::new(seed, &[FAST; 3], 1);
+        // It does not hold back by itself.
+        [0, 2].into_iter().for_each(|at| cluster.raft(at).set_priorities([(NodeId(2), 0)].into()));
         cluster.write();
         assert_ne!(cluster.leader(), Some(1), "seed {seed}");
     }
