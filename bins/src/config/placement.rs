@@ -35,7 +35,17 @@ pub(crate) struct Placement {
     pub(crate) zone: Option<String>,
     pub(crate) priority: u8,
     /// Whether priorities are given by zone, and this member has no zone or is in another one.
-    pub(crate) lacks_zone: bool,
+    lacks_zone: bool,
+}
+
+impl Placement {
+    pub(crate) fn warn(&self) {
+        if self.lacks_zone {
+            tracing::warn!(
+                "--leader-priority names zones, but this member has no --zone among them, so its priority is 1"
+            );
+        }
+    }
 }
 
 impl PlacementArgs {

@@ -343,11 +343,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         commit = crate::version::COMMIT,
         "starting"
     );
-    if config.placement.lacks_zone {
-        tracing::warn!(
-            "--leader-priority names zones, but this member has no --zone among them, so its priority is 1"
-        );
-    }
+    config.placement.warn();
     config.memory.excess().inspect(|warning| tracing::warn!("{warning}"));
     loop {
         if let Some(code) =

@@ -25,6 +25,12 @@ use crate::version::ClusterVersion;
 #[derive(Clone)]
 pub(crate) struct StoreDir(pub(crate) DataDir);
 
+impl AsRef<DataDir> for StoreDir {
+    fn as_ref(&self) -> &DataDir {
+        &self.0
+    }
+}
+
 impl Recoverable for StoreDir {
     type Error = RecoveryError;
     type State = TemporaryState;

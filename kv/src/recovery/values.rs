@@ -8,7 +8,7 @@ use raft::disk::SharedDisk;
 use raft::recovery::{Damage, Source, Survivor};
 use raft::snapshot::{self, OwnPart, SnapshotError, links_dir};
 
-use super::{DataDir, Progress, RecoveryError, StoreDir, scratch};
+use super::{DataDir, Progress, RecoveryError, scratch};
 
 use crate::state_machine::repair::{WantedValue, wanted_values};
 use crate::state_machine::snapshot::{Part, StateReader};
@@ -32,9 +32,9 @@ pub(super) fn lacking(reader: &KvReader, floor: u64) -> Result<Vec<WantedValue>,
 
 /// Verifies all values of a state that was just loaded from a base of the survivor `owner`. Those that no survivor has are lost
 /// afterwards. Returns how many were damaged.
-pub(super) fn repair(
+pub(super) fn repair<D: raft::recovery::Recoverable<Error = RecoveryError> + AsRef<DataDir>>(
     reader: &KvReader,
-    survivors: &mut [Survivor<StoreDir>],
+    survivors: &mut [Survivor<D>],
     owner: usize,
     progress: Progress<'_>,
 ) -> Result<usize, RecoveryError> {
@@ -50,18 +50,18 @@ pub(super) fn repair(
         if wanted.is_empty() || (number != owner && raft::mutant!("recover-one-survivor")) {
             continue;
         }
-        let DataDir { path, kv, .. } = &survivor.dir.0;
+        let DataDir { path, kv, .. } = survivor.dir.as_ref();
         progress(format_args!("looking for {} damaged values in {}", wanted.len(), path.display()));
         let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join("snapshots"))];
-        salvage::from_files(&mut wanted, &*survivor.dir.0.disk, &files, &folders);
-        salvage::from_tables(&mut wanted, &survivor.dir.0.disk, &kv.dir, &folders[1]);
-        salvage::from_remains(&mut wanted, &survivor.dir.0.disk, &kv.dir);
+        salvage::from_files(&mut wanted, &*survivor.dir.as_ref().disk, &files, &folders);
+        salvage::from_tables(&mut wanted, &survivor.dir.as_ref().disk, &kv.dir, &folders[1]);
+        salvage::from_remains(&mut wanted, &survivor.dir.as_ref().disk, &kv.dir);
         for base in survivor.bases.clone() {
             let searched = match &base.source {
                 _ if wanted.is_empty() => break,
-                Source::Snapshot(path) => from_snapshot(&mut wanted, &survivor.dir.0.disk, path),
+                Source::Snapshot(path) => from_snapshot(&mut wanted, &survivor.dir.as_ref().disk, path),
                 // The owner's temporary store is in use, and its value files were searched above.
-                Source::Store if number != owner => from_store(&mut wanted, &survivor.dir.0, progress),
+                Source::Store if number != owner => from_store(&mut wanted, survivor.dir.as_ref(), progress),
                 Source::Store | Source::Empty => Ok(()),
             };
             survivor.unless_damaged(searched)?;
@@ -69,7 +69,7 @@ pub(super) fn repair(
         if wanted.iter_mut().fold(false, |any, value| any | std::mem::take(&mut value.may_be_here)) {
             let text = format!(
                 "a file in {} cannot be read, and may have a lost value; check the disk and the file's rights",
-                survivor.dir.0.path.display()
+                survivor.dir.as_ref().path.display()
             );
             survivor.note(text);
         }

@@ -32,6 +32,7 @@ mod options;
 mod peers;
 mod pending;
 mod priorities;
+mod priority_exchange;
 mod recorder;
 mod removal;
 mod start;

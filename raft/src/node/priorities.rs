@@ -1,26 +1,16 @@
-//! Spreads the members' leader priorities.
-//!
-//! A priority is a setting of its member, and is not in the log. A node that knows any other than the default exchanges its own with
-//! each member, again and again. So a cluster without priorities sends nothing, and a member that restarts without one is noticed.
+//! The leader priorities that a node has heard, and their messages.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use tokio::sync::Notify;
 
-use super::handle::RaftHandle;
-use crate::clock::timeout;
 use crate::core::{DEFAULT_PRIORITY, NodeId};
 
 /// Begins a request and its answer. The sender's priority follows as one byte. The last byte here is the format.
 const MAGIC: &[u8] = b"raftkv/priority\x01";
-/// Members with an older protocol do not know the request.
-const PROTOCOL: u16 = 3;
 
 /// The priorities that this node has heard last, and its own.
 #[derive(Default)]
@@ -29,19 +19,19 @@ pub(crate) struct Priorities {
     known: Mutex<BTreeMap<NodeId, u8>>,
     has_changed: AtomicBool,
     /// Notified when the other members should be asked at once.
-    news: Notify,
+    pub(super) news: Notify,
 }
 
 impl Priorities {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, u8>> {
+    pub(super) fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, u8>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn of(&self, id: NodeId) -> u8 {
+    pub(super) fn of(&self, id: NodeId) -> u8 {
         self.known().get(&id).copied().unwrap_or(DEFAULT_PRIORITY)
     }
 
-    fn set(&self, id: NodeId, priority: u8) {
+    pub(super) fn set(&self, id: NodeId, priority: u8) {
         let mut known = self.known();
         let before =
             if priority == DEFAULT_PRIORITY { known.remove(&id) } else { known.insert(id, priority) };
@@ -56,12 +46,12 @@ impl Priorities {
         self.has_changed.swap(false, Ordering::Acquire).then(|| self.known().clone())
     }
 
-    fn message(&self, own: NodeId) -> Bytes {
+    pub(super) fn message(&self, own: NodeId) -> Bytes {
         [MAGIC, &[self.of(own)]].concat().into()
     }
 
     /// Returns whether the message has a priority.
-    fn hear(&self, from: NodeId, message: &[u8]) -> bool {
+    pub(super) fn hear(&self, from: NodeId, message: &[u8]) -> bool {
         let Some(&[priority]) = message.strip_prefix(MAGIC) else { return false };
         self.set(from, priority);
         true
@@ -70,58 +60,5 @@ impl Priorities {
     /// The answer of the node `own`, if the request is about priorities.
     pub(super) fn answer(&self, own: NodeId, from: NodeId, request: &[u8]) -> Option<Bytes> {
         self.hear(from, request).then(|| self.message(own))
-    }
-}
-
-impl<R: Send + 'static> RaftHandle<R> {
-    /// Sets this member's leader priority until it stops. The default is [`DEFAULT_PRIORITY`], which is 1.
-    ///
-    /// The voter with the highest priority gets the leadership once it has been healthy for ten election timeouts, or for longer if it
-    /// has failed repeatedly. One with priority 0 leads only if no other can, and then hands over soon.
-    pub fn set_priority(&self, priority: u8) {
-        self.context.priorities.set(self.id, priority);
-    }
-
-    /// The leader priority of a member, as this node has heard it last.
-    #[must_use]
-    pub fn priority_of(&self, member: NodeId) -> u8 {
-        self.context.priorities.of(member)
-    }
-
-    /// Exchanges priorities with all members at this interval.
-    pub(super) async fn spread_priorities(&self, interval: Duration) -> Infallible {
-        let (priorities, clock) = (&self.context.priorities, &*self.context.clock);
-        let mut understands = BTreeMap::new();
-        loop {
-            if priorities.known().is_empty() {
-                priorities.news.notified().await;
-            }
-            let configuration = Arc::clone(&self.membership.borrow().configuration);
-            priorities.known().retain(|id, _| *id == self.id || !configuration.removed.contains(id));
-            let exchange = async |id: NodeId| {
-                let is_known = understands.get(&id) == Some(&true);
-                (id, timeout(clock, interval, self.exchange_priority(id, is_known)).await == Ok(true))
-            };
-            let others = configuration.members().into_iter().filter(|id| *id != self.id);
-            let answers = join_all(others.map(exchange)).await;
-            understands = answers.into_iter().collect();
-            // An error means that nothing has changed.
-            let _ = timeout(clock, interval, priorities.news.notified()).await;
-        }
-    }
-
-    /// Returns whether the member has told its priority. `is_known`: it did so the last time.
-    async fn exchange_priority(&self, id: NodeId, is_known: bool) -> bool {
-        let priorities = &self.context.priorities;
-        match if is_known { Ok(true) } else { self.supports_protocol(id, PROTOCOL).await } {
-            Ok(true) => {
-                let answer = self.ask(id, priorities.message(self.id)).await;
-                return answer.is_ok_and(|answer| priorities.hear(id, &answer));
-            }
-            // It has gone back to an older release.
-            Ok(false) => priorities.set(id, DEFAULT_PRIORITY),
-            Err(_) => {}
-        }
-        false
     }
 }

@@ -17,7 +17,6 @@ use raft::machine::{Context, Healing, Machine, Options, RecoveryError, Reply, de
 use raft::node::StopReason;
 use serde::{Deserialize, Serialize};
 
-use super::program::or_panic;
 use crate::env::disk::SimDisk;
 use crate::operator::small_node::{self, DATA_DIR};
 use crate::operator::{Keys, Pods, Service, name};
@@ -77,7 +76,7 @@ impl OnPods {
         Self {
             versions: Arc::new(Versions::of::<Numbered<M>>()),
             draw: Arc::new(move |random, state, key| {
-                or_panic(encode(&(key, draw(random, &numbered::<M>(state).machine))))
+                encode(&(key, draw(random, &numbered::<M>(state).machine))).expect("a command can be encoded")
             }),
             keys: |state| numbered::<M>(state).keys.clone(),
             indexes: Arc::default(),
@@ -217,7 +216,8 @@ async fn write(pods: &Pods<OnPods>, pod: usize, node: &RawNode, seed: u64) -> In
             let command = node.read(|_, state| (pods.service.draw)(&mut random, state, key));
             let Ok(response) = node.call(&command).await else { continue };
             pods.acknowledge(cluster, key, sent_ns);
-            let (index, mut indexes) = (or_panic(decode::<u64>(&response)), pods.service.indexes.lock());
+            let (index, mut indexes) =
+                (decode::<u64>(&response).expect("an index"), pods.service.indexes.lock());
             if let Some(earlier) =
                 parent.and_then(|parent| indexes.get(&parent)).filter(|earlier| **earlier >= index)
             {
