@@ -36,6 +36,8 @@ fn the_leader_returns_to_its_zone_and_status_says_which_zones_may_fail() {
     );
 
     pods.wait("east leads", || leader_zone(&pods).filter(|zone| zone == "east"));
+    // It forgets the restart of the preferred member, which would lengthen the wait.
+    restart(&mut pods, 1, "west");
     pods.wait("a transfer", || pods.raftkv(&["leader", "transfer", "2"]).status.success().then_some(()));
     let is_named = |why: &String| why.contains("m1 handed over to a member with a higher priority");
     pods.wait("the handover", || Some(stdout(&pods.raftkv(&["why"]))).filter(is_named));

@@ -189,3 +189,21 @@ async fn a_new_leader_with_a_deadline_writes_the_time_often() {
     }
     assert!(node.call(()).await.unwrap() < Duration::from_secs(20));
 }
+
+#[tokio::test]
+async fn a_member_with_commands_that_a_recovery_lacks_stops_with_a_conflict() {
+    let cluster = Cluster::new();
+    let nodes: [Node<Words>; 3] = tokio::join!(cluster.heal(1), cluster.heal(2), cluster.heal(3)).into();
+    nodes[0].call("all".to_owned()).await.unwrap();
+    nodes[0].shutdown().await;
+    nodes[1].call("two".to_owned()).await.unwrap();
+    tokio::join!(nodes[1].shutdown(), nodes[2].shutdown());
+    Node::<Words>::recover(&cluster.healing(1).options).await.unwrap().apply().await.unwrap();
+
+    let old = Node::<Words>::start_healing(cluster.healing(2)).await.unwrap();
+    let _new = cluster.heal(1).await;
+    old.stopped().await;
+    assert!(matches!(old.healing_error(), Some(HealingError::Conflict { .. })), "{:?}", old.healing_error());
+    let again = Node::<Words>::start_healing(cluster.healing(2)).await.err();
+    assert!(matches!(again, Some(HealingError::Conflict { .. })), "{again:?}");
+}

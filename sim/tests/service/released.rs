@@ -58,7 +58,7 @@ fn the_examples_of_the_release_work() {
     for (example, greeting, [(command, response), (later, outcome)]) in [
         ("counter", "the counter is 0", [("5", "5"), ("6", "11")]),
         ("jobs", "0 jobs are waiting", [("add wash", "Added"), ("take", "wash")]),
-        ("locks", "0 locks are held", [("acquire door", "Some"), ("release window 1", "None")]),
+        ("locks", "0 locks are held", [("acquire door", "done, token"), ("acquire door", "refused")]),
     ] {
         let start = |id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/released_{example}\" {id}"));
         let mut nodes = [1, 2, 3].map(start);

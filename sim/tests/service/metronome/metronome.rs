@@ -39,6 +39,11 @@ impl Machine for Metronome {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    // The test must fail, and not hang, if a member never gets ready.
+    tokio::spawn(async {
+        tokio::time::sleep(Duration::from_secs(300)).await;
+        std::process::exit(1);
+    });
     let arguments: Vec<String> = std::env::args().collect();
     let name = &arguments[1];
     let healing = Healing::new(name, format!("data/{name}"), ["a", "b", "c"].into_iter().zip(&arguments[3..]));
