@@ -27,7 +27,7 @@ fn pods_survive_deleted_volumes_and_scaling_without_a_command() {
 
 #[test]
 fn the_leader_is_in_the_preferred_zone() {
-    let pods = Pods::installed(&["--set=leaderPriority.zone-2=2,leaderPriority.zone-0=0"]);
+    let pods = Pods::installed(&[SECURE, "--set=leaderPriority.zone-2=2,leaderPriority.zone-0=0"]);
     run(eventually("zone-2 leads", || async {
         let status = pods.client.json(&["status"]);
         let of =
