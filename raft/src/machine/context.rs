@@ -36,7 +36,7 @@ impl Context {
 
     /// The command's position in the log. Each command has a higher one than all before it, so it can serve as an id or
     /// a fencing token. So that this also holds for the commands that a [recovery](super::Node::recover) loses, it raises the indexes to
-    /// the microseconds since 1970, or by a billion if the clock is behind. Metrics, logs and [`Node::raft`](super::Node::raft) keep the plain positions.
+    /// the microseconds since 1970, which needs correct clocks. Metrics, logs and [`Node::raft`](super::Node::raft) keep the plain positions.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index.0
