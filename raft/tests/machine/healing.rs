@@ -207,3 +207,26 @@ async fn a_member_with_commands_that_a_recovery_lacks_stops_with_a_conflict() {
     let again = Node::<Words>::start_healing(cluster.healing(2)).await.err();
     assert!(matches!(again, Some(HealingError::Conflict { .. })), "{again:?}");
 }
+
+#[tokio::test]
+async fn a_command_that_is_damaged_on_every_survivor_is_left_out_only_with_consent() {
+    let cluster = Cluster::of::<1>();
+    let mut options = cluster.options(1);
+    options.raft.snapshot_entries = 1_000;
+    let node = Node::<Words>::start(options.clone()).await.unwrap();
+    for word in ["before", "damaged", "after"] {
+        node.call(word.to_owned()).await.unwrap();
+    }
+    node.shutdown().await;
+    let path = options.raft.data_dir.join("logs/0000000000000001.wal");
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(7).position(|part| part == b"damaged").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+
+    let refused = Node::<Words>::recover(&options).await.unwrap().apply().await;
+    assert!(matches!(&refused, Err(RecoveryError::Loss { skipped }) if skipped.len() == 1), "{refused:?}");
+    Node::<Words>::recover(&options).await.unwrap().accepting_loss().apply().await.unwrap();
+    let node = Node::<Words>::start(options).await.unwrap();
+    assert_eq!(node.read(|words| words.0.clone()).await.unwrap(), ["before", "after"]);
+}
