@@ -3,6 +3,8 @@
 //! Raft is abstracted: a cluster has a leader while a majority of its members runs, and a write reaches all members that run. A round is
 //! atomic, and all processes reach each other. The simulator covers the rest.
 
+use std::sync::Arc;
+
 use raft::core::{LogId, NodeId};
 use raft::lifecycle::{Claim, LifeCycle, Own, Parent, Phase, Sight, Standing, Step, View, Wishes};
 use raft::lineage::successor;
@@ -46,7 +48,9 @@ enum Mode {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Process {
-    life_cycle: LifeCycle,
+    /// Shared, because most actions do not change it.
+    life_cycle: Arc<LifeCycle>,
+
     mode: Mode,
     has_seen_cluster: bool,
 }
@@ -164,7 +168,7 @@ impl World {
         let mut wishes = Wishes::new(node.to_string());
         wishes.quiet_rounds = 1;
         self.nodes[node].process =
-            Some(Process { life_cycle: LifeCycle::new(wishes), mode, has_seen_cluster: false });
+            Some(Process { life_cycle: LifeCycle::new(wishes).into(), mode, has_seen_cluster: false });
     }
 
     fn set_mode(&mut self, node: usize, mode: Mode) {
@@ -179,7 +183,8 @@ impl World {
         let view = self.view(node, self.mode(node)?);
         let process = self.nodes[node].process.as_mut()?;
         process.has_seen_cluster |= view.is_called || view.sights.iter().any(|it| it.cluster.is_some());
-        let (step, has_seen_cluster) = (process.life_cycle.step(&view), process.has_seen_cluster);
+        let (step, has_seen_cluster) =
+            (Arc::make_mut(&mut process.life_cycle).step(&view), process.has_seen_cluster);
         match step {
             Step::Form { .. } => {
                 self.expect(SILENCE, !has_seen_cluster);
@@ -270,42 +275,57 @@ impl World {
         self.nodes[node].disk = Some(Disk { cluster, writes, ..Disk::default() });
     }
 
+    fn allows(&self, node: usize, action: Action) -> bool {
+        let (mode, cluster) = (self.mode(node), self.nodes[node].disk.as_ref().map(|disk| disk.cluster));
+        let has_leader = || cluster.is_some_and(|cluster| self.has_leader(cluster));
+        match action {
+            Action::Round => mode.is_some(),
+            Action::Start => mode.is_none(),
+            Action::Write => mode == Some(Mode::Running) && self.writes < 2 && has_leader(),
+            _ if self.commands == 0 => false,
+            Action::Stop => mode.is_some(),
+            Action::Wipe | Action::EditList => true,
+            Action::Remove => mode.is_none() && has_leader(),
+            Action::Recover | Action::Force => mode.is_none() && cluster.is_some(),
+        }
+    }
+
     fn act(&mut self, node: usize, action: Action) -> Option<()> {
         let cluster = self.nodes[node].disk.as_ref().map(|disk| disk.cluster);
         if !matches!(action, Action::Round | Action::Start | Action::Write) {
-            self.commands = self.commands.checked_sub(1)?;
+            self.commands -= 1;
         }
-        match (action, self.mode(node)) {
-            (Action::Round, _) => self.round(node)?,
-            (Action::Start, None) => self.boot(node, Mode::Starting),
-            (Action::Write, Some(Mode::Running)) if self.writes < 2 && self.has_leader(cluster?) => {
+        match action {
+            Action::Round => self.round(node)?,
+            Action::Start => self.boot(node, Mode::Starting),
+            Action::Write => {
                 let writes = self.writes_of(cluster?) | 1 << self.writes;
                 self.writes += 1;
                 self.running(cluster?)
                     .into_iter()
                     .for_each(|it| self.nodes[it].disk.as_mut().unwrap().writes = writes);
             }
-            (Action::Stop, Some(_)) => self.nodes[node].process = None,
-            (Action::Wipe, _) => (self.nodes[node].disk, self.nodes[node].process) = (None, None),
-            (Action::Remove, None) if self.has_leader(cluster?) => {
+            Action::Stop => self.nodes[node].process = None,
+            Action::Wipe => (self.nodes[node].disk, self.nodes[node].process) = (None, None),
+            Action::Remove => {
                 self.clusters[cluster?].members &= !(1 << node);
                 self.nodes[node].disk.as_mut()?.is_removed = true;
             }
-            (Action::Recover, None) if cluster.is_some() => self.recover(node),
-            (Action::Force, None) if cluster.is_some() => self.boot(node, Mode::Recovering),
-            (Action::EditList, _) => self.nodes[node].lists_only_itself ^= true,
-            _ => return None,
+            Action::Recover => self.recover(node),
+            Action::Force => self.boot(node, Mode::Recovering),
+            Action::EditList => self.nodes[node].lists_only_itself ^= true,
         }
         Some(())
     }
 
     /// Whether all lists are whole, and no round changes anything.
     fn is_settled(&self) -> bool {
-        NODES.into_iter().all(|node| {
+        let stays = |node| {
             let mut next = self.clone();
             next.round(node);
-            next == *self && !self.nodes[node].lists_only_itself
-        })
+            next == *self
+        };
+        self.nodes.iter().all(|node| !node.lists_only_itself) && NODES.into_iter().all(stays)
     }
 
     fn leaders(&self) -> usize {
@@ -328,10 +348,12 @@ impl Model for Operator {
         vec![World { nodes: NODES.map(node), clusters, writes: 0, commands: self.commands, broken: None }]
     }
 
-    fn actions(&self, _: &World, actions: &mut Vec<Self::Action>) {
+    fn actions(&self, world: &World, actions: &mut Vec<Self::Action>) {
         use Action::{EditList, Force, Recover, Remove, Round, Start, Stop, Wipe, Write};
         for action in [Round, Start, Write, Stop, Wipe, Remove, Recover, Force, EditList] {
-            actions.extend(NODES.map(|node| (node, action)));
+            actions.extend(
+                NODES.into_iter().filter(|node| world.allows(*node, action)).map(|node| (node, action)),
+            );
         }
     }
 
