@@ -8,8 +8,20 @@ use std::time::Instant;
 
 use crate::shell::{Result, Run, command};
 
-/// The names of steps that run one after the other.
-pub(crate) type Lane = Vec<&'static str>;
+/// Steps that run one after the other.
+pub(crate) struct Lane {
+    pub(crate) steps: Vec<&'static str>,
+    pub(crate) priority: Priority,
+}
+
+/// When a lane gets a core.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    Normal,
+    /// Only while no other process wants it. That can take minutes, so such a step must have no timeout.
+    Idle,
+}
+
 /// Lanes that run side by side.
 pub(crate) type Stage = Vec<Lane>;
 
@@ -33,7 +45,9 @@ pub(crate) fn run(stages: &[Stage]) -> Result {
     let mut outcomes = Vec::new();
     for stage in stages {
         let run_lane = |lane: &Lane| -> Vec<_> {
-            lane.iter().map(|step| run_step(&program, step, stage.len() == 1)).collect()
+            let is_other = |other: &Lane| !std::ptr::eq(other, lane) && other.priority == Priority::Normal;
+            let is_shown = !stage.iter().any(is_other);
+            lane.steps.iter().map(|step| run_step(process(&program, lane.priority), step, is_shown)).collect()
         };
         std::thread::scope(|scope| {
             let lanes: Vec<_> = stage.iter().map(|lane| scope.spawn(|| run_lane(lane))).collect();
@@ -59,12 +73,22 @@ fn verdict(has_passed: bool) -> &'static str {
     if has_passed { "passed" } else { "FAILED" }
 }
 
-/// The output of a step that runs beside others is printed in one piece, at its end.
-fn run_step(program: &Path, step: &'static str, is_alone: bool) -> Outcome {
+fn process(program: &Path, priority: Priority) -> Command {
+    match priority {
+        Priority::Normal => Command::new(program),
+        Priority::Idle => {
+            let mut chrt = Command::new("chrt");
+            chrt.args(["--idle", "0"]).arg(program);
+            chrt
+        }
+    }
+}
+
+/// Unless the output is shown as it comes, it is printed in one piece at the end of the step.
+fn run_step(mut process: Command, step: &'static str, is_shown: bool) -> Outcome {
     let (began, log) = (now(), format!("{LOGS}/{step}.log"));
-    let mut process = Command::new(program);
     process.arg(step);
-    let status = if is_alone {
+    let status = if is_shown {
         println!("\n=== {step}");
         process.status()
     } else {
@@ -73,7 +97,7 @@ fn run_step(program: &Path, step: &'static str, is_alone: bool) -> Outcome {
     };
     let has_passed = status.inspect_err(|error| eprintln!("{step}: {error}")).is_ok_and(|it| it.success());
     let (seconds, mut out) = (began.elapsed().as_secs(), std::io::stdout().lock());
-    if !is_alone {
+    if !is_shown {
         let _ = write!(out, "\n=== {step}\n{}", String::from_utf8_lossy(&fs::read(&log).unwrap_or_default()));
     }
     let _ = writeln!(out, "=== {step} {} after {seconds} s", verdict(has_passed));

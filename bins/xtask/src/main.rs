@@ -17,6 +17,7 @@ mod tools;
 
 use std::process::ExitCode;
 
+use ci::Priority::{self, Idle, Normal};
 use shell::Result;
 
 /// A command of `cargo xtask`.
@@ -40,7 +41,11 @@ const fn task_with(name: &'static str, run: fn(&[String]) -> Result, about: &'st
 }
 
 /// What `cargo xtask ci` runs: the stages one after the other, and the lanes of a stage side by side.
-const CI: &[&[&[Task]]] = &[&[QUICK], &[NORMAL_BUILD, SIMULATOR_BUILD, OTHER_LANGUAGES], &[REAL_TIME]];
+const CI: &[&[(Priority, &[Task])]] = &[
+    &[(Normal, QUICK)],
+    &[(Normal, NORMAL_BUILD), (Normal, SIMULATOR_BUILD), (Normal, TOOLS)],
+    &[(Normal, REAL_TIME), (Idle, LINTS), (Idle, OTHER_LINTS)],
+];
 
 const QUICK: &[Task] = &[
     task("format", lints::format, "rustfmt has nothing to change"),
@@ -50,26 +55,31 @@ const QUICK: &[Task] = &[
 // These three lanes only compute, and have separate build directories. So each uses the cores that the others leave idle.
 const NORMAL_BUILD: &[Task] = &[
     task("features", features::run, "`cargo test -p CRATE` compiles no dependency again"),
-    task("lint", lints::clippy, "clippy, and the core of Raft compiles alone"),
-    task("docs", lints::docs, "rustdoc has no warnings"),
-    task("api", releases::api, "the public Rust items of the releases are intact"),
     task("releases", releases::build, "build the releases' programs from the git history"),
 ];
 
 const SIMULATOR_BUILD: &[Task] = &[
     task("sim-tests", simulator::tests, "the tests of the simulator itself"),
-    task("sim-lint", simulator::clippy, "clippy on the simulator's build"),
     task("determinism", simulator::determinism, "a seed gives the same run in two processes"),
     task("modes", simulator::modes, "fixed seeds pass in the modes that `cargo test` leaves out"),
 ];
 
-const OTHER_LANGUAGES: &[Task] = &[
-    task("tools", tools::install_all, "install the programs that the steps need"),
+const TOOLS: &[Task] = &[task("tools", tools::install_all, "install the programs that the steps need")];
+
+// These two lanes have no timeouts, and replace no program that a test runs. So they use the cores while the tests wait.
+const LINTS: &[Task] = &[
+    task("lint", lints::clippy, "clippy, and the core of Raft compiles alone"),
+    task("docs", lints::docs, "rustdoc has no warnings"),
+    task("api", releases::api, "the public Rust items of the releases are intact"),
+];
+
+const OTHER_LINTS: &[Task] = &[
+    task("sim-lint", simulator::clippy, "clippy on the simulator's build"),
     task("scripts", lints::scripts, "lint shell, Python and JavaScript"),
     task("go", clients::lint, "gofmt and go vet"),
 ];
 
-/// These have real timeouts, so they get the machine for themselves.
+/// These have real timeouts, so nothing else competes with them for a core.
 const REAL_TIME: &[Task] = &[
     task_with("test", suites::test, "[ARGUMENT..]: `cargo test`, where a skip is a failure"),
     task("smoke", smoke::run, "the README's cluster, commands and client"),
@@ -102,7 +112,7 @@ const NOT_IN_CI: &[Task] = &[
 ];
 
 fn steps() -> impl Iterator<Item = &'static Task> {
-    CI.iter().copied().flatten().copied().flatten()
+    CI.iter().copied().flatten().flat_map(|(_, tasks)| *tasks)
 }
 
 fn find(name: &str) -> Result<&'static Task> {
@@ -122,10 +132,15 @@ fn usage() {
 fn dispatch(name: &str, arguments: &[String]) -> Result {
     std::env::set_current_dir(shell::root())?;
     if name == "ci" {
-        let names = |lane: &&[Task]| lane.iter().map(|task| task.name).collect();
-        let stages: Vec<ci::Stage> = match arguments {
-            [] => CI.iter().map(|stage| stage.iter().map(names).collect()).collect(),
-            _ => vec![vec![arguments.iter().map(|name| Ok(find(name)?.name)).collect::<Result<_>>()?]],
+        let lane = |&(priority, tasks): &(Priority, &[Task])| ci::Lane {
+            steps: tasks.iter().map(|task| task.name).collect(),
+            priority,
+        };
+        let stages: Vec<ci::Stage> = if arguments.is_empty() {
+            CI.iter().map(|stage| stage.iter().map(lane).collect()).collect()
+        } else {
+            let steps = arguments.iter().map(|name| Ok(find(name)?.name)).collect::<Result<_>>()?;
+            vec![vec![ci::Lane { steps, priority: Normal }]]
         };
         return ci::run(&stages);
     }

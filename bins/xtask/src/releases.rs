@@ -49,6 +49,8 @@ impl Release {
             // With the tests, the dependencies have the same features as for the checkout's tests.
             let mut build =
                 command("cargo test --locked --no-run --test local --config profile.dev.debug=false");
+            // The checkout optimises it, and sled would be compiled again.
+            build.args(["--config", "profile.dev.package.crc32fast.opt-level=2"]);
             build.arg("--target-dir").arg(root().join("target")).current_dir(self.source()?);
             build.env("RAFTKV_COMMIT", self.commit).env("CARGO_INCREMENTAL", "0").run()?;
             fs::rename("target/debug/raftkv", program)?;

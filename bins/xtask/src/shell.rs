@@ -34,9 +34,10 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
             command.env_remove(name);
         }
     }
-    // Incremental builds only pay off the second time. A developer's build must stay as it is, to be shared.
+    // Incremental builds only pay off the second time, and a panic names its line without line tables. A developer's build
+    // must stay as it is, to be shared.
     if std::env::var("CI").is_ok_and(|value| value == "true") {
-        command.env("CARGO_INCREMENTAL", "0");
+        command.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
     }
     command
 }
