@@ -17,7 +17,7 @@ use crate::common::values::random_value;
 use crate::common::{Cluster, code, eventually, run, sleep_ms, stderr};
 use kv::client::{Client, ClientError, Consistency, Writer};
 use kv::command::{KeyRange, Range};
-use raft::core::{Reason, SplitMix64};
+use raft::core::Reason;
 use raft::disk::{Disk, RealDisk};
 
 const MIB: u64 = 1 << 20;
@@ -115,8 +115,7 @@ const NOISE_BYTES: u64 = 256 << 10;
 
 /// A value that cannot be compressed.
 fn noise(seed: u64) -> Vec<u8> {
-    let mut random = SplitMix64::new(seed);
-    (0..NOISE_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
+    random_value(seed, NOISE_BYTES as usize)
 }
 
 fn filler(cluster: &Cluster, id: usize) -> PathBuf {

@@ -12,7 +12,12 @@ use raft::disk::{RealDisk, SharedDisk};
 /// Bytes that cannot be compressed, and so are stored as they are.
 pub(crate) fn random_value(seed: u64, bytes: usize) -> Vec<u8> {
     let mut random = SplitMix64::new(seed);
-    (0..bytes.div_ceil(8)).flat_map(|_| random.next_u64().to_le_bytes()).take(bytes).collect()
+    let mut value = vec![0; bytes.next_multiple_of(8)];
+    for word in value.as_chunks_mut().0 {
+        *word = random.next_u64().to_le_bytes();
+    }
+    value.truncate(bytes);
+    value
 }
 
 /// Restores a member whose history is these puts, from revision 2 on. No log has their values.

@@ -153,20 +153,17 @@ impl Chain {
         // Multiplies to 128 bits and folds the halves, so that every bit of the word affects every bit of the hash.
         let product =
             u128::from(self.0 ^ word ^ 0x9E37_79B9_7F4A_7C15) * u128::from(0xD1B5_4A32_D192_ED03_u64);
-        let bytes = product.to_le_bytes();
-        let (low, high) = bytes.split_at(8);
-        let word = |half: &[u8]| half.try_into().map_or(0, u64::from_le_bytes);
-        self.0 = word(low) ^ word(high);
+        self.0 = product as u64 ^ (product >> 64) as u64;
     }
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
-        let mut chunks = bytes.chunks_exact(8);
-        for chunk in &mut chunks {
-            self.word(chunk.try_into().map_or(0, u64::from_le_bytes));
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self.word(u64::from_le_bytes(*word));
         }
         let mut last = [0; 8];
-        for (to, from) in last.iter_mut().zip(chunks.remainder()) {
+        for (to, from) in last.iter_mut().zip(rest) {
             *to = *from;
         }
         self.word(u64::from_le_bytes(last));

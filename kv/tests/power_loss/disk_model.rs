@@ -11,6 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use raft::disk::resize;
+
 use crate::recorder::{Event, Inode, ROOT};
 
 const SECTOR: usize = 512;
@@ -99,10 +101,10 @@ pub(crate) type Image = BTreeMap<PathBuf, Option<Vec<u8>>>;
 impl FileChange {
     fn apply(&self, content: &mut Vec<u8>) {
         match self {
-            Self::SetLen(length) => content.resize(*length, 0),
+            Self::SetLen(length) => resize(content, *length),
             Self::Write { offset, data } => {
                 if content.len() < offset + data.len() {
-                    content.resize(offset + data.len(), 0);
+                    resize(content, offset + data.len());
                 }
                 content[*offset..offset + data.len()].copy_from_slice(data);
             }
@@ -153,7 +155,7 @@ impl FileState {
         let numbers: Vec<usize> = self.pending.iter().map(|(event, _)| *event).collect();
         let length = lengths[version(loss, &numbers, random)];
         let mut content = self.durable.clone();
-        content.resize(length, 0);
+        resize(&mut content, length);
         for (sector, changes) in touching {
             let events: Vec<usize> = changes.iter().map(|at| numbers[*at]).collect();
             let chosen = version(loss, &events, random);

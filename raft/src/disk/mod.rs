@@ -23,6 +23,17 @@ pub(crate) use bad_sectors::is_damage;
 pub use bad_sectors::{PartialRead, read_despite_damage};
 pub use real::RealDisk;
 
+/// Does what `buffer.resize(len, 0)` does. Without optimisation, that takes a step for each byte, which dominates the tests.
+#[doc(hidden)]
+pub fn resize(buffer: &mut Vec<u8>, len: usize) {
+    static ZEROS: [u8; 4 << 10] = [0; _];
+    buffer.truncate(len);
+    buffer.reserve(len - buffer.len());
+    while buffer.len() < len {
+        buffer.extend_from_slice(ZEROS.get(..len - buffer.len()).unwrap_or(&ZEROS));
+    }
+}
+
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {

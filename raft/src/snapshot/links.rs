@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::error::{Context, UNREADABLE};
 use super::{SYNC_EVERY, SnapshotError};
 use crate::disk::remove::{self, Replacement};
-use crate::disk::{OpenMode, SharedDisk, read_despite_damage};
+use crate::disk::{self, OpenMode, SharedDisk, read_despite_damage};
 
 /// A linked file is verified in parts of this size.
 const READ_BYTES: u64 = 1 << 20;
@@ -163,7 +163,7 @@ impl Links {
         let Some(expected) = crc else { return Ok(None) };
         let (mut part, mut found) = (Vec::new(), 0);
         for at in (0..bytes).step_by(crate::drawn!(READ_BYTES, 40) as usize) {
-            part.resize(crate::drawn!(READ_BYTES, 40).min(bytes - at) as usize, 0);
+            disk::resize(&mut part, crate::drawn!(READ_BYTES, 40).min(bytes - at) as usize);
             let read = read_despite_damage(&*file, &mut part, at).during("read", &path)?;
             if !read.unreadable.is_empty() {
                 return Ok(Some(UNREADABLE));

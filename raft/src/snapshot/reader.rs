@@ -12,7 +12,7 @@ use super::format::{FOOTER_BYTES, FRAME_HEAD_BYTES, Fault, Frame, Sequence, payl
 use super::linked::{LinkedPart, link_path};
 use super::{DamageFlag, SnapshotError};
 use crate::core::SnapshotMeta;
-use crate::disk::File;
+use crate::disk::{self, File};
 
 /// Reads and verifies a snapshot frame by frame, without changing the bytes.
 ///
@@ -124,7 +124,7 @@ impl ChunkReader {
         frame.truncate(read);
         if let Some(head) = frame.first_chunk::<FRAME_HEAD_BYTES>() {
             let payload = payload_bytes(head).map_err(wrong)?;
-            frame.resize(FRAME_HEAD_BYTES + payload, 0);
+            disk::resize(&mut frame, FRAME_HEAD_BYTES + payload);
             let rest = frame.get_mut(FRAME_HEAD_BYTES..).unwrap_or_default();
             let at = self.at + FRAME_HEAD_BYTES as u64;
             let read = read_at(&*self.file, &self.path, rest, at)?;

@@ -4,7 +4,7 @@
 //! part of one.
 
 use crate::core::LogId;
-use crate::disk::{File, read_despite_damage};
+use crate::disk::{self, File, read_despite_damage};
 
 use super::error::Context;
 use super::folder::Segment;
@@ -94,7 +94,7 @@ impl<'a> Walk<'a> {
         let wanted = usize::try_from(bytes).unwrap_or(usize::MAX).max(self.piece).min(left);
         self.buffer.copy_within(self.unread.clone(), 0);
         if self.buffer.len() < wanted {
-            self.buffer.resize(wanted, 0);
+            disk::resize(&mut self.buffer, wanted);
         }
         let free = self.buffer.get_mut(had..wanted).unwrap_or_default();
         let read = read_despite_damage(self.file, free, self.place.offset + had as u64);
