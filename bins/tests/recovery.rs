@@ -183,9 +183,14 @@ fn the_survivor_that_has_most_is_chosen_and_damaged_files_are_named() {
 /// Damages the put of a key in the log of a member, and removes its store.
 fn damage_entry(cluster: &Cluster, id: usize, key: &str) {
     let dir = cluster.data_dir(id);
-    let path = dir.join("logs/0000000000000001.wal");
-    let mut bytes = std::fs::read(&path).unwrap();
-    let at = bytes.windows(key.len()).position(|part| part == key.as_bytes()).unwrap();
+    // A member that replaces an entry after an election begins a new segment.
+    let mut segments =
+        files(&dir.join("logs")).into_keys().filter(|it| it.extension() == Some("wal".as_ref()));
+    let find = |path: PathBuf| {
+        let bytes = std::fs::read(&path).unwrap();
+        bytes.windows(key.len()).position(|part| part == key.as_bytes()).map(|at| (path, bytes, at))
+    };
+    let (path, mut bytes, at) = segments.find_map(find).expect("a segment has the key");
     bytes[at] ^= 1;
     std::fs::write(path, bytes).unwrap();
     std::fs::remove_dir_all(dir.join("store")).unwrap();
