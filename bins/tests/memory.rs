@@ -310,7 +310,10 @@ fn every_json_route_stays_within_the_memory() {
         let path = format!("/v3/{route}");
         let [narrow, wide] =
             [false, true].map(|is_wide| serde_json::to_string(&request(&method, is_wide)).unwrap());
-        let long = " ".repeat(1_000_000) + &narrow;
+        // A field that no message has.
+        let mut long: Value = serde_json::from_str(&narrow).unwrap();
+        long["padding"] = " ".repeat(1_000_000).into();
+        let long = long.to_string();
         let texts = [&narrow, &wide, &narrow, &long].map(|text| Bytes::from(text.clone()));
         let calls = TURNS.map(|turn| Call::json(&path, texts[turn].clone()));
         run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, false)));
