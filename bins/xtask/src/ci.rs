@@ -18,7 +18,7 @@ pub(crate) struct Lane {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
     Normal,
-    /// Only while no other process wants it. That can take minutes, so such a step must have no timeout.
+    /// Only while no other process wants it. That can take minutes, so such a step must have no short timeout.
     Idle,
 }
 

@@ -43,8 +43,8 @@ const fn task_with(name: &'static str, run: fn(&[String]) -> Result, about: &'st
 /// What `cargo xtask ci` runs: the stages one after the other, and the lanes of a stage side by side.
 const CI: &[&[(Priority, &[Task])]] = &[
     &[(Normal, QUICK)],
-    &[(Normal, NORMAL_BUILD), (Normal, SIMULATOR_BUILD), (Normal, TOOLS)],
-    &[(Normal, REAL_TIME), (Idle, LINTS), (Idle, OTHER_LINTS)],
+    &[(Normal, SIMULATOR_BUILD), (Idle, NORMAL_BUILD), (Normal, TOOLS)],
+    &[(Normal, REAL_TIME), (Idle, LINTS), (Idle, SIMULATIONS)],
 ];
 
 const QUICK: &[Task] = &[
@@ -52,31 +52,31 @@ const QUICK: &[Task] = &[
     task("tidy", tidy::run, "the rules that neither the compiler nor clippy knows"),
 ];
 
-// These three lanes only compute, and have separate build directories. So each uses the cores that the others leave idle.
+// The two builds have separate directories. The simulator's often uses only one core, so the other one fills its gaps.
 const NORMAL_BUILD: &[Task] = &[
     task("features", features::run, "`cargo test -p CRATE` compiles no dependency again"),
     task("releases", releases::build, "build the releases' programs from the git history"),
 ];
 
-const SIMULATOR_BUILD: &[Task] = &[
-    task("sim-tests", simulator::tests, "the tests of the simulator itself"),
-    task("determinism", simulator::determinism, "a seed gives the same run in two processes"),
-    task("modes", simulator::modes, "fixed seeds pass in the modes that `cargo test` leaves out"),
-];
+const SIMULATOR_BUILD: &[Task] = &[task("sim-tests", simulator::tests, "the tests of the simulator itself")];
 
 const TOOLS: &[Task] = &[task("tools", tools::install_all, "install the programs that the steps need")];
 
-// These two lanes have no timeouts, and replace no program that a test runs. So they use the cores while the tests wait.
+// These two lanes can wait, and replace no program that a test runs. So they use the cores while the tests sleep.
 const LINTS: &[Task] = &[
     task("lint", lints::clippy, "clippy, and the core of Raft compiles alone"),
     task("docs", lints::docs, "rustdoc has no warnings"),
     task("api", releases::api, "the public Rust items of the releases are intact"),
+    task("outside", suites::outside, "a crate outside the workspace compiles, also for the simulator"),
 ];
 
-const OTHER_LINTS: &[Task] = &[
+const SIMULATIONS: &[Task] = &[
     task("sim-lint", simulator::clippy, "clippy on the simulator's build"),
     task("scripts", lints::scripts, "lint shell, Python and JavaScript"),
     task("go", clients::lint, "gofmt and go vet"),
+    task("modes", simulator::modes, "fixed seeds pass in the modes that `cargo test` leaves out"),
+    task("bug-plans", planted::plans, "each planted bug is shown by its plan"),
+    task("determinism", simulator::determinism, "a seed gives the same run in two processes"),
 ];
 
 /// These have real timeouts, so nothing else competes with them for a core.
@@ -84,12 +84,7 @@ const REAL_TIME: &[Task] = &[
     task_with("test", suites::test, "[ARGUMENT..]: `cargo test`, where a skip is a failure"),
     task("smoke", smoke::run, "the README's cluster, commands and client"),
     task("page", simulator::page, "the page of a failing run, in a browser"),
-    task_with("planted", planted::run, "[ID..]: each planted bug is shown by its tests and its plan"),
-    task(
-        "library",
-        suites::library,
-        "the tutorial word for word, and services that upgrade, heal and recover",
-    ),
+    task_with("bug-tests", planted::tests, "[ID..]: each planted bug is shown by its tests"),
     task_with("upgrade", releases::upgrade, "[FILTER]: rolling upgrades from the releases"),
     task_with("helm", suites::helm, "[FILTER]: the Helm chart, on a real kube-apiserver"),
     task_with("clients", clients::suites, "[go|python|java|kubernetes ..]: etcd's clients; CI runs go"),
@@ -99,10 +94,16 @@ const REAL_TIME: &[Task] = &[
         "[full]: move from a real etcd and back, as docs/moving.md says",
     ),
     task_with("robustness", clients::robustness, "[ROUNDS [FLAG..]]: etcd's robustness suite"),
+    task(
+        "library",
+        suites::library,
+        "the tutorial word for word, and services that upgrade, heal and recover",
+    ),
 ];
 
 const NOT_IN_CI: &[Task] = &[
     task("fix", lints::fix, "format, and apply clippy's suggestions"),
+    task_with("planted", planted::run, "[ID..]: bug-tests and, without ids, bug-plans"),
     task("golden", suites::golden, "rewrite the expected output of the core's scripted tests"),
     task_with("service", releases::service, "[FILTER]: upgrade a service outside the workspace"),
     task_with("etcd-e2e", clients::etcd_e2e, "[SUITE [REGEX]]: etcd's end-to-end tests"),

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use crate::shell::{Result, Run, between, command, program};
+use crate::shell::{Result, Run, between, command, program, test_threads};
+use crate::simulator::{PATIENT, simulate};
 
 /// The test that runs the scripts in `raft/testdata`.
 const SCRIPTS: (&str, &str) = ("the_output_of_each_script_is_as_expected", "raft/tests/golden.rs");
@@ -29,26 +30,30 @@ struct Test {
 
 pub(crate) fn run(only: &[String]) -> Result {
     // With ids, only their tests run. `cargo sim mutants --saved --only ID` runs one plan.
-    let mut results = vec![tests(only)];
-    if only.is_empty() {
-        results.push(command("cargo sim mutants --saved").run());
-        let of_types = "cargo test --locked --no-fail-fast --test upgrade --test locks";
-        results.push(command(of_types).env("RAFTKV_SIM", "mutants --saved").run());
-        results.push(nondeterminism());
-    }
+    let tests = tests(only);
+    if only.is_empty() { tests.and(plans()) } else { tests }
+}
+
+pub(crate) fn plans() -> Result {
+    let mut of_types = command("cargo test --locked --no-fail-fast --test upgrade --test locks");
+    let results = [
+        simulate("mutants --saved").run(),
+        of_types.env("RAFTKV_SIM", format!("mutants --saved {PATIENT}")).run(),
+        nondeterminism(),
+    ];
     results.into_iter().collect()
 }
 
 /// The determinism check must find a network whose delays depend on a memory address.
 fn nondeterminism() -> Result {
-    let mut check = command("cargo sim determinism --seeds 0..1 --store memory");
+    let mut check = simulate("determinism --seeds 0..1 --store memory");
     match check.env("RAFTKV_MUTANT", "sim-address").attempt()? {
         (Some(1), output) if output.contains("the runs differ from event") => Ok(()),
         (_, output) => Err(format!("the determinism check did not find sim-address:\n{output}").into()),
     }
 }
 
-fn tests(only: &[String]) -> Result {
+pub(crate) fn tests(only: &[String]) -> Result {
     let (page, tests) = (std::fs::read_to_string("docs/planted-bugs.md")?, all_tests()?);
     let mut cited: Vec<(&str, Citation<'_>)> = page.lines().flat_map(citations).collect();
     cited.retain(|(bug, _)| only.is_empty() || only.iter().any(|it| it == bug));
@@ -61,10 +66,9 @@ fn tests(only: &[String]) -> Result {
     let next = || queue.lock().ok()?.next();
     let work =
         || std::iter::from_fn(next).map(|(citation, bugs)| shown(&tests, citation, &bugs)).sum::<usize>();
-    // `cargo test` runs at least as many at a time.
-    let passed = std::thread::scope(|scope| {
-        let other = scope.spawn(work);
-        work() + other.join().unwrap_or(0)
+    let passed: usize = std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..test_threads()).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().map(|worker| worker.join().unwrap_or(0)).sum()
     });
     let failed = cited.len() - passed;
     println!("tests: {passed} passed, {failed} failed");

@@ -34,12 +34,18 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
             command.env_remove(name);
         }
     }
-    // Incremental builds only pay off the second time, and a panic names its line without line tables. A developer's build
-    // must stay as it is, to be shared.
+    // Incremental builds only pay off the second time, and a panic names its line without line tables. Optimising a crate in
+    // one piece takes less CPU time. A developer's build must stay as it is, to be shared.
     if std::env::var("CI").is_ok_and(|value| value == "true") {
         command.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
+        command.env("CARGO_PROFILE_SIM_CODEGEN_UNITS", "1");
     }
     command
+}
+
+/// How many tests run at a time: one more than there are cores, because many of them sleep.
+pub(crate) fn test_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from) + 1
 }
 
 /// Builds the program as the tests do, and returns its path. `cargo build` would compile its dependencies with other features.

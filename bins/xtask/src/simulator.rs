@@ -1,9 +1,19 @@
 //! The steps that use the simulator's build.
 
+use std::process::Command;
+
 use crate::shell::{Result, Run, command, program, root};
 use crate::tools;
 
 const PACKAGES: [&str; 2] = ["raftkv-sim", "raftkv-sim-engine"];
+
+/// A run in an idle lane can wait for a core for longer than the default timeout.
+pub(crate) const PATIENT: &str = "--timeout 1800";
+
+/// A command of the simulator that may run in an idle lane.
+pub(crate) fn simulate(arguments: &str) -> Command {
+    command(&format!("cargo sim {arguments} {PATIENT}"))
+}
 
 pub(crate) fn tests() -> Result {
     command("cargo sim-test --locked --test parts").run()?;
@@ -38,9 +48,9 @@ fn engine_is_light() -> Result {
 }
 
 pub(crate) fn determinism() -> Result {
-    command("cargo sim determinism --seeds 100..112").run()?;
-    command("cargo sim determinism --seeds 100..112 --harsh").run()?;
-    command("cargo sim determinism --seeds 100..112 --store memory").run()
+    simulate("determinism --seeds 100..112").run()?;
+    simulate("determinism --seeds 100..112 --harsh").run()?;
+    simulate("determinism --seeds 100..112 --store memory").run()
 }
 
 /// `cargo test` runs both stores with the default options, which draw three or five nodes. The `tools_` tests run
@@ -54,7 +64,7 @@ pub(crate) fn modes() -> Result {
         "--seeds 238..241 --nodes 4 --store memory",
         "--seeds 241..243 --nodes 9 --store memory",
     ];
-    let run = |mode: &&str| command(&format!("cargo sim run {mode}")).run().err();
+    let run = |mode: &&str| simulate(&format!("run {mode}")).run().err();
     let errors: Vec<_> = modes.iter().filter_map(run).map(|error| error.to_string()).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n").into()) }
 }

@@ -2,18 +2,24 @@
 
 use std::fs;
 
-use crate::shell::{Result, Run, command, program, root};
+use crate::shell::{Result, Run, command, program, root, test_threads};
 use crate::tools;
 
 /// The README's command.
 pub(crate) fn test(arguments: &[String]) -> Result {
     tools::browser()?;
-    command("cargo test --locked --no-fail-fast").args(arguments).run()
+    let mut test = command("cargo test --locked --no-fail-fast");
+    test.args(arguments).env("RUST_TEST_THREADS", test_threads().to_string()).run()
+}
+
+/// It compiles most of what `library` needs.
+pub(crate) fn outside() -> Result {
+    crate::releases::service(&["released::the_examples_of_the_release_compile".to_owned()])
 }
 
 pub(crate) fn library() -> Result {
     command("cargo test --locked --no-fail-fast --test tutorial --test jobs --test upgrade").run()?;
-    crate::releases::service(&["healing::", "released::"].map(str::to_owned))
+    crate::releases::service(&["healing::", "released::the_examples_of_the_release_work"].map(str::to_owned))
 }
 
 pub(crate) fn helm(filter: &[String]) -> Result {

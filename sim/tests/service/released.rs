@@ -8,15 +8,15 @@ const MANIFEST: &str = r#"[package]
 name = "released"
 edition = "2024"
 
-[[bin]]
+[[example]]
 name = "released_counter"
 path = "raft/examples/counter.rs"
 
-[[bin]]
+[[example]]
 name = "released_jobs"
 path = "raft/examples/jobs/main.rs"
 
-[[bin]]
+[[example]]
 name = "released_locks"
 path = "raft/examples/locks/main.rs"
 
@@ -42,8 +42,7 @@ const FILES: [&str; 6] = [
     "sim/tests/jobs.rs",
 ];
 
-#[test]
-fn the_examples_of_the_release_work() {
+fn examples() -> Crate {
     let (examples, source) =
         (Crate::new("released"), Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released/3d5380fa"));
     examples.write("Cargo.toml", MANIFEST);
@@ -54,13 +53,28 @@ fn the_examples_of_the_release_work() {
         let text = std::fs::read_to_string(source.join(file)).unwrap();
         examples.write(file, &ports.iter().fold(text, |text, (old, new)| text.replace(old, new)));
     }
-    assert!(examples.shell("cargo build").0);
+    assert!(examples.shell("cargo build --examples").0);
+    examples
+}
+
+/// It has no short timeout, so it can run on a busy machine.
+#[test]
+fn the_examples_of_the_release_compile() {
+    let (passed, text) =
+        examples().shell("RAFTKV_SIM='run --seeds 0..1 --timeout 1800' cargo test --test released_queue");
+    assert!(passed && text.contains("1 runs: 1 passed"));
+}
+
+#[test]
+fn the_examples_of_the_release_work() {
+    let examples = examples();
     for (example, greeting, [(command, response), (later, outcome)]) in [
         ("counter", "the counter is 0", [("5", "5"), ("6", "11")]),
         ("jobs", "0 jobs are waiting", [("add wash", "Added"), ("take", "wash")]),
         ("locks", "0 locks are held", [("acquire door", "done, token"), ("acquire door", "refused")]),
     ] {
-        let start = |id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/released_{example}\" {id}"));
+        let start =
+            |id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/examples/released_{example}\" {id}"));
         let mut nodes = [1, 2, 3].map(start);
         nodes.iter_mut().for_each(|node| assert_eq!(node.line(), greeting));
         let [mut first, mut second, _third] = nodes;

@@ -88,7 +88,7 @@ fn find_the_forgotten_field(tutorial: &Crate) {
     let cause = "a field is missing in the snapshot";
     let (seed, replay) =
         tutorial.fails(command("cargo test --test simulation"), &[cause, "#[serde(skip)]", ".html"]);
-    let page = tutorial.target.join(format!("sim-failures/{seed}.html"));
+    let page = tutorial.target.with_file_name("sim-failures").join(format!("{seed}.html"));
     assert!(std::fs::read_to_string(page).unwrap().contains(cause));
 
     let typed = |start, options: &str| command(start).replace(" 27", &format!(" {seed}{options}"));

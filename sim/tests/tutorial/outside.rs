@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// As in this repository, so that its compiled dependencies can be used.
+/// As in this repository: it compiles faster than the default.
 const PROFILE: &str = "[profile.dev]\ndebug = 'line-tables-only'\n[profile.dev.package.'*']\ndebug = false\n\
                        [profile.dev.package.crc32c]\nopt-level = 2\n";
 
@@ -19,10 +19,10 @@ pub(crate) struct Crate {
 }
 
 impl Crate {
-    /// Runs `cargo new`. All such crates share this repository's target directory and lock file, so that each dependency is
-    /// compiled once and nothing is downloaded.
+    /// Runs `cargo new`. All such crates share one target directory and this repository's lock file, so that each dependency
+    /// is compiled once and nothing is downloaded.
     pub(crate) fn new(name: &'static str) -> Self {
-        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().to_owned();
+        let target = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("outside");
         let this = Self { dir: tempfile::tempdir().unwrap(), name, target };
         assert!(
             this.command(&format!("cargo new {name}"))
