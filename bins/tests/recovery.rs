@@ -183,9 +183,9 @@ fn the_survivor_that_has_most_is_chosen_and_damaged_files_are_named() {
 /// Damages the put of a key in the log of a member, and removes its store.
 fn damage_entry(cluster: &Cluster, id: usize, key: &str) {
     let dir = cluster.data_dir(id);
-    // A member that replaces an entry after an election begins a new segment.
+    // A member that replaces an entry after an election begins a new segment. The old one keeps the replaced entry.
     let mut segments =
-        files(&dir.join("logs")).into_keys().filter(|it| it.extension() == Some("wal".as_ref()));
+        files(&dir.join("logs")).into_keys().rev().filter(|it| it.extension() == Some("wal".as_ref()));
     let find = |path: PathBuf| {
         let bytes = std::fs::read(&path).unwrap();
         bytes.windows(key.len()).position(|part| part == key.as_bytes()).map(|at| (path, bytes, at))

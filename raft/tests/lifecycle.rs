@@ -50,7 +50,6 @@ enum Mode {
 struct Process {
     /// Shared, because most actions do not change it.
     life_cycle: Arc<LifeCycle>,
-
     mode: Mode,
     has_seen_cluster: bool,
 }

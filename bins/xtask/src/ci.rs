@@ -95,7 +95,8 @@ fn run_step(mut process: Command, step: &'static str, is_shown: bool) -> Outcome
         println!("=== {step} begins, and writes to {log}");
         File::create(&log).and_then(|file| process.stdout(file.try_clone()?).stderr(file).status())
     };
-    let has_passed = status.inspect_err(|error| eprintln!("{step}: {error}")).is_ok_and(|it| it.success());
+    let report = |error: &_| eprintln!("{step}: cannot run {}: {error}", process.get_program().display());
+    let has_passed = status.inspect_err(report).is_ok_and(|it| it.success());
     let (seconds, mut out) = (began.elapsed().as_secs(), std::io::stdout().lock());
     if !is_shown {
         let _ = write!(out, "\n=== {step}\n{}", String::from_utf8_lossy(&fs::read(&log).unwrap_or_default()));

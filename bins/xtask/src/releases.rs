@@ -49,7 +49,7 @@ impl Release {
             // With the tests, the dependencies have the same features as for the checkout's tests.
             let mut build =
                 command("cargo test --locked --no-run --test local --config profile.dev.debug=false");
-            // The checkout optimises it, and sled would be compiled again.
+            // The checkout optimises crc32fast. With another setting, sled would be compiled again.
             build.args(["--config", "profile.dev.package.crc32fast.opt-level=2"]);
             build.arg("--target-dir").arg(root().join("target")).current_dir(self.source()?);
             build.env("RAFTKV_COMMIT", self.commit).env("CARGO_INCREMENTAL", "0").run()?;
@@ -59,7 +59,13 @@ impl Release {
     }
 }
 
+pub(crate) fn unpack() -> Result {
+    RELEASES.iter().try_for_each(|release| release.source().map(drop))
+}
+
 pub(crate) fn build() -> Result {
+    // Later steps that run side by side need the sources, even if the programs come from a cache.
+    unpack()?;
     RELEASES.iter().try_for_each(Release::build)
 }
 
@@ -71,7 +77,7 @@ pub(crate) fn upgrade(filter: &[String]) -> Result {
 
 /// Upgrades a service in the simulator, on real processes with TLS, and from 0.1.0. Then applies a million commands.
 pub(crate) fn service(filter: &[String]) -> Result {
-    RELEASES.iter().try_for_each(|release| release.source().map(drop))?;
+    unpack()?;
     command("cargo test --locked --test service -- --test-threads 1 --nocapture").args(filter).run()
 }
 

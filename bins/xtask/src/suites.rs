@@ -5,6 +5,9 @@ use std::fs;
 use crate::shell::{Result, Run, command, program, root, test_threads};
 use crate::tools;
 
+/// The test of the step `outside`.
+const COMPILING: &str = "released::the_examples_of_the_release_compile";
+
 /// The README's command.
 pub(crate) fn test(arguments: &[String]) -> Result {
     tools::browser()?;
@@ -14,12 +17,15 @@ pub(crate) fn test(arguments: &[String]) -> Result {
 
 /// It compiles most of what `library` needs.
 pub(crate) fn outside() -> Result {
-    crate::releases::service(&["released::the_examples_of_the_release_compile".to_owned()])
+    crate::releases::unpack()?;
+    let output = command("cargo test --locked --test service").arg(COMPILING).read()?;
+    print!("{output}");
+    if output.contains(" 1 passed;") { Ok(()) } else { Err(format!("there is no test {COMPILING}").into()) }
 }
 
 pub(crate) fn library() -> Result {
     command("cargo test --locked --no-fail-fast --test tutorial --test jobs --test upgrade").run()?;
-    crate::releases::service(&["healing::", "released::the_examples_of_the_release_work"].map(str::to_owned))
+    crate::releases::service(&["healing::", "released::", "--skip", COMPILING].map(str::to_owned))
 }
 
 pub(crate) fn helm(filter: &[String]) -> Result {

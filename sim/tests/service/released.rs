@@ -8,15 +8,15 @@ const MANIFEST: &str = r#"[package]
 name = "released"
 edition = "2024"
 
-[[example]]
+[[bin]]
 name = "released_counter"
 path = "raft/examples/counter.rs"
 
-[[example]]
+[[bin]]
 name = "released_jobs"
 path = "raft/examples/jobs/main.rs"
 
-[[example]]
+[[bin]]
 name = "released_locks"
 path = "raft/examples/locks/main.rs"
 
@@ -42,10 +42,11 @@ const FILES: [&str; 6] = [
     "sim/tests/jobs.rs",
 ];
 
-fn examples() -> Crate {
+/// `kind` is `bin` or `example`. Cargo builds only the former for the simulator too.
+fn examples(kind: &str) -> Crate {
     let (examples, source) =
         (Crate::new("released"), Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released/3d5380fa"));
-    examples.write("Cargo.toml", MANIFEST);
+    examples.write("Cargo.toml", &MANIFEST.replace("[[bin]]", &format!("[[{kind}]]")));
     // Their ports may be in use.
     let ports = [7001, 7002, 7003, 7011, 7012, 7013, 7021, 7022, 7023]
         .map(|port| (format!(":{port}"), format!(":{}", testkit::ports::free_port())));
@@ -53,21 +54,21 @@ fn examples() -> Crate {
         let text = std::fs::read_to_string(source.join(file)).unwrap();
         examples.write(file, &ports.iter().fold(text, |text, (old, new)| text.replace(old, new)));
     }
-    assert!(examples.shell("cargo build --examples").0);
+    assert!(examples.shell(&format!("cargo build --{kind}s")).0);
     examples
 }
 
 /// It has no short timeout, so it can run on a busy machine.
 #[test]
 fn the_examples_of_the_release_compile() {
-    let (passed, text) =
-        examples().shell("RAFTKV_SIM='run --seeds 0..1 --timeout 1800' cargo test --test released_queue");
+    let (passed, text) = examples("bin")
+        .shell("RAFTKV_SIM='run --seeds 0..1 --timeout 1800' cargo test --test released_queue");
     assert!(passed && text.contains("1 runs: 1 passed"));
 }
 
 #[test]
 fn the_examples_of_the_release_work() {
-    let examples = examples();
+    let examples = examples("example");
     for (example, greeting, [(command, response), (later, outcome)]) in [
         ("counter", "the counter is 0", [("5", "5"), ("6", "11")]),
         ("jobs", "0 jobs are waiting", [("add wash", "Added"), ("take", "wash")]),
