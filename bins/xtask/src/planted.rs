@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use crate::shell::{Result, Run, between, command, program, test_threads};
+use crate::shell::{Result, Run, between, command, program};
 use crate::simulator::{PATIENT, simulate};
 
 /// The test that runs the scripts in `raft/testdata`.
@@ -66,9 +66,10 @@ pub(crate) fn tests(only: &[String]) -> Result {
     let next = || queue.lock().ok()?.next();
     let work =
         || std::iter::from_fn(next).map(|(citation, bugs)| shown(&tests, citation, &bugs)).sum::<usize>();
-    let passed: usize = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..test_threads()).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().map(|worker| worker.join().unwrap_or(0)).sum()
+    // `cargo test` runs at least as many at a time.
+    let passed = std::thread::scope(|scope| {
+        let other = scope.spawn(work);
+        work() + other.join().unwrap_or(0)
     });
     let failed = cited.len() - passed;
     println!("tests: {passed} passed, {failed} failed");

@@ -43,12 +43,6 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     command
 }
 
-/// How many tests run at a time. The default is one more than there are cores, because many of them sleep.
-pub(crate) fn test_threads() -> usize {
-    let chosen = std::env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
-    chosen.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from) + 1)
-}
-
 /// Builds the program as the tests do, and returns its path. `cargo build` would compile its dependencies with other features.
 pub(crate) fn raftkv() -> Result<PathBuf> {
     command("cargo test --locked --no-run --test processes").run()?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::shell::{Result, Run, command, program, root, test_threads};
+use crate::shell::{Result, Run, command, program, root};
 use crate::tools;
 
 /// The test of the step `outside`.
@@ -11,8 +11,7 @@ const COMPILING: &str = "released::the_examples_of_the_release_compile";
 /// The README's command.
 pub(crate) fn test(arguments: &[String]) -> Result {
     tools::browser()?;
-    let mut test = command("cargo test --locked --no-fail-fast");
-    test.args(arguments).env("RUST_TEST_THREADS", test_threads().to_string()).run()
+    command("cargo test --locked --no-fail-fast").args(arguments).run()
 }
 
 /// It compiles most of what `library` needs.
