@@ -227,9 +227,7 @@ mod imp {
             return Err("the summary does not count the explanations".to_owned());
         };
         let grades = format!("explanations in {seeds} runs: {right} right, {wrong} wrong, {unknown} unknown");
-        // A few runs can miss these shares by chance.
-        let is_enough = seeds >= RUNS;
-        if !is_enough || (right >= 19 * wrong && 4 * unknown < right + wrong) { Ok(()) } else { Err(grades) }
+        if right >= 19 * wrong && 4 * unknown < right + wrong { Ok(()) } else { Err(grades) }
     }
 
     /// Scripts rely on the exit codes.
