@@ -169,7 +169,7 @@ fn outcome(test: &Test, citation: &Citation<'_>, bug: &str) -> Result<String> {
         .args(["--exact", &test.name])
         .current_dir(&test.package)
         .env("RAFTKV_MUTANT", bug);
-    // Nobody reads the backtrace, which takes longer than most tests.
+    // Nobody reads the backtrace.
     command.env("RUST_BACKTRACE", "0");
     // Otherwise proptest saves the failing case in the checkout, and shrinks it for nobody.
     command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
