@@ -4,7 +4,7 @@
 //!
 //! ```toml
 //! [dev-dependencies]
-//! raftkv-sim = { package = "raftkv-sim-engine", version = "0.3" }
+//! raftkv-sim = { package = "raftkv-sim-engine", version = "0.4" }
 //! ```
 //!
 //! a file below `tests/` simulates a hundred clusters that replicate the type `Counter`:
