@@ -1,7 +1,7 @@
 //! Explores every state of small clusters with a model checker. The cluster consists of real cores, not of a separate
 //! model.
 //!
-//! These configurations take seconds. `raft/examples/model_check.rs` explores larger ones.
+//! These configurations take seconds. `bins/bench/micro/examples/model_check.rs` explores larger ones.
 
 mod model;
 

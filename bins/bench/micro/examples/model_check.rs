@@ -2,10 +2,10 @@
 //! several GiB of memory:
 //!
 //! ```text
-//! CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo run -p raftkv-raft --example model_check
+//! CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo run -p raftkv-microbench --example model_check
 //! ```
 
-#[path = "../tests/exhaustive/model.rs"]
+#[path = "../../../../raft/tests/exhaustive/model.rs"]
 mod model;
 
 use model::{Limits, explore, fixed, replacing};

@@ -1,7 +1,7 @@
 //! Measures how fast a snapshot is written, and how fast a store is restored from it.
 //!
 //! ```text
-//! cargo run --release -p raftkv-kv --example snapshot_bench -- --help
+//! cargo run --release -p raftkv-microbench --example snapshot_bench -- --help
 //! ```
 //!
 //! - *Save* writes the state from sled to a snapshot file and makes it durable, as a node does.

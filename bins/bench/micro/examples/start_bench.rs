@@ -1,7 +1,7 @@
 //! Measures how long the state machine takes to open a store of many small keys.
 //!
 //! ```text
-//! cargo run --release -p raftkv-kv --example start_bench -- --help
+//! cargo run --release -p raftkv-microbench --example start_bench -- --help
 //! ```
 //!
 //! The store is filled as a node fills it: with a checkpoint every 8 MiB, each followed by a cleanup. Then it is opened as

@@ -2,7 +2,7 @@
 //! and network in memory, then with real ones.
 //!
 //! ```text
-//! cargo bench -p raftkv-raft --bench library
+//! cargo bench -p raftkv-microbench --bench library
 //! ```
 //!
 //! Besides the time, this prints the CPU time of the whole process: three nodes and the clients. If the machine is not

@@ -1,7 +1,7 @@
 //! Measures how much the log costs compared with the bare disk, and how fast it is read again.
 //!
 //! ```text
-//! cargo run --release -p raftkv-raft --example wal_bench -- --help
+//! cargo run --release -p raftkv-microbench --example wal_bench -- --help
 //! ```
 //!
 //! *Group commit*: a number of writers each append one entry of 100 bytes and wait until it is durable. As in a node, a

@@ -1,7 +1,7 @@
 //! Measures the cost of the core alone: several cores run on one thread, without disks, sockets or serialization.
 //!
 //! ```text
-//! cargo bench -p raftkv-raft --bench core
+//! cargo bench -p raftkv-microbench --bench core
 //! ```
 //!
 //! First prints the number of allocations per entry, added up over three cores. Then measures times.

@@ -1,7 +1,7 @@
 //! Overwrites keys in the state machine as fast as it can, beside a log that syncs all the time.
 //!
 //! ```text
-//! cargo run --release -p raftkv-kv --example store_bench -- --help
+//! cargo run --release -p raftkv-microbench --example store_bench -- --help
 //! ```
 //!
 //! One change in twenty is a deletion. Checkpoints run on a thread of their own, as in a real node, and applying waits
