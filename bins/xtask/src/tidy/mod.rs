@@ -66,7 +66,7 @@ fn collect(root: &Path, dir: &str, extension: &str, files: &mut Files) -> Result
     for entry in fs::read_dir(root.join(dir))? {
         let entry = entry?;
         let (path, name) = (entry.path(), format!("{dir}/{}", entry.file_name().display()));
-        if path.is_dir() && !path.ends_with("target") && !path.ends_with("corpus") {
+        if path.is_dir() && !["target", "corpus", "generated"].iter().any(|name| path.ends_with(name)) {
             collect(root, &name, extension, files)?;
         } else if path.extension() == Some(extension.as_ref()) {
             files.insert(name, fs::read_to_string(path)?);

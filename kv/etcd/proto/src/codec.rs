@@ -12,7 +12,11 @@ const BUFFER_BYTES: usize = 512;
 /// A stream of messages is sent in parts of about this size.
 const PART_BYTES: usize = 32 << 10;
 
-/// The codec of the generated services and clients.
+pub(crate) fn buffer_settings() -> BufferSettings {
+    BufferSettings::new(BUFFER_BYTES, PART_BYTES)
+}
+
+/// The codec of the generated methods that stream.
 pub(crate) struct MessageCodec<Encoded, Decoded>(PhantomData<(Encoded, Decoded)>);
 
 impl<Encoded, Decoded> Default for MessageCodec<Encoded, Decoded> {
@@ -32,10 +36,10 @@ where
     type Decoder = ProstDecoder<Decoded>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, PART_BYTES))
+        ProstEncoder::new(buffer_settings())
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, PART_BYTES))
+        ProstDecoder::new(buffer_settings())
     }
 }

@@ -5,49 +5,50 @@
 #![allow(missing_docs, unreachable_pub, clippy::pedantic, clippy::large_enum_variant, reason = "generated")]
 
 mod codec;
+mod unary;
 
 /// Keys, leases, watches, members and maintenance.
 pub mod etcdserverpb {
-    include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
+    include!("../generated/etcdserverpb.rs");
 }
 
 /// Key-value pairs and events.
 pub mod mvccpb {
-    include!(concat!(env!("OUT_DIR"), "/mvccpb.rs"));
+    include!("../generated/mvccpb.rs");
 }
 
 /// Users and roles.
 pub mod authpb {
-    include!(concat!(env!("OUT_DIR"), "/authpb.rs"));
+    include!("../generated/authpb.rs");
 }
 
 /// Locks.
 pub mod v3lockpb {
-    include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
+    include!("../generated/v3lockpb.rs");
 }
 
 /// Elections.
 pub mod v3electionpb {
-    include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
+    include!("../generated/v3electionpb.rs");
 }
 
 /// raftkv's own services.
 pub mod raftkvpb {
-    include!(concat!(env!("OUT_DIR"), "/raftkvpb.rs"));
+    include!("../generated/raftkvpb.rs");
 }
 
 /// The health check that all gRPC services share.
 pub mod grpc {
     pub mod health {
         pub mod v1 {
-            include!(concat!(env!("OUT_DIR"), "/grpc.health.v1.rs"));
+            include!("../generated/grpc.health.v1.rs");
         }
     }
 }
 
 /// The definitions themselves, for translating messages to JSON.
 #[doc(hidden)]
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");
 
 /// Calls `KV.RangeStream` of etcd 3.7, which the generated client lacks.
 ///
