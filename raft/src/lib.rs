@@ -128,6 +128,9 @@ mod history;
 pub mod identity;
 #[cfg(feature = "node")]
 #[doc(hidden)]
+pub mod internal;
+#[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod lifecycle;
 #[cfg(feature = "node")]
 #[doc(hidden)]

@@ -114,7 +114,7 @@ fn compare_tls(args: &SourceArgs, (target, addresses): (&str, &str), secure: Sec
                         .map_err(|error| format!("{target}: {error}"))?;
                     let (near, far) = tokio::io::duplex(64 << 10);
                     let mut far = secure(Box::new(far), Remote::default()).0;
-                    tokio::spawn(async move {
+                    raft::internal::spawn(async move {
                         far.read_exact(&mut [0; PREFACE.len()]).await?;
                         far.write_all(b"!").await.and(far.flush().await)
                     });

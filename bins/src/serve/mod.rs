@@ -372,7 +372,7 @@ async fn run(
     };
     node.raft().set_priority(config.placement.priority);
     config.placement.zone.iter().for_each(|zone| node.set_zone(zone.clone()));
-    tokio::spawn(node.raft().search_for_members(config.seeds.clone()));
+    raft::internal::spawn(node.raft().search_for_members(config.seeds.clone()));
     let cluster = ClusterId(node.raft().cluster().unwrap_or_default());
     tracing::info!(id = node.raft().id().0, %cluster, "running");
     node.set_wall_clock(|| jiff::Timestamp::now().as_millisecond().max(0).cast_unsigned());

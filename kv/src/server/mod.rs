@@ -206,11 +206,11 @@ impl Server {
     ) -> WatchHub {
         let (local, leadership) = (&self.service.local, raft.leadership());
         let watches = local.attach(raft, reader, election_timeout);
-        tokio::spawn(rights_gate::run(Arc::downgrade(local), had_joined));
-        tokio::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
-        tokio::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));
+        raft::internal::spawn(rights_gate::run(Arc::downgrade(local), had_joined));
+        raft::internal::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
+        raft::internal::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));
         if let Some(keep) = local.options.auto_compaction {
-            tokio::spawn(compaction::run(Arc::downgrade(&self.service), keep));
+            raft::internal::spawn(compaction::run(Arc::downgrade(&self.service), keep));
         }
         watches
     }
@@ -218,14 +218,14 @@ impl Server {
     /// Serves the requests that other members pass on, and completes members that were added before they ran. Clients
     /// reach this member at `own`, if that must be announced.
     pub(crate) fn serve_members(&self, mut streams: mpsc::Receiver<PeerStream>, own: Option<Contact>) {
-        tokio::spawn(self.service.prepare_forwarding());
-        tokio::spawn(new_members::run(Arc::downgrade(&self.service)));
-        tokio::spawn(cluster_time::age_tokens(Arc::downgrade(&self.service)));
+        raft::internal::spawn(self.service.prepare_forwarding());
+        raft::internal::spawn(new_members::run(Arc::downgrade(&self.service)));
+        raft::internal::spawn(cluster_time::age_tokens(Arc::downgrade(&self.service)));
         if let Some(own) = own {
-            tokio::spawn(announce::run(Api::new(&self.service), self.service.local.options.id, own));
+            raft::internal::spawn(announce::run(Api::new(&self.service), self.service.local.options.id, own));
         }
         let (service, phase) = (Arc::downgrade(&self.service), Arc::downgrade(&self.phase));
-        tokio::spawn(async move {
+        raft::internal::spawn(async move {
             while let Some(PeerStream { remote, stream, .. }) = streams.recv().await {
                 let (Some(service), Some(phase)) = (service.upgrade(), phase.upgrade()) else { return };
                 serve(native::serve(service, stream, Origin::Member, phase.subscribe()), remote);
@@ -326,7 +326,7 @@ fn serve(
     serving: impl Future<Output = Result<(), WireError>> + Send + 'static,
     from: Remote,
 ) -> JoinHandle<()> {
-    tokio::spawn(async move {
+    raft::internal::spawn(async move {
         match serving.await {
             Ok(()) => {}
             Err(error) if error.is_invalid_data() => {

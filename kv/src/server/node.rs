@@ -141,7 +141,7 @@ impl Node {
         let answers = upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests);
         let local = Arc::downgrade(&server.service.local);
         let repairs = value_repair::run(local, reader.value_files().0, scrub_bytes_per_second);
-        tokio::spawn(async {
+        raft::internal::spawn(async {
             // Both end with the node, which closes the calls.
             tokio::select! {
                 biased;
@@ -150,7 +150,7 @@ impl Node {
             }
         });
         if is_founder {
-            tokio::spawn(upgrade::begin_at_newest(Arc::clone(&server.service)));
+            raft::internal::spawn(upgrade::begin_at_newest(Arc::clone(&server.service)));
         }
         Ok(Self { raft, reader, watches, lost_store, server })
     }
@@ -188,7 +188,7 @@ impl Node {
     pub fn set_wall_clock(&self, unix_ms: impl Fn() -> u64 + Send + Sync + 'static) {
         let local = &self.server.service.local;
         if local.wall_clock.set(Box::new(unix_ms)).is_ok() {
-            tokio::spawn(time_marks::run(Arc::downgrade(local)));
+            raft::internal::spawn(time_marks::run(Arc::downgrade(local)));
         }
     }
 

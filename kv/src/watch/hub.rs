@@ -161,7 +161,7 @@ async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>, clock: SharedClock) {
         tokio::select! {
             biased;
             () = alarm.oversized.notified() => {
-                tokio::spawn(forget_oversized(hub.clone(), Arc::clone(&clock)));
+                raft::internal::spawn(forget_oversized(hub.clone(), Arc::clone(&clock)));
                 continue;
             }
             () = alarm.changed.notified() => {}
@@ -439,7 +439,7 @@ impl Watcher {
         let _of_stream = reads.stream.acquire().await;
         let (connection, (sender, receiver)) = (Arc::clone(&reads.connection), oneshot::channel());
         // A stream whose client does not read is not polled. So it must not hold what other streams wait for.
-        tokio::spawn(async move {
+        raft::internal::spawn(async move {
             let _of_connection = connection.acquire().await;
             if !sender.is_closed() {
                 let history = hub.history(after);

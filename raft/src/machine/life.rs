@@ -77,7 +77,7 @@ impl Life {
             news: Notify::new(),
         });
         let ending = Ending(Arc::clone(&life));
-        tokio::spawn(async move {
+        crate::internal::spawn(async move {
             let reason = Box::pin(starter.keep(&ending.0)).await;
             ending.0.calls().raft.journal().flush().await;
             ending.0.ended.get_or_init(|| reason);
@@ -199,7 +199,7 @@ impl Starter {
                     Box::pin(healer.start(&self.options.raft, |options| self.start_node(options))).await?;
                 let listed: Vec<&str> =
                     self.options.raft.members.values().map(|it| it.address.as_str()).collect();
-                tokio::spawn(calls.raft.search_for_members(listed.join(",")));
+                crate::internal::spawn(calls.raft.search_for_members(listed.join(",")));
                 Ok(calls)
             }
         }
@@ -235,10 +235,10 @@ impl Starter {
         }
         let calls =
             Arc::new(Calls::new(raft, clock, process, Arc::clone(&self.shared), self.options.timeout));
-        tokio::spawn(Arc::clone(&calls).serve(requests));
-        tokio::spawn(timers::run(Arc::clone(&calls)));
+        crate::internal::spawn(Arc::clone(&calls).serve(requests));
+        crate::internal::spawn(timers::run(Arc::clone(&calls)));
         if calls.shared.versions.newest().number() > 1 {
-            tokio::spawn(switch::switch_when_ready(Arc::clone(&calls)));
+            crate::internal::spawn(switch::switch_when_ready(Arc::clone(&calls)));
         }
         Ok(calls)
     }

@@ -401,7 +401,7 @@ mod tests {
         let node = Node::<Nothing>::start(Options::new(1, dir.path(), [(1, "127.0.0.1:0")])).await.unwrap();
         let raft = node.raft().clone();
         let place = raft.requests.reserve().await.unwrap();
-        let end = tokio::spawn(async move { node.shutdown().await });
+        let end = crate::internal::spawn(async move { node.shutdown().await });
         raft.requests.closed().await;
         let (waiter, answer) = oneshot::channel();
         place.send(Request::Read { waiter });

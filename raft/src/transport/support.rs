@@ -23,7 +23,7 @@ pub(crate) struct Task(Option<JoinHandle<()>>);
 impl Task {
     /// Starts `work` as a task.
     pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(Some(tokio::spawn(work)))
+        Self(Some(crate::internal::spawn(work)))
     }
 
     pub(crate) fn is_finished(&self) -> bool {

@@ -85,7 +85,7 @@ impl Connection {
             return Err(NotOpened { refused: false, reason });
         };
         let (queue, requests) = mpsc::channel(raft::drawn!(QUEUE_MAX));
-        tokio::spawn(Running::new(opened?, Unsent(requests), Arc::clone(&reads)));
+        raft::internal::spawn(Running::new(opened?, Unsent(requests), Arc::clone(&reads)));
         Ok(Self { queue, reads })
     }
 

@@ -36,7 +36,7 @@ impl Session {
         };
         let inner = &client.inner;
         let window = Window::new(id, inner.options.session_window_max, Arc::clone(&inner.clock));
-        let keeper = tokio::spawn(keep_alive(client.clone(), Arc::clone(&window), ttl / 3));
+        let keeper = raft::internal::spawn(keep_alive(client.clone(), Arc::clone(&window), ttl / 3));
         Ok(Self { client: client.clone(), window, keeper })
     }
 

@@ -113,12 +113,12 @@ impl Front {
     ) {
         let (front, room) =
             (Arc::clone(&self), Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))));
-        tokio::spawn(async move { front.ask_source().await });
+        raft::internal::spawn(async move { front.ask_source().await });
         while let Ok(permit) = Arc::clone(&room).acquire_owned().await {
             match listener.accept().await {
                 Ok((stream, from)) => {
                     let connection = Arc::clone(&self).connect(stream, from, Arc::clone(&secure));
-                    tokio::spawn(connection.map(move |_| drop(permit)));
+                    raft::internal::spawn(connection.map(move |_| drop(permit)));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the front cannot accept a connection");

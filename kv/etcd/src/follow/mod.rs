@@ -82,7 +82,7 @@ impl Setup {
         Arc::new(move |api| {
             let follower = Arc::new(Follower::new(&api, self.clone()));
             api.follow().set_agent(Arc::<Follower>::downgrade(&follower));
-            tokio::spawn(async move {
+            raft::internal::spawn(async move {
                 tokio::select! {
                     biased;
                     () = follower.api.stopping() => {}
@@ -355,7 +355,8 @@ impl Agent for Follower {
                 SWITCH => {
                     let request = SwitchRequest::decode(message).map_err(|_| unknown())?;
                     // A switch goes on if the operator's command is interrupted.
-                    let switched = tokio::spawn(async move { Box::pin(self.switch(request)).await }).await;
+                    let switched =
+                        raft::internal::spawn(async move { Box::pin(self.switch(request)).await }).await;
                     Ok(switched.map_err(|error| error.to_string())?.encode_to_vec())
                 }
                 PREPARE => self.prepare(message.try_get_u64() == Ok(1)).await.map(|()| Vec::new()),

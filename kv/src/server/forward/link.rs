@@ -108,7 +108,7 @@ impl Links {
             checks_max: SILENT_CHECKS_MAX << stalls.min(DOUBLINGS_MAX),
         };
         *current = Some(link);
-        tokio::spawn(async move {
+        raft::internal::spawn(async move {
             let mut run = Box::pin(run);
             tokio::select! {
                 biased;

@@ -94,7 +94,7 @@ impl Forwarder {
             return Ok(window);
         }
         let forwarder = Arc::clone(self);
-        let opened = tokio::spawn(async move {
+        let opened = raft::internal::spawn(async move {
             let _opening = opening;
             // A retry may open a second session; the first one then expires.
             let reply = forwarder
@@ -111,7 +111,7 @@ impl Forwarder {
                 _ => return Err(wrong_answer()),
             };
             *forwarder.session.current() = Some(Arc::clone(&window));
-            tokio::spawn(keep_alive(Arc::downgrade(&forwarder), Arc::downgrade(&window)));
+            raft::internal::spawn(keep_alive(Arc::downgrade(&forwarder), Arc::downgrade(&window)));
             Ok(window)
         });
         opened.await.unwrap_or_else(|_| Err(self.local.error(Reason::Stopped)))

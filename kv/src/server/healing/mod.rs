@@ -91,7 +91,7 @@ impl Healing {
     pub async fn run(&self, node: &Node) -> Arc<StopReason> {
         let service = &node.server.service;
         if !node.server.has_front_end() {
-            tokio::spawn(new_members::run(Arc::downgrade(service)));
+            raft::internal::spawn(new_members::run(Arc::downgrade(service)));
         }
         self.healer.run(node.raft(), &**service, node.stopped()).await
     }

@@ -46,7 +46,7 @@ impl Service {
         let backup = self.backups.insert(file, self.local.clock.now()).ok_or_else(busy)?;
         let service = Arc::downgrade(self);
         let clock = Arc::clone(&self.local.clock);
-        tokio::spawn(async move {
+        raft::internal::spawn(async move {
             loop {
                 sleep(&*clock, raft::drawn!(IDLE_MAX, 300)).await;
                 let Some(service) = service.upgrade() else { return };

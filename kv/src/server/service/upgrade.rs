@@ -260,16 +260,16 @@ pub(crate) async fn answer_calls(
 ) {
     while let Some(request) = requests.recv().await {
         if request.request.starts_with(survey::MAGIC) {
-            tokio::spawn(survey::answer(service.clone(), request));
+            raft::internal::spawn(survey::answer(service.clone(), request));
             continue;
         }
         if request.request.starts_with(follow::MAGIC) {
-            tokio::spawn(follow::answer(service.clone(), request));
+            raft::internal::spawn(follow::answer(service.clone(), request));
             continue;
         }
         if request.request.starts_with(value_requests::MAGIC) {
             let Some(service) = service.upgrade() else { return };
-            tokio::spawn(value_requests::answer(Arc::clone(&service.local), request));
+            raft::internal::spawn(value_requests::answer(Arc::clone(&service.local), request));
             continue;
         }
         let Some(call) = request.request.strip_prefix(MAGIC).map(postcard::from_bytes::<Call>) else {
@@ -280,7 +280,7 @@ pub(crate) async fn answer_calls(
             continue;
         };
         let Some(service) = service.upgrade() else { return };
-        tokio::spawn(async move {
+        raft::internal::spawn(async move {
             let result = match call {
                 Ok(call) => service.answer_call(call).await,
                 Err(_) => Err("it runs an older release".to_owned()),

@@ -68,7 +68,7 @@ impl Stored {
             let (stored, clock) = (Arc::clone(self), Arc::clone(clock));
             let counting = count(reader.clone(), Arc::clone(worker), Arc::clone(&clock));
             // It goes on if the caller gives up.
-            tokio::spawn(async move {
+            raft::internal::spawn(async move {
                 let Some((sizes, busy)) = counting.await else { return };
                 *validity = Validity { revision, until: clock.now() + busy * PAUSE_FACTOR };
                 stored.last.send_replace(Some(Arc::new(sizes)));

@@ -128,7 +128,7 @@ mod tests {
         let (go_on, wait) = mpsc::channel::<()>();
         worker.submit(Box::new(move || _ = wait.recv()));
         let clock: SharedClock = Arc::new(RealClock);
-        let release = tokio::spawn(async move { lock.release(&clock).await });
+        let release = crate::internal::spawn(async move { lock.release(&clock).await });
         tokio::task::yield_now().await;
         assert!(RealDisk.lock_dir(dir.path()).is_err(), "a job is still running");
         drop(go_on);

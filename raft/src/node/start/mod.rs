@@ -284,7 +284,7 @@ fn spawn<S: StateMachine>(
     }));
     let options = &event_loop.options;
     let interval = options.tick.saturating_mul(options.core.election_timeout_ticks);
-    tokio::spawn(async move {
+    crate::internal::spawn(async move {
         let (close_failed, mut close_error) = mpsc::unbounded_channel();
         let running = Box::pin(event_loop.run(inputs, close_failed));
         let spreading = Box::pin(async move { handle.spread_priorities(interval).await });

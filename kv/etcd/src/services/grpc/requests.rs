@@ -224,7 +224,7 @@ where
 {
     let (is_gzip, mut input) = (is_gzip(request.headers())?, input(api, request.into_body()));
     let (api, (sender, mut receiver)) = (api.clone(), mpsc::unbounded_channel());
-    tokio::spawn(async move {
+    raft::internal::spawn(async move {
         let receive = async {
             while input.has_more().await? {
                 let Received { bytes, held } =
