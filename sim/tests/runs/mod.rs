@@ -52,7 +52,7 @@ fn the_format_is_checked_before_the_content() {
     let path = dir.path().join("plan.json");
     std::fs::write(&path, r#"{"format": 0, "anything": "else"}"#).unwrap();
     let error = Plan::load(&path).unwrap_err().to_string();
-    assert!(error.contains("a plan of format 0; this build reads formats 7 to 11"), "{error}");
+    assert!(error.contains("a plan of format 0; this build reads formats 7 to 12"), "{error}");
 }
 
 #[test]

@@ -27,6 +27,8 @@ struct State {
     /// How often each kind of step has happened.
     counts: BTreeMap<String, u64>,
     waiting: Vec<Ambush>,
+    /// The faults that wait for a certain step, by its name. Each takes the node.
+    by_step: BTreeMap<String, Vec<oneshot::Sender<u8>>>,
 }
 
 struct Ambush {
@@ -44,9 +46,20 @@ impl Ambushes {
         struck.await.ok()
     }
 
+    /// Waits for the next step with this name, and returns its node. `None` if the faults end first.
+    pub(crate) async fn wait_for(&self, step: &str) -> Option<u8> {
+        let (strike, struck) = oneshot::channel();
+        self.0.lock().by_step.entry(step.to_owned()).or_default().push(strike);
+        struck.await.ok()
+    }
+
     /// Reports a step on a node. If a fault strikes, returns how long a client should wait before its next step.
     pub fn reached(&self, node: u8, step: &str) -> Option<u64> {
-        let State { counts, waiting } = &mut *self.0.lock();
+        let State { counts, waiting, by_step } = &mut *self.0.lock();
+        for strike in by_step.remove(step).unwrap_or_default() {
+            // Fails only if the run has ended.
+            let _ = strike.send(node);
+        }
         let count = match counts.get_mut(step) {
             Some(count) => count,
             None => counts.entry(step.to_owned()).or_default(),
@@ -58,6 +71,8 @@ impl Ambushes {
     }
 
     pub(crate) fn clear(&self) {
-        self.0.lock().waiting.clear();
+        let mut state = self.0.lock();
+        state.waiting.clear();
+        state.by_step.clear();
     }
 }

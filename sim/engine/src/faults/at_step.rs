@@ -32,6 +32,18 @@ impl Nemesis {
         self.begin(number, fault);
     }
 
+    /// Carries out a [`Fault::AfterStep`].
+    pub(super) async fn after_step(self, number: u32, step: String, then: Fault) {
+        let context = self.cluster.context();
+        match context.ambushes.wait_for(&step).await {
+            Some(node) if !self.is_over() => {
+                context.note(&format!("fault {number} strikes at a step of n{node}: {step}"));
+                self.begin(number, then);
+            }
+            _ => context.note(&format!("fault {number} is skipped: no node has reached the step {step:?}")),
+        }
+    }
+
     async fn interfere(&self, number: u32, node: u8, for_ns: u64) {
         let (time, fault) =
             (&self.cluster.context().time, Fault::AtStep { blow: Blow::Interference, for_ns });

@@ -102,6 +102,10 @@ impl Nemesis {
             tokio::spawn(self.clone().ambush(number, blow, for_ns));
             return;
         }
+        if let Fault::AfterStep { step, then } = fault {
+            tokio::spawn(self.clone().after_step(number, step, *then));
+            return;
+        }
         let Some(node) = self.target(&fault) else {
             self.record("skipped", number, &fault, 0);
             return;

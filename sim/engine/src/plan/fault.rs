@@ -112,6 +112,9 @@ pub enum Fault {
     Decay { nodes: BTreeSet<u8>, part: Part, harm: Harm },
     /// Each sync of every disk takes this long.
     SlowSyncs { sync_ns: u64, for_ns: u64 },
+    /// Another fault begins when any node next reaches the step with this name, such as a coverage point. No seed draws it. It is for
+    /// scripts, which must meet their situation whatever the timing of the run is.
+    AfterStep { step: String, then: Box<Fault> },
 }
 
 /// What [`Fault::Decay`] hits.
@@ -303,6 +306,14 @@ pub enum Cut {
 }
 
 impl Fault {
+    /// The fault that happens in the end, after any steps that this one waits for.
+    pub(crate) fn effect(&self) -> &Self {
+        match self {
+            Self::AfterStep { then, .. } => then.effect(),
+            _ => self,
+        }
+    }
+
     /// The node that the fault hits, if it hits a certain one or the leader.
     pub const fn target(&self) -> Option<Target> {
         match self {
@@ -337,6 +348,7 @@ impl Fault {
             | Self::AtStep { .. }
             | Self::Decay { .. }
             | Self::SlowSyncs { .. }
+            | Self::AfterStep { .. }
             | Self::Lease { .. } => None,
         }
     }
@@ -348,6 +360,7 @@ impl Fault {
             Self::Transfer { to } => to.iter().copied().collect(),
             Self::Reset { peer, .. } => BTreeSet::from([*peer]),
             Self::Cut { cut, .. } => cut.nodes(),
+            Self::AfterStep { then, .. } => then.nodes(),
             _ => BTreeSet::new(),
         };
         if let Some(Target::Node(node)) = self.target() {

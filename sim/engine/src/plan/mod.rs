@@ -26,7 +26,7 @@ pub use operator::{Act, OperatorStep};
 use crate::scenario::Scenario;
 
 /// The version of the file format.
-pub const FORMAT: u32 = 11;
+pub const FORMAT: u32 = 12;
 /// The oldest format that can be read.
 const FORMAT_MIN: u32 = 7;
 /// From this format on, the seed of a plan also decides whether the cluster is upgraded.
@@ -196,7 +196,7 @@ impl Plan {
             return Err("tick_ns is 0".to_owned());
         }
         for ScheduledFault { number, at_ns, fault } in &self.faults {
-            if *at_ns > DAY_NS || matches!(fault, Fault::AtStep { for_ns, .. } if *for_ns > DAY_NS) {
+            if *at_ns > DAY_NS || matches!(fault.effect(), Fault::AtStep { for_ns, .. } if *for_ns > DAY_NS) {
                 return Err(format!("fault {number} begins after more than a day, or lasts as long"));
             }
             if let Some(id) = fault.nodes().iter().find(|id| unknown(id)) {

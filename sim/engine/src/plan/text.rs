@@ -196,6 +196,7 @@ impl Fault {
             Self::AtStep { blow, for_ns } => {
                 write!(f, "{blow:?} at a step of a job or stream, for {}", millis(*for_ns))
             }
+            Self::AfterStep { step, then } => write!(f, "after the step {step:?}: {then}"),
             Self::Lease { duration_ms: 0 } => f.write_str("leases are turned off"),
             Self::Lease { duration_ms } => write!(f, "leases last {duration_ms} ms"),
             other => unreachable!("{other:?} is described by `fmt`"),

@@ -180,7 +180,7 @@ impl Simulation {
             has_etcd_api: app.has_etcd_api() && plan.format >= FORMAT_WITH_ETCD_API && !plan.scenario.harsh,
             has_clock_faults: plan.faults.iter().any(|scheduled| {
                 matches!(
-                    scheduled.fault,
+                    scheduled.fault.effect(),
                     Fault::ClockStep { .. } | Fault::ClockDrift { .. } | Fault::ClockFreeze { .. }
                 )
             }),

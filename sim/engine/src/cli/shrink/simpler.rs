@@ -73,7 +73,7 @@ pub const OPTIONS: &[Setting] = &[
 ];
 
 fn changes_leases(plan: &Plan) -> bool {
-    plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::Lease { .. }))
+    plan.faults.iter().any(|scheduled| matches!(scheduled.fault.effect(), Fault::Lease { .. }))
 }
 
 /// Changes that simplify operations.
