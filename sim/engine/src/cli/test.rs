@@ -18,10 +18,8 @@ use crate::random::Random;
 
 /// The variable with the command to run instead of the default one, such as `replay 17`.
 const COMMAND: &str = "RAFTKV_SIM";
-/// The commands that `cargo test` runs first. The seeds are fixed, so the same code always gives the same result. The test of an upgrade
-/// has only the first.
-const DEFAULTS: [&str; 3] =
-    ["run --seeds 0..100", "run --seeds 0..20 --harsh", "run --seeds 0..5 --operator"];
+/// The variable with the number of ordinary runs, if it is not 100.
+const SEEDS: &str = "RAFTKV_SIM_SEEDS";
 
 /// The configuration of the simulator's build. In the repository, all these builds share their files. The file is a
 /// link to `.cargo/madsim.toml`, so that the package contains it.
@@ -82,7 +80,7 @@ pub fn run_with_timer<M: Machine>(
     }
     #[cfg(not(madsim))]
     drop((draw, check, check_timer));
-    run_commands(place, &DEFAULTS);
+    run_commands(place, &default_commands());
 }
 
 /// The arguments of [`upgrade_test!`](crate::upgrade_test).
@@ -123,12 +121,28 @@ impl<Old: Machine, New: Machine> Upgrade<Old, New> {
             let new = Program::new(self.new, self.check, Box::new(|_| {}));
             run_here(place, Test { old, new, intended: self.intended, on_pods: None });
         }
-        run_commands(place, &DEFAULTS[..1]);
+        run_commands(place, &default_commands()[..1]);
     }
 }
 
+/// The commands that `cargo test` runs first. The seeds are fixed, so the same code always gives the same result. The test of an upgrade
+/// has only the first.
+fn default_commands() -> [String; 3] {
+    let text = std::env::var(SEEDS).unwrap_or_default();
+    let seeds: u64 = match text.parse() {
+        Ok(seeds @ 1..) => seeds,
+        _ if text.is_empty() => 100,
+        _ => panic!("{SEEDS} must be a number above 0, and is {text:?}"),
+    };
+    [
+        format!("run --seeds 0..{seeds}"),
+        format!("run --seeds 0..{} --harsh", seeds.div_ceil(5)),
+        format!("run --seeds 0..{} --operator", seeds.div_ceil(20)),
+    ]
+}
+
 /// Builds the test for the simulator, and runs it with each command.
-fn run_commands(place: &Place, defaults: &[&str]) {
+fn run_commands(place: &Place, defaults: &[String]) {
     let program = build(place);
     for command in commands(place, defaults) {
         let mut simulation = program::command_of_test(&program, &place.function());
@@ -143,12 +157,12 @@ fn run_commands(place: &Place, defaults: &[&str]) {
 }
 
 /// The command in the environment. Without one, the fixed seeds and then the plans that `shrink` has written.
-fn commands(place: &Place, defaults: &[&str]) -> Vec<Vec<OsString>> {
+fn commands(place: &Place, defaults: &[String]) -> Vec<Vec<OsString>> {
     let words = |text: &str| text.split_whitespace().map(OsString::from).collect();
     if let Ok(command) = std::env::var(COMMAND) {
         return vec![words(&command)];
     }
-    let mut commands: Vec<_> = defaults.iter().copied().map(words).collect();
+    let mut commands: Vec<_> = defaults.iter().map(String::as_str).map(words).collect();
     let directory = Path::new(place.package).join(program::regressions(place.target));
     // There is no such directory before the first failure.
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -215,7 +229,8 @@ fn build(place: &Place) -> PathBuf {
 /// ```
 ///
 /// `cargo test` then builds the crate for the simulator, and runs a hundred simulated clusters. Twenty harsh runs follow, which
-/// damage any file of any member, and five with self-healing members whose operator errs. The arguments are:
+/// damage any file of any member, and five with self-healing members whose operator errs. `RAFTKV_SIM_SEEDS=10` runs a tenth of
+/// each kind. The arguments are:
 ///
 /// 1. The type.
 /// 2. A closure that draws a command. With a second parameter, it also gets the state that the client read last:

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Run, SeedOrPlan, name_of};
+use super::{Run, SeedOrPlan, budget, name_of};
 use crate::cli::program;
 use crate::explain::Timeline;
 use crate::explain::trace::{NodeStatuses, Print, Record};
@@ -176,6 +176,9 @@ pub fn run(mut command: Command, timeout: Duration, show: Print) -> End {
         watchdog.join().unwrap_or_default()
     });
     let status = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
+    if !timed_out && let Some(report) = &output.report {
+        budget::count("simulated events", report.events);
+    }
     output.end(timed_out.then_some(timeout), &status)
 }
 

@@ -4,6 +4,7 @@
 //! if its process panics, or if it does not end in time.
 
 mod arguments;
+pub(crate) mod budget;
 pub mod case;
 pub mod child;
 

@@ -10,11 +10,11 @@ use std::error::Error;
 use clap::Args;
 use parking_lot::Mutex;
 
-use self::verdict::{Miss, failing_mutants, judge};
+use self::verdict::{Miss, failing_mutants, judge, misses_until_shown};
 use super::Ended;
 use crate::cli::planted::{self, Planted, saved_plan};
 use crate::cli::program;
-use crate::cli::runner::Processes;
+use crate::cli::runner::{Processes, budget};
 use crate::cli::shrink::{TrialRunner, shrink};
 use crate::plan::Plan;
 use crate::random::split_mix;
@@ -31,7 +31,7 @@ pub struct Arguments {
     /// Only these planted bugs.
     #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
     only: Vec<String>,
-    /// Do not measure, but check that each saved plan shows its bug.
+    /// Do not measure, but check that each saved plan shows its bug, with its own seed or with one of 40 fixed others.
     #[arg(long)]
     saved: bool,
     /// Do not measure, but find and shrink a new plan for each bug whose saved plan is stale or missing.
@@ -103,6 +103,11 @@ pub fn run(arguments: &Arguments) -> Ended {
     Ok((failed > 0).into())
 }
 
+/// The same plan with the other seed that has this number.
+fn reseed(plan: &Plan, number: usize) -> Plan {
+    Plan { seed: split_mix(plan.seed.wrapping_add(number as u64)) >> 20, ..plan.clone() }
+}
+
 impl Arguments {
     /// Runs the saved plans. Prints and returns the bugs that are not shown.
     fn stale<'a>(&self, bugs: &'a [Planted]) -> Vec<&'a Planted> {
@@ -110,7 +115,7 @@ impl Arguments {
         self.processes.find_first(bugs.len(), |at| {
             let (bug, path) = (&bugs[at], saved_plan(bugs[at].id));
             let plan = Plan::load(&path).map_err(|error| Miss::NoResult(error.to_string()));
-            if let Err(miss) = plan.and_then(|plan| judge(bug, &plan, self.processes.timeout)) {
+            if let Err(miss) = plan.and_then(|plan| self.check(bug, &plan)) {
                 println!("the plan of {} is stale: {miss}", bug.id);
                 stale.lock().insert(at);
             }
@@ -119,13 +124,29 @@ impl Arguments {
         stale.into_inner().into_iter().map(|at| &bugs[at]).collect()
     }
 
+    /// Whether a saved plan shows its bug. Most changes of the product move the events of a run, so `--saved` also accepts other seeds.
+    fn check(&self, bug: &Planted, plan: &Plan) -> Result<(), Miss> {
+        let reseeds = if self.saved { RESEEDS } else { 0 };
+        let plans = std::iter::once(plan.clone()).chain((0..reseeds).map(|at| reseed(plan, at)));
+        let misses = misses_until_shown(plans.map(|plan| {
+            let verdict = judge(bug, &plan, self.processes.timeout);
+            if let Err(Miss::FailsAnyway(_) | Miss::NoResult(_)) = verdict {
+                println!("to repeat the next failure of {}, give its plan the seed {}", bug.id, plan.seed);
+            }
+            verdict
+        }))?;
+        if misses > 0 {
+            println!("the plan of {} shows it with another seed, after {misses} more runs", bug.id);
+            budget::count("reseeded plan runs", misses as u64);
+        }
+        Ok(())
+    }
+
     /// Finds, shrinks and saves a plan that shows the bug. Returns whether there is one.
     fn renew(&self, bug: &Planted) -> Result<bool, Box<dyn Error>> {
         let path = saved_plan(bug.id);
-        let reseeded = Plan::load(&path).ok().and_then(|stale| {
-            let seed = |at: usize| split_mix(stale.seed.wrapping_add(at as u64)) >> 20;
-            self.find(bug, RESEEDS, |at| Plan { seed: seed(at), ..stale.clone() })
-        });
+        let reseeded =
+            Plan::load(&path).ok().and_then(|stale| self.find(bug, RESEEDS, |at| reseed(&stale, at)));
         let is_small = reseeded.is_some();
         let Some(Shown { runs, mut plan, rule }) =
             reseeded.or_else(|| self.first_seeds().find_map(|first| self.search(bug, first)))

@@ -54,6 +54,23 @@ pub(super) fn judge(bug: &Planted, plan: &Plan, timeout: Duration) -> Result<Str
     })
 }
 
+/// How many of these verdicts come before the first that shows the bug.
+///
+/// A run that hangs, or fails without the bug, has found a real fault. That ends the search, so that no later seed hides it.
+pub(super) fn misses_until_shown(
+    verdicts: impl Iterator<Item = Result<String, Miss>>,
+) -> Result<usize, Miss> {
+    let mut first_miss = None;
+    for (misses, verdict) in verdicts.enumerate() {
+        match verdict {
+            Ok(_) => return Ok(misses),
+            Err(fault @ (Miss::FailsAnyway(_) | Miss::NoResult(_))) => return Err(fault),
+            Err(miss) => _ = first_miss.get_or_insert(miss),
+        }
+    }
+    Err(first_miss.unwrap_or(Miss::Passes))
+}
+
 /// `run` returns the failure of the plan with these planted bugs. Without `rules`, any rule counts.
 fn decide(
     bug: &Planted,
@@ -108,6 +125,17 @@ mod tests {
         assert!(verdict(&bug, "durability", &["other"]).is_ok());
         assert_eq!(verdict(&bug, "durability", &[]), Err(Miss::Passes));
         assert!(matches!(verdict(&bug, "durability", &["other", "bug,other"]), Err(Miss::NotHidden(_))));
+    }
+
+    #[test]
+    fn another_seed_may_show_a_bug_but_never_hides_a_real_fault() {
+        let search = |miss| {
+            misses_until_shown([Err(Miss::Passes), Err(miss), Ok("durability".to_owned())].into_iter())
+        };
+        assert_eq!(search(Miss::OtherRule("liveness".to_owned())), Ok(2));
+        assert!(matches!(search(Miss::FailsAnyway(Failure::new("liveness", ""))), Err(Miss::FailsAnyway(_))));
+        assert!(matches!(search(Miss::NoResult("hang".to_owned())), Err(Miss::NoResult(_))));
+        assert_eq!(misses_until_shown([Err(Miss::Passes), Err(Miss::Passes)].into_iter()), Err(Miss::Passes));
     }
 
     #[test]
