@@ -68,27 +68,10 @@ impl Local {
     }
 }
 
-/// A base port whose six ports are free now.
-fn free_base_port() -> u16 {
-    loop {
-        // Reserve enough ports, so that no other test of this process gets any of the six.
-        let reserved = crate::common::free_ports(40);
-        let base = reserved[0];
-        if reserved[39] != base + 39 {
-            continue;
-        }
-        let ports = (1..=3).flat_map(|i| [base + 10 * i, base + 10 * i + 1]);
-        let held: Vec<_> = ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port))).collect();
-        if held.iter().all(Result::is_ok) {
-            return base;
-        }
-    }
-}
-
 #[test]
 fn keeps_its_data_and_leaves_no_process_behind() {
     let dir = tempfile::tempdir().unwrap();
-    let base = free_base_port();
+    let base = testkit::ports::free_block();
     let local = Local::start(dir.path(), base);
     let first = local.line("node n1 started");
     assert!(first.contains(&format!("clients 127.0.0.1:{}, ", base + 10)), "{first}");
@@ -132,7 +115,7 @@ fn keeps_its_data_and_leaves_no_process_behind() {
 #[test]
 fn the_printed_commands_start_killed_nodes_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut local = Local::start(&dir.path().join("it's data"), free_base_port());
+    let mut local = Local::start(&dir.path().join("it's data"), testkit::ports::free_block());
     let pids = [1, 2, 3].map(|id| {
         let start = format!("node n{id} started: process ");
         let line = local.line(&start);
@@ -171,7 +154,7 @@ fn usage_errors_name_no_options_from_the_environment() {
 #[test]
 fn starts_again_after_a_member_was_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let base = free_base_port();
+    let base = testkit::ports::free_block();
     let local = Local::start(dir.path(), base);
     let endpoints = local.endpoints();
     let removed = with_endpoints(&endpoints, &["member", "remove", "1"]);
@@ -190,7 +173,7 @@ fn starts_again_after_a_member_was_removed() {
 #[test]
 fn a_clean_start_logs_no_warnings() {
     let dir = tempfile::tempdir().unwrap();
-    let local = Local::start(dir.path(), free_base_port());
+    let local = Local::start(dir.path(), testkit::ports::free_block());
     let endpoints = local.endpoints();
     put(&endpoints);
     for id in 1..=3 {
@@ -206,10 +189,10 @@ fn a_clean_start_logs_no_warnings() {
 #[test]
 fn other_ports_are_shown_as_the_current_addresses() {
     let dir = tempfile::tempdir().unwrap();
-    let local = Local::start(dir.path(), free_base_port());
+    let local = Local::start(dir.path(), testkit::ports::free_block());
     local.endpoints();
     local.stop();
-    let local = Local::start(dir.path(), free_base_port());
+    let local = Local::start(dir.path(), testkit::ports::free_block());
     let endpoints = local.endpoints();
     let list = stdout(&with_endpoints(&endpoints, &["member", "list"]));
     assert!(endpoints.split(',').all(|endpoint| list.contains(endpoint)), "{endpoints}:\n{list}");
@@ -229,7 +212,7 @@ fn other_ports_are_shown_as_the_current_addresses() {
 fn the_commands_of_the_readme_work() {
     let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let local = Local::start(dir.path(), free_base_port());
+    let local = Local::start(dir.path(), testkit::ports::free_block());
     let started = [1, 2, 3].map(|id| local.line(&format!("node n{id} started")));
     let leader = local.line("leader elected: ").split(' ').nth(2).unwrap().to_owned();
     let endpoints = local.endpoints();

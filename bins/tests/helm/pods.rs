@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -23,8 +23,10 @@ pub(crate) struct Pods {
 }
 
 pub(crate) fn ip(pod: usize) -> String {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    format!("127.{}.{low}.{}", high | 1, pod + 1)
+    // No other test process has this port, so none has these addresses.
+    static RESERVED: LazyLock<u16> = LazyLock::new(testkit::ports::free_port);
+    let [high, low] = RESERVED.to_be_bytes();
+    format!("127.{high}.{low}.{}", pod + 1)
 }
 
 fn resolved(text: &str) -> String {
