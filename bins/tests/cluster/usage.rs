@@ -63,12 +63,10 @@ fn top_has_the_hot_prefix_and_the_greedy_client_first() {
             let is_quiet = || async { cluster.json(&["top"])["total"]["requests_per_second"] == 0.0 };
             eventually("earlier requests are forgotten", is_quiet).await;
             let began = now();
-            for n in 0..18 {
-                put(&greedy[n % 3], format!("/app/hot/{}/key", n % 9)).await;
-            }
-            for n in 0..63 {
-                put(&others[n % 9], format!("/app/{}/key", n % 9)).await;
-            }
+            // All at once. On a busy machine, 81 puts in a row take longer than `top` remembers them.
+            let hot = (0..18).map(|n| put(&greedy[n % 3], format!("/app/hot/{}/key", n % 9)));
+            let usual = (0..63).map(|n| put(&others[n % 9], format!("/app/{}/key", n % 9)));
+            futures_util::future::join_all(hot.chain(usual)).await;
             assert_eq!(http(&endpoints[2], "POST /v3/kv/put", "", &json_put("\x1b[2J/key")).status, 200);
             native.put("native/key", "value").await.unwrap();
             native.get("native/key").await.unwrap();
