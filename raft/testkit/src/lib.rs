@@ -10,6 +10,9 @@ pub mod faulty_disk;
 pub mod golden_bytes;
 pub mod in_memory;
 pub mod ports;
+pub mod releases;
 mod skip;
+mod tiers;
 
 pub use skip::skip;
+pub use tiers::{cases, count};
