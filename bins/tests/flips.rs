@@ -40,11 +40,14 @@ const KINDS: [(&str, &str, At); 14] = [
     ("ballast", "ballast", At::Random),
 ];
 
-/// Several small segments, which are verified quickly.
-const LIMITS: [(&str, u64); 4] = [
-    ("request_bytes", 1 << 20),
-    ("segment_bytes", 2 << 20),
-    ("ballast_bytes", 4 << 20),
+/// Several small segments, which are verified quickly. The sizes of checkpoints and of the kept log are an eighth of the defaults.
+const LIMITS: [(&str, u64); 7] = [
+    ("request_bytes", 128 << 10),
+    ("segment_bytes", 256 << 10),
+    ("checkpoint_bytes", 1 << 20),
+    ("retain_log_bytes", 512 << 10),
+    ("keep_log_bytes", 2 << 20),
+    ("ballast_bytes", 512 << 10),
     ("scrub_bytes_per_second", 64 << 20),
 ];
 /// The node whose files are damaged. It may or may not be the leader.
@@ -197,7 +200,7 @@ fn a_damaged_node_repairs_itself_or_says_how_to_repair_it() {
     let count = env("RAFTKV_FLIPS", 1);
     let mut random = SplitMix64::new(env("RAFTKV_FLIPS_SEED", 1));
     let mut test = DamageTest::new();
-    test.cluster.fill_stores(&test.client);
+    test.cluster.fill_stores_with(&test.client, 125_000);
     let mut id = DAMAGED;
     let mut results = BTreeMap::new();
     let begun = crate::common::now();

@@ -139,11 +139,16 @@ impl Cluster {
     /// Writes and deletes enough data to make every node write a checkpoint. After the next snapshot the logs no longer
     /// hold the first entry.
     pub(crate) fn fill_stores(&self, client: &Client) {
+        self.fill_stores_with(client, 1_000_000);
+    }
+
+    /// The same for nodes whose limits for checkpoints and the log are smaller in proportion to these values.
+    pub(crate) fn fill_stores_with(&self, client: &Client, value_bytes: usize) {
         const VALUES: u64 = 36;
         let before = run(async {
             let before = client.put("filling", "").await.unwrap();
             for n in 0..VALUES {
-                client.put(format!("filling/{n}"), values::random_value(n, 1_000_000)).await.unwrap();
+                client.put(format!("filling/{n}"), values::random_value(n, value_bytes)).await.unwrap();
             }
             client.delete(KeyRange::Prefix("filling".into()), false).await.unwrap();
             client.compact(before + VALUES + 1).await.unwrap();
