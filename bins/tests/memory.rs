@@ -1,11 +1,11 @@
-//! Every method and route is sent many times by clients that read nothing. The node stays within its memory, serves another
+//! Requests are sent many times by clients that read nothing. The node stays within its memory, serves another
 //! client, and gets all memory back afterwards.
 
 mod floods;
+mod methods;
 
 use std::process::{Child, Command, Stdio};
 
-use bytes::Bytes;
 use etcd::proto::etcdserverpb::RangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use kv::client::Writer;
@@ -27,9 +27,6 @@ const MEMORY_MIB: u64 = 256;
 
 /// On how many connections a request is sent, and how often on each.
 const CROWDS: [(usize, usize); 2] = [(1, 2_000), (40, 50)];
-
-/// Where a request of each size comes in turn: mostly the small ones.
-const TURNS: [usize; 8] = [0, 1, 0, 2, 0, 1, 0, 3];
 
 fn base64(bytes: impl AsRef<[u8]>) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
@@ -90,6 +87,7 @@ impl Node {
 
     /// Checks the node while a flood stays connected, and after it has gone.
     async fn withstand<F: Future<Output = Flood>>(&self, what: &str, flood: impl Fn(String, usize) -> F) {
+        testkit::count("floods", 1);
         for (connections, times) in CROWDS {
             let what = format!("{what}, {times} times on each of {connections} connections");
             let floods = (0..connections).map(|_| flood(self.single.client.clone(), times));
@@ -109,11 +107,15 @@ impl Node {
             let peak_mib = self.mib("VmHWM").saturating_sub(self.mib("RssFile"));
             assert!(peak_mib < MEMORY_MIB, "{what}: {peak_mib} MiB, and {} when idle", self.idle_mib);
             drop(floods);
-            let deadline = now() + PATIENCE;
-            while self.used_bytes() > 0 {
-                assert!(now() < deadline, "{what}: {} bytes are still charged", self.used_bytes());
-                sleep_ms(20).await;
-            }
+            self.expect_nothing_charged(&what).await;
+        }
+    }
+
+    async fn expect_nothing_charged(&self, what: &str) {
+        let deadline = now() + PATIENCE;
+        while self.used_bytes() > 0 {
+            assert!(now() < deadline, "{what}: {} bytes are still charged", self.used_bytes());
+            sleep_ms(20).await;
         }
     }
 }
@@ -131,33 +133,6 @@ fn request(method: &MethodDescriptor, is_wide: bool) -> DynamicMessage {
     };
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     DynamicMessage::deserialize_with_options(method.input(), fields, &options).unwrap()
-}
-
-#[test]
-fn every_grpc_method_stays_within_the_memory() {
-    let mut node = Node::start();
-    let routes = etcd::json_routes();
-    let pool = routes["kv/range"].parent_pool();
-    for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let [narrow, wide] = [false, true].map(|is_wide| request(&method, is_wide).encode_to_vec());
-        // A field that no message has.
-        let mut long = narrow.clone();
-        prost::encoding::bytes::encode(1_000, &vec![0; 1_000_000], &mut long);
-        let calls = [(&narrow, false), (&wide, false), (&long, false), (&long, true)];
-        let calls = calls.map(|(message, is_compressed)| Call::grpc(&path, message, is_compressed));
-        let calls = TURNS.map(|turn| calls[turn].clone());
-        let stays_open = method.is_client_streaming();
-        run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, stays_open)));
-        if stays_open {
-            let mut medium = narrow.clone();
-            prost::encoding::bytes::encode(1_000, &vec![0; 510 - narrow.len()], &mut medium);
-            let calls = [Call::grpc(&path, &medium, false).repeated(10_000)];
-            let what = format!("{path} with long streams");
-            run(node.withstand(&what, |address, times| floods::http2(address, &calls, times / 50, true)));
-        }
-        node = node.after(&method);
-    }
 }
 
 #[test]
@@ -304,47 +279,29 @@ fn unfinished_heads_and_commands_with_huge_answers_stay_within_the_memory() {
 }
 
 #[test]
-fn every_json_route_stays_within_the_memory() {
-    let mut node = Node::start();
-    for (route, method) in etcd::json_routes() {
-        let path = format!("/v3/{route}");
-        let [narrow, wide] =
-            [false, true].map(|is_wide| serde_json::to_string(&request(&method, is_wide)).unwrap());
-        // A field that no message has.
-        let mut long: Value = serde_json::from_str(&narrow).unwrap();
-        long["padding"] = " ".repeat(1_000_000).into();
-        let long = long.to_string();
-        let texts = [&narrow, &wide, &narrow, &long].map(|text| Bytes::from(text.clone()));
-        let calls = TURNS.map(|turn| Call::json(&path, texts[turn].clone()));
-        run(node.withstand(&path, |address, times| floods::http2(address, &calls, times, false)));
-        // HTTP/1 cannot show that a client has gone while its next request waits behind an endless one.
-        let is_endless = method.is_server_streaming() || ["Lock", "Campaign"].contains(&method.name());
-        run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
-            floods::http1(address, &calls, if is_endless { 1 } else { times })
-        }));
-        if method.is_server_streaming() {
-            let what = format!("{path} over WebSocket");
-            run(node.withstand(&what, |address, times| floods::websocket(address, &path, &wide, times)));
-        }
-        node = node.after(&method);
-    }
+fn a_page_of_each_kind_stays_within_the_memory() {
+    let node = Node::start();
+    // One that asks the cluster, one that is computed, and a fixed one.
+    flood_pages(&node, &["/health", "/metrics", "/ui/page.js"]);
+    run(node.withstand("requests whose refusals cannot be sent", |address, times| {
+        floods::deaf(address, 30 * times)
+    }));
 }
 
 #[test]
-fn every_page_stays_within_the_memory() {
-    let node = Node::start();
-    for path in
-        ["/health", "/livez", "/readyz", "/metrics", "/version", "/ui", "/ui/page.js", "/ui/state", "/none"]
-    {
+#[ignore = "full tier"]
+fn every_other_page_stays_within_the_memory() {
+    flood_pages(&Node::start(), &["/livez", "/readyz", "/version", "/ui", "/ui/state", "/none"]);
+}
+
+fn flood_pages(node: &Node, paths: &[&str]) {
+    for path in paths {
         let calls = [Call::get(path)];
         run(node.withstand(path, |address, times| floods::http2(address, &calls, times, false)));
         run(node.withstand(&format!("{path} over HTTP/1"), |address, times| {
             floods::http1(address, &calls, times)
         }));
     }
-    run(node.withstand("requests whose refusals cannot be sent", |address, times| {
-        floods::deaf(address, 30 * times)
-    }));
 }
 
 #[test]

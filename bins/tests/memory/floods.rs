@@ -44,6 +44,11 @@ impl Call {
         Self { body: self.body.repeat(times).into(), ..self }
     }
 
+    /// The same call with only the beginning of its body.
+    pub(super) fn truncated(self, bytes: usize) -> Self {
+        Self { body: self.body.slice(..bytes), ..self }
+    }
+
     pub(super) fn grpc(path: &str, message: &[u8], is_compressed: bool) -> Self {
         let mut message = message.to_vec();
         if is_compressed {

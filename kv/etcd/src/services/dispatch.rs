@@ -86,6 +86,9 @@ impl Router {
         let (traffic, account) = (Traffic::of(request.uri().path()), self.api.account());
         let bytes = requests::call_bytes(&request);
         let held = match traffic {
+            _ if raft::mutant!("method-uncharged") && request.uri().path().ends_with("/RoleList") => {
+                account.take(Pool::Requests, 0)
+            }
             Traffic::Probe => account.take_vital(Pool::Requests, bytes),
             Traffic::Stream(Pool::Tiny) => account.take_vital(Pool::Watches, bytes + STREAM_BYTES),
             Traffic::Waiting | Traffic::Stream(_) => account.take(Pool::Watches, bytes + STREAM_BYTES),
