@@ -7,9 +7,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::{Cluster, Process, RAFTKV, code, free_ports, raftkv, stderr, stdout};
+use testkit::releases;
 
-const RELEASES: [&str; 3] = ["fc3e643", "38be29ae", "3d5380fa"];
+use crate::common::{Cluster, Process, RAFTKV, code, free_ports, raftkv, stderr, stdout};
 
 fn released(name: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/released").join(name))
@@ -24,7 +24,7 @@ fn parse(line: &str) -> Result<(), String> {
 
 #[test]
 fn every_command_and_flag_is_accepted() {
-    let lines = RELEASES.map(|release| released(&format!("{release}.commands"))).concat();
+    let lines = releases::ALL.map(|release| released(&format!("{}.commands", release.commit))).concat();
     let refused: Vec<String> = lines.lines().filter_map(|line| parse(line).err()).collect();
     assert!(refused.is_empty(), "a release accepts these:\n{}", refused.join("\n"));
     for wrong in ["lease maybe", "get k --unknown", "get k --timeout=soon", "serve --unknown=1"] {
@@ -53,7 +53,7 @@ fn serve(config: &str) -> String {
 
 #[test]
 fn every_configuration_key_is_accepted() {
-    for config in RELEASES.map(|release| released(&format!("{release}.toml"))) {
+    for config in releases::ALL.map(|release| released(&format!("{}.toml", release.commit))) {
         let (without_tls, tls) = config.split_once("[tls.").unwrap_or((&config, ""));
         let log = serve(without_tls);
         assert!(log.contains("\"running\""), "{log}");
@@ -68,7 +68,7 @@ fn every_configuration_key_is_accepted() {
 }
 
 #[test]
-fn the_command_lines_of_fc3e643_do_what_they_did() {
+fn the_command_lines_of_the_early_0_1_do_what_they_did() {
     let cluster = Cluster::started();
     let on = cluster.json(&["lease", "on", "--duration-ms", "300", "--drift-ppm", "50"]);
     assert_eq!(on, serde_json::json!({ "lease": { "duration_ms": 300, "drift_ppm": 50 } }));

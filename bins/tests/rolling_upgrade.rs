@@ -1,6 +1,6 @@
 //! Upgrades a real cluster from earlier releases under writes, a watch and a lease: forward, back, forward, finish.
 //!
-//! `RAFTKV_RELEASES` is the directory with their programs. `cargo xtask upgrade` builds them and runs this test; `cargo test` does not.
+//! `cargo xtask upgrade` builds the newest release and runs its tests. `cargo xtask full upgrade` does that for the older ones.
 
 mod common;
 #[path = "rolling_upgrade/disasters.rs"]
@@ -24,6 +24,7 @@ use kv::client::{Consistency, Writer};
 use kv::command::{KeyRange, Operation, Put, Range};
 use kv::watch::WatchRequest;
 use raft::clock::Monotonic;
+use testkit::releases;
 use tonic::transport::Endpoint;
 
 /// Writes must never pause for longer.
@@ -31,8 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
 struct Release {
-    version: &'static str,
-    commit: &'static str,
+    name: releases::Release,
     /// The starts of the settings that it does not know, and would refuse.
     unknown_settings: &'static [&'static str],
     /// What it says about data of a later cluster version.
@@ -40,18 +40,12 @@ struct Release {
 }
 
 /// It knows only cluster version 2.
-const V0_1: Release = Release {
-    version: "0.1.0",
-    commit: "38be29ae",
-    unknown_settings: &["slow_"],
-    refusal: "use a newer raftkv",
-};
-const V0_2: Release = Release {
-    version: "0.2.0",
-    commit: "3d5380fa",
-    unknown_settings: &[],
-    refusal: "a release newer than 0.2.0 wrote it",
-};
+const V0_1: Release =
+    Release { name: releases::V0_1, unknown_settings: &["slow_"], refusal: "use a newer raftkv" };
+const V0_2: Release =
+    Release { name: releases::V0_2, unknown_settings: &[], refusal: "a release newer than 0.2.0 wrote it" };
+const V0_3: Release =
+    Release { name: releases::V0_3, unknown_settings: &[], refusal: "a release newer than 0.3.0 wrote it" };
 
 impl Release {
     fn start(&self, cluster: &mut Cluster, id: usize) {
@@ -63,8 +57,13 @@ impl Release {
     }
 
     fn command(&self) -> Command {
-        let dir = std::env::var_os("RAFTKV_RELEASES").expect("RAFTKV_RELEASES names the releases' programs");
-        Command::new(Path::new(&dir).join(format!("raftkv-{}", self.commit)))
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released");
+        Command::new(dir.join(format!("raftkv-{}", self.name.commit)))
+    }
+
+    /// As `raftkv status` shows it.
+    fn label(&self) -> String {
+        format!("{}+{}", self.name.version, self.name.commit)
     }
 }
 
@@ -211,7 +210,7 @@ fn forward(cluster: &mut Cluster, id: usize) {
 fn back(cluster: &mut Cluster, id: usize, release: &Release) {
     cluster.stop(id);
     release.start(cluster, id);
-    wait_for(cluster, id, release.version);
+    wait_for(cluster, id, release.name.version);
 }
 
 fn expect_refusal(cluster: &Cluster, cause: &str) {
@@ -258,7 +257,45 @@ fn lead(cluster: &Cluster, id: usize) {
     }
 }
 
+/// Both have cluster version 4, so the way back stays open.
 #[test]
+fn a_cluster_of_0_3_is_upgraded_one_member_at_a_time_and_can_go_back() {
+    let mut cluster = Cluster::configured();
+    (1..=3).for_each(|id| V0_3.start(&mut cluster, id));
+    wait_for_version(&cluster, 4);
+    let (load, clients) = Load::start(&cluster);
+    forward(&mut cluster, 2);
+    lead(&cluster, 2);
+    forward(&mut cluster, 1);
+    lead(&cluster, 3);
+    let status = stdout(&cluster.raftkv(&["status"]));
+    assert!(status.contains(&V0_3.label()), "{status}");
+    forward(&mut cluster, 3);
+    // Without its store, the release must read a snapshot of this one.
+    (1..=3).for_each(|id| cluster.take_snapshot(id));
+    lead(&cluster, 1);
+    cluster.stop(3);
+    std::fs::remove_dir_all(cluster.data_dir(3).join("store")).unwrap();
+    [3, 1, 2].into_iter().for_each(|id| back(&mut cluster, id, &V0_3));
+    [1, 3, 2].into_iter().for_each(|id| forward(&mut cluster, id));
+    finish_from(&cluster, 4);
+    back(&mut cluster, 2, &V0_3);
+    forward(&mut cluster, 2);
+    load.finish(clients, &cluster);
+
+    let backup = cluster.dir.path().join("backup.snap").display().to_string();
+    cluster.json(&["snapshot", "save", &backup]);
+    let output = V0_3.command().args(["snapshot", "status", &backup]).output().unwrap();
+    assert_eq!(code(&output), 0, "{}", stderr(&output));
+}
+
+#[test]
+fn a_member_of_0_3_founds_and_joins_a_new_cluster() {
+    found_and_join(&V0_3, 4);
+}
+
+#[test]
+#[ignore = "full tier"]
 fn a_cluster_of_0_1_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
     let mut cluster = Cluster::configured();
     (1..=3).for_each(|id| V0_1.start(&mut cluster, id));
@@ -271,7 +308,7 @@ fn a_cluster_of_0_1_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is
     lead(&cluster, 3);
     expect_refusal(&cluster, "member 3 runs an older release");
     let status = stdout(&cluster.raftkv(&["status"]));
-    assert!(status.contains("0.1.0+38be29ae") && status.contains("upgrade node 3"), "{status}");
+    assert!(status.contains(&V0_1.label()) && status.contains("upgrade node 3"), "{status}");
     forward(&mut cluster, 3);
     // The previous release must read snapshots of this one, too.
     (1..=3).for_each(|id| cluster.take_snapshot(id));
@@ -288,6 +325,7 @@ fn a_cluster_of_0_1_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_founder_of_0_1_keeps_a_new_cluster_at_the_older_version() {
     let mut cluster = Cluster::configured();
     cluster.start(1);
@@ -304,6 +342,7 @@ fn a_founder_of_0_1_keeps_a_new_cluster_at_the_older_version() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is_finished() {
     let mut cluster = Cluster::configured();
     (1..=3).for_each(|id| V0_2.start(&mut cluster, id));
@@ -316,7 +355,7 @@ fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is
     lead(&cluster, 3);
     expect_refusal(&cluster, "member 3 runs an older release");
     let status = stdout(&cluster.raftkv(&["status"]));
-    assert!(status.contains("0.2.0+3d5380fa") && status.contains("upgrade node 3"), "{status}");
+    assert!(status.contains(&V0_2.label()) && status.contains("upgrade node 3"), "{status}");
     forward(&mut cluster, 3);
     // Without its store, the release must read a snapshot of this one.
     (1..=3).for_each(|id| cluster.take_snapshot(id));
@@ -343,25 +382,40 @@ fn a_cluster_of_0_2_is_upgraded_one_member_at_a_time_and_can_go_back_until_it_is
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_founder_of_0_2_lets_a_new_cluster_have_version_3() {
+    found_and_join(&V0_2, 3);
+}
+
+fn found_and_join(release: &Release, version: u32) {
     let mut cluster = Cluster::configured();
     cluster.start(1);
-    V0_2.start(&mut cluster, 2);
+    release.start(&mut cluster, 2);
     cluster.start(3);
-    wait_for_version(&cluster, 3);
+    wait_for_version(&cluster, version);
     let spare = cluster.spare(4);
-    V0_2.start(&mut cluster, 4);
+    release.start(&mut cluster, 4);
     let peer = spare.split(['=', ',']).nth(1).unwrap();
     run(eventually("the new member listens", || async { std::net::TcpStream::connect(peer).is_ok() }));
     cluster.json(&["member", "add", &spare]);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_member_with_a_saved_index_goes_back_to_0_2_and_forward_again() {
+    go_back_with_a_saved_index(&V0_2, 3);
+}
+
+#[test]
+fn a_member_with_a_saved_index_goes_back_to_0_3_and_forward_again() {
+    go_back_with_a_saved_index(&V0_3, 4);
+}
+
+fn go_back_with_a_saved_index(release: &Release, version: u32) {
     let mut cluster = Cluster::configured();
     cluster.limit(1, &[("request_bytes", 64 << 10), ("checkpoint_bytes", 64 << 10)]);
-    (1..=3).for_each(|id| V0_2.start(&mut cluster, id));
-    wait_for_version(&cluster, 3);
+    (1..=3).for_each(|id| release.start(&mut cluster, id));
+    wait_for_version(&cluster, version);
     let (writer, index) = (cluster.client(1), cluster.data_dir(1).join("store/INDEX"));
     let mut keys = 0;
     for is_new in [true, false, true] {
@@ -369,11 +423,11 @@ fn a_member_with_a_saved_index_goes_back_to_0_2_and_forward_again() {
         if is_new {
             cluster.start(1)
         } else {
-            V0_2.start(&mut cluster, 1)
+            release.start(&mut cluster, 1)
         }
         let session = run(writer.session(PATIENCE)).unwrap();
         let end = keys + 100;
-        // Long keys make the blocks grow. The second time, 0.2.0 has removed the file and has left its seal.
+        // Long keys make the blocks grow. 0.2.0 removes the file, and leaves its seal.
         while keys < end || (is_new && !index.exists()) {
             run(session.put(random_value(keys, 10_000), "v")).unwrap();
             keys += 1;
@@ -384,7 +438,8 @@ fn a_member_with_a_saved_index_goes_back_to_0_2_and_forward_again() {
             reader.range(all.clone(), Consistency::Serializable).await.is_ok_and(|found| found.count == keys)
         }));
         assert!(
-            index.exists() == is_new && !cluster.log(1).contains("the store is lost"),
+            index.exists() == (is_new || release.name != releases::V0_2)
+                && !cluster.log(1).contains("the store is lost"),
             "{}",
             cluster.log(1)
         );

@@ -147,9 +147,25 @@ impl ApiServer {
 }
 
 #[test]
-fn the_last_release_is_upgraded_and_scaled() {
+fn the_chart_of_0_3_is_upgraded() {
+    let server = ApiServer::start();
+    let dir = tempfile::tempdir().unwrap();
+    let chart = released_chart(testkit::releases::V0_3, dir.path());
+    succeeds(&server.helm(&["install", "kv", &chart, SECURE, ADDITIONS]).output().unwrap());
+    succeeds(&server.upgrade(&["--reuse-values"]));
+    let image = &server.get(STATEFUL_SET)["spec"]["template"]["spec"]["containers"][0]["image"];
+    assert!(text(image).ends_with(env!("CARGO_PKG_VERSION")), "{image}");
+}
+
+#[test]
+fn the_chart_of_0_2_is_upgraded_and_scaled() {
     let (server, dir) = (ApiServer::start(), tempfile::tempdir().unwrap());
-    succeeds(&server.helm(&["install", "kv", &released_chart(dir.path()), SECURE]).output().unwrap());
+    succeeds(
+        &server
+            .helm(&["install", "kv", &released_chart(testkit::releases::V0_2, dir.path()), SECURE])
+            .output()
+            .unwrap(),
+    );
     let security = || server.get(STATEFUL_SET)["spec"]["template"]["spec"]["securityContext"].clone();
     let before = security();
     // With this flag, all values that are new are missing.

@@ -14,6 +14,7 @@ use std::process::{Command, Output};
 
 use common::{stderr, stdout};
 use serde_json::Value;
+use testkit::releases::Release;
 use yaml_rust2::{Yaml, YamlLoader};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/helm");
@@ -39,9 +40,9 @@ fn is_refused(output: &Output, why: &str) {
     assert!(!output.status.success() && stderr(output).contains(why), "{why}: {}", stderr(output));
 }
 
-/// Unpacks the chart of 0.2.0 into `dir`, and returns its path.
-fn released_chart(dir: &Path) -> String {
-    let unpack = "git archive 3d5380fa:bins/packaging/helm | tar -x -C \"$0\"";
+/// Unpacks the chart of a release into `dir`, and returns its path.
+fn released_chart(release: Release, dir: &Path) -> String {
+    let unpack = &format!("git archive {}:bins/packaging/helm | tar -x -C \"$0\"", release.commit);
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     succeeds(&Command::new("sh").args(["-c", unpack]).arg(dir).current_dir(root).output().unwrap());
     dir.display().to_string()

@@ -34,9 +34,25 @@ fn the_chart_passes_lint_and_refuses_wrong_values() {
 }
 
 #[test]
-fn the_values_of_the_last_release_render_the_same_objects() {
+fn the_values_of_0_3_render_the_same_objects() {
     let dir = tempfile::tempdir().unwrap();
-    let released = released_chart(dir.path());
+    let released = released_chart(testkit::releases::V0_3, dir.path());
+    for values in [&[][..], &[SECURE, ADDITIONS, OPERATOR]] {
+        let [old, new] = [released.as_str(), CHART].map(|chart| {
+            let mut objects = Objects::render(chart, &[values, &["--set=image.tag=0.3.0"]].concat());
+            for object in &mut objects.0 {
+                object["metadata"]["labels"]["app.kubernetes.io/version"].take();
+            }
+            objects
+        });
+        assert_eq!(old, new, "{values:?}");
+    }
+}
+
+#[test]
+fn the_values_of_0_2_render_the_same_objects() {
+    let dir = tempfile::tempdir().unwrap();
+    let released = released_chart(testkit::releases::V0_2, dir.path());
     let others = "--set=replicaCount=5,backups.existingClaim=b,metrics.podMonitor=true,extraArgs={--force-new-cluster},\
                   priorityClassName=high,nodeSelector.disk=ssd,podAnnotations.a=b,storage.className=fast";
     for values in [&[][..], &[SECURE], &[SECURE, others]] {

@@ -1,13 +1,13 @@
-//! Self-healing and recovery with the command lines and directories of 0.2.0.
+//! Self-healing and recovery with the command lines and directories of earlier releases.
 
 use std::path::PathBuf;
 
-use super::V0_2;
+use super::{Release, V0_2, V0_3};
 use crate::common::pods::Pods;
 use crate::common::{RAFTKV, code, stderr, stdout};
 
-fn release() -> PathBuf {
-    V0_2.command().get_program().into()
+fn program(release: &Release) -> PathBuf {
+    release.command().get_program().into()
 }
 
 impl Pods {
@@ -51,21 +51,32 @@ impl Pods {
 }
 
 #[test]
-fn each_release_heals_a_member_of_the_other() {
-    let mut pods = Pods::started_of(release(), &["--self-healing"]);
+fn this_release_and_0_3_heal_members_of_each_other() {
+    heal_each_other(&V0_3);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn this_release_and_0_2_heal_members_of_each_other() {
+    heal_each_other(&V0_2);
+}
+
+fn heal_each_other(release: &Release) {
+    let mut pods = Pods::started_of(program(release), &["--self-healing"]);
     pods.put("before");
     pods.upgrade(0, &[]);
     pods.lead(1);
     pods.replace(2, RAFTKV.into());
     pods.lead(0);
-    pods.replace(1, release());
+    pods.replace(1, program(release));
     pods.upgrade(1, &[]);
     pods.expect_keys(&["before"]);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_cluster_that_0_2_has_recovered_is_upgraded_heals_and_is_recovered_again() {
-    let mut pods = Pods::started_of(release(), &["--self-healing"]);
+    let mut pods = Pods::started_of(program(&V0_2), &["--self-healing"]);
     pods.lead(0);
     pods.put("before");
     pods.lose_majority();
@@ -102,12 +113,22 @@ fn a_cluster_that_0_2_has_recovered_is_upgraded_heals_and_is_recovered_again() {
 }
 
 #[test]
+fn a_directory_that_0_3_has_recovered_starts_but_not_beside_its_working_cluster() {
+    start_recovered_directory(&V0_3);
+}
+
+#[test]
+#[ignore = "full tier"]
 fn a_directory_that_0_2_has_recovered_starts_but_not_beside_its_working_cluster() {
-    let mut pods = Pods::started_of(release(), &["--self-healing"]);
+    start_recovered_directory(&V0_2);
+}
+
+fn start_recovered_directory(release: &Release) {
+    let mut pods = Pods::started_of(program(release), &["--self-healing"]);
     pods.lead(0);
     pods.put("before");
     pods.processes.fill_with(|| None);
-    let recovered = V0_2.command().arg("recover").arg(pods.volume(0)).arg("--apply").output().unwrap();
+    let recovered = release.command().arg("recover").arg(pods.volume(0)).arg("--apply").output().unwrap();
     assert_eq!(code(&recovered), 0, "{}", stderr(&recovered));
     (1..3).for_each(|pod| pods.start(pod, &[]));
     pods.put("beside");

@@ -19,6 +19,10 @@ use kv::version::ClusterVersion;
 use raft::core::{Member, NodeId};
 use raft::disk::{RealDisk, SharedDisk};
 use raft::node::Environment;
+use testkit::releases;
+
+/// The folder with the data of a build between 0.1.0 and 0.2.0.
+const BEFORE_0_2: &str = "0.2.0";
 
 fn members(ids: &[u64]) -> BTreeMap<NodeId, Member> {
     ids.iter()
@@ -92,6 +96,7 @@ fn a_killed_cluster_of_format_1_keeps_its_history_and_drops_uncommitted_entries(
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn any_majority_upgrades_and_the_last_member_follows() {
     for (first, late) in [([1, 2], 4), ([1, 4], 2), ([2, 4], 1)] {
         run(upgrade_cluster(unpack("fc3e643/cluster").path(), &first, &[late]));
@@ -208,10 +213,13 @@ fn a_member_alone_changes_no_old_file_and_notices_if_the_old_release_runs_again(
 }
 
 #[test]
-fn clusters_of_formats_2_and_3_keep_their_history_leases_users_and_version() {
-    for (release, version) in
-        [("38be29ae", ClusterVersion::V2), ("0.2.0", ClusterVersion::V3), ("3d5380fa", ClusterVersion::V3)]
-    {
+fn clusters_from_format_2_on_keep_their_history_leases_users_and_version() {
+    for (release, version) in [
+        (releases::V0_1.commit, ClusterVersion::V2),
+        (BEFORE_0_2, ClusterVersion::V3),
+        (releases::V0_2.commit, ClusterVersion::V3),
+        (releases::V0_3.commit, ClusterVersion::V4),
+    ] {
         let dir = unpack(&format!("{release}/cluster"));
         run(async {
             let nodes = start(dir.path(), &[1, 2, 3], &members(&[1, 2, 3])).await;
@@ -235,7 +243,7 @@ fn assert_lease_and_user(node: &Node) {
 
 #[test]
 fn the_backups_of_all_releases_are_inspected_and_restored() {
-    for release in ["fc3e643", "38be29ae", "0.2.0", "3d5380fa"] {
+    for release in releases::ALL.iter().map(|release| release.commit).chain([BEFORE_0_2]) {
         let (file, dir) = (released(&format!("{release}/backup.snap")), tempfile::tempdir().unwrap());
         let found = backup::inspect(&disk(), &file).unwrap();
         let status = std::fs::read_to_string(file.with_extension("status")).unwrap();
@@ -254,7 +262,7 @@ fn the_backups_of_all_releases_are_inspected_and_restored() {
             for node in &nodes {
                 assert_history(node, &released(&format!("{release}/backup.history"))).await;
             }
-            if release != "fc3e643" {
+            if release != releases::EARLY_0_1.commit {
                 assert_lease_and_user(&nodes[0]);
             }
             write_and_compare(&nodes).await;
