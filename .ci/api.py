@@ -1,10 +1,14 @@
-"""Compares the rustdoc JSON in two directories, and prints what a program that uses the first can no longer rely on.
+"""Describes and compares Rust APIs.
+
+    api.py describe DIRECTORY FILE    saves the API that the rustdoc JSON in a directory has
+    api.py compare OLD NEW            prints what a program that uses the first can no longer rely on
 
 An API is a set of facts about public paths. Every old fact must still hold. Facts are stricter than the compiler: a signature
 must stay as it is, apart from the names of arguments and the modules that define its types.
 """
 
 import json
+import lzma
 import sys
 from pathlib import Path
 
@@ -118,7 +122,7 @@ class Api:
             ((kind, member),) = item["inner"].items()
             if not member[{"function": "has_body", "assoc_const": "value", "assoc_type": "type"}[kind]]:
                 required.add(item["name"])
-        self.facts[path, "required items"] = required
+        self.facts[path, "required items"] = sorted(required)
         # Those for this crate's types are listed with the types.
         impls = [(id, self.item(id)["inner"]["impl"]["for"]) for id in inner["implementations"]]
         self.visit_impls([id for id, type in impls if not self.item(type.get("resolved_path", {}).get("id"))], path)
@@ -169,17 +173,30 @@ def breaks(old, new):
             yield f"{path}: lost {aspect}"
             continue
         now = new[path, aspect]
-        if not (now <= before if isinstance(before, set) else now == before):
+        if not (set(now) <= set(before) if aspect == "required items" else now == before):
             yield f"{path}: changed {aspect}\n    was {before}\n    is  {now}"
 
 
-def main():
-    old, new = (facts(Path(directory)) for directory in sys.argv[1:3])
+def describe(directory: Path, file: Path) -> None:
+    # `raft::internal` and its like are not offered.
+    offered = [[path, aspect, value] for (path, aspect), value in sorted(facts(directory).items()) if path.split("::")[1:2] != ["internal"]]
+    file.write_bytes(lzma.compress(json.dumps(offered).encode()))
+
+
+def load(file: Path) -> dict[tuple[str, str], object]:
+    return {(path, aspect): value for path, aspect, value in json.loads(lzma.decompress(file.read_bytes()))}
+
+
+def compare(old_file: Path, new_file: Path) -> None:
+    old = load(old_file)
     if len(old) < 1000:
         sys.exit(f"api: only {len(old)} facts were found; has the format of rustdoc's JSON changed?")
-    found = list(breaks(old, new))
+    found = list(breaks(old, load(new_file)))
     print(*found, f"api: {len(found)} of {len(old)} facts no longer hold", sep="\n")
     sys.exit(1 if found else 0)
 
 
-main()
+if len(sys.argv) != 4 or sys.argv[1] not in ("describe", "compare"):
+    sys.exit(__doc__)
+command = describe if sys.argv[1] == "describe" else compare
+command(Path(sys.argv[2]), Path(sys.argv[3]))

@@ -32,7 +32,7 @@ jobs:
           path: |
             target/released/raftkv-*
             target/released/api-*
-          key: released-${{ hashFiles('bins/xtask/src/releases.rs') }}
+          key: released-${{ hashFiles('raft/testkit/src/releases.rs', 'bins/xtask/src/releases.rs') }}
       - run: .ci/run
 
   release:

@@ -15,7 +15,6 @@ mod front_door;
 mod full_disk;
 mod healing;
 mod jwt;
-mod kill_leader;
 mod like_etcd;
 mod local;
 mod membership;

@@ -66,6 +66,7 @@ async fn a_stopped_cluster_keeps_its_data() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_follower_behind_the_compaction_point_gets_a_snapshot() {
     let mut cluster = Cluster::new(3);
     cluster.start(&[1, 2, 3]).await;

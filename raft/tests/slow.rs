@@ -147,6 +147,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn the_leader_stays_if_all_disks_become_slow() {
     for (own, others) in [((90, 90), (70, 70)), (SLOW, SLOW), (SLOW, (SECOND, 2 * SECOND)), (SLOW, (70, 70))]
     {
@@ -160,6 +161,7 @@ fn the_leader_stays_if_all_disks_become_slow() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn the_leadership_settles_on_disks_of_changing_speed() {
     for seed in 0..SEEDS {
         let mut cluster = Cluster::new(seed, &[(0, 2 * SECOND); 3], 0);
@@ -169,6 +171,7 @@ fn the_leadership_settles_on_disks_of_changing_speed() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn slow_disks_elect_a_leader_at_the_start_and_after_a_crash() {
     for (seed, size) in (0..SEEDS).flat_map(|seed| [(seed, 3), (seed, 5)]) {
         let mut cluster = Cluster::new(seed, &vec![SLOW; size], 0);
@@ -183,6 +186,7 @@ fn slow_disks_elect_a_leader_at_the_start_and_after_a_crash() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_member_with_a_fast_disk_is_elected_by_slow_ones() {
     for seed in 0..SEEDS {
         let mut cluster = Cluster::new(seed, &[FAST, SLOW, SLOW], 0);
@@ -192,6 +196,7 @@ fn a_member_with_a_fast_disk_is_elected_by_slow_ones() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn one_leader_lasts_on_slow_links() {
     let lease = Some(Lease { duration_ms: 500, drift_ppm: 1_000 });
     for (seed, lease) in (0..SEEDS).zip([None, lease].into_iter().cycle()) {
@@ -243,6 +248,7 @@ fn a_busy_leader_hands_over_on_slow_disks_and_links() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_learner_that_is_as_slow_as_the_voters_becomes_one() {
     let voters = Configuration::of_voters([1, 2, 3].map(NodeId));
     let mut cluster = Cluster::of(&voters, 1, &[SLOW; 4], 0);

@@ -13,8 +13,6 @@ mod plan;
 
 use cluster::{Cluster, Tally};
 
-const SCHEDULES_BY_DEFAULT: u64 = 500;
-
 /// Prints the seed if its schedule panics.
 struct SeedOnPanic(u64);
 
@@ -38,7 +36,7 @@ fn variable(name: &str) -> Option<u64> {
 fn random_schedules_are_safe_and_make_progress() {
     let seeds = match variable("SOUP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..variable("SOUP_SCHEDULES").unwrap_or(SCHEDULES_BY_DEFAULT),
+        None => 0..variable("SOUP_SCHEDULES").unwrap_or(testkit::cases(40, 500, 2_000)),
     };
     let has_trace = std::env::var("SOUP_TRACE").is_ok();
     let began = std::time::Instant::now();

@@ -3,10 +3,11 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
-use std::time::Instant;
 
+use crate::records::{self, Passed};
 use crate::shell::{Result, Run, command};
+use crate::stopwatch::{Stopwatch, Times, now};
+use crate::tier::Tier;
 
 /// Steps that run one after the other.
 pub(crate) struct Lane {
@@ -25,82 +26,106 @@ pub(crate) enum Priority {
 /// Lanes that run side by side.
 pub(crate) type Stage = Vec<Lane>;
 
-const LOGS: &str = "target/ci";
+/// How many of the costliest tests the summary names.
+const COSTLIEST_TESTS: usize = 20;
 
 struct Outcome {
     step: &'static str,
-    seconds: u64,
+    times: Times,
     has_passed: bool,
 }
 
-#[expect(clippy::disallowed_methods, reason = "it measures real time")]
-fn now() -> Instant {
-    Instant::now()
-}
-
-pub(crate) fn run(stages: &[Stage]) -> Result {
-    let (began, program) = (now(), std::env::current_exe()?);
+pub(crate) fn run(tier: Tier, stages: &[Stage]) -> Result {
+    let began = now();
+    let xtask = std::env::current_exe()?;
     command("rustc --version").run()?;
-    fs::create_dir_all(LOGS)?;
+    fs::create_dir_all(records::path(tier, ""))?;
+    File::create(records::path(tier, "passed"))?;
     let mut outcomes = Vec::new();
     for stage in stages {
         let run_lane = |lane: &Lane| -> Vec<_> {
             let is_other = |other: &Lane| !std::ptr::eq(other, lane) && other.priority == Priority::Normal;
             let is_shown = !stage.iter().any(is_other);
-            lane.steps.iter().map(|step| run_step(process(&program, lane.priority), step, is_shown)).collect()
+            lane.steps.iter().map(|step| run_step(&xtask, tier, step, lane.priority, is_shown)).collect()
         };
         std::thread::scope(|scope| {
             let lanes: Vec<_> = stage.iter().map(|lane| scope.spawn(|| run_lane(lane))).collect();
             outcomes.extend(lanes.into_iter().flat_map(|lane| lane.join().expect("a lane does not panic")));
         });
     }
-    println!();
-    for Outcome { step, seconds, has_passed } in &outcomes {
-        println!("{step:<12} {seconds:>5} s  {}", verdict(*has_passed));
-    }
-    let seconds = began.elapsed().as_secs();
+    print_summary(&outcomes, Passed::read_all(records::path(tier, "passed"))?);
+    let cpu_seconds: f64 = outcomes.iter().map(|it| it.times.cpu_seconds).sum();
+    let total = format!("{} s, and {cpu_seconds:.0} s of CPU time", began.elapsed().as_secs());
     let failed: Vec<_> = outcomes.iter().filter(|it| !it.has_passed).map(|it| it.step).collect();
     if !failed.is_empty() {
         return Err(
-            format!("failed after {seconds} s; to repeat: cargo xtask ci {}", failed.join(" ")).into()
+            format!("failed after {total}; to repeat: cargo xtask {tier} {}", failed.join(" ")).into()
         );
     }
-    println!("\nall steps passed in {seconds} s");
+    println!("\nall steps passed in {total}");
     Ok(())
+}
+
+/// Times depend on the machine, so they never decide the verdict.
+fn print_summary(outcomes: &[Outcome], mut tests: Vec<Passed>) {
+    tests.sort_by(|a, b| b.cpu_seconds.total_cmp(&a.cpu_seconds));
+    if !tests.is_empty() {
+        println!("\n CPU s  the costliest tests");
+    }
+    for Passed { test, cpu_seconds } in tests.iter().take(COSTLIEST_TESTS) {
+        println!("{cpu_seconds:>6.1}  {test}");
+    }
+    println!("\nstep         clock s  CPU s");
+    for Outcome { step, times, has_passed } in outcomes {
+        println!("{step:<13} {:>6.0} {:>6.0}  {}", times.seconds, times.cpu_seconds, verdict(*has_passed));
+    }
 }
 
 fn verdict(has_passed: bool) -> &'static str {
     if has_passed { "passed" } else { "FAILED" }
 }
 
-fn process(program: &Path, priority: Priority) -> Command {
-    match priority {
-        Priority::Normal => Command::new(program),
-        Priority::Idle => {
-            let mut chrt = Command::new("chrt");
-            chrt.args(["--idle", "0"]).arg(program);
-            chrt
-        }
-    }
-}
-
 /// Unless the output is shown as it comes, it is printed in one piece at the end of the step.
-fn run_step(mut process: Command, step: &'static str, is_shown: bool) -> Outcome {
-    let (began, log) = (now(), format!("{LOGS}/{step}.log"));
-    process.arg(step);
-    let status = if is_shown {
-        println!("\n=== {step}");
-        process.status()
-    } else {
-        println!("=== {step} begins, and writes to {log}");
-        File::create(&log).and_then(|file| process.stdout(file.try_clone()?).stderr(file).status())
+fn run_step(xtask: &Path, tier: Tier, step: &'static str, priority: Priority, is_shown: bool) -> Outcome {
+    let log = records::path(tier, &format!("{step}.log"));
+    // The counts get their name when the step has passed, so that the budget never judges a part of the work.
+    let counts = records::path(tier, &format!("{step}.counts"));
+    let partial_counts = counts.with_extension("part");
+    let _ = fs::remove_file(&counts);
+
+    let (stopwatch, mut process) = Stopwatch::start();
+    if priority == Priority::Idle {
+        process.args(["chrt", "--idle", "0"]);
+    }
+    process.arg(xtask).arg(step).env(Tier::VARIABLE, tier.to_string());
+    process.env(records::COUNTS, &partial_counts).env(records::PASSED, records::path(tier, "passed"));
+    let mut attempt = || -> Result<bool> {
+        File::create(&partial_counts)?;
+        if is_shown {
+            println!("\n=== {step}");
+        } else {
+            println!("=== {step} begins, and writes to {}", log.display());
+            let file = File::create(&log)?;
+            process.stdout(file.try_clone()?).stderr(file);
+        }
+        let has_passed = process.status()?.success();
+        if has_passed {
+            fs::rename(&partial_counts, &counts)?;
+        }
+        Ok(has_passed)
     };
-    let report = |error: &_| eprintln!("{step}: cannot run {}: {error}", process.get_program().display());
-    let has_passed = status.inspect_err(report).is_ok_and(|it| it.success());
-    let (seconds, mut out) = (began.elapsed().as_secs(), std::io::stdout().lock());
+    let has_passed = attempt().inspect_err(|error| eprintln!("cannot run {step}: {error}")).unwrap_or(false);
+    let times = stopwatch.stop();
+
+    let mut out = std::io::stdout().lock();
     if !is_shown {
         let _ = write!(out, "\n=== {step}\n{}", String::from_utf8_lossy(&fs::read(&log).unwrap_or_default()));
     }
-    let _ = writeln!(out, "=== {step} {} after {seconds} s", verdict(has_passed));
-    Outcome { step, seconds, has_passed }
+    let Times { seconds, cpu_seconds } = times;
+    let _ = writeln!(
+        out,
+        "=== {step} {} after {seconds:.0} s, and {cpu_seconds:.0} s of CPU time",
+        verdict(has_passed)
+    );
+    Outcome { step, times, has_passed }
 }

@@ -3,15 +3,21 @@
 //!
 //! `RAFTKV` names another program to test than the checkout's.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use crate::shell::{self, Result, Run, fresh_dir, program, root};
+use crate::tier::Tier;
 use crate::tools::{self, go};
 
 /// These rounds have each fault at least once, and both kinds of cluster with and without TLS and users.
-const ROUNDS_IN_CI: usize = 4;
+const ROUNDS_IN_CI: Range<usize> = 0..4;
+const FURTHER_ROUNDS: Range<usize> = 4..8;
 /// How often a round is tried while it stays undecided.
 const ATTEMPTS_MAX: usize = 3;
+
+/// A few tests of each of the three end-to-end suites.
+const E2E_IN_CI: &str = "^Test(KVPut|LeaseGrantRevoke|CtlV3Lock|CtlV3Snapshot|CurlV3KVBasicOperation)$";
 
 // The exit codes of the harness.
 const PASSED: i32 = 0;
@@ -26,23 +32,36 @@ fn raftkv() -> Result<PathBuf> {
     std::env::var_os("RAFTKV").map_or_else(shell::raftkv, |path| Ok(std::fs::canonicalize(path)?))
 }
 
-pub(crate) fn lint() -> Result {
+pub(crate) fn lint_and_build() -> Result {
     let unformatted = go("gofmt -l bins/tests")?.read()?;
     if !unformatted.is_empty() {
         return Err(format!("run `gofmt -w` on:\n{unformatted}").into());
     }
     go("go -C bins/tests/clients/go vet ./... go.etcd.io/etcd/server/v3/embed")?.run()?;
-    go("go -C bins/tests/robustness vet ./...")?.run()
+    go("go -C bins/tests/robustness vet ./...")?.run()?;
+    // The steps with real timeouts then find everything in Go's cache.
+    go("go -C bins/tests/clients/go test -vet off -c -o /dev/null k8s.io/apiserver/pkg/storage/etcd3")?
+        .run()?;
+    go("bins/tests/etcd-e2e/build target/etcd-e2e")?.run()
 }
 
 pub(crate) fn suites(names: &[String]) -> Result {
     let mut suites = go("bash bins/tests/clients/run")?;
-    suites.args(names).args(names.is_empty().then_some("go")).env("RAFTKV", raftkv()?).run()
+    if names.is_empty() {
+        tools::maven()?;
+        suites.args(["go", "python", "java", "kubernetes_short"]);
+    }
+    suites.args(names).env("RAFTKV", raftkv()?).run()
 }
 
 /// Fails if a result differs from `bins/tests/etcd-e2e/expected-failures`.
 pub(crate) fn etcd_e2e(arguments: &[String]) -> Result {
-    go("bash bins/tests/etcd-e2e/run")?.args(arguments).env("RAFTKV", raftkv()?).run()
+    tools::iproute()?;
+    let mut run = go("bash bins/tests/etcd-e2e/run")?;
+    if arguments.is_empty() {
+        run.args(["all", E2E_IN_CI]);
+    }
+    run.args(arguments).env("RAFTKV", raftkv()?).run()
 }
 
 /// Both sections of the page, and `raftkv migrate`. CI takes etcd 3.4, which needs no build. With `full`, etcd 3.7 follows, and a
@@ -98,8 +117,11 @@ fn round(number: usize) -> String {
 
 /// Without arguments, runs the rounds of CI, and shows that the checks can fail. `PORT` is the first of 30 ports.
 pub(crate) fn robustness(arguments: &[String]) -> Result {
-    let rounds =
-        arguments.first().map_or(Ok(ROUNDS_IN_CI), |it| it.parse()).map_err(|_| "ROUNDS come first")?;
+    let rounds = match (arguments.first(), Tier::of_this_task()) {
+        (Some(count), _) => 0..count.parse().map_err(|_| "ROUNDS come first")?,
+        (None, Tier::Full) => FURTHER_ROUNDS,
+        (None, _) => ROUNDS_IN_CI,
+    };
     let (dir, raftkv) = (fresh_dir("target/robustness")?, raftkv()?);
     let harness = root().join("target/robustness-harness");
     go("go -C bins/tests/robustness build -o")?.arg(&harness).run()?;
@@ -110,12 +132,12 @@ pub(crate) fn robustness(arguments: &[String]) -> Result {
         harness.args(flags.split(' ')).args(arguments.iter().skip(1));
         decide(|| harness.attempt())
     };
-    for number in 0..rounds {
+    for number in rounds {
         if play(&round(number))?.0 != Some(PASSED) {
             return Err(format!("round {number} has failed").into());
         }
     }
-    if arguments.is_empty() {
+    if arguments.is_empty() && Tier::of_this_task() == Tier::Ci {
         for (doctor, failure) in DOCTORS {
             let (code, verdict) = play(&format!("-faults=transfer -doctor={doctor}"))?;
             if code != Some(FAILED) || !verdict.contains(failure) {

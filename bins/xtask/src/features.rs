@@ -5,31 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::shell::{Result, Run, between, command};
+use crate::cargo::{Artifact, build_tests};
+use crate::shell::{Result, Run, command};
 
-/// A library or build script, as cargo reports it.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Artifact {
-    package: String,
-    features: String,
-    /// Their names contain a hash of the features, the profile and all dependencies.
-    files: String,
-}
-
-fn parse(message: &str) -> Option<Artifact> {
-    message.contains(r#""executable":null"#).then_some(Artifact {
-        package: between(message, r#""package_id":""#, '"')?
-            .rsplit('/')
-            .next()?
-            .replace("crates.io-index#", ""),
-        features: between(message, r#""features":["#, ']')?.replace('"', ""),
-        files: between(message, r#""filenames":["#, ']')?.to_owned(),
-    })
-}
-
+/// The libraries and build scripts that these tests need.
 fn build(selection: &str) -> Result<BTreeSet<Artifact>> {
-    let line = format!("cargo test --locked --no-run --message-format json-render-diagnostics {selection}");
-    Ok(command(&line).read()?.lines().filter_map(parse).collect())
+    let is_dependency = |it: &Artifact| !it.has_tests && !["bin", "example"].contains(&it.kind.as_str());
+    Ok(build_tests(selection)?.into_iter().filter(is_dependency).collect())
 }
 
 /// It compares artifacts and does not ask what was compiled, so that a second run fails like the first.
@@ -40,12 +22,13 @@ pub(crate) fn run() -> Result {
             format!("only {} artifacts; has the format of cargo's messages changed?", shared.len()).into()
         );
     }
-    let members = command("cargo tree --locked --workspace --depth 0 --prefix none").read()?;
+    let members = command("cargo tree --locked --depth 0 --prefix none").read()?;
     let mut again = Vec::new();
     for member in members.lines().filter_map(|line| line.split_whitespace().next()) {
         for Artifact { package, features, .. } in build(&format!("-p {member}"))?.difference(&shared) {
             let usual: Vec<_> =
                 shared.iter().filter(|it| it.package == *package).map(|it| &it.features).collect();
+            let package = package.file_name().unwrap_or_default().display();
             again.push(if usual.contains(&features) {
                 format!("-p {member}: {package}, because of a dependency")
             } else {

@@ -41,6 +41,7 @@ pub(crate) fn scripts() -> Result {
     lint("shellcheck", &command("git grep -lE").args([shebang, "--", ".", ":!*.rs", ":!*.md"]).read()?)?;
     lint("ruff check --no-cache", &command(&format!("git ls-files *.py {PROGRAMS}")).read()?)?;
     lint("mypy --disallow-untyped-defs --scripts-are-modules --cache-dir target/tools/mypy", PROGRAMS)?;
+    lint("mypy --cache-dir target/tools/mypy", ".ci/api.py")?;
     let page = command("git ls-files kv/etcd/src/monitoring/ui/page/*.js").read()?;
     lint("eslint --config .ci/eslint.config.cjs --max-warnings 0", &page)?;
     let tsc = "tsc --allowJs --checkJs --strict --noEmit --target es2022 --module es2022";

@@ -2,23 +2,36 @@
 //!
 //! A task never skips anything: it installs the tool that it needs, or fails.
 
+mod api;
+mod budget;
+mod cargo;
 mod ci;
 mod clients;
+mod declared;
 mod features;
+mod generated;
 mod lints;
 mod planted;
+mod records;
 mod releases;
+mod runner;
+mod searches;
 mod shell;
 mod simulator;
 mod smoke;
+mod stopwatch;
 mod suites;
 mod tidy;
+mod tier;
+mod tier_check;
 mod tools;
 
 use std::process::ExitCode;
 
 use ci::Priority::{self, Idle, Normal};
+use runner::Suite;
 use shell::Result;
+use tier::Tier;
 
 /// A command of `cargo xtask`.
 struct Task {
@@ -30,6 +43,8 @@ struct Task {
 enum Action {
     Plain(fn() -> Result),
     WithArguments(fn(&[String]) -> Result),
+    /// Its arguments select tests by name.
+    Suite(&'static Suite),
 }
 
 const fn task(name: &'static str, run: fn() -> Result, about: &'static str) -> Task {
@@ -40,115 +55,167 @@ const fn task_with(name: &'static str, run: fn(&[String]) -> Result, about: &'st
     Task { name, about, run: Action::WithArguments(run) }
 }
 
-/// What `cargo xtask ci` runs: the stages one after the other, and the lanes of a stage side by side.
-const CI: &[&[(Priority, &[Task])]] = &[
-    &[(Normal, QUICK)],
-    &[(Normal, SIMULATOR_BUILD), (Idle, NORMAL_BUILD), (Normal, TOOLS)],
-    &[(Normal, REAL_TIME), (Idle, LINTS), (Idle, SIMULATIONS)],
+const fn suite(name: &'static str, suite: &'static Suite, about: &'static str) -> Task {
+    Task { name, about, run: Action::Suite(suite) }
+}
+
+/// The stages run one after the other, and the lanes of a stage side by side. A lane names its steps.
+type Schedule = &'static [&'static [(Priority, &'static str)]];
+
+/// Tests with real timeouts have the only normal lane of their stage, so nothing competes with them for a core. The idle lanes use the
+/// cores while those tests sleep, and replace no program that a test runs.
+const CI: Schedule = &[
+    &[(Normal, "format tidy")],
+    &[(Normal, "build features releases"), (Normal, "tools")],
+    // These tests can take both cores for many minutes. So only builds, which have no timeouts, run beside them.
+    &[(Normal, "processes units bug-tests"), (Idle, "sim-build"), (Idle, "go")],
+    &[
+        (Normal, "test page smoke library upgrade helm clients takeover robustness etcd-e2e"),
+        (Idle, "sweeps bug-plans"),
+        (Idle, "scripts sim-units sim-lint lint docs api generated"),
+    ],
+    &[(Normal, "tiers budget")],
 ];
 
-const QUICK: &[Task] = &[
+/// `test` now uses the unoptimised simulator, as on a newcomer's machine. The others have more cases, or older releases.
+const FULL: Schedule = &[&[(Normal, "test units sweeps processes upgrade api library robustness budget")]];
+
+static TASKS: &[Task] = &[
     task("format", lints::format, "rustfmt has nothing to change"),
     task("tidy", tidy::run, "the rules that neither the compiler nor clippy knows"),
-];
-
-// The two builds have separate directories. The simulator's often uses only one core, so the other one fills its gaps.
-const NORMAL_BUILD: &[Task] = &[
+    task("build", suites::build, "build the tests"),
+    task("sim-build", suites::build_simulator, "build the optimised simulator"),
     task("features", features::run, "`cargo test -p CRATE` compiles no dependency again"),
-    task("releases", releases::build, "build the releases' programs from the git history"),
-];
-
-const SIMULATOR_BUILD: &[Task] = &[task("sim-tests", simulator::tests, "the tests of the simulator itself")];
-
-const TOOLS: &[Task] = &[task("tools", tools::install_all, "install the programs that the steps need")];
-
-// These two lanes can wait, and replace no program that a test runs. So they use the cores while the tests sleep.
-const LINTS: &[Task] = &[
-    task("lint", lints::clippy, "clippy, and the core of Raft compiles alone"),
-    task("docs", lints::docs, "rustdoc has no warnings"),
-    task("api", releases::api, "the public Rust items of the releases are intact"),
-    task("outside", suites::outside, "a crate outside the workspace compiles, also for the simulator"),
-];
-
-const SIMULATIONS: &[Task] = &[
-    task("sim-lint", simulator::clippy, "clippy on the simulator's build"),
-    task("scripts", lints::scripts, "lint shell, Python and JavaScript"),
-    task("go", clients::lint, "gofmt and go vet"),
-    task("modes", simulator::modes, "fixed seeds pass in the modes that `cargo test` leaves out"),
-    task("bug-plans", planted::plans, "each planted bug is shown by its plan"),
-    task("determinism", simulator::determinism, "a seed gives the same run in two processes"),
-];
-
-/// These have real timeouts, so nothing else competes with them for a core.
-const REAL_TIME: &[Task] = &[
+    task("releases", releases::build, "build the newest release's program from the git history"),
+    task("tools", tools::install_all, "install the programs that the steps need"),
     task_with("test", suites::test, "[ARGUMENT..]: `cargo test`, where a skip is a failure"),
+    suite(
+        "units",
+        &suites::DEFAULT,
+        "[FILTER..]: the targets of `cargo test`, with more cases and their slow tests",
+    ),
+    suite("processes", &suites::PROCESSES, "[FILTER..]: the program, as real processes"),
+    suite("upgrade", &suites::UPGRADE, "[FILTER..]: rolling upgrades from the newest release"),
+    suite("helm", &suites::HELM, "[FILTER..]: the Helm chart, on a real kube-apiserver"),
+    suite(
+        "library",
+        &suites::LIBRARY,
+        "[FILTER..]: the tutorial word for word, and services that upgrade, heal and recover",
+    ),
+    suite(
+        "sweeps",
+        &suites::SWEEPS,
+        "[FILTER..]: fixed seeds in every mode, determinism, and the simulator's tools",
+    ),
+    suite("sim-units", &suites::SIMULATOR_UNITS, "[FILTER..]: the unit tests in the simulator's build"),
+    task_with("bug-tests", planted::tests, "[ID..]: each planted bug is shown by its tests"),
+    task("bug-plans", planted::plans, "each planted bug is shown by its plan"),
     task("smoke", smoke::run, "the README's cluster, commands and client"),
     task("page", simulator::page, "the page of a failing run, in a browser"),
-    task_with("bug-tests", planted::tests, "[ID..]: each planted bug is shown by its tests"),
-    task_with("upgrade", releases::upgrade, "[FILTER]: rolling upgrades from the releases"),
-    task_with("helm", suites::helm, "[FILTER]: the Helm chart, on a real kube-apiserver"),
-    task_with("clients", clients::suites, "[go|python|java|kubernetes ..]: etcd's clients; CI runs go"),
+    task_with(
+        "clients",
+        clients::suites,
+        "[go|python|java|kubernetes ..]: etcd's clients; without names, a short round of each",
+    ),
     task_with(
         "takeover",
         clients::takeover,
         "[full]: move from a real etcd and back, as docs/moving.md says",
     ),
     task_with("robustness", clients::robustness, "[ROUNDS [FLAG..]]: etcd's robustness suite"),
-    task(
-        "library",
-        suites::library,
-        "the tutorial word for word, and services that upgrade, heal and recover",
+    task_with(
+        "etcd-e2e",
+        clients::etcd_e2e,
+        "[SUITE [REGEX]]: etcd's end-to-end tests; without a suite, a few",
     ),
-];
-
-const NOT_IN_CI: &[Task] = &[
+    task("lint", lints::clippy, "clippy, and the core of Raft compiles alone"),
+    task("sim-lint", simulator::clippy, "clippy on the simulator's build"),
+    task("docs", lints::docs, "rustdoc has no warnings"),
+    task("api", api::check, "the public Rust items of the releases are intact"),
+    task("generated", generated::check, "the checked-in code matches the gRPC definitions"),
+    task("scripts", lints::scripts, "lint shell, Python and JavaScript"),
+    task("go", clients::lint_and_build, "gofmt and go vet, and build the suites in Go"),
+    task("tiers", || tier_check::run(suites_of), "every test is in a tier that runs"),
+    task_with("budget", check_budget, "[write]: the work of the tests is within .ci/budget.txt"),
     task("fix", lints::fix, "format, and apply clippy's suggestions"),
+    task("generate", generated::rewrite, "rewrite the code for the gRPC definitions"),
     task_with("planted", planted::run, "[ID..]: bug-tests and, without ids, bug-plans"),
     task("golden", suites::golden, "rewrite the expected output of the core's scripted tests"),
-    task_with("service", releases::service, "[FILTER]: upgrade a service outside the workspace"),
-    task_with("etcd-e2e", clients::etcd_e2e, "[SUITE [REGEX]]: etcd's end-to-end tests"),
     task("macos", lints::macos, "raftkv-raft compiles for macOS"),
-    task_with("soak", suites::soak, "[SEEDS]: new seeds and the long forms of the random tests, for hours"),
-    task_with("fuzz", suites::fuzz, "[SECONDS [TARGET..]]: fuzz each target; needs nightly Rust"),
+    task_with("soak", searches::soak, "[SEEDS]: new seeds and the long forms of the random tests, for hours"),
+    task_with("fuzz", searches::fuzz, "[SECONDS [TARGET..]]: fuzz each target; needs nightly Rust"),
 ];
 
-fn steps() -> impl Iterator<Item = &'static Task> {
-    CI.iter().copied().flatten().flat_map(|(_, tasks)| *tasks)
+fn schedule(tier: Tier) -> Schedule {
+    if tier == Tier::Full { FULL } else { CI }
+}
+
+fn steps(tier: Tier) -> Vec<&'static str> {
+    schedule(tier).iter().copied().flatten().flat_map(|(_, steps)| steps.split(' ')).collect()
+}
+
+fn suites_of(tier: Tier) -> Vec<&'static Suite> {
+    let suite = |task: &Task| match task.run {
+        Action::Suite(suite) if steps(tier).contains(&task.name) => Some(suite),
+        _ => None,
+    };
+    TASKS.iter().filter_map(suite).collect()
+}
+
+fn check_budget(arguments: &[String]) -> Result {
+    let tier = Tier::of_this_task();
+    let mut counted = steps(tier);
+    let is_suite = |step| find(step).is_ok_and(|task| matches!(task.run, Action::Suite(_)));
+    counted.retain(|step| is_suite(step) || ["test", "bug-plans"].contains(step));
+    budget::run(arguments, &suites_of(tier), &counted)
 }
 
 fn find(name: &str) -> Result<&'static Task> {
-    let found = steps().chain(NOT_IN_CI).find(|task| task.name == name);
+    let found = TASKS.iter().find(|task| task.name == name);
     Ok(found.ok_or_else(|| format!("there is no task `{name}`; `cargo xtask` lists them"))?)
 }
 
 fn usage() {
     let show = |task: &Task| println!("  {:<12} {}", task.name, task.about);
+    let is_in_ci = |task: &&Task| steps(Tier::Ci).contains(&task.name);
     println!("cargo xtask ci [TASK..]     runs all steps of CI, or these tasks, and prints their times");
+    println!(
+        "cargo xtask full [STEP..]   runs the long forms of these steps: {}",
+        steps(Tier::Full).join(" ")
+    );
     println!("cargo xtask TASK\n\nThe steps of CI:");
-    steps().for_each(show);
+    TASKS.iter().filter(is_in_ci).for_each(show);
     println!("\nOther tasks:");
-    NOT_IN_CI.iter().for_each(show);
+    TASKS.iter().filter(|task| !is_in_ci(task)).for_each(show);
+}
+
+/// Runs the whole schedule of a tier, or only the tasks with these names.
+fn run_tier(tier: Tier, names: &[String]) -> Result {
+    let lane = |&(priority, steps): &(Priority, &'static str)| ci::Lane {
+        steps: steps.split(' ').collect(),
+        priority,
+    };
+    let stages: Vec<ci::Stage> = if names.is_empty() {
+        schedule(tier).iter().map(|stage| stage.iter().map(lane).collect()).collect()
+    } else {
+        let steps = names.iter().map(|name| Ok(find(name)?.name)).collect::<Result<_>>()?;
+        vec![vec![ci::Lane { steps, priority: Normal }]]
+    };
+    ci::run(tier, &stages)
 }
 
 fn dispatch(name: &str, arguments: &[String]) -> Result {
     std::env::set_current_dir(shell::root())?;
-    if name == "ci" {
-        let lane = |&(priority, tasks): &(Priority, &[Task])| ci::Lane {
-            steps: tasks.iter().map(|task| task.name).collect(),
-            priority,
-        };
-        let stages: Vec<ci::Stage> = if arguments.is_empty() {
-            CI.iter().map(|stage| stage.iter().map(lane).collect()).collect()
-        } else {
-            let steps = arguments.iter().map(|name| Ok(find(name)?.name)).collect::<Result<_>>()?;
-            vec![vec![ci::Lane { steps, priority: Normal }]]
-        };
-        return ci::run(&stages);
+    match name {
+        "ci" => return run_tier(Tier::Ci, arguments),
+        "full" => return run_tier(Tier::Full, arguments),
+        _ => {}
     }
     match find(name)?.run {
         Action::Plain(run) if arguments.is_empty() => run(),
         Action::Plain(_) => Err("it takes no arguments; `cargo xtask ci A B` runs several tasks".into()),
         Action::WithArguments(run) => run(arguments),
+        Action::Suite(suite) => suite.run(arguments),
     }
 }
 

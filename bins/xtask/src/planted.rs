@@ -2,12 +2,17 @@
 //!
 //! Otherwise a passing test or simulation would prove nothing. `raftkv-sim mutants --saved` judges the plans.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use crate::shell::{Result, Run, between, command, program};
+use crate::records::{self, Passed};
+use crate::runner::{Test, in_parallel};
+use crate::shell::{Result, Run, command};
 use crate::simulator::{PATIENT, simulate};
+use crate::suites;
+
+/// A test that hangs does not show its bug, and must not use up the time of CI.
+const TEST_SECONDS_MAX: u64 = 300;
 
 /// The test that runs the scripts in `raft/testdata`.
 const SCRIPTS: (&str, &str) = ("the_output_of_each_script_is_as_expected", "raft/tests/golden.rs");
@@ -21,13 +26,6 @@ struct Citation<'a> {
     script: Option<&'a str>,
 }
 
-/// A test function, as its executable lists it.
-struct Test {
-    package: PathBuf,
-    executable: String,
-    name: String,
-}
-
 pub(crate) fn run(only: &[String]) -> Result {
     // With ids, only their tests run. `cargo sim mutants --saved --only ID` runs one plan.
     let tests = tests(only);
@@ -35,7 +33,7 @@ pub(crate) fn run(only: &[String]) -> Result {
 }
 
 pub(crate) fn plans() -> Result {
-    let mut of_types = command("cargo test --locked --no-fail-fast --test upgrade --test locks");
+    let mut of_types = command("cargo sim-test --locked --no-fail-fast --test upgrade --test locks");
     let results = [
         simulate("mutants --saved").run(),
         of_types.env("RAFTKV_SIM", format!("mutants --saved {PATIENT}")).run(),
@@ -47,14 +45,16 @@ pub(crate) fn plans() -> Result {
 /// The determinism check must find a network whose delays depend on a memory address.
 fn nondeterminism() -> Result {
     let mut check = simulate("determinism --seeds 0..1 --store memory");
-    match check.env("RAFTKV_MUTANT", "sim-address").attempt()? {
+    match check.env("RAFTKV_MUTANT", "sim-address").env_remove(records::COUNTS).attempt()? {
         (Some(1), output) if output.contains("the runs differ from event") => Ok(()),
         (_, output) => Err(format!("the determinism check did not find sim-address:\n{output}").into()),
     }
 }
 
 pub(crate) fn tests(only: &[String]) -> Result {
-    let (page, tests) = (std::fs::read_to_string("docs/planted-bugs.md")?, all_tests()?);
+    let page = std::fs::read_to_string("docs/planted-bugs.md")?;
+    let mut tests = suites::DEFAULT.tests()?;
+    tests.extend(suites::PROCESSES.tests()?);
     let mut cited: Vec<(&str, Citation<'_>)> = page.lines().flat_map(citations).collect();
     cited.retain(|(bug, _)| only.is_empty() || only.iter().any(|it| it == bug));
     if cited.is_empty() {
@@ -62,29 +62,33 @@ pub(crate) fn tests(only: &[String]) -> Result {
     }
     let mut bugs: BTreeMap<&Citation<'_>, Vec<&str>> = BTreeMap::new();
     cited.iter().for_each(|(bug, citation)| bugs.entry(citation).or_default().push(bug));
-    let queue = Mutex::new(bugs.into_iter());
-    let next = || queue.lock().ok()?.next();
-    let work =
-        || std::iter::from_fn(next).map(|(citation, bugs)| shown(&tests, citation, &bugs)).sum::<usize>();
-    // `cargo test` runs at least as many at a time.
-    let passed = std::thread::scope(|scope| {
-        let other = scope.spawn(work);
-        work() + other.join().unwrap_or(0)
+    let seen_passing = seen_passing()?;
+    let verdicts = in_parallel(&Vec::from_iter(bugs), 3, |(citation, bugs)| {
+        shown(&tests, &seen_passing, citation, bugs)
     });
+    let passed: usize = verdicts.into_iter().sum();
     let failed = cited.len() - passed;
     println!("tests: {passed} passed, {failed} failed");
     if failed == 0 { Ok(()) } else { Err(format!("{failed} tests do not show their bugs").into()) }
 }
 
+/// The tests that earlier steps of this run of CI have seen pass. They need no second run without a bug.
+fn seen_passing() -> Result<BTreeSet<String>> {
+    let Some(path) = std::env::var_os(records::PASSED) else { return Ok(BTreeSet::new()) };
+    Ok(Passed::read_all(path.into())?.into_iter().map(|passed| passed.test).collect())
+}
+
 /// How many of these bugs make a test fail that passes without them.
-fn shown(tests: &[Test], citation: &Citation<'_>, bugs: &[&str]) -> usize {
+fn shown(tests: &[Test], seen_passing: &BTreeSet<String>, citation: &Citation<'_>, bugs: &[&str]) -> usize {
     let expect =
         |bug: &str, text: &str, otherwise: &str| match outcome(find(tests, citation)?, citation, bug)? {
             output if output.contains(text) => Result::Ok(()),
             _ => Err(otherwise.into()),
         };
-    let passes =
-        expect("", " 1 passed;", "it does not pass without the bug").map_err(|error| error.to_string());
+    let passes = match find(tests, citation) {
+        Ok(test) if seen_passing.contains(&test.id()) => Ok(()),
+        _ => expect("", " 1 passed;", "it does not pass without the bug").map_err(|error| error.to_string()),
+    };
     let test = citation.script.unwrap_or(citation.function);
     let is_shown = |bug: &&&str| {
         let verdict =
@@ -118,27 +122,6 @@ fn citations(line: &str) -> Vec<(&str, Citation<'_>)> {
     cited.map(|text| (bug, parse(text))).collect()
 }
 
-fn all_tests() -> Result<Vec<Test>> {
-    let messages = command("cargo test --locked --no-run --message-format json-render-diagnostics").read()?;
-    let mut tests = Vec::new();
-    for message in messages.lines() {
-        let is_test = between(message, r#""profile":{"#, '}').is_some_and(|it| it.contains(r#""test":true"#));
-        let Some(executable) = between(message, r#""executable":""#, '"').filter(|_| is_test) else {
-            continue;
-        };
-        let package =
-            Path::new(between(message, r#""manifest_path":""#, '"').unwrap_or_default()).with_file_name("");
-        let list = program(executable).arg("--list").read()?;
-        let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
-        tests.extend(names.map(|name| Test {
-            package: package.clone(),
-            executable: executable.to_owned(),
-            name: name.to_owned(),
-        }));
-    }
-    Ok(tests)
-}
-
 /// Tests in different modules may have the same name. Then the name of the file decides.
 fn find<'a>(tests: &'a [Test], Citation { function, file, script }: &Citation<'_>) -> Result<&'a Test> {
     if !std::fs::read_to_string(file).unwrap_or_default().contains(&format!("fn {function}(")) {
@@ -147,8 +130,7 @@ fn find<'a>(tests: &'a [Test], Citation { function, file, script }: &Citation<'_
     if script.is_some_and(|script| !Path::new("raft/testdata").join(script).is_file()) {
         return Err("there is no such script".into());
     }
-    let mut found: Vec<&Test> =
-        tests.iter().filter(|test| test.name.rsplit("::").next() == Some(function)).collect();
+    let mut found: Vec<&Test> = tests.iter().filter(|test| test.function() == *function).collect();
     if found.len() > 1 {
         found.retain(|test| {
             test.name.split("::").any(|module| Path::new(file).file_stem() == Some(module.as_ref()))
@@ -162,19 +144,20 @@ fn find<'a>(tests: &'a [Test], Citation { function, file, script }: &Citation<'_
 
 /// Runs one test with a bug, and returns what the test harness prints.
 fn outcome(test: &Test, citation: &Citation<'_>, bug: &str) -> Result<String> {
-    // A test that hangs does not show its bug, and must not use up the time of CI.
-    let mut command = command("timeout --kill-after 10 300");
-    command
-        .arg(&test.executable)
-        .args(["--exact", &test.name])
-        .current_dir(&test.package)
-        .env("RAFTKV_MUTANT", bug);
+    let (stopwatch, mut command) = test.command(TEST_SECONDS_MAX);
+    // A test that fails stops anywhere, so its work cannot be counted.
+    command.env("RAFTKV_MUTANT", bug).env_remove(records::COUNTS);
     // Nobody reads the backtrace.
     command.env("RUST_BACKTRACE", "0");
     // Otherwise proptest saves the failing case in the checkout, and shrinks it for nobody.
     command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
     command.envs(citation.script.map(|script| ("RAFTKV_SCRIPT", script)));
-    Ok(String::from_utf8_lossy(&command.output()?.stdout).into_owned())
+    let output = command.output()?;
+    let times = stopwatch.stop();
+    if times.seconds >= 10.0 {
+        println!("{:>6.1} s {:>6.1} CPU s  {} with {bug:?}", times.seconds, times.cpu_seconds, test.id());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

@@ -34,10 +34,10 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
             command.env_remove(name);
         }
     }
-    // Incremental builds only pay off the second time, and a panic names its line without line tables. Optimising a crate in
-    // one piece takes less CPU time. A developer's build must stay as it is, to be shared.
+    // Incremental builds only pay off the second time. Optimising a crate in one piece takes less CPU time.
+    // A developer's build must stay as it is, to be shared.
     if std::env::var("CI").is_ok_and(|value| value == "true") {
-        command.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
+        command.env("CARGO_INCREMENTAL", "0");
         command.env("CARGO_PROFILE_SIM_CODEGEN_UNITS", "1");
     }
     command
@@ -45,7 +45,7 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
 
 /// Builds the program as the tests do, and returns its path. `cargo build` would compile its dependencies with other features.
 pub(crate) fn raftkv() -> Result<PathBuf> {
-    command("cargo test --locked --no-run --test processes").run()?;
+    command("cargo test --locked --no-run --test three_nodes").run()?;
     Ok(root().join("target/debug/raftkv"))
 }
 

@@ -72,7 +72,7 @@ fn expect(command: &mut Command, last_line: &str) -> Result {
 pub(crate) fn run() -> Result {
     shell::raftkv()?;
     // Examples have the dependencies of tests, so `cargo test` has built this one.
-    command("cargo build --locked --workspace --example hello").run()?;
+    command("cargo build --locked --example hello").run()?;
     let dir = fresh_dir("target/smoke")?;
     let cluster = Cluster::start(&dir)?;
     cluster.put("greeting", "hello")?;

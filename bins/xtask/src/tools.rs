@@ -10,10 +10,12 @@ pub(crate) fn install_all() -> Result {
     let results = [
         browser(),
         python(),
+        maven(),
+        iproute(),
         linters().map(drop),
         kubernetes().map(drop),
         etcd().map(drop),
-        go("go").map(drop),
+        go_modules(),
     ];
     let errors: Vec<_> = results.into_iter().filter_map(|it| Some(it.err()?.to_string())).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n").into()) }
@@ -24,7 +26,19 @@ pub(crate) fn browser() -> Result {
 }
 
 pub(crate) fn python() -> Result {
-    debian("python3", "python3")
+    // Debian has virtual environments in a package of their own.
+    if command("python3 -m ensurepip --version").read().is_ok() {
+        return Ok(());
+    }
+    apt_install("Python 3 with venv", "python3 python3-venv")
+}
+
+pub(crate) fn maven() -> Result {
+    debian("mvn", "maven default-jdk-headless")
+}
+
+pub(crate) fn iproute() -> Result {
+    debian("ip", "iproute2")
 }
 
 /// The directory with the linters for shell, Python and JavaScript.
@@ -45,11 +59,21 @@ pub(crate) fn etcd() -> Result<PathBuf> {
     conda("etcd", "etcd=3.4.16")
 }
 
+/// In an idle lane, a download can wait so long for a core that it times out.
+fn go_modules() -> Result {
+    go("go -C bins/tests/clients/go mod download")?.run()?;
+    go("go -C bins/tests/robustness mod download")?.run()?;
+    go("bins/tests/etcd-e2e/build target/etcd-e2e download")?.run()
+}
+
 /// A command that finds `go` and `gofmt`. Go downloads the modules by itself.
 pub(crate) fn go(line: &str) -> Result<Command> {
     let dir = find("go").map_or_else(|| conda("go", "go-nocgo=1.26.3"), Ok)?;
     let mut command = command(line);
     command.path_from(&dir).env("CGO_ENABLED", "0");
+    // The suites take far longer to compile than to run. So there is no inlining and no debug information, and the compiler
+    // collects its garbage less often.
+    command.env("GOFLAGS", "'-gcflags=all=-l -dwarf=false' -ldflags=-w").env("GOGC", "400");
     Ok(command)
 }
 
@@ -67,9 +91,10 @@ fn lock() -> Result<File> {
 }
 
 fn debian(program: &str, packages: &str) -> Result {
-    if find(program).is_some() {
-        return Ok(());
-    }
+    if find(program).is_some() { Ok(()) } else { apt_install(program, packages) }
+}
+
+fn apt_install(program: &str, packages: &str) -> Result {
     let (_lock, install) = (lock()?, format!("apt-get install --yes --no-install-recommends {packages}"));
     if find("apt-get").is_none() || command("id -u").read()?.trim() != "0" {
         return Err(format!("{program} is missing; on Debian, run as root: {install}").into());

@@ -407,6 +407,7 @@ mod tests {
     /// A store that shrinks while it is written to. Without pauses, sled blocks after a few rounds.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a writer that blocks must not block the test")]
+    #[ignore = "ci tier"]
     fn a_store_that_shrinks_does_not_block_its_writer() {
         let root = tempfile::tempdir().unwrap();
         let options = SledOptions { segment_bytes: 64 << 10, ..SledOptions::new(root.path()) };

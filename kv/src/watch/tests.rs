@@ -182,6 +182,7 @@ fn events_of_a_transaction_keep_the_order_of_its_operations() {
 
 /// Otherwise the member would do nothing else for so long that it loses its office as leader.
 #[test]
+#[ignore = "ci tier"]
 fn the_worker_finds_the_events_of_a_revision_with_very_many_changes() {
     run(async {
         let mut member = Member::new(64 << 20);
@@ -393,6 +394,7 @@ impl Checked {
 /// Applies random commands on two members, one of which falls behind and gets snapshots. All watchers must see exactly
 /// the changes that the commands made, or end because their history was compacted.
 #[test]
+#[ignore = "ci tier"]
 fn watchers_see_every_change_once_and_in_order() {
     let complete: usize = (1..=25).map(|seed| run(random_run(seed))).sum();
     assert!(complete > 50, "{complete}");

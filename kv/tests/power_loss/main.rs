@@ -191,6 +191,7 @@ fn draw_loss(disk: &DiskModel, random: &mut Random) -> Loss {
 
 // A call that the recorder does not see would look like a change that cannot be lost.
 #[test]
+#[ignore = "ci tier"]
 fn the_recorder_sees_every_change() {
     let _alone = alone();
     for seed in 0..6 {
@@ -209,7 +210,7 @@ fn the_recorder_sees_every_change() {
 #[test]
 fn with_all_measures_every_image_opens_with_the_right_state() {
     let _alone = alone();
-    let images = number("RAFTKV_POWER_LOSS_IMAGES", 1_000);
+    let images = number("RAFTKV_POWER_LOSS_IMAGES", testkit::cases(120, 600, 2_000));
     let tally = Harness::search(Omitted::Nothing, images, 5, number("RAFTKV_POWER_LOSS_SEED", 1_000));
     println!("{} images, {} of them of a recovery", tally.images, tally.in_recovery);
     assert!(tally.failures.is_empty(), "{} images: {:#?}", tally.images, tally.failures);
@@ -220,13 +221,19 @@ fn with_all_measures_every_image_opens_with_the_right_state() {
 fn value_files_survive_every_loss_of_power() {
     let _alone = alone();
     let first_seed = script::SEED_WITH_VALUE_FILES + number("RAFTKV_POWER_LOSS_SEED", 0);
-    let tally = Harness::search(Omitted::Nothing, number("RAFTKV_POWER_LOSS_IMAGES", 600), 5, first_seed);
+    let tally = Harness::search(
+        Omitted::Nothing,
+        number("RAFTKV_POWER_LOSS_IMAGES", testkit::cases(60, 600, 1_200)),
+        5,
+        first_seed,
+    );
     assert!(tally.failures.is_empty(), "{} images: {:#?}", tally.images, tally.failures);
     let (_, _, events) = Run::record(script::SEED_WITH_VALUE_FILES, Omitted::Nothing);
     assert!(events.iter().any(|event| format!("{event:?}").contains(".values")), "no value file was written");
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_saved_index_survives_every_loss_of_power() {
     let _alone = alone();
     let is_saved =
@@ -244,9 +251,10 @@ fn a_saved_index_survives_every_loss_of_power() {
 
 // The process is killed between a write and its sync. The next one finds the write, and must not lose it any more.
 #[test]
+#[ignore = "ci tier"]
 fn a_state_that_a_start_has_found_is_durable() {
     let _alone = alone();
-    for seed in 0..4 {
+    for seed in 0..testkit::cases(1, 2, 4) {
         let (run, mut disk, events) = Run::record(seed, Omitted::Nothing);
         for (call, event) in events.iter().enumerate() {
             if matches!(event, Event::Sync { .. }) && !disk.pending().is_empty() {
@@ -271,6 +279,7 @@ fn a_state_that_a_start_has_found_is_durable() {
 // than the 30,000 images that fit into a normal run: a rename must be lost, a removal must not be, and the store's log
 // must have been reused since. So only a run with `RAFTKV_POWER_LOSS_IMAGES_WITHOUT` looks for it.
 #[test]
+#[ignore = "ci tier"]
 fn without_any_single_measure_some_image_fails() {
     let _alone = alone();
     let long = std::env::var_os("RAFTKV_POWER_LOSS_IMAGES_WITHOUT").is_some();

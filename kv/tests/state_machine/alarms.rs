@@ -32,6 +32,7 @@ fn an_alarm_refuses_everything_that_needs_space_until_it_is_cleared() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn any_number_of_alarms_survives_a_restart() {
     let mut node = TestNode::new(Kind::Sled);
     for member in 0..3_000 {

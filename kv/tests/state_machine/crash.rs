@@ -560,6 +560,7 @@ fn a_copy_made_after_a_flush_can_be_opened() {
 // While one thread writes two keys in each transaction, compacts and takes checkpoints, readers always see equal
 // values in both keys, and their revision never goes back.
 #[test]
+#[ignore = "ci tier"]
 fn readers_never_see_part_of_a_transaction() {
     for kind in KINDS {
         let mut node = TestNode::new(kind);

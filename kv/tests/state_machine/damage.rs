@@ -77,6 +77,7 @@ fn file(dir: &Path) -> std::fs::File {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_store_with_a_damaged_file_is_rebuilt() {
     // sled scans each part of its file only at the first start after it was written.
     for (was_restarted, has_index) in [(false, false), (false, true), (true, false), (true, true)] {

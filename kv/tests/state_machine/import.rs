@@ -78,6 +78,7 @@ fn an_empty_member_writes_the_values_once() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_member_that_is_behind_writes_only_the_new_values() {
     for chunk_bytes in [3, 1_000, 1 << 20] {
         let (mut from, mut to) = members();
@@ -126,6 +127,7 @@ fn the_files_of_a_wrong_state_are_not_used() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn members_with_any_files_get_the_same_state() {
     for seed in 0..12 {
         let mut random = SplitMix64::new(seed);

@@ -373,7 +373,7 @@ fn run(kind: Kind, steps: &[Step]) {
     }
 }
 
-fn cases(default: u32) -> ProptestConfig {
+fn config(default: u32) -> ProptestConfig {
     let mut config = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
     if std::env::var_os("PROPTEST_CASES").is_none() {
         config.cases = default;
@@ -382,7 +382,7 @@ fn cases(default: u32) -> ProptestConfig {
 }
 
 proptest! {
-    #![proptest_config(cases(200))]
+    #![proptest_config(config(testkit::cases(30, 200, 1_000)))]
     #[test]
     fn memory_store_matches_the_reference(steps in prop::collection::vec(step(), 1..40)) {
         run(Kind::Memory, &steps);
@@ -390,7 +390,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(cases(24))]
+    #![proptest_config(config(testkit::cases(8, 24, 100)))]
     #[test]
     fn sled_matches_the_reference(steps in prop::collection::vec(step(), 1..40)) {
         run(Kind::Sled, &steps);

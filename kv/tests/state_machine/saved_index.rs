@@ -44,6 +44,7 @@ fn restart(node: &mut TestNode) -> bool {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_start_adds_the_later_blocks_to_the_saved_index() {
     for kind in KINDS {
         let mut node = node(kind, "1");

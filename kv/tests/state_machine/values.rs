@@ -164,6 +164,7 @@ fn a_crash_at_any_point_of_writing_files_is_safe() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_crash_at_any_point_of_rewriting_files_is_safe() {
     crash_everywhere(half_dead, |node| node.clean_up(usize::MAX).is_ok());
 }

@@ -210,6 +210,7 @@ async fn no_cluster_forms_until_all_listed_members_are_up() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn one_cluster_forms_despite_a_crash_at_any_disk_call() {
     for unsynced in [Unsynced::Lost, Unsynced::Kept] {
         for victim in 0..3 {
@@ -341,6 +342,7 @@ async fn members_restored_from_one_backup_form_one_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn no_cluster_forms_if_members_were_restored_from_different_backups() {
     for other in [None, origin(8)] {
         for odd in 1..=3 {

@@ -192,6 +192,7 @@ async fn a_promise_counts_from_the_request_not_from_the_last_tick() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_blocked_state_machine_does_not_fill_the_memory() {
     let mut cluster = Cluster::new(3);
     cluster.start(&[1, 2, 3]).await;

@@ -40,6 +40,7 @@ fn lose_snapshots(cluster: &Cluster, id: NodeId) {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_lost_state_comes_from_another_member() {
     let mut cluster = with_short_logs(3).await;
     let lost = NodeId(2);
@@ -52,6 +53,7 @@ async fn a_lost_state_comes_from_another_member() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn all_members_keep_the_log_for_an_absent_one() {
     let mut cluster = Cluster::new(3);
     cluster.start_with(&[1, 2, 3], |options| options.keep_log_ticks = 60_000).await;
@@ -73,6 +75,7 @@ async fn all_members_keep_the_log_for_an_absent_one() {
 
 // The third node is the only one that can send a snapshot. It can do so without being the leader.
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn two_of_three_get_their_state_from_the_third_without_a_leader() {
     let mut cluster = with_short_logs(3).await;
     for lost in [NodeId(1), NodeId(3)] {
@@ -87,6 +90,7 @@ async fn two_of_three_get_their_state_from_the_third_without_a_leader() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_node_with_a_damaged_snapshot_asks_another_member() {
     let mut cluster = with_short_logs(3).await;
     let lost = NodeId(3);
@@ -118,6 +122,7 @@ async fn a_single_member_keeps_its_damaged_snapshot_and_stops() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_node_that_waits_for_a_state_stops_if_it_was_removed() {
     let mut cluster = with_short_logs(3).await;
     let lost = NodeId(2);
@@ -135,6 +140,7 @@ async fn a_node_that_waits_for_a_state_stops_if_it_was_removed() {
 
 // The received state has a later term and index than anything in the node's log.
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_fetched_state_newer_than_the_log_survives_a_restart() {
     let mut cluster = with_short_logs(3).await;
     let lost = NodeId(2);
@@ -255,6 +261,7 @@ async fn the_only_voter_does_not_drop_entries_after_damage() {
 
 // The log may contain acknowledged entries that the others lack. Only the state comes from another member.
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn the_log_after_a_fetched_state_is_kept() {
     let mut cluster = with_short_logs(3).await;
     let (lost, helper) = (NodeId(1), NodeId(2));
@@ -295,6 +302,7 @@ async fn a_single_node_without_its_state_does_not_start() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn an_intact_snapshot_replaces_a_damaged_segment_if_the_state_is_lost() {
     for is_intact in [true, false] {
         let (mut cluster, id) = (Cluster::new(1), NodeId(1));

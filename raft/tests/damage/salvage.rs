@@ -38,6 +38,7 @@ fn three_terms() -> Vec<Entry> {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_flipped_bit_costs_at_most_its_own_entry() {
     let all = three_terms();
     let member = Member::with(&all);

@@ -8,11 +8,13 @@ mod model;
 use model::{Limits, explore, fixed, replacing};
 
 #[test]
+#[ignore = "ci tier"]
 fn two_nodes_with_a_crash() {
     explore(fixed(2, 2, Limits { campaigns: 1, heartbeats: 1, crashes: 1 }));
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn two_nodes_two_elections() {
     explore(fixed(2, 2, Limits { campaigns: 2, heartbeats: 0, crashes: 1 }));
 }
@@ -28,6 +30,7 @@ fn a_follower_is_replaced() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn the_leader_is_replaced() {
     explore(replacing(1, Limits { campaigns: 1, heartbeats: 0, crashes: 1 }));
 }

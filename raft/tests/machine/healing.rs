@@ -61,6 +61,7 @@ async fn a_wrong_list_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn each_restore_onto_a_new_volume_has_higher_indexes() {
     let cluster = Cluster::of::<1>();
     let (dir, backup) = (cluster.dir.path().join("1"), cluster.dir.path().join("backup"));

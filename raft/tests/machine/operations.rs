@@ -141,6 +141,7 @@ async fn changes_tell_a_replay_from_news() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
 async fn a_slow_receiver_gets_the_state_instead() {
     let cluster = Cluster::of::<1>();
     let node = Node::start(Options::new(1, cluster.dir.path(), cluster.members.clone())).await.unwrap();

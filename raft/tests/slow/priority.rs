@@ -32,6 +32,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn the_highest_priority_leads_and_stays() {
     for seed in 0..SEEDS {
         let mut cluster = Cluster::new(seed, &[FAST; 3], 1);
@@ -47,6 +48,7 @@ fn the_highest_priority_leads_and_stays() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn the_next_priority_follows_a_silent_leader() {
     for seed in 0..SEEDS {
         let mut cluster = Cluster::with_priorities(seed, &[3, 1, 1, 2, 1]);
@@ -58,6 +60,7 @@ fn the_next_priority_follows_a_silent_leader() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn two_sites_and_a_third_vote_lose_either_site() {
     for seed in 0..SEEDS {
         let mut cluster = Cluster::with_priorities(seed, &[3, 3, 2, 2, 0]);
@@ -124,6 +127,7 @@ fn a_member_that_does_not_keep_up_gets_no_leadership() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_flapping_member_does_not_make_the_leadership_flap() {
     let mut cluster = Cluster::with_priorities(1, &[2, 1, 1]);
     cluster.write_for(15 * TIMEOUT);
@@ -142,6 +146,7 @@ fn a_flapping_member_does_not_make_the_leadership_flap() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_preferred_voter_that_reaches_only_the_leader_is_asked_ever_more_rarely() {
     let mut cluster = Cluster::with_priorities(1, &[3, 2, 1, 1, 1]);
     cluster.cut_links = [3, 4, 5].map(|other| (NodeId(1), NodeId(other))).into();

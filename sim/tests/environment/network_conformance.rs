@@ -299,6 +299,7 @@ fn compare(found: &str) {
 
 #[cfg(not(madsim))]
 #[test]
+#[ignore = "ci tier"]
 fn real_tcp_gives_the_expected_results() {
     use raft::clock::RealClock;
     use raft::net::RealNet;

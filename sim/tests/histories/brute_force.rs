@@ -135,7 +135,8 @@ fn text_of(history: &History) -> String {
 
 /// The number of histories to try. `RAFTKV_CHECKER_ROUNDS` overrides it.
 fn rounds() -> u64 {
-    std::env::var("RAFTKV_CHECKER_ROUNDS").map_or(20_000, |rounds| rounds.parse().unwrap())
+    std::env::var("RAFTKV_CHECKER_ROUNDS")
+        .map_or(testkit::cases(2_000, 20_000, 100_000), |rounds| rounds.parse().unwrap())
 }
 
 /// Checks `history` with both checkers. Returns whether it is linearizable.
@@ -152,8 +153,9 @@ fn agreed(seed: u64, history: &History) -> bool {
 
 #[test]
 fn finds_the_same_results_as_brute_force() {
+    let rounds = rounds();
     let mut legal = 0;
-    for seed in 0..rounds() {
+    for seed in 0..rounds {
         let mut random = Random::new(seed);
         let Generated { history, positions, faulty } = tiny(&mut random).generate(random.next_u64());
         let truth = agreed(seed, &history);
@@ -164,17 +166,18 @@ fn finds_the_same_results_as_brute_force() {
         assert!(truth || witness.is_err(), "seed {seed}: the witness passes\n{}", text_of(&history));
         legal += u64::from(truth);
     }
-    let illegal = rounds() - legal;
+    let illegal = rounds - legal;
     eprintln!("{legal} linearizable, {illegal} not");
-    assert!(legal > rounds() / 10 && illegal > rounds() / 10, "{legal} linearizable, {illegal} not");
+    assert!(legal > rounds / 10 && illegal > rounds / 10, "{legal} linearizable, {illegal} not");
 }
 
 #[test]
 fn finds_the_same_results_as_brute_force_for_random_answers() {
-    let legal: u64 = (0..rounds()).map(|seed| u64::from(agreed(seed, &chaos(&mut Random::new(seed))))).sum();
-    let illegal = rounds() - legal;
+    let rounds = rounds();
+    let legal: u64 = (0..rounds).map(|seed| u64::from(agreed(seed, &chaos(&mut Random::new(seed))))).sum();
+    let illegal = rounds - legal;
     eprintln!("{legal} linearizable, {illegal} not");
-    assert!(legal > rounds() / 10 && illegal > rounds() / 10, "{legal} linearizable, {illegal} not");
+    assert!(legal > rounds / 10 && illegal > rounds / 10, "{legal} linearizable, {illegal} not");
 }
 
 /// Whether a history has a valid order if only the answers in `known` are considered.
@@ -191,8 +194,9 @@ fn has_order_of(history: &History, known: &[usize]) -> bool {
 
 #[test]
 fn counterexamples_are_minimal() {
+    let rounds = rounds();
     let mut found = 0;
-    for seed in 0..rounds() / 6 {
+    for seed in 0..rounds / 6 {
         let history = chaos(&mut Random::new(seed));
         let Verdict::NotLinearizable(counterexample) = check(&history, STEPS_MAX) else { continue };
         found += 1;
@@ -203,7 +207,7 @@ fn counterexamples_are_minimal() {
             assert!(has_order_of(&history, &fewer), "seed {seed}: #{omitted} can be omitted: {text}");
         }
     }
-    assert!(found > rounds() / 30, "{found} counterexamples");
+    assert!(found > rounds / 30, "{found} counterexamples");
 }
 
 /// Checks a history with a step limit, so that a slower search makes the test fail.
@@ -245,6 +249,7 @@ fn ten_clients_on_ten_keys_take_few_steps() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn many_unknown_writes_take_few_steps() {
     let shape = Shape { info_permille: 300, ..shape(1_000, 10, 2, [5, 3, 0, 1, 0]) };
     decides_with_faults(&shape, &[Fault::Garbage], 1_000.0);

@@ -8,11 +8,10 @@ use crate::nodes::harness::{assert_holds, read_back, run_node};
 
 const ITEMS: u64 = 20;
 
-/// How many random selections of surviving unsynced changes are tried for each crash.
-const POWER_LOSSES: u64 = 3;
-
 #[test]
 fn acknowledged_items_survive_a_crash_between_any_two_disk_calls() {
+    // How many random selections of surviving unsynced changes are tried for each crash.
+    let power_losses = testkit::cases(1, 3, 10);
     let mut crashes = 0;
     for k in 0.. {
         let disk = SimDisk::new(k);
@@ -23,7 +22,7 @@ fn acknowledged_items_survive_a_crash_between_any_two_disk_calls() {
             break;
         }
         crashes += 1;
-        for loss_seed in 0..POWER_LOSSES {
+        for loss_seed in 0..power_losses {
             let context = format!("crash after call {k}, power loss {loss_seed}");
             let image = disk.power_loss_image(loss_seed);
             assert_holds(&read_back(&image, &context), &run.acknowledged, ITEMS, &context);
@@ -34,6 +33,7 @@ fn acknowledged_items_survive_a_crash_between_any_two_disk_calls() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn acknowledged_items_survive_a_crash_during_recovery() {
     let mut crashes = 0;
     // The first run ends at many different points: in a checkpoint, in a snapshot or between segments.

@@ -89,6 +89,7 @@ fn fail(disk: &SimDisk, k: u64, from: u64, held: &[u64], seen: &mut BTreeMap<(&s
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_failed_disk_call_stops_the_node() {
     let mut seen = BTreeMap::new();
     // In its first run, the node forms the cluster.

@@ -103,6 +103,7 @@ fn a_node_with_a_full_disk_can_restart_because_of_its_ballast() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn any_write_to_a_full_disk_stops_the_node() {
     // Without space limits and ballast, only a failing disk call shows that the disk is full.
     let bare = with_space(0, 0);

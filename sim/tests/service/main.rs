@@ -1,5 +1,5 @@
 //! A service outside of this repository (`crate/`) changes its type, in the simulator and on real processes, and runs for long.
-//! `cargo xtask service` runs this, because it needs builds of its own and the source of the releases. CI runs the two modules.
+//! `cargo xtask library` runs this, because it needs builds of its own and the source of the releases.
 #![cfg(not(madsim))]
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 
@@ -9,6 +9,7 @@ mod outside;
 mod released;
 
 use std::path::Path;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,9 @@ use outside::{Crate, Process};
 
 /// Twice the 32 MiB between two snapshots, plus 64 MiB (docs/services.md).
 const LOG_BYTES_MAX: u64 = 128 << 20;
+
+/// The program that uses release 0.1.0 of the library. The workspace builds the others (`programs/`).
+const ON_0_1: &str = "ledger_0";
 
 fn ledger() -> Crate {
     copy_of("crate", "ledger")
@@ -45,7 +49,12 @@ struct Cluster {
 impl Cluster {
     fn start(program: &str, has_tls: bool) -> Self {
         let ledger = ledger();
-        assert!(ledger.shell("cargo build --features programs").0);
+        testkit::count("cargo commands of outside crates", 1);
+        let mut build = Command::new("cargo");
+        assert!(build.args(["build", "--locked", "-p", "raftkv-ledger"]).status().unwrap().success());
+        if program == ON_0_1 {
+            assert!(ledger.shell("cargo build --features released").0);
+        }
         if has_tls {
             write_certificates(&ledger);
         }
@@ -57,7 +66,8 @@ impl Cluster {
     }
 
     fn spawn(&self, program: &str, at: usize) -> Process {
-        self.ledger.spawn(&format!("\"$CARGO_TARGET_DIR/debug/{program}\" {} {}", at + 1, self.addresses))
+        let dir = if program == ON_0_1 { "$CARGO_TARGET_DIR/debug" } else { "$CARGO_TARGET_DIR/../debug" };
+        self.ledger.spawn(&format!("\"{dir}/{program}\" {} {}", at + 1, self.addresses))
     }
 
     fn load(&mut self, at: usize) {
@@ -135,11 +145,13 @@ fn three_processes_with_tls_are_upgraded_under_load() {
 }
 
 #[test]
-fn a_cluster_of_the_release_is_upgraded_under_load() {
-    Cluster::start("ledger_0", false).upgrade("ledger_0");
+#[ignore = "full tier"]
+fn a_cluster_of_0_1_is_upgraded_under_load() {
+    Cluster::start(ON_0_1, false).upgrade(ON_0_1);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_million_commands_leave_a_bounded_log() {
     let mut cluster = Cluster::start("ledger_1", false);
     let (began, mut largest) = (Instant::now(), 0);
@@ -168,8 +180,7 @@ fn a_million_commands_leave_a_bounded_log() {
 #[test]
 fn the_simulation_names_each_mistake() {
     let ledger = ledger();
-    let (passed, text) = ledger.shell("cargo test");
-    assert!(passed && text.contains("100 runs: 100 passed"));
+    ledger.passes("cargo test");
     let right = include_str!("crate/v2.rs");
     let renamed = include_str!("crate/v1.rs").replace("balances", "totals").replace("//!", "//");
     for (wrong, causes) in [

@@ -1,8 +1,10 @@
-//! The examples of release 0.2.0 and their simulations compile and run against this checkout, unchanged.
+//! The examples of the releases and their simulations compile and run against this checkout, unchanged.
 
 use std::path::Path;
 
-use crate::outside::Crate;
+use testkit::releases::{self, Release};
+
+use crate::outside::{Crate, Process};
 
 const MANIFEST: &str = r#"[package]
 name = "released"
@@ -42,11 +44,11 @@ const FILES: [&str; 6] = [
     "sim/tests/jobs.rs",
 ];
 
-/// `kind` is `bin` or `example`. Cargo builds only the former for the simulator too.
-fn examples(kind: &str) -> Crate {
-    let (examples, source) =
-        (Crate::new("released"), Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released/3d5380fa"));
-    examples.write("Cargo.toml", &MANIFEST.replace("[[bin]]", &format!("[[{kind}]]")));
+/// They are programs of the crate, so cargo builds them for the simulator too.
+fn examples(release: Release) -> Crate {
+    let examples = Crate::new("released");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released").join(release.commit);
+    examples.write("Cargo.toml", MANIFEST);
     // Their ports may be in use.
     let ports = [7001, 7002, 7003, 7011, 7012, 7013, 7021, 7022, 7023]
         .map(|port| (format!(":{port}"), format!(":{}", testkit::ports::free_port())));
@@ -54,36 +56,45 @@ fn examples(kind: &str) -> Crate {
         let text = std::fs::read_to_string(source.join(file)).unwrap();
         examples.write(file, &ports.iter().fold(text, |text, (old, new)| text.replace(old, new)));
     }
-    assert!(examples.shell(&format!("cargo build --{kind}s")).0);
+    assert!(examples.shell("cargo build").0);
     examples
 }
 
-/// It has no short timeout, so it can run on a busy machine.
 #[test]
-fn the_examples_of_the_release_compile() {
-    let (passed, text) = examples("bin")
-        .shell("RAFTKV_SIM='run --seeds 0..1 --timeout 1800' cargo test --test released_queue");
-    assert!(passed && text.contains("1 runs: 1 passed"));
+fn the_examples_of_0_2_work() {
+    run_examples(releases::V0_2, [("add wash", "Added"), ("take", "wash")]);
 }
 
 #[test]
-fn the_examples_of_the_release_work() {
-    let examples = examples("example");
+fn the_examples_of_0_3_work() {
+    run_examples(releases::V0_3, [("wash", "Added"), ("dry", "Added")]);
+}
+
+/// `jobs` has two lines for the job queue, each with a part of its answer.
+fn run_examples(release: Release, jobs: [(&str, &str); 2]) {
+    let examples = examples(release);
     for (example, greeting, [(command, response), (later, outcome)]) in [
         ("counter", "the counter is 0", [("5", "5"), ("6", "11")]),
-        ("jobs", "0 jobs are waiting", [("add wash", "Added"), ("take", "wash")]),
+        ("jobs", "0 jobs are waiting", jobs),
         ("locks", "0 locks are held", [("acquire door", "done, token"), ("acquire door", "refused")]),
     ] {
-        let start =
-            |id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/examples/released_{example}\" {id}"));
+        let start = |id| examples.spawn(&format!("\"$CARGO_TARGET_DIR/debug/released_{example}\" {id}"));
         let mut nodes = [1, 2, 3].map(start);
         nodes.iter_mut().for_each(|node| assert_eq!(node.line(), greeting));
         let [mut first, mut second, _third] = nodes;
-        assert!(first.ask(command).contains(response), "{example}");
+        assert!(ask(&mut first, command).contains(response), "{example}");
         drop(first);
-        assert!(second.ask(later).contains(outcome), "{example}");
+        assert!(ask(&mut second, later).contains(outcome), "{example}");
     }
 
-    let (passed, text) = examples.shell("cargo test --test released_queue");
-    assert!(passed && text.contains("100 runs: 100 passed"));
+    examples.passes("cargo test --test released_queue");
+}
+
+/// The answer to a line. From 0.3.0 on, the leader of the job queue also reports its work in between.
+fn ask(node: &mut Process, line: &str) -> String {
+    let mut answer = node.ask(line);
+    while ["working on ", "Ok(", "Err("].iter().any(|start| answer.starts_with(start)) {
+        answer = node.line();
+    }
+    answer
 }

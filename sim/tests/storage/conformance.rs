@@ -203,7 +203,7 @@ impl<'d> TestedDisk<'d> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::cases(50, 400, 1_000), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn the_simulated_disk_gives_the_same_results_as_the_real_one(steps in steps()) {

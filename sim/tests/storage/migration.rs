@@ -33,6 +33,7 @@ async fn start(disk: &SimDisk) -> Result<Node, NodeError> {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_member_is_upgraded_after_a_crash_at_any_call() {
     let dir = unpack("fc3e643/single");
     let old = disk_with(dir.path());

@@ -63,6 +63,7 @@ fn newest(disk: &SimDisk, context: &str) -> Option<u64> {
 /// A crash while the second snapshot is written or the third one is received leaves a complete snapshot, and never one
 /// that is older than the last committed one.
 #[test]
+#[ignore = "ci tier"]
 fn a_crash_at_any_disk_call_leaves_a_complete_snapshot() {
     let leader = new_disk(9);
     let leader_snapshots = open(&leader).unwrap();

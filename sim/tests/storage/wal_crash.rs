@@ -83,11 +83,12 @@ fn enumerate(script: &[Op], options: WalOptions) {
         drop(create(shared(&disk), &dir(), options).unwrap());
         disk.calls()
     };
+    let power_losses = testkit::cases(1, POWER_LOSSES / 2, POWER_LOSSES);
     for k in created.. {
         let disk = new_disk(k);
         disk.set_crash_after(k - disk.calls());
         let (model, result) = run(&disk, options, script);
-        for seed in 0..POWER_LOSSES {
+        for seed in 0..power_losses {
             let image = disk.power_loss_image(seed);
             let context = format!("crash after call {k}, power loss {seed}");
             let recovered = recover(&image.process_crash_image(), options, &context);
@@ -135,6 +136,7 @@ fn torn_groups() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn rolled_and_preallocated_segments() {
     let script = [
         vote(),
@@ -151,6 +153,7 @@ fn rolled_and_preallocated_segments() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn truncation_within_a_segment_and_across_several() {
     let script = [
         append(3, 30),
@@ -172,6 +175,7 @@ fn truncation_of_the_whole_log() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn compaction_and_recycled_segments() {
     let script = [
         vote(),
@@ -251,6 +255,7 @@ fn creation() {
 
 /// After a failed call, the log refuses all further work, and everything that was promised before is there (rule 2).
 #[test]
+#[ignore = "ci tier"]
 fn a_failed_call_stops_the_log() {
     let script = [
         cut(0, 2, 50),

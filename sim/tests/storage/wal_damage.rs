@@ -70,12 +70,14 @@ fn end_of_content(content: &[u8]) -> u64 {
 /// Flips every byte of a small log. Either the log reports the damaged file, the position and the log's former end, or
 /// its content is unchanged.
 #[test]
+#[ignore = "ci tier"]
 fn a_flipped_byte_before_the_synced_offset_is_damage() {
     flip_each(&[vote(), append(4, 60), Op::Sync, cut(1, 3, 70), vote(), append(1, 1)]);
 }
 
 /// The same for segments that begin with a configuration.
 #[test]
+#[ignore = "ci tier"]
 fn a_flipped_byte_of_a_configuration_is_damage() {
     let reset = Op::Reset { vote: true, ahead: 9 };
     flip_each(&[append(3, 60), reset, append(3, 60), Op::Sync, cut(1, 3, 1), vote(), append(3, 60)]);

@@ -47,7 +47,7 @@ fn run(disk: &SharedDisk, dir: &Path, options: WalOptions, steps: &[Step]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::cases(32, 128, 512), ..ProptestConfig::default() })]
 
     #[test]
     fn on_the_simulated_disk(options in options(), steps in steps(60)) {

@@ -69,7 +69,7 @@ fn check(reader: &mut LogReader, model: &Model, prev: LogId, (after, ask): (Inde
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::cases(32, 256, 1_024), ..ProptestConfig::default() })]
 
     #[test]
     fn reads_what_the_model_holds(
@@ -302,6 +302,7 @@ fn while_inspected(script: &[Op]) {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn the_log_can_be_inspected_while_it_changes() {
     while_inspected(&[Op::Compact { keep: 0 }, append(60, 100), Op::Sync]);
     while_inspected(&[cut(20, 60, 90), Op::Sync]);

@@ -33,6 +33,7 @@ fn is_same_log(a: &Recovered, b: &Recovered) -> bool {
 /// Damages each segment in several ways. Each time, recovery crashes at every disk call and loses random unsynced
 /// changes. The next recovery must give the same result.
 #[test]
+#[ignore = "ci tier"]
 fn recovery_is_idempotent() {
     let (disk, model) = closed_log(&[vote(), append(5, 100), Op::Sync, cut(2, 4, 90), append(3, 80), vote()]);
     let paths = segments(&disk);

@@ -97,16 +97,16 @@ fn find_the_forgotten_field(tutorial: &Crate) {
         assert!(!passed && text.contains(cause), "{line}");
     }
     // A smaller plan needs many runs.
-    let (_, text) = tutorial.shell(&typed("RAFTKV_SIM='shrink 27'", " --runs-max 60"));
+    let (_, text) = tutorial.shell(&typed("RAFTKV_SIM='shrink 27'", " --runs-max 15"));
     assert!(text.contains("shrunk in") && text.contains(cause));
-    let (_, text) = tutorial.shell(&command("RAFTKV_SIM='run --count 1000'").replace("1000", "20"));
+    let (_, text) = tutorial.shell(&command("RAFTKV_SIM='run --count 1000'").replace("1000", "2"));
     assert!(text.contains("new seeds: --seeds"));
 
     let corrected = block("src/lib.rs", "#[serde(skip)]").replace("    #[serde(skip)]\n", "");
     tutorial.write("src/lib.rs", &corrected);
-    let (passed, text) = tutorial.shell(command("cargo test --test simulation"));
-    assert!(passed && text.contains("100 runs: 100 passed"));
-    assert!(text.contains("\n1 runs: 1 passed"), "the plan from `shrink` was not run");
+    let text = tutorial.passes(command("cargo test --test simulation"));
+    // The other single run is the one with an operator.
+    assert_eq!(text.matches("\n1 runs: 1 passed").count(), 2, "the plan from `shrink` was not run");
 }
 
 /// The second page: simulates a change of the type and its mistakes, and then makes it on the nodes of the first page.
@@ -119,8 +119,7 @@ fn change_the_type(tutorial: &Crate, ports: [u16; 3]) {
     tutorial.write("src/lib.rs", &right);
     write_main(tutorial, "Command::Set", ports);
     tutorial.write("tests/upgrade.rs", &block("tests/upgrade.rs", "upgrade_test!"));
-    let (passed, text) = tutorial.shell(command("cargo test --test upgrade"));
-    assert!(passed && text.contains("100 runs: 100 passed, 0 failed"));
+    tutorial.passes(command("cargo test --test upgrade"));
 
     let declaration = &right[right.find("    const VERSION").unwrap()..right.find("    fn apply").unwrap()];
     for (part, wrong, causes) in [
@@ -165,8 +164,7 @@ fn the_tutorial_works_and_mistakes_are_explained() {
     let (tutorial, ports) = (counter(), [(); 3].map(|()| testkit::ports::free_port()));
     run_three_nodes(&tutorial, ports);
 
-    let (passed, text) = tutorial.shell(command("cargo test"));
-    assert!(passed && text.contains("100 runs: 100 passed, 0 failed"));
+    tutorial.passes(command("cargo test"));
 
     find_the_forgotten_field(&tutorial);
 

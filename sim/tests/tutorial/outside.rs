@@ -4,9 +4,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// As in this repository: it compiles faster than the default.
-const PROFILE: &str = "[profile.dev]\ndebug = 'line-tables-only'\n[profile.dev.package.'*']\ndebug = false\n\
-                       [profile.dev.package.crc32c]\nopt-level = 2\n";
+/// Stands between cargo and rustc. Optimising the simulator would take longer than the few runs of these tests.
+const UNOPTIMISED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tutorial/unoptimised");
+
+/// The number of ordinary runs of a simulation. A user's test has 100, as the tests `locks`, `jobs` and `upgrade` have.
+const SEEDS: u64 = 10;
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
@@ -32,7 +34,6 @@ impl Crate {
                 .success()
         );
         std::fs::copy(repository().join("Cargo.lock"), this.path("Cargo.lock")).unwrap();
-        this.write(".cargo/config.toml", PROFILE);
         this
     }
 
@@ -52,6 +53,13 @@ impl Crate {
         let mut shell = Command::new("sh");
         shell.args(["-c", line]).current_dir(self.path(""));
         shell.env("CARGO_TARGET_DIR", &self.target).env("CARGO_NET_OFFLINE", "true");
+        shell.env("CARGO_PROFILE_DEV_DEBUG", "false").env("RUSTC_WRAPPER", UNOPTIMISED);
+        shell.env("RAFTKV_SIM_SEEDS", SEEDS.to_string());
+        // Searches and new seeds make a varying number of runs. So the budget counts the commands, and not their events.
+        shell.env_remove("RAFTKV_COUNTS");
+        if line.contains("cargo ") {
+            testkit::count("cargo commands of outside crates", 1);
+        }
         // Set by the cargo that runs this test.
         shell.env_remove("CARGO").env_remove("RUST_BACKTRACE");
         shell
@@ -72,6 +80,14 @@ impl Crate {
         let text = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
         println!("{}", text.concat());
         (output.status.success(), text.concat())
+    }
+
+    /// Runs a simulation whose runs must all pass. Returns its output.
+    #[track_caller]
+    pub(crate) fn passes(&self, line: &str) -> String {
+        let (passed, text) = self.shell(line);
+        assert!(passed && text.contains(&format!("{SEEDS} runs: {SEEDS} passed, 0 failed")));
+        text
     }
 
     /// Runs a simulation that must fail. Returns the seed of the failing run, and the command to repeat it.

@@ -85,6 +85,7 @@ fn check(options: &JwtOptions, token: &str) -> Result<IssuedClaims, Refusal> {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn each_method_of_etcd_accepts_only_what_its_key_has_signed() {
     let claims = json!({ "username": "alice", "revision": 7, "exp": NOW + 1, "aud": "anyone" });
     for method in METHODS.split([',', ' ']).filter(|word| word.len() == 5) {

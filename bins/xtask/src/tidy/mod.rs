@@ -39,6 +39,7 @@ fn violations(root: &Path) -> Result<Vec<String>> {
         source::dependencies_follow_layers,
         source::removals_name_a_replacement,
         source::leftovers,
+        source::only_listed_files_call_cargo,
     ];
     let mut found = Vec::new();
     // The tests of the rules contain what the rules search for.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::tier::Tier;
+
 pub(super) const FILE_LINES_MAX: usize = 800;
 pub(super) const FUNCTION_LINES_MAX: usize = 75;
 
@@ -174,7 +176,7 @@ pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String>
 }
 
 pub(super) fn leftovers(name: &str, text: &str) -> Vec<String> {
-    let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("#[ig", "nore")];
+    let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     let mut violations = Vec::new();
     for (number, line) in text.lines().enumerate() {
         for word in words {
@@ -182,8 +184,33 @@ pub(super) fn leftovers(name: &str, text: &str) -> Vec<String> {
                 violations.push(format!("{name}:{}: `{word}`", number + 1));
             }
         }
+        if line.trim_start().starts_with("#[ignore") && Tier::of_mark(line).is_none() {
+            violations.push(format!(
+                "{name}:{}: an ignored test must name \"ci tier\" or \"full tier\"",
+                number + 1
+            ));
+        }
     }
     violations
+}
+
+/// A test that calls cargo can cost minutes. The budget counts the calls of these files, and would miss others.
+pub(super) fn only_listed_files_call_cargo(name: &str, text: &str) -> Vec<String> {
+    const LISTED: [&str; 5] = [
+        "bins/xtask/",
+        "sim/engine/src/cli/",
+        "sim/tests/simulate/main.rs",
+        "sim/tests/service/",
+        "sim/tests/tutorial/",
+    ];
+    let calls_cargo = ["\"CARGO\"", "\"cargo\"", "\"cargo build", "\"cargo run", "\"cargo test"]
+        .iter()
+        .any(|it| text.contains(it));
+    if calls_cargo && !LISTED.iter().any(|place| name.starts_with(place)) {
+        vec![format!("{name}: calls cargo, which only {} may do", LISTED.join(", "))]
+    } else {
+        Vec::new()
+    }
 }
 
 /// The sections that a text cites, such as `3.6.2` for `§3.6.2`.

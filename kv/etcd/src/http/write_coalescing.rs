@@ -248,6 +248,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci tier"]
     fn small_writes_are_sent_with_the_next_large_one_or_by_a_flush() {
         let content = content();
         for bytes_max in [usize::MAX, 7_000, 1_001] {

@@ -81,6 +81,7 @@ pub(super) async fn with_users(cluster: Cluster) -> Cluster {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_token_of_one_member_is_valid_on_all() {
     run(async {
         let cluster = start(3).await;
@@ -109,6 +110,7 @@ fn a_token_of_one_member_is_valid_on_all() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn changes_of_users_hold_at_once_and_on_all_members() {
     run(async {
         let cluster = start(3).await;
@@ -275,6 +277,7 @@ fn other_clients_need_the_token_of_an_administrator() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_token_is_not_called_invalid_by_a_member_that_cannot_judge_it() {
     run(async {
         let (mut cluster, newer) = (Cluster::start(3).await, Cluster::start(1).await);

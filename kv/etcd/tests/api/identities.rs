@@ -40,6 +40,7 @@ fn change(password: &str, hashed_password: &str) -> pb::AuthUserChangePasswordRe
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_password_can_be_given_by_its_hash_and_never_becomes_the_empty_one() {
     run(async {
         let cluster = start(1).await;

@@ -254,6 +254,7 @@ fn every_member_reads_and_writes() {
 
 // A client of any member does not notice that the leader has changed, and nothing is written twice.
 #[test]
+#[ignore = "ci tier"]
 fn writes_survive_a_change_of_leader() {
     run(async {
         let cluster = Cluster::start(3).await;
@@ -329,6 +330,7 @@ fn many_cancelled_requests_do_not_end_the_others() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn writes_fail_in_time_when_the_majority_is_lost() {
     run(async {
         let mut cluster = Cluster::start(3).await;

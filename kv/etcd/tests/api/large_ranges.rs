@@ -24,6 +24,7 @@ fn put(key: String, value_bytes: usize) -> pb::PutRequest {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn an_answer_in_parts_equals_one_that_is_read_at_once() {
     run(async {
         let cluster = Cluster::start_with(1, |setup| setup.server.requests.txn_operations_max = 20_000).await;
@@ -110,6 +111,7 @@ fn a_large_range_is_read_as_its_client_reads_and_outlasts_a_compaction() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_range_of_very_many_small_values_is_complete() {
     run(async {
         let cluster = Cluster::start_with(1, |setup| setup.server.requests.txn_operations_max = 2_000).await;

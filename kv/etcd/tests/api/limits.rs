@@ -244,6 +244,7 @@ async fn behind_unread<T>(api: &Api, request: impl Future<Output = T>) -> (bool,
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_long_list_of_leases_or_keys_waits_for_room() {
     run(async {
         let (cluster, api) = with_api().await;

@@ -69,6 +69,7 @@ fn a_repeated_request_that_is_given_up_does_not_release_the_lock() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_request_that_is_given_up_and_repeated_gets_the_lock() {
     run(async {
         let cluster = Cluster::start(3).await;
@@ -97,6 +98,7 @@ fn a_request_that_is_given_up_and_repeated_gets_the_lock() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_request_that_is_given_up_while_it_joins_the_queue_leaves_no_place() {
     run(async {
         let cluster = Cluster::start(1).await;
@@ -155,6 +157,7 @@ async fn count(kv: &mut KvClient<Channel>, key: &str) -> i64 {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn places_are_given_up_even_if_the_majority_is_lost_meanwhile() {
     run(async {
         let mut cluster = Cluster::start(3).await;

@@ -49,6 +49,7 @@ async fn save(cluster: &Cluster, file: &Path) {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_backup_has_etcds_format_and_can_be_restored() {
     run(async {
         let cluster = Cluster::start(1).await;

@@ -104,6 +104,7 @@ fn malformed_requests_are_refused() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_message_that_has_begun_must_arrive_within_a_minute() {
     run(async {
         let (_cluster, api) = with_api().await;

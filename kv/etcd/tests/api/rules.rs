@@ -228,6 +228,7 @@ fn every_method_has_a_rule_and_nothing_else_has() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn every_method_admits_exactly_its_callers_over_every_protocol() {
     run(async {
         let mut users = Users::start().await;

@@ -26,6 +26,7 @@ async fn use_it(mut client: KvClient<tonic::transport::Channel>, writes: bool) -
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn requests_that_have_arrived_are_done_before_the_leader_stops() {
     run(async {
         for nodes in [3, 3, 3, 1] {

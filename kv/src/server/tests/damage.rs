@@ -277,6 +277,7 @@ fn the_last_copy_of_a_value_is_not_given_up_while_it_cannot_be_read() {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_value_is_lost_only_when_every_member_has_said_so() {
     run(async {
         let mut members = Members::new(3).await;

@@ -115,6 +115,7 @@ async fn expect_service(nodes: &[Node]) {
 }
 
 #[test]
+#[ignore = "ci tier"]
 fn a_cluster_forms_serves_hands_over_and_fails_over_with_round_trips_of_two_seconds() {
     in_memory::run(async {
         let (net, dir) = (net(), tempfile::tempdir().unwrap());

@@ -167,6 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "ci tier"]
     fn a_long_history_is_saved_in_bounded_steps_while_it_grows() {
         let stamp = |revision| Stamp {
             revision,

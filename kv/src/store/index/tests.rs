@@ -139,6 +139,7 @@ fn key(number: u8) -> Vec<u8> {
 
 proptest! {
     #[test]
+    #[ignore = "ci tier"]
     fn the_index_agrees_with_a_list_of_all_versions(steps in prop::collection::vec(step(), 1..200)) {
         let mut run = Run::default();
         for step in steps {

@@ -25,6 +25,7 @@ async fn transfer_time(bytes_per_second: u64, is_busy: bool) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn a_transfer_takes_half_of_the_time_while_entries_are_sent() {
     let idle = transfer_time(0, false).await;
     assert!(idle < Duration::from_millis(500), "only the disk limits it: {idle:?}");
@@ -33,6 +34,7 @@ async fn a_transfer_takes_half_of_the_time_while_entries_are_sent() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn waiting_for_the_rate_limit_counts_as_a_pause() {
     let idle = transfer_time(20 * MIB as u64, false).await;
     let busy = transfer_time(20 * MIB as u64, true).await;

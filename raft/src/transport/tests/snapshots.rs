@@ -148,6 +148,7 @@ async fn a_disk_that_becomes_full_during_a_transfer_does_not_stop_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn an_interrupted_snapshot_transfer_is_resumed() {
     for (cut_at, kept) in [(1, 0), (100, 0), (MIB / 2, 1), (2 * MIB, 2), (4 * MIB, 4)] {
         let harness = Harness::new();
@@ -381,6 +382,7 @@ async fn all_snapshot_transfers_share_one_rate_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn without_a_rate_limit_nothing_waits() {
     let harness = Harness::new();
     let mut one = harness.node(1).await;
@@ -553,6 +555,7 @@ async fn a_transfer_is_replaced_only_by_its_own_sender() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn a_newer_snapshot_request_replaces_the_older_one() {
     let harness = Harness::new();
     let (mut one, mut two) = harness.pair().await;

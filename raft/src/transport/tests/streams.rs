@@ -275,6 +275,7 @@ async fn a_slow_event_loop_slows_the_sender_down() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci tier"]
 async fn a_corrupted_byte_is_always_detected() {
     let (lines, _guard) = Lines::listen();
     let messages: Vec<Message> = (0..5).map(|i| append(1, 2, i, 50)).collect();
@@ -389,6 +390,7 @@ async fn shutdown_leaves_no_task_behind() {
 
 /// Connects as node 2 again and again. Each time, the old stream ends at the same moment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci tier"]
 async fn the_end_of_an_old_stream_does_not_hide_the_new_one() {
     let harness = Harness::new();
     let mut one = harness.node(1).await;

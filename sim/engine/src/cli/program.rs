@@ -33,7 +33,7 @@ pub fn regressions(target: &str) -> PathBuf {
     Path::new("tests/regressions").join(target)
 }
 
-/// Where `shrink` writes plans, which `cargo test` runs from then on.
+/// Where `shrink` writes plans, which the tests run from then on.
 pub fn own_regressions() -> PathBuf {
     TEST.get().map_or_else(|| "sim/regressions".into(), |test| regressions(&test.target))
 }

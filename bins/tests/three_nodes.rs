@@ -1,9 +1,12 @@
 //! Kills the leader repeatedly with `kill -9` under load. Acknowledged writes must survive, nothing may be applied
 //! twice, and service must resume. The time from each kill to the next acknowledged put is printed. It depends on the
 //! machine's load, and on whether a vote was split, so only its median is asserted; on an idle machine, that is below 0.1 s.
+//! In the end, all three nodes are killed and restart.
 //!
 //! `RAFTKV_KILL_PUTS` is the number of puts that must be acknowledged (300 by default), `RAFTKV_KILL_EVERY_MS` the time
 //! between kills (1,000).
+
+mod common;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -173,6 +176,11 @@ fn acknowledged_puts_survive_kill_9_of_the_leader() {
             })
             .await;
         }
+        (1..=3).for_each(|id| cluster.kill(id));
+        cluster.start_all();
+        eventually("the restarted cluster serves", || async { client.get("x").await.is_ok() }).await;
+        check(&results, &client.range(all(), Consistency::Linearizable).await.unwrap().kvs);
+
         let resumed: Vec<u128> = kills
             .iter()
             .map(|kill| {

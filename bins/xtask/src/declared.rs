@@ -1,0 +1,78 @@
+//! Finds the test functions in the source, whether any build contains them or not.
+
+use std::path::PathBuf;
+
+use crate::shell::{Result, Run, between, command, root};
+use crate::tier::Tier;
+
+/// Tests copy these files into crates of their own, and run them there.
+const INPUTS: [&str; 1] = ["sim/tests/tutorial/planted.rs"];
+/// The tests in this file are the bodies of macros.
+const MACROS: &str = "sim/engine/src/cli/test.rs";
+
+pub(crate) struct Declared {
+    pub(crate) package: PathBuf,
+    pub(crate) file: String,
+    pub(crate) function: String,
+    pub(crate) mark: Option<Tier>,
+}
+
+pub(crate) fn all() -> Result<Vec<Declared>> {
+    let mut tests = Vec::new();
+    for file in command("git ls-files --cached --others --exclude-standard *.rs").read()?.lines() {
+        let path = root().join(file);
+        if file == MACROS || INPUTS.contains(&file) || !path.exists() {
+            continue;
+        }
+        let package = path.ancestors().find(|dir| dir.join("Cargo.toml").exists()).ok_or("no package")?;
+        for (function, mark) in functions(&std::fs::read_to_string(&path)?) {
+            tests.push(Declared {
+                package: package.to_owned(),
+                file: file.to_owned(),
+                function: function.to_owned(),
+                mark,
+            });
+        }
+    }
+    Ok(tests)
+}
+
+/// The name and the mark of each test function in a file.
+fn functions(text: &str) -> Vec<(&str, Option<Tier>)> {
+    let mut found = Vec::new();
+    let mut is_test = false;
+    let mut mark = None;
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
+        if let Some(attribute) = line.strip_prefix("#[") {
+            let name = attribute.split([']', '(']).next().unwrap_or_default();
+            is_test |= name == "test" || name.ends_with("::test");
+            mark = mark.or(Tier::of_mark(line));
+        }
+        if line.starts_with("raftkv_sim::test!") || line.starts_with("raftkv_sim::upgrade_test!") {
+            found.push(("simulation", None));
+        } else if is_test && let Some(function) = between(line, "fn ", '(') {
+            found.push((function, mark.take()));
+            is_test = false;
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_each_kind_of_test_with_its_mark() {
+        let lines = [
+            "#[test]\n#[ignore = \"full tier\"]\nfn long() {}",
+            "#[cfg(test)]\nfn helper() {}",
+            "#[tokio::test(start_paused = true)]\n// fn old() {}\nasync fn waits() {}",
+            "raftkv_sim::test!(Counter, |_| 1);",
+        ];
+        assert_eq!(
+            functions(&lines.join("\n")),
+            [("long", Some(Tier::Full)), ("waits", None), ("simulation", None)]
+        );
+    }
+}

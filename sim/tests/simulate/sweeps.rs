@@ -1,0 +1,96 @@
+//! Fixed seeds in every mode, so that the result depends only on the commit.
+
+use crate::program::{Exits, PATIENT, json_lines, sim};
+
+/// The number of runs of each kind.
+fn seeds() -> u64 {
+    let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
+    if text.is_empty() { 100 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
+}
+
+/// All runs must pass. Returns their summary.
+fn sweep(arguments: &str) -> String {
+    sim(&format!("run {PATIENT} {arguments}")).exits(0)
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn fixed_seeds_on_sled() {
+    sweep(&format!("--seeds 0..{}", seeds()));
+}
+
+/// At least 95 % of the causes that `raftkv why` names were active, and it names one for four in five elections and stalls.
+#[test]
+#[ignore = "ci tier"]
+fn fixed_seeds_in_memory_whose_explanations_name_the_true_cause() {
+    let summary = sweep(&format!("--seeds 0..{} --store memory", seeds()));
+    let [right, wrong, unknown] = ["right", "wrong", "unknown"].map(|grade| {
+        let (before, _) = summary.rsplit_once(&format!(" explanations {grade}")).expect(&summary);
+        before.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+    });
+    assert!(right >= 19 * wrong && 4 * unknown < right + wrong, "{summary}");
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn harsh_seeds() {
+    let seeds = seeds();
+    sweep(&format!("--seeds 0..{seeds} --harsh --store memory"));
+    sweep(&format!("--seeds {seeds}..{} --harsh", seeds + seeds.div_ceil(4)));
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn seeds_with_an_operator() {
+    sweep(&format!("--seeds 0..{} --operator --store memory", seeds()));
+}
+
+/// The other sweeps draw three or five nodes, and leases in some runs. `tools` runs `--leases unsafe`.
+#[test]
+#[ignore = "ci tier"]
+fn other_modes() {
+    sweep("--seeds 200..225 --leases safe --store memory");
+    sweep("--seeds 225..230 --leases safe");
+    sweep("--seeds 230..234 --nodes 1");
+    sweep("--seeds 234..238 --nodes 2");
+    sweep("--seeds 238..241 --nodes 4 --store memory");
+    sweep("--seeds 241..243 --nodes 9 --store memory");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn further_seeds() {
+    for mode in ["", "--store memory", "--harsh", "--operator --store memory"] {
+        sweep(&format!("--seeds 1000..{} {mode}", 1000 + seeds()));
+    }
+}
+
+/// Each of these plans once broke a rule.
+#[test]
+#[ignore = "ci tier"]
+fn regressions() {
+    let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/regressions")).unwrap();
+    let plans =
+        files.map(|file| file.unwrap().path()).filter(|path| path.extension() == Some("json".as_ref()));
+    sim(&format!("run {PATIENT} --plan")).args(plans).exits(0);
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn determinism_in_two_processes() {
+    for mode in ["", "--harsh", "--store memory"] {
+        sim(&format!("determinism {PATIENT} --seeds 100..112 {mode}")).exits(0);
+    }
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn determinism_alone_and_within_a_sweep() {
+    let runs = json_lines(&sweep("--seeds 3..7 --jobs 2 --json"));
+    assert_eq!(runs.len(), 4);
+    for within in runs {
+        let seed = within["run"].as_str().unwrap();
+        let alone = json_lines(&sim("one").arg(seed).exits(0)).pop().unwrap();
+        assert_eq!(alone["trace_hash"].as_str().unwrap(), within["trace_hash"], "seed {seed}");
+    }
+}
