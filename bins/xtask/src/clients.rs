@@ -10,9 +10,9 @@ use crate::shell::{self, Result, Run, fresh_dir, program, root};
 use crate::tier::Tier;
 use crate::tools::{self, go};
 
-/// These rounds have each fault at least once, and both kinds of cluster with and without TLS and users.
-const ROUNDS_IN_CI: Range<usize> = 0..4;
-const FURTHER_ROUNDS: Range<usize> = 4..8;
+/// These rounds have each fault, both kinds of cluster, and one has TLS and users.
+const ROUNDS_IN_CI: Range<usize> = 0..2;
+const FURTHER_ROUNDS: Range<usize> = 2..8;
 /// How often a round is tried while it stays undecided.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -100,8 +100,8 @@ pub(crate) fn takeover(arguments: &[String]) -> Result {
 fn round(number: usize) -> String {
     let pick = |values: &[&'static str]| values[number % values.len()];
     let faults = pick(&[
-        "kill,partition,replace,transfer",
-        "wipe,killall,freeze,storm",
+        "kill,partition,replace,transfer,term",
+        "wipe,killall,freeze,storm,wipestorm",
         "term,replace,partition,killall",
         "wipestorm,kill,transfer,freeze",
     ]);

@@ -68,9 +68,9 @@ const CI: Schedule = &[
     &[(Normal, "format tidy")],
     &[(Normal, "build features releases"), (Normal, "tools")],
     // These tests can take both cores for many minutes. So only builds, which have no timeouts, run beside them.
-    &[(Normal, "processes units bug-tests"), (Idle, "sim-build"), (Idle, "go")],
+    &[(Normal, "library units processes bug-tests"), (Idle, "sim-build"), (Idle, "go")],
     &[
-        (Normal, "test page smoke library upgrade helm clients takeover robustness etcd-e2e"),
+        (Normal, "test page smoke upgrade helm clients takeover robustness etcd-e2e"),
         (Idle, "sweeps bug-plans"),
         (Idle, "scripts sim-units sim-lint lint docs api generated"),
     ],

@@ -49,7 +49,7 @@ fn sum_seconds(report: &str) -> f64 {
         let (minutes, seconds) = time.strip_suffix('s')?.split_once('m')?;
         Some(60.0 * minutes.parse::<f64>().ok()? + seconds.replace(',', ".").parse::<f64>().ok()?)
     };
-    report.split_whitespace().filter_map(parse).sum()
+    report.split_whitespace().filter_map(parse).fold(0.0, |sum, seconds| sum + seconds)
 }
 
 #[cfg(test)]

@@ -61,6 +61,7 @@ fn examples(release: Release) -> Crate {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_examples_of_0_2_work() {
     run_examples(releases::V0_2, [("add wash", "Added"), ("take", "wash")]);
 }

@@ -2,7 +2,7 @@
 
 use crate::program::{Exits, PATIENT, json_lines, sim};
 
-/// The number of runs of each kind.
+/// The number of runs of each kind. The costlier kinds have a part of it.
 fn seeds() -> u64 {
     let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
     if text.is_empty() { 100 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
@@ -16,7 +16,7 @@ fn sweep(arguments: &str) -> String {
 #[test]
 #[ignore = "ci tier"]
 fn fixed_seeds_on_sled() {
-    sweep(&format!("--seeds 0..{}", seeds()));
+    sweep(&format!("--seeds 0..{}", seeds().div_ceil(2)));
 }
 
 /// At least 95 % of the causes that `raftkv why` names were active, and it names one for four in five elections and stalls.
@@ -42,7 +42,7 @@ fn harsh_seeds() {
 #[test]
 #[ignore = "ci tier"]
 fn seeds_with_an_operator() {
-    sweep(&format!("--seeds 0..{} --operator --store memory", seeds()));
+    sweep(&format!("--seeds 0..{} --operator --store memory", seeds().div_ceil(2)));
 }
 
 /// The other sweeps draw three or five nodes, and leases in some runs. `tools` runs `--leases unsafe`.
@@ -60,9 +60,11 @@ fn other_modes() {
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
-    for mode in ["", "--store memory", "--harsh", "--operator --store memory"] {
-        sweep(&format!("--seeds 1000..{} {mode}", 1000 + seeds()));
-    }
+    sweep("--seeds 50..200");
+    sweep("--seeds 100..200 --store memory");
+    sweep("--seeds 125..200 --harsh");
+    sweep("--seeds 50..150 --operator --store memory");
+    repeat_in_two_processes("103..112");
 }
 
 /// Each of these plans once broke a rule.
@@ -78,8 +80,12 @@ fn regressions() {
 #[test]
 #[ignore = "ci tier"]
 fn determinism_in_two_processes() {
+    repeat_in_two_processes("100..103");
+}
+
+fn repeat_in_two_processes(seeds: &str) {
     for mode in ["", "--harsh", "--store memory"] {
-        sim(&format!("determinism {PATIENT} --seeds 100..112 {mode}")).exits(0);
+        sim(&format!("determinism {PATIENT} --seeds {seeds} {mode}")).exits(0);
     }
 }
 

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use raftkv_sim::plan::Plan;
 use raftkv_sim::random::split_mix;
+use raftkv_sim::scenario::{Fixed, StoreKind};
 
 use crate::program::{Exits, PATIENT, json_lines, save, sim};
 
@@ -104,19 +105,30 @@ fn a_stuck_cluster_says_what_it_waits_for() {
     }
 }
 
-/// Explains the first failure of a bug's saved plan whose report contains `report`. It tries the same seeds as `mutants --saved`.
-fn explain(bug: &str, report: &str) -> String {
-    let saved =
-        Plan::load(&Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("planted/{bug}.json"))).unwrap();
+/// The runs that may show a bug: its saved plan with the seeds of `mutants --saved`, or random ones if it has no plan.
+fn plans_for(bug: &str) -> Vec<Plan> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("planted/{bug}.json"));
+    if !path.exists() {
+        let in_memory = Fixed { store: StoreKind::Memory, ..Fixed::default() };
+        return (0..100)
+            .map(|seed| Plan { mutant: Some(bug.to_owned()), ..Plan::draw(seed, in_memory) })
+            .collect();
+    }
+    let saved = Plan::load(&path).unwrap();
     let others = (0..40).map(|number| split_mix(saved.seed + number) >> 20);
-    for seed in std::iter::once(saved.seed).chain(others) {
-        let output = search("replay --why").arg(save(bug, &Plan { seed, ..saved.clone() })).output().unwrap();
+    std::iter::once(saved.seed).chain(others).map(|seed| Plan { seed, ..saved.clone() }).collect()
+}
+
+/// Explains the first failure with this bug whose report contains `report`.
+fn explain(bug: &str, report: &str) -> String {
+    for plan in plans_for(bug) {
+        let output = search("replay --why").arg(save(bug, &plan)).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         if output.status.code() == Some(1) && text.contains(report) {
             return text.into_owned();
         }
     }
-    panic!("with no seed does the plan of {bug} fail with {report:?}");
+    panic!("no run with {bug} fails with {report:?}");
 }
 
 /// Both bugs keep followers behind for ever.

@@ -105,8 +105,8 @@ fn find_the_forgotten_field(tutorial: &Crate) {
     let corrected = block("src/lib.rs", "#[serde(skip)]").replace("    #[serde(skip)]\n", "");
     tutorial.write("src/lib.rs", &corrected);
     let text = tutorial.passes(command("cargo test --test simulation"));
-    // The other single run is the one with an operator.
-    assert_eq!(text.matches("\n1 runs: 1 passed").count(), 2, "the plan from `shrink` was not run");
+    // The other two single runs are the harsh one, and the one with an operator.
+    assert_eq!(text.matches("\n1 runs: 1 passed").count(), 3, "the plan from `shrink` was not run");
 }
 
 /// The second page: simulates a change of the type and its mistakes, and then makes it on the nodes of the first page.
