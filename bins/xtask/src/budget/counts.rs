@@ -91,13 +91,21 @@ impl Counts {
         for (build, _) in packages {
             self.add("packages", build, 1);
         }
+        // An executable also contains the functions of its libraries, which were compiled only once.
+        let is_library = |artifact: &Artifact| artifact.kind == "lib" && !artifact.has_tests;
+        let mut linked = BTreeSet::new();
+        for library in artifacts.iter().filter(|it| is_library(it)) {
+            linked.extend(functions(library)?);
+        }
         for artifact in artifacts.iter().filter(|it| !it.is_from_registry && it.kind != "custom-build") {
             self.add("builds of our crates", build(artifact), 1);
             // What remains after optimising depends on how the crate is divided, so on `CI=true`.
             if !artifact.is_optimised {
                 let kind = if artifact.has_tests { "tests" } else { &artifact.kind };
                 let part = format!("{} ({kind}, {})", artifact.target, build(artifact));
-                self.add("compiled functions", &part, functions(artifact)?);
+                let all = functions(artifact)?;
+                let compiled = if is_library(artifact) { all.len() } else { all.difference(&linked).count() };
+                self.add("compiled functions", &part, compiled as u64);
             }
         }
         Ok(())
@@ -125,15 +133,15 @@ impl Counts {
 }
 
 /// A function that several code generation units contain counts once.
-fn functions(artifact: &Artifact) -> Result<u64> {
+fn functions(artifact: &Artifact) -> Result<BTreeSet<String>> {
     let symbols = command("nm --quiet --defined-only --no-sort --portability").arg(&artifact.file).read()?;
     let mut names = BTreeSet::new();
     for (name, rest) in symbols.lines().filter_map(|line| line.split_once(' ')) {
         if rest.starts_with(['t', 'T']) {
-            names.insert(name);
+            names.insert(name.to_owned());
         }
     }
-    Ok(names.len() as u64)
+    Ok(names)
 }
 
 /// Parses `NAME = NUMBER`.
