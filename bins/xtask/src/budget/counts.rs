@@ -134,7 +134,10 @@ impl Counts {
 
 /// A function that several code generation units contain counts once.
 fn functions(artifact: &Artifact) -> Result<BTreeSet<String>> {
-    let symbols = command("nm --quiet --defined-only --no-sort --portability").arg(&artifact.file).read()?;
+    // Without a target, `nm` tries the plugins of all installed compilers on each object.
+    let symbols = command("nm --target=elf64-little --quiet --defined-only --no-sort --portability")
+        .arg(&artifact.file)
+        .read()?;
     let mut names = BTreeSet::new();
     for (name, rest) in symbols.lines().filter_map(|line| line.split_once(' ')) {
         if rest.starts_with(['t', 'T']) {
