@@ -10,7 +10,7 @@ use crate::shell::{self, Result, Run, fresh_dir, program, root};
 use crate::tier::Tier;
 use crate::tools::{self, go};
 
-/// These rounds have each fault, both kinds of cluster, and one has TLS and users.
+/// These rounds have each fault, both kinds of cluster and of threads, and one has TLS and users.
 const ROUNDS_IN_CI: Range<usize> = 0..2;
 const FURTHER_ROUNDS: Range<usize> = 2..8;
 /// How often a round is tried while it stays undecided.
@@ -76,7 +76,8 @@ pub(crate) fn takeover(arguments: &[String]) -> Result {
     match arguments {
         [] => {}
         [full] if full == "full" => {
-            go("bins/performance/build-etcd")?.run()?;
+            // This etcd is measured, so it gets Go's usual optimisations.
+            go("bins/performance/build-etcd")?.env_remove("GOFLAGS").run()?;
             if std::env::var_os("RAFTKV").is_none() {
                 shell::command("cargo build --locked --release -p raftkv").run()?;
                 raftkv = root().join("target/release/raftkv");
@@ -110,7 +111,7 @@ fn round(number: usize) -> String {
         pick(&["false", "true", "true", "false", "true", "false", "false", "true"]),
         pick(&["leases", "kubernetes", "put", "churn", "delete"]),
         pick(&["mixed", "large", "small"]),
-        pick(&["4", "4", "0", "4", "4", "4", "0", "4", "4", "0", "4"]),
+        pick(&["4", "0", "4", "4", "4", "4", "0", "4", "4", "0", "4"]),
         pick(&["200ms", "2s", "200ms", "200ms", "0", "2s", "200ms"]),
     )
 }
