@@ -118,6 +118,8 @@ impl Test {
     /// The command that runs only this test, in this task's tier.
     pub(crate) fn command(&self, seconds_max: u64) -> (Stopwatch, Command) {
         let (stopwatch, mut command) = Stopwatch::start();
+        // `timeout` starts a process group, which Ctrl-C does not reach. So it gets a signal when its parent ends.
+        command.args(["setpriv", "--pdeathsig", "TERM"]);
         command.args(["timeout", "--verbose", "--kill-after=10", &seconds_max.to_string()]);
         command.arg(&self.executable.file).args(["--include-ignored", "--exact", &self.name]);
         command.current_dir(&self.executable.package).stdin(Stdio::null());
