@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::records::{self, Passed};
 use crate::runner::{Test, in_parallel};
 use crate::shell::{Result, Run, command};
-use crate::simulator::{PATIENT, simulate};
+use crate::simulator::simulate;
 use crate::suites;
 
 /// A test that hangs does not show its bug, and must not use up the time of CI.
@@ -36,7 +36,7 @@ pub(crate) fn plans() -> Result {
     let mut of_types = command("cargo sim-test --locked --no-fail-fast --test upgrade --test locks");
     let results = [
         simulate("mutants --saved").run(),
-        of_types.env("RAFTKV_SIM", format!("mutants --saved {PATIENT}")).run(),
+        of_types.env("RAFTKV_SIM", "mutants --saved").run(),
         nondeterminism(),
     ];
     results.into_iter().collect()

@@ -26,6 +26,8 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     let mut command = Command::new(path.as_ref());
     // See `testkit::skip`.
     command.env("RAFTKV_NO_SKIPS", "1");
+    // A simulated run in an idle lane can wait for a core for longer than the default timeout.
+    command.env("RAFTKV_SIM_TIMEOUT", "1800");
     // These would replace the flags and the directory of .cargo/madsim.toml.
     command.env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS").env_remove("CARGO_TARGET_DIR");
     // `cargo run` has set these for xtask. Build scripts that watch them would run again.

@@ -7,12 +7,9 @@ use crate::tools;
 
 const PACKAGES: [&str; 2] = ["raftkv-sim", "raftkv-sim-engine"];
 
-/// A run in an idle lane can wait for a core for longer than the default timeout.
-pub(crate) const PATIENT: &str = "--timeout 1800";
-
-/// A command of the simulator that may run in an idle lane.
+/// A command of the simulator.
 pub(crate) fn simulate(arguments: &str) -> Command {
-    command(&format!("cargo sim {arguments} {PATIENT}"))
+    command(&format!("cargo sim {arguments}"))
 }
 
 pub(crate) fn clippy() -> Result {

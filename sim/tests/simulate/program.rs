@@ -8,9 +8,6 @@ use serde_json::Value;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_raftkv-sim");
 
-/// In CI, a run can wait for a core for longer than the default timeout.
-pub(crate) const PATIENT: &str = "--timeout 1800";
-
 /// The command with these words as its arguments. Add paths separately, because they can contain spaces.
 pub(crate) fn sim(words: &str) -> Command {
     let mut command = Command::new(PROGRAM);

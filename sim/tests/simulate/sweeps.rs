@@ -1,6 +1,6 @@
 //! Fixed seeds in every mode, so that the result depends only on the commit.
 
-use crate::program::{Exits, PATIENT, json_lines, sim};
+use crate::program::{Exits, json_lines, sim};
 
 /// The number of runs of each kind. The costlier kinds have a part of it.
 fn seeds() -> u64 {
@@ -10,7 +10,7 @@ fn seeds() -> u64 {
 
 /// All runs must pass. Returns their summary.
 fn sweep(arguments: &str) -> String {
-    sim(&format!("run {PATIENT} {arguments}")).exits(0)
+    sim(&format!("run {arguments}")).exits(0)
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn regressions() {
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/regressions")).unwrap();
     let plans =
         files.map(|file| file.unwrap().path()).filter(|path| path.extension() == Some("json".as_ref()));
-    sim(&format!("run {PATIENT} --plan")).args(plans).exits(0);
+    sim("run --plan").args(plans).exits(0);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn determinism_in_two_processes() {
 
 fn repeat_in_two_processes(seeds: &str) {
     for mode in ["", "--harsh", "--store memory"] {
-        sim(&format!("determinism {PATIENT} --seeds {seeds} {mode}")).exits(0);
+        sim(&format!("determinism --seeds {seeds} {mode}")).exits(0);
     }
 }
 

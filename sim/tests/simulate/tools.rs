@@ -7,7 +7,7 @@ use raftkv_sim::plan::Plan;
 use raftkv_sim::random::split_mix;
 use raftkv_sim::scenario::{Fixed, StoreKind};
 
-use crate::program::{Exits, PATIENT, json_lines, save, sim};
+use crate::program::{Exits, json_lines, save, sim};
 
 /// Clocks drift more than leases allow, so some runs must fail.
 const TOO_MUCH_DRIFT: &str = "--store memory --leases unsafe";
@@ -28,8 +28,7 @@ fn search(words: &str) -> Command {
 
 /// Whether the clients' history of this run with too much drift has a stale read. The run must have no other fault.
 fn has_stale_read(seed: u64) -> bool {
-    let mut run =
-        search(&format!("run {PATIENT} {TOO_MUCH_DRIFT} --json --no-pages --seeds {seed}..{}", seed + 1));
+    let mut run = search(&format!("run {TOO_MUCH_DRIFT} --json --no-pages --seeds {seed}..{}", seed + 1));
     let run = json_lines(&String::from_utf8(run.output().unwrap().stdout).unwrap()).remove(0);
     let Some(rule) = run["failure"]["rule"].as_str() else { return false };
     // In some runs, only the order of the log proves that a read was stale.
@@ -43,9 +42,8 @@ fn a_stale_read_is_found_and_shrunk() {
     let seed = (0..200).find(|seed| has_stale_read(*seed)).expect("a stale read in 200 runs");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("small.json");
-    let shrunk = search(&format!("shrink {seed} {PATIENT} {TOO_MUCH_DRIFT} --quiet --runs-max 400 -o"))
-        .arg(&path)
-        .exits(0);
+    let shrunk =
+        search(&format!("shrink {seed} {TOO_MUCH_DRIFT} --quiet --runs-max 400 -o")).arg(&path).exits(0);
     let failure = sim("run --no-pages --plan").arg(&path).exits(1);
     assert!(
         STALE_READ.iter().any(|rule| failure.contains(rule)),
@@ -178,7 +176,7 @@ fn shrinking_keeps_the_cause() {
 
     let dir = tempfile::tempdir().unwrap();
     let small = dir.path().join("small.json");
-    search(&format!("shrink {PATIENT} --quiet --runs-max 60 -o")).arg(&small).arg(TWO_REASONS).exits(0);
+    search("shrink --quiet --runs-max 60 -o").arg(&small).arg(TWO_REASONS).exits(0);
     let text = sim("run --no-pages --plan").arg(&small).exits(1);
     assert!(text.contains(NO_SNAPSHOT), "{text}");
     assert_eq!(Plan::load(&small).unwrap().faults.len(), 1);

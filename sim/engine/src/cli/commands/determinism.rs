@@ -33,7 +33,7 @@ pub struct Arguments {
     #[command(flatten)]
     options: RunOptions,
     /// Stop a run after this many seconds.
-    #[arg(long, default_value = TIMEOUT_SECONDS, value_parser = parse_seconds)]
+    #[arg(long, env = "RAFTKV_SIM_TIMEOUT", default_value = TIMEOUT_SECONDS, value_parser = parse_seconds)]
     timeout: Duration,
 }
 

@@ -31,7 +31,7 @@ pub struct Arguments {
     #[arg(long, conflicts_with = "all")]
     why: bool,
     /// Stop the run after this many seconds.
-    #[arg(long, default_value = TIMEOUT_SECONDS, value_parser = parse_seconds)]
+    #[arg(long, env = "RAFTKV_SIM_TIMEOUT", default_value = TIMEOUT_SECONDS, value_parser = parse_seconds)]
     timeout: Duration,
 }
 

@@ -101,7 +101,7 @@ pub struct Processes {
     #[arg(long, default_value_t = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN))]
     pub jobs: NonZeroUsize,
     /// A run that takes longer than this many seconds counts as hanging.
-    #[arg(long, default_value = TIMEOUT_SECONDS, value_parser = parse_seconds)]
+    #[arg(long, env = "RAFTKV_SIM_TIMEOUT", default_value = TIMEOUT_SECONDS, value_parser = parse_seconds)]
     pub timeout: Duration,
 }
 
