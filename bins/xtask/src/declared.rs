@@ -14,7 +14,7 @@ pub(crate) struct Declared {
     pub(crate) package: PathBuf,
     pub(crate) file: String,
     pub(crate) function: String,
-    pub(crate) mark: Option<Tier>,
+    pub(crate) ignored_until: Option<Tier>,
 }
 
 pub(crate) fn all() -> Result<Vec<Declared>> {
@@ -25,33 +25,33 @@ pub(crate) fn all() -> Result<Vec<Declared>> {
             continue;
         }
         let package = path.ancestors().find(|dir| dir.join("Cargo.toml").exists()).ok_or("no package")?;
-        for (function, mark) in functions(&std::fs::read_to_string(&path)?) {
+        for (function, ignored_until) in functions(&std::fs::read_to_string(&path)?) {
             tests.push(Declared {
                 package: package.to_owned(),
                 file: file.to_owned(),
                 function: function.to_owned(),
-                mark,
+                ignored_until,
             });
         }
     }
     Ok(tests)
 }
 
-/// The name and the mark of each test function in a file.
+/// The name and the tier of each test function in a file.
 fn functions(text: &str) -> Vec<(&str, Option<Tier>)> {
     let mut found = Vec::new();
     let mut is_test = false;
-    let mut mark = None;
+    let mut ignored_until = None;
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
         if let Some(attribute) = line.strip_prefix("#[") {
             let name = attribute.split([']', '(']).next().unwrap_or_default();
             is_test |= name == "test" || name.ends_with("::test");
-            mark = mark.or(Tier::of_mark(line));
+            ignored_until = ignored_until.or(Tier::of_ignore_attribute(line));
         }
         if line.starts_with("raftkv_sim::test!") || line.starts_with("raftkv_sim::upgrade_test!") {
             found.push(("simulation", None));
         } else if is_test && let Some(function) = between(line, "fn ", '(') {
-            found.push((function, mark.take()));
+            found.push((function, ignored_until.take()));
             is_test = false;
         }
     }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_each_kind_of_test_with_its_mark() {
+    fn finds_each_kind_of_test_with_its_tier() {
         let lines = [
             "#[test]\n#[ignore = \"full tier\"]\nfn long() {}",
             "#[cfg(test)]\nfn helper() {}",

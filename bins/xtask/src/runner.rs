@@ -28,7 +28,8 @@ pub(crate) struct Suite {
 pub(crate) struct Test {
     pub(crate) executable: Artifact,
     pub(crate) name: String,
-    mark: Option<Tier>,
+    /// The tier in its `#[ignore]`, if it has one.
+    ignored_until: Option<Tier>,
 }
 
 impl Suite {
@@ -37,14 +38,14 @@ impl Suite {
         list(self.targets)
     }
 
-    /// CI runs every test that is not marked for the full tier. The full tier also repeats the targets of `cargo test`, with more cases.
+    /// CI runs every test except those of the full tier. The full tier also repeats the targets of `cargo test`, with more cases.
     pub(crate) fn runs(&self, test: &Test, tier: Tier) -> bool {
         // Without arguments, cargo selects the default targets.
         let is_of_cargo_test = self.targets.is_empty();
         match tier {
-            Tier::Quick => test.mark.is_none() && is_of_cargo_test,
-            Tier::Ci => test.mark != Some(Tier::Full),
-            Tier::Full => test.mark == Some(Tier::Full) || is_of_cargo_test,
+            Tier::Quick => test.ignored_until.is_none() && is_of_cargo_test,
+            Tier::Ci => test.ignored_until != Some(Tier::Full),
+            Tier::Full => test.ignored_until == Some(Tier::Full) || is_of_cargo_test,
         }
     }
 
@@ -53,7 +54,9 @@ impl Suite {
         let tier = Tier::of_this_task();
         let programs = (self.prepare)()?;
         let mut tests = self.tests()?;
-        tests.retain(|test| self.runs(test, tier) && !test.is_short_simulation());
+        tests.retain(|test| self.runs(test, tier));
+        // The step `test` runs these in each tier.
+        tests.retain(|test| !test.is_short_simulation());
         tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.id().contains(filter)));
         if tests.is_empty() {
             return Err(format!("no test of the {tier} tier matches {filters:?}").into());
@@ -75,8 +78,8 @@ impl Suite {
 
 /// Builds the targets that these arguments of `cargo test` select, and lists all their tests.
 fn list(targets: &str) -> Result<Vec<Test>> {
-    let mut marked = declared::all()?;
-    marked.retain(|declared| declared.mark.is_some());
+    let mut slow = declared::all()?;
+    slow.retain(|declared| declared.ignored_until.is_some());
     let mut executables = cargo::build_tests(targets)?;
     executables.retain(|artifact| artifact.has_tests);
     executables.sort();
@@ -86,13 +89,14 @@ fn list(targets: &str) -> Result<Vec<Test>> {
         let ignored = program(&executable.file).args(["--list", "--ignored"]).read()?;
         for line in all.lines() {
             let Some(name) = line.strip_suffix(": test") else { continue };
-            let mut test = Test { executable: executable.clone(), name: name.to_owned(), mark: None };
+            let mut test =
+                Test { executable: executable.clone(), name: name.to_owned(), ignored_until: None };
             // The executable says that a test is ignored, but only the source says for which tier.
             if ignored.lines().any(|ignored| ignored == line) {
-                let namesakes = marked
+                let namesakes = slow
                     .iter()
                     .filter(|it| it.package == executable.package && it.function == test.function());
-                test.mark = namesakes.filter_map(|it| it.mark).min();
+                test.ignored_until = namesakes.filter_map(|it| it.ignored_until).min();
             }
             tests.push(test);
         }
@@ -112,7 +116,7 @@ impl Test {
 
     /// The short simulated runs, and the test that starts them. They have only one size, which the step `test` runs.
     fn is_short_simulation(&self) -> bool {
-        self.executable.target == "simulate" && self.mark.is_none()
+        self.executable.target == "simulate" && self.ignored_until.is_none()
     }
 
     /// The command that runs only this test, in this task's tier.

@@ -1,4 +1,4 @@
-//! The tiers of tests, and the marks that put a test function into one. `CONTRIBUTING.md` describes them.
+//! The tiers of tests, and the attributes that put a test function into one. `CONTRIBUTING.md` describes them.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ impl Tier {
     }
 
     /// The tier that this line of source names, if it is such an attribute.
-    pub(crate) fn of_mark(line: &str) -> Option<Self> {
+    pub(crate) fn of_ignore_attribute(line: &str) -> Option<Self> {
         [Self::Ci, Self::Full].into_iter().find(|tier| line.trim() == format!("#[ignore = \"{tier} tier\"]"))
     }
 }

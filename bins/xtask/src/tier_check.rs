@@ -39,7 +39,7 @@ pub(crate) fn run(suites_of: fn(Tier) -> Vec<&'static Suite>) -> Result {
             "name their targets in a suite in bins/xtask/src/suites.rs, and make that a step of their tier";
         return Err(format!("no tier runs these tests:\n{}\n{advice}", missing.join("\n")).into());
     }
-    let in_full = declared.iter().filter(|test| test.mark == Some(Tier::Full)).count();
+    let in_full = declared.iter().filter(|test| test.ignored_until == Some(Tier::Full)).count();
     println!("CI runs {} tests, and `cargo xtask full` the other {in_full}", declared.len() - in_full);
     Ok(())
 }
@@ -63,7 +63,7 @@ mod tests {
             package: "kv".into(),
             file: file.into(),
             function: "opens".into(),
-            mark: None,
+            ignored_until: None,
         };
         let running = Running::from([(("kv".into(), "opens".into()), ["store a::opens".into()].into())]);
         assert!(never_run(&[declare("a.rs")], &running).is_empty());

@@ -14,7 +14,7 @@
 //! could not detect the problem that the measure prevents.
 //!
 //! For a long run, use
-//! `RAFTKV_POWER_LOSS_IMAGES=20000 cargo test --release -p raftkv-kv --test power_loss -- --nocapture`.
+//! `RAFTKV_POWER_LOSS_IMAGES=20000 cargo test --release -p raftkv-kv --test power_loss -- --include-ignored --nocapture`.
 //! `RAFTKV_POWER_LOSS_SEED` sets the first seed.
 
 #![cfg(target_os = "linux")]

@@ -1,7 +1,7 @@
 //! Simulated runs of the store, as tests.
 //!
 //! A normal build cannot simulate. So this target is compiled twice: in a normal build, its only test calls cargo again with the
-//! simulator's configuration. `cargo test` runs `short`, and `cargo xtask sweeps` all modules.
+//! simulator's configuration. `cargo test` runs `short`, and `cargo xtask sweeps` the other modules.
 
 #[cfg(madsim)]
 mod program;

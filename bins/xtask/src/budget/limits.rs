@@ -8,9 +8,9 @@ use crate::shell::Result;
 use crate::tier::Tier;
 
 const HEADER: &str = "# The limits of `cargo xtask budget`, which CONTRIBUTING.md explains.\n\
-    # Indented lines are no limits. They are the parts of a count when its limit was set, and show what has grown since.\n";
+    # Indented lines are not limits. They are the parts of a count when its limit was set, and show what has grown since.\n";
 
-/// A new limit is so far above its count. Any change of the product moves the number of simulated events a little.
+/// A new limit is set this many percent above its count. Any change of the product moves the number of simulated events a little.
 const HEADROOM_PERCENT: u64 = 5;
 /// A count that is further below its limit lowers the limit, so that the saving is kept.
 const SLACK_PERCENT_MAX: u64 = 10;

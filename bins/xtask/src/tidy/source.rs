@@ -184,7 +184,7 @@ pub(super) fn leftovers(name: &str, text: &str) -> Vec<String> {
                 violations.push(format!("{name}:{}: `{word}`", number + 1));
             }
         }
-        if line.trim_start().starts_with("#[ignore") && Tier::of_mark(line).is_none() {
+        if line.trim_start().starts_with("#[ignore") && Tier::of_ignore_attribute(line).is_none() {
             violations.push(format!(
                 "{name}:{}: an ignored test must name \"ci tier\" or \"full tier\"",
                 number + 1
