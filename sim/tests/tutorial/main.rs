@@ -183,3 +183,11 @@ fn the_tutorial_works_and_mistakes_are_explained() {
 
     change_the_type(&tutorial, ports);
 }
+
+/// The other tests make only a few runs, with a simulator that is not optimised.
+#[test]
+#[ignore = "full tier"]
+fn the_tutorial_passes_all_runs_that_a_reader_gets() {
+    let (passed, text) = counter().shell("env -u RAFTKV_SIM_SEEDS cargo test --test simulation");
+    assert!(passed && text.contains("100 runs: 100 passed, 0 failed"));
+}
