@@ -71,6 +71,21 @@ pub(super) fn decode_whole<T: Serialize + DeserializeOwned>(
     Ok(value)
 }
 
+/// Encodes a value, and makes sure that [`decode_whole`] can read it again. serde does not promise that: a type can leave out a field
+/// that it then requires.
+pub(super) fn encode_readable<T: Serialize + DeserializeOwned>(
+    value: &T,
+    unknown: UnknownFields,
+) -> Result<Vec<u8>, Misfit> {
+    let bytes = encode(value).map_err(Misfit::Unreadable)?;
+    let again = decode::<T>(&bytes).and_then(|decoded| encode(&decoded)).map_err(Misfit::Unreadable)?;
+    // A lost field changes the length. The search for it is slow for a large hash map, whose order differs each time.
+    if again.len() != bytes.len() {
+        decode_whole::<T>(&bytes, unknown)?;
+    }
+    Ok(bytes)
+}
+
 /// A field in `bytes` that has no influence on `value`, which was decoded from them.
 ///
 /// This encodes the value again, because a hook in the decoder would miss what serde buffers: flattened structs, and tagged or

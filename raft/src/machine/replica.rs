@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::position::PositionFile;
 use super::shared::Shared;
-use super::state::{AppliedCommand, Effect, Fault, Mode, State};
+use super::state::{AppliedCommand, Effect, Fault, Mode, State, Unreadable};
 use super::versions::Instance;
 use super::wire::{Content, Reply, unpack_entry};
 use crate::core::{Entry, Index, LogId, Payload, SnapshotMeta};
@@ -189,9 +189,14 @@ impl StateMachine for Replica {
     fn begin_snapshot(&mut self) -> Box<dyn SnapshotJob> {
         let state = self.rebase();
         Box::new(move |out: &mut dyn Write| {
-            state
-                .write_to(out)
-                .map_err(|source| StateMachineError { context: "writing a snapshot".to_owned(), source })
+            state.write_to(out).map_err(|error| {
+                let source = match error.downcast::<Unreadable>() {
+                    // The node then keeps its last snapshot and its log, and tries again later.
+                    Ok(unreadable) => io::Error::new(ErrorKind::WouldBlock, unreadable),
+                    Err(of_disk) => of_disk,
+                };
+                StateMachineError { context: "writing a snapshot".to_owned(), source }
+            })
         })
     }
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Context;
-use super::encoding::UnknownFields;
+use super::encoding::{Misfit, UnknownFields};
 use super::sessions::Sessions;
 use super::versions::{ApplyError, Instance, Versions};
 use super::wire::{Body, Content, FORMAT_MAX, Reply, Stamp, unpack_entry};
@@ -79,6 +79,11 @@ pub(super) enum Fault {
     /// `apply` panicked with this message. The state is changed in part.
     Panicked(String),
 }
+
+/// The user's type cannot decode its own encoding of the state.
+#[derive(Debug, thiserror::Error)]
+#[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
+pub(super) struct Unreadable(Misfit);
 
 /// What to do with the command in an entry.
 #[derive(Clone, Copy)]
@@ -308,6 +313,7 @@ impl State {
         Ok(Effect::Switch)
     }
 
+    /// Encodes a snapshot. Fails with [`Unreadable`] if no start could decode it.
     pub(super) fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let out = &mut BufWriter::new(out);
         let version = self.version().filter(|_| !crate::mutant!("machine-snap-version")).unwrap_or(1);
@@ -324,7 +330,13 @@ impl State {
         write_pair(out, "hash", &self.hash)?;
         write_pair(out, "sessions", &self.sessions)?;
         write_named(out, if version == 1 { "machine" } else { "state" }).map_err(disk_error)?;
-        self.machine.write_to(out).map_err(disk_error)?;
+        // The state of a new cluster is never decoded: a start takes the type's default.
+        if self.version().is_none() || crate::mutant!("machine-snapshot-unread") {
+            self.machine.write_to(out).map_err(disk_error)?;
+        } else {
+            let encoded = self.machine.encode_readable(unknown_fields(self.format));
+            out.write_all(&encoded.map_err(|misfit| io::Error::other(Unreadable(misfit)))?)?;
+        }
         out.flush()
     }
 

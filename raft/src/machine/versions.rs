@@ -9,7 +9,9 @@ use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::encoding::{Misfit, UnknownFields, decode, decode_whole, difference, encode, parse};
+use super::encoding::{
+    Misfit, UnknownFields, decode, decode_whole, difference, encode, encode_readable, parse,
+};
 use super::{Context, Machine};
 
 /// The version before the type `M`, and how to convert it: see [`Machine::previous`].
@@ -222,6 +224,7 @@ trait AnyMachine: Any + Send + Sync {
     fn deadline(&self) -> Option<Duration>;
     fn fire(&mut self, context: &Context);
     fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error>;
+    fn encode_readable(&self, unknown: UnknownFields) -> Result<Vec<u8>, Misfit>;
     fn run(
         &mut self,
         command: &[u8],
@@ -249,6 +252,10 @@ impl<M: Machine> AnyMachine for M {
 
     fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
         rmp_serde::encode::write_named(out, self)
+    }
+
+    fn encode_readable(&self, unknown: UnknownFields) -> Result<Vec<u8>, Misfit> {
+        encode_readable(self, unknown)
     }
 
     fn run(
@@ -300,6 +307,12 @@ impl Instance {
     /// The type refuses, or `out` fails.
     pub fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
         self.0.write_to(out)
+    }
+
+    /// Encodes the state, and makes sure that its type can read it again.
+    pub(super) fn encode_readable(&self, unknown: UnknownFields) -> Result<Vec<u8>, Misfit> {
+        catch(|| self.0.encode_readable(unknown))
+            .map_err(|panic| Misfit::Unreadable(format!("its code panicked: {panic}")))?
     }
 
     /// Applies an encoded command, and returns the encoded response.

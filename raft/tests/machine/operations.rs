@@ -63,6 +63,46 @@ async fn the_log_is_compacted_and_a_start_applies_only_its_end() {
     );
 }
 
+/// Without tags, it leaves out a field that it then requires.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Tags {
+    calls: usize,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    tags: String,
+}
+
+impl Machine for Tags {
+    type Command = String;
+    type Response = usize;
+
+    fn apply(&mut self, tags: String, _: &Context) -> usize {
+        self.calls += 1;
+        self.tags = tags;
+        self.calls
+    }
+}
+
+#[tokio::test]
+async fn a_state_that_cannot_be_decoded_replaces_no_log_and_makes_no_backup() {
+    let cluster = Cluster::of::<1>();
+    let backup = cluster.dir.path().join("backup");
+    let node = Node::<Tags>::start(cluster.options(1)).await.unwrap();
+    for _ in 0..20 {
+        node.call(String::new()).await.unwrap();
+    }
+    let refusal = node.backup(&backup).await.unwrap_err().to_string();
+    assert!(refusal.contains("missing field `tags`") && !backup.exists(), "{refusal}");
+    node.shutdown().await;
+
+    let node = Node::<Tags>::start(cluster.options(1)).await.unwrap();
+    assert_eq!(node.call("readable".to_owned()).await.unwrap(), 21);
+    // An attempt with the state from before that call may still be under way.
+    if node.backup(&backup).await.is_err() {
+        node.backup(&backup).await.unwrap();
+    }
+    Node::<Tags>::restore(&backup, cluster.dir.path().join("restored")).unwrap();
+}
+
 #[tokio::test]
 async fn a_member_that_starts_alone_has_its_state_at_once() {
     let cluster = Cluster::new();

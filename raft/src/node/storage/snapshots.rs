@@ -405,12 +405,12 @@ impl Snapshots {
         if self.repair_ticks.replace(REPAIR_TICKS).is_none() {
             return tracing::error!(
                 why,
-                "no snapshot is written until the store is repaired; the log is kept"
+                "no snapshot is written while it would be unreadable; the log is kept"
             );
         }
         for (_, waiter) in self.wanted.drain(..) {
             let _ = waiter
-                .send(Err(Reason::Encoding(format!("the store is damaged and not repaired yet: {why}"))));
+                .send(Err(Reason::Encoding(format!("the snapshot would be damaged or unreadable: {why}"))));
         }
     }
 
