@@ -296,6 +296,35 @@ func expectEqualHashes(machines []*machine) {
 	fmt.Println("all six members have the", hashes[0])
 }
 
+// expectLargeDeleteCopied deletes many keys in one revision of etcd. For a watch with fragments, etcd would work on that for minutes.
+func expectLargeDeleteCopied(machines []*machine) {
+	source, own := connect("root", machines[0].url("127.0.0.1", 12379)), connect("root", machines[0].url("10.0.0.1", 23800))
+	defer source.Close()
+	defer own.Close()
+	write := func(operations ...clientv3.Op) (revision int64) {
+		retry("a write to etcd", func(ctx context.Context) error {
+			done, err := source.Txn(ctx).Then(operations...).Commit()
+			if err == nil {
+				revision = done.Header.Revision
+			}
+			return err
+		})
+		return revision
+	}
+	for batch := range 300 {
+		var puts []clientv3.Op
+		for number := range 100 {
+			puts = append(puts, clientv3.OpPut(fmt.Sprintf("many/%060d", 100*batch+number), ""))
+		}
+		write(puts...)
+	}
+	deleted := write(clientv3.OpDelete("many/", clientv3.WithPrefix()))
+	retry("raftkv copies a large delete", func(ctx context.Context) error {
+		_, err := own.Get(ctx, "none", clientv3.WithRev(deleted), clientv3.WithSerializable())
+		return err
+	})
+}
+
 // measureWayBack lets many clients write for two seconds, and measures how fast etcd gets their revisions.
 func measureWayBack(machines []*machine) {
 	own, hidden, ctx := connect("root", urls(machines, "10.0.0.1", 23800)...), connect("root", machines[0].url("127.0.0.1", 12379)), context.Background()

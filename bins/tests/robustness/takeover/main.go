@@ -90,6 +90,8 @@ func testCuts(page page) {
 	fmt.Printf("raftkv has caught up after %.1f s\n", time.Since(began).Seconds())
 	if *setup == "kubeadm" {
 		expectTLSCompared(operator, machines[2].raftkvProcess)
+	} else {
+		expectLargeDeleteCopied(machines)
 	}
 	time.Sleep(progressInterval + time.Second)
 	lists := api.lists()

@@ -23,6 +23,11 @@ pub(super) const ENTRY_BYTES: usize = 512 << 10;
 
 /// After this time without events, the source is asked whether there should be some.
 const SILENCE: Duration = Duration::from_secs(2);
+/// The time that a watch gets for overdue events doubles at most so many times, to about 17 minutes.
+const DOUBLINGS_MAX: u32 = 9;
+
+/// The limit on one response of a watch. If the source sends more, these revisions come from a snapshot.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// etcd reads all later revisions again for each thousand that it sends. So a snapshot is cheaper than a watch from further back.
 const WATCHED_MAX: Revision = 100_000;
@@ -173,7 +178,7 @@ impl Follower {
         }
     }
 
-    /// Returns when a compaction has overtaken the watch, or the source is behind it.
+    /// Returns when a compaction has overtaken the watch, a response is too large, or the source is behind the watch.
     async fn watch(&self, session: &Session, after: Revision) -> Result<(), Problem> {
         let first = after + if raft::mutant!("revision-skipped") { 2 } else { 1 };
         let mut responses = open_watch(session, first).await?;
@@ -186,7 +191,9 @@ impl Follower {
                 None => {
                     copier.flush(0).await?;
                     self.note_success(JOB);
-                    session.wait(SILENCE, responses.message()).await
+                    let is_overdue = copier.batch.after < expected;
+                    let timeout = if is_overdue { self.timeout_for_overdue_events() } else { SILENCE };
+                    session.wait(timeout, responses.message()).await
                 }
             };
             let response = match response {
@@ -197,6 +204,15 @@ impl Follower {
                     }
                     continue;
                 }
+                Err(status) if status.code() == Code::DeadlineExceeded => {
+                    self.notes().stalled_watches += 1;
+                    return Err(status.into());
+                }
+                // The client library's code for a message above its limit.
+                Err(status) if status.code() == Code::OutOfRange => {
+                    self.wants_snapshot.send_replace(true);
+                    return copier.flush(0).await;
+                }
                 response => response?.ok_or("the source has ended the watch")?,
             };
             expected = 0;
@@ -206,27 +222,36 @@ impl Follower {
             if response.canceled {
                 return Err(format!("the source has refused the watch: {}", response.cancel_reason).into());
             }
+            if !response.events.is_empty() {
+                self.notes().stalled_watches = 0;
+            }
             for event in response.events {
                 copier.add(None, version(event)).await?;
             }
-            if !response.fragment {
-                copier.close(0).await?;
-            }
+            copier.close(0).await?;
         }
+    }
+
+    /// Exponential backoff. A silent watch may be broken, or its next response may be large. The source would have to build that
+    /// response again for each new watch.
+    fn timeout_for_overdue_events(&self) -> Duration {
+        SILENCE * 2_u32.pow(self.notes().stalled_watches.min(DOUBLINGS_MAX))
     }
 }
 
+/// The watch does not ask for fragments. They cost etcd time that is quadratic in the number of events, and it goes on with that
+/// work after the watch is cancelled.
 async fn open_watch(session: &Session, first: Revision) -> Result<Streaming<pb::WatchResponse>, Problem> {
     let all = Bytes::from_static(b"\0");
     let create = pb::WatchCreateRequest {
         key: all.clone(),
         range_end: all,
         start_revision: signed(first),
-        fragment: true,
         ..Default::default()
     };
     let requests =
         stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
-    let mut client = WatchClient::new(session.endpoint.clone()).max_decoding_message_size(usize::MAX);
+    let mut client = WatchClient::new(session.endpoint.clone())
+        .max_decoding_message_size(raft::drawn!(RESPONSE_BYTES_MAX, 2_000));
     Ok(session.call(client.watch(requests.chain(stream::pending()))).await?)
 }

@@ -1,4 +1,5 @@
-//! Catches up from a snapshot of the source: at first, after a compaction has overtaken the watch, and when the users change.
+//! Catches up from a snapshot of the source: at first, after a compaction has overtaken the watch, for revisions that are too large for
+//! a watch, and when the users change.
 //!
 //! Only a snapshot has the hashes of passwords, and the position of each old version. Its versions go through the log like those of
 //! a watch. Where the source has compacted revisions that this cluster lacks, nothing says which keys they have deleted. Those are

@@ -102,7 +102,7 @@ struct Follower {
     clock: SharedClock,
     worker: Arc<dyn Worker>,
     notes: Mutex<Notes>,
-    /// Set while the source's users need to be copied again.
+    /// Set while the source's users need to be copied again, or a watch cannot carry its next revisions.
     wants_snapshot: watch::Sender<bool>,
     /// The source's revision on the way back; 0 while it is not known.
     mirrored: watch::Sender<Revision>,
@@ -124,6 +124,8 @@ struct Notes {
     hashes: Option<(Revision, bool, Monotonic)>,
     /// How long the source took for its last hash.
     hashing: Duration,
+    /// How many watches in a row were given up because their events were overdue.
+    stalled_watches: u32,
     /// When the users were copied.
     users_copied: Option<Monotonic>,
     /// What a long job is doing.
