@@ -24,6 +24,8 @@ pub mod auth;
 pub mod backup;
 #[doc(hidden)]
 pub mod follow;
+#[doc(hidden)]
+pub mod internal;
 mod intervals;
 mod migration;
 pub mod recovery;

@@ -44,6 +44,15 @@ impl Auth {
         self.revision.saturating_sub(self.is_enabled as u64)
     }
 
+    /// Takes over the revision that etcd has for these users. A lower one would make the tokens that etcd has ended valid again.
+    pub(crate) fn set_reported_revision(&mut self, revision: u64) {
+        self.revision = revision.saturating_add(self.is_enabled.into());
+        // A user's next password must get a later revision than the current one has.
+        for user in self.users.values_mut() {
+            user.since = user.since.min(self.revision);
+        }
+    }
+
     /// The user that a verified token stands for, in a request with this rule.
     ///
     /// As in etcd, an old revision ends only the access to keys. Otherwise an administrator's first change would end its token.

@@ -18,8 +18,8 @@ use sha2::{Digest, Sha256};
 
 use super::reader::{self, Database, Pair, damaged};
 use super::{
-    AUTH, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX, KEY, LEASE,
-    Lease, META, Role, SAVED_AT, SEPARATOR, TERM, User,
+    AUTH, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, COMPACTION_BEGUN, COMPACTION_DONE, DELETION, ENABLED, INDEX,
+    KEY, LEASE, Lease, META, Role, SAVED_AT, SEPARATOR, TERM, User,
 };
 use crate::messages::convert::{lease, number, permission};
 use crate::proto::{authpb, mvccpb};
@@ -329,7 +329,9 @@ impl Import {
                 changes.push(AuthChange::Enable { secret: self.secret.clone() });
             }
         }
-        Auth::after(changes).map_err(|error| unusable(self.path(), error.to_string()))
+        let mut auth = Auth::after(changes).map_err(|error| unusable(self.path(), error.to_string()))?;
+        kv::internal::set_reported_revision(&mut auth, self.number(AUTH, AUTH_REVISION)?.max(1));
+        Ok(auth)
     }
 }
 

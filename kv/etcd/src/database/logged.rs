@@ -13,7 +13,6 @@ use tonic::Status;
 
 use super::import::{Import, Survey, unusable};
 use super::wal::Entry;
-use super::{AUTH, AUTH_REVISION};
 use crate::messages::convert;
 use crate::proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
@@ -264,7 +263,7 @@ pub(super) fn replay(
     let current = needed.find(import.restored_versions(survey)?)?;
     let mut sequel = Sequel::new(disk.clone(), scratch, &survey.state, current)
         .map_err(|error| failed(error.to_string()))?;
-    let mut auth_revision = import.number(AUTH, AUTH_REVISION)?.max(1);
+    let mut auth_revision = survey.state.auth.reported_revision();
     for (sender, operation) in requests {
         let is_checked = !matches!(
             operation,
@@ -285,5 +284,7 @@ pub(super) fn replay(
         sequel.operate(&caller, operation).map_err(|error| failed(error.to_string()))?;
         auth_revision += u64::from(counts && sequel.auth().revision() > before);
     }
-    sequel.finish(&mut survey.state).map_err(|error| failed(error.to_string()))
+    let versions = sequel.finish(&mut survey.state).map_err(|error| failed(error.to_string()))?;
+    kv::internal::set_reported_revision(&mut survey.state.auth, auth_revision);
+    Ok(versions)
 }

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv::auth::Auth;
 use kv::backup::{BackupError, Version};
 use kv::client::Consistency;
 use kv::command::{KeyRange, Range, Revision};
-use kv::follow::{Batch, Change, Event};
+use kv::follow::{Batch, Change, Event, Phase};
 use kv::server::FollowView;
 use raft::blocking::{Worker, run_on};
 use raft::disk::remove::{self, Replacement};
@@ -144,8 +145,7 @@ impl Follower {
             self.decide(view.state.turn, Event::Strand(why.clone())).await?;
             return Err(why.into());
         }
-        self.decide(view.state.turn, Event::Users(Box::new((*state.auth).clone()), users)).await?;
-        self.notes().users_copied = Some(self.clock.now());
+        self.copy_users(view, &state.auth, users).await?;
         self.wants_snapshot.send_replace(false);
         let granted = state.leases.into_iter().filter(|(lease, _)| !leases::is_mark(*lease));
         self.propose_leases(view.state.turn, granted.map(|(lease, ttl_ms)| (lease, Some(ttl_ms))).collect())
@@ -172,6 +172,19 @@ impl Follower {
         }
         copier.close(Revision::MAX).await?;
         copier.flush(state.revision).await
+    }
+
+    /// Replaces this cluster's users by the source's, unless it has them already. Each replacement raises their revision, which would
+    /// end tokens that the source still accepts.
+    async fn copy_users(&self, view: &FollowView, source: &Auth, identity: u64) -> Result<(), Problem> {
+        let has_them = view.state.phase == Phase::Following
+            && view.state.users == Some(identity)
+            && self.api.access().auth_of_member().await.is_ok_and(|own| is_copy(&own, source));
+        if !has_them {
+            self.decide(view.state.turn, Event::Users(Box::new(source.clone()), identity)).await?;
+        }
+        self.notes().users_copied = Some(self.clock.now());
+        Ok(())
     }
 
     /// Deletes the keys that the source has changed within the gap after revision `own`, in the first revisions of the gap.
@@ -210,6 +223,16 @@ impl Follower {
         }
         Ok(deletions)
     }
+}
+
+/// Whether `own` has the source's users, passwords and roles, and accepts no token that the source has ended.
+fn is_copy(own: &Auth, source: &Auth) -> bool {
+    let [own_users, source_users] = [own, source]
+        .map(|auth| auth.users().iter().map(|(name, user)| (name, user.password(), user.roles())));
+    own.is_enabled() == source.is_enabled()
+        && own.reported_revision() >= source.reported_revision()
+        && own.roles() == source.roles()
+        && own_users.eq(source_users)
 }
 
 /// The next versions after a revision. Empty at the end.

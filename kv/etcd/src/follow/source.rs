@@ -29,6 +29,10 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member of the source may take to answer, before the next one is asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A bit in the number that identifies the source's users. Release 0.3.0 copies them without their revision, and does not set it. So
+/// its copy counts as outdated.
+const WITH_REVISION: u64 = 1 << 63;
+
 /// Ends the message about a source that answers, but not to this caller.
 pub(super) const LOGIN_ADVICE: &str = "give a user with the role `root` with --source-user";
 
@@ -378,7 +382,7 @@ impl Session {
         let status = self.call(self.auth().auth_status(pb::AuthStatusRequest {})).await;
         if !status.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
             let status = status?;
-            return Ok((status.auth_revision << 1 | u64::from(status.enabled), true));
+            return Ok((WITH_REVISION | status.auth_revision << 1 | u64::from(status.enabled), true));
         }
         let users = self.call(self.auth().user_list(pb::AuthUserListRequest {})).await?.users;
         let (mut all, has_none) = (Sha256::new(), users.is_empty());

@@ -73,6 +73,20 @@ fn users_keep_the_rights_that_they_had_in_etcd() {
     assert!(rights.read(&KeyRange::Key("d".into())).is_err());
 }
 
+/// A JSON web token is valid until the revision of the users is above its own.
+#[test]
+fn users_keep_the_revision_that_they_had_in_etcd() {
+    let root = User { name: "root".into(), roles: vec!["root".into()], ..User::default() };
+    for is_enabled in [0, 1] {
+        let settings = vec![
+            (ENABLED.to_vec(), vec![is_enabled]),
+            (AUTH_REVISION.to_vec(), 57_u64.to_be_bytes().to_vec()),
+        ];
+        let import = open(&[(AUTH, settings), (AUTH_USERS, vec![(b"root".to_vec(), root.encode_to_vec())])]);
+        assert_eq!(import.auth().unwrap().reported_revision(), 57);
+    }
+}
+
 #[test]
 fn a_key_that_is_too_long_matters_only_while_it_exists() {
     let put = |key: &[u8], revision: i64| {
