@@ -1,12 +1,20 @@
 //! What only the other crates of raftkv need. It is not offered to other programs, and can change in any release.
 
+use std::io;
 use std::sync::Arc;
 
 use crate::auth::Auth;
+use crate::store::MemoryDisk;
 
 /// Gives the users that were imported from etcd the revision that they have there.
 pub fn set_reported_revision(auth: &mut Arc<Auth>, revision: u64) {
     if !raft::mutant!("users-recounted") {
         Arc::make_mut(auth).set_reported_revision(revision);
     }
+}
+
+/// Makes stores in memory take space on a simulated disk. `meter` is told their size before they grow, and after one is removed. If it
+/// fails, so does the write.
+pub fn meter_stores(stores: &MemoryDisk, meter: impl Fn(u64) -> io::Result<()> + Send + 'static) {
+    stores.set_meter(Box::new(meter));
 }

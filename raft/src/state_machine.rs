@@ -93,6 +93,13 @@ pub trait Cleanup: Send + Sync {
     fn is_urgent(&self) -> bool {
         false
     }
+
+    /// The disk space that the store is going to need, if it knows. The node asks on any thread, so it must not block. Like its
+    /// result, this method is not offered to other programs.
+    #[doc(hidden)]
+    fn space_needs(&self) -> Option<crate::internal::SpaceNeeds> {
+        None
+    }
 }
 
 /// Writes the state as bytes that [`StateMachine::install`] can read. A closure is a job of one step.

@@ -37,7 +37,7 @@ impl StateSize {
     }
 }
 
-/// A store is larger than its rows.
+/// sled's files are about a fifth larger than their rows. A quarter leaves a margin.
 pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
     row_bytes + row_bytes / 4
 }

@@ -13,7 +13,7 @@ use super::{KvStateMachine, RESULT_DAMAGED, STORAGE, copies};
 use crate::command::{Caller, Command, CommandBody, Operation, Refusal, Response};
 use crate::follow::Step;
 use crate::store::StoreError;
-use crate::store::row::Row;
+use crate::store::row::{LARGE_VALUE_BYTES, Row};
 use crate::store::versions::Versions;
 use crate::timeline::Mark;
 use crate::version::{ClusterVersion, decode_raise, written_later};
@@ -330,9 +330,21 @@ impl KvStateMachine {
     pub(super) fn insert(&mut self, versions: &Versions, row: Row) {
         self.meta.chain.row((&row).into());
         self.unsaved_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
-        let (before, lease) = (versions.insert(&row), row.stamp.lease);
+        let replaced = versions.insert(&row);
+        let file_bytes = file_bytes(versions, &row);
+        self.shared.space().applied(&row, replaced, file_bytes);
+        let before = replaced.and_then(|stamp| stamp.lease);
+        let lease = row.stamp.lease;
         if before != lease && !(lease.is_none() && raft::mutant!("ttl-keeps-key")) {
             self.shared.leases().attach(row.key, before, lease);
         }
     }
+}
+
+/// At most what the value of a new row will take in a value file.
+fn file_bytes(versions: &Versions, row: &Row) -> u64 {
+    if row.value.len() < LARGE_VALUE_BYTES {
+        return 0;
+    }
+    versions.active.frame(row.stamp.position()).map_or(row.value.len(), |frame| frame.len()) as u64
 }

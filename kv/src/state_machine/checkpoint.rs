@@ -72,6 +72,7 @@ impl Checkpoint {
         match &mut self.stage {
             Stage::Rows(writer, at) => {
                 let written = writer.write_run()?;
+                self.shared.space().checkpoint_written(written);
                 if !fill(writer, at, &self.frozen) {
                     engine.flush()?;
                     self.stage = Stage::Commit(std::mem::take(&mut writer.files));
@@ -87,6 +88,7 @@ impl Checkpoint {
             Stage::Record => {
                 let durable = self.store_dir.advance(engine, self.meta.applied)?;
                 self.publish();
+                self.shared.space().checkpoint_ended();
                 let (index, revision) = (self.meta.applied.index.0, self.meta.revision);
                 tracing::debug!(target: STORAGE, index, revision, "wrote a checkpoint");
                 Ok(ControlFlow::Break(durable))

@@ -7,6 +7,8 @@
 //!    one. So the files shrink, and no store is rewritten in place. A copy also moves large values that were written before
 //!    cluster version 3 into value files.
 //!
+//! When disk space is [scarce](Room::is_scarce), an eighth of dead bytes is enough for steps 2 and 3.
+//!
 //! Between these, the index is [saved](super::index_upkeep). The blocks that the start has skipped are verified last.
 //!
 //! While the old store is copied, entries are still applied, and checkpoints are still written to it. The copy
@@ -21,12 +23,15 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use raft::internal::SpaceNeeds;
 use raft::state_machine::{Cleanup, StateMachineError};
 
 use super::index_upkeep::IndexUpkeep;
+use super::space::{Room, SCARCE_DEAD_PART};
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
+use crate::backup::space::store_bytes;
 use crate::command::Revision;
 use crate::store::blocks::{BlockWriter, Blocks, Sizes};
 use crate::store::directory::StoreDir;
@@ -75,6 +80,8 @@ struct Progress {
     index: IndexUpkeep,
     separation: Separation,
     copy: Option<Copying>,
+    /// Whether a copy was due at the last step, and did not fit.
+    copy_waits: bool,
     /// Replaced stores that somebody may still read.
     replaced: Vec<Arc<Blocks>>,
     /// Replaced stores that nobody reads any more.
@@ -131,6 +138,10 @@ impl Cleanup for StoreCleanup {
     fn is_urgent(&self) -> bool {
         self.store_dir.values.has_repairs.load(Ordering::Relaxed)
     }
+
+    fn space_needs(&self) -> Option<SpaceNeeds> {
+        Some(self.shared.space().needs())
+    }
 }
 
 impl StoreCleanup {
@@ -176,6 +187,7 @@ impl StoreCleanup {
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }
+        let room = self.room(progress, spare_bytes);
         let blocks = Arc::downgrade(&versions.blocks);
         if !Weak::ptr_eq(&blocks, &progress.blocks) {
             let replaced = std::mem::take(&mut progress.replaced);
@@ -196,22 +208,30 @@ impl StoreCleanup {
             let floor = floor.min(progress.trimmed);
             let floor =
                 if raft::mutant!("value-unpinned") { self.shared.lock().published.compacted } else { floor };
-            let done = progress.values.step(&versions, floor, (self.step_bytes, spare_bytes), version)?;
+            let done = progress.values.step(&versions, floor, (self.step_bytes, room), version)?;
             if let Some(bytes) = done.or_else(|| progress.search_large(&versions, self.step_bytes)) {
                 return Ok(Some(bytes));
             }
         }
         if !progress.index.is_saving()
-            && let Some(bytes) = self.copy_if_due(progress, &versions, version, spare_bytes)?
+            && let Some(bytes) = self.copy_if_due(progress, &versions, version, room)?
         {
             return Ok(Some(bytes));
         }
         let (index, growth_bytes_min) =
             (&mut progress.index, self.dead_bytes_min.saturating_mul(raft::drawn!(INDEX_GROWTH_MIN)));
-        if index.is_saving() || index.is_due(&versions.blocks, growth_bytes_min, spare_bytes) {
+        if index.is_saving() || index.is_due(&versions.blocks, growth_bytes_min, room.unreserved_bytes) {
             return index.save(&self.store_dir.index_file, &versions, self.step_bytes, spare_bytes).map(Some);
         }
         index.verify(&versions.blocks, self.step_bytes)
+    }
+
+    /// A copy is what the cleanup reserve is for, so the reserve shrinks by what the copy has written.
+    fn room(&self, progress: &Progress, spare_bytes: u64) -> Room {
+        let copied_bytes = progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes());
+        let mut counts = self.shared.space();
+        counts.set_copied(copied_bytes);
+        Room { spare_bytes, unreserved_bytes: spare_bytes.saturating_sub(counts.needs().cleanup_bytes) }
     }
 
     /// Does a step of copying the store, if that is due and fits. Returns the work done.
@@ -220,18 +240,30 @@ impl StoreCleanup {
         progress: &mut Progress,
         versions: &Versions,
         version: ClusterVersion,
-        spare_bytes: u64,
+        room: Room,
     ) -> Result<Option<u64>, StoreError> {
+        let spare_bytes = room.spare_bytes;
         let Sizes { live_bytes, dead_bytes } = versions.blocks.sizes();
         let left_bytes =
             live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes()));
-        // sled's files are about a fifth larger than their rows. A quarter leaves a margin.
-        let needed_bytes = left_bytes + left_bytes / 4;
+        // Even an empty store has files.
+        let needed_bytes = store_bytes(left_bytes).max(1);
         let fits = needed_bytes <= spare_bytes;
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
-            || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1);
-        if is_due && !fits && needed_bytes <= spare_bytes.saturating_add(progress.index.file_bytes()) {
+            || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1)
+            || (room.is_scarce(dead_bytes) && dead_bytes * SCARCE_DEAD_PART >= live_bytes + dead_bytes);
+        let waits = is_due && !fits;
+        if waits && !progress.copy_waits {
+            let missing_bytes = needed_bytes - spare_bytes;
+            tracing::warn!(
+                missing_bytes,
+                dead_bytes,
+                "the copy that frees compacted keys waits for disk space"
+            );
+        }
+        progress.copy_waits = waits;
+        if waits && needed_bytes <= spare_bytes.saturating_add(progress.index.file_bytes()) {
             self.store_dir.index_file.clear()?;
         }
         if !fits || !is_due {

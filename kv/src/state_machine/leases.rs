@@ -20,6 +20,7 @@ pub(crate) use checkpoints::{CheckpointEntry, Proposal};
 
 use super::STORAGE;
 use super::meta::Chain;
+use super::space::tombstone_bytes;
 use crate::command::{LeaseId, Revision};
 use crate::renewal::PendingRenewal;
 use crate::store::index::Index;
@@ -34,10 +35,25 @@ struct Lease {
     ttl_ms: u64,
     checkpoint_ms: Option<u64>,
     keys: BTreeSet<Bytes>,
+    /// The size of the tombstones that its end will write.
+    tombstone_bytes: u64,
     deadline: Deadline,
 }
 
 impl Lease {
+    fn add_key(&mut self, key: Bytes) {
+        let bytes = tombstone_bytes(&key);
+        if self.keys.insert(key) {
+            self.tombstone_bytes += bytes;
+        }
+    }
+
+    fn remove_key(&mut self, key: &[u8]) {
+        if self.keys.remove(key) {
+            self.tombstone_bytes -= tombstone_bytes(key);
+        }
+    }
+
     const fn stored(&self) -> StoredLease {
         StoredLease { ttl_ms: self.ttl_ms, checkpoint_ms: self.checkpoint_ms }
     }
@@ -113,7 +129,7 @@ impl Leases {
         if !leases.is_empty() {
             index.scan(Bound::Included(&[]), None, revision, usize::MAX, |key, stamp| {
                 if let Some(lease) = stamp.lease.and_then(|id| leases.open.get_mut(&id)) {
-                    lease.keys.insert(Bytes::copy_from_slice(key));
+                    lease.add_key(Bytes::copy_from_slice(key));
                 }
             });
         }
@@ -151,6 +167,11 @@ impl Leases {
 
     pub(crate) fn stored(&self) -> StoredLeases {
         self.open.iter().map(|(id, lease)| (*id, lease.stored())).collect()
+    }
+
+    /// The size of the tombstones that the end of a lease will write.
+    pub(super) fn tombstone_bytes(&self, id: LeaseId) -> u64 {
+        self.open.get(&id).map_or(0, |lease| lease.tombstone_bytes)
     }
 
     /// The time to live of a lease and its keys, in order.
@@ -244,10 +265,10 @@ impl Leases {
     /// Records that a new version of a key moved it from one lease to another.
     pub(crate) fn attach(&mut self, key: Bytes, from: Option<LeaseId>, to: Option<LeaseId>) {
         if let Some(lease) = from.and_then(|id| self.open.get_mut(&id)) {
-            lease.keys.remove(&key);
+            lease.remove_key(&key);
         }
         if let Some(lease) = to.and_then(|id| self.open.get_mut(&id)) {
-            lease.keys.insert(key);
+            lease.add_key(key);
         }
     }
 

@@ -17,6 +17,7 @@
 //! | `sequel` | operations on a few keys of a backup |
 //! | `etcd_hash` | the hash of the history that etcd computes too |
 //! | `cost` | estimates the answer and the rows of a command before it is proposed |
+//! | `space` | counts the disk space that checkpoints, deletes and the cleanup will need |
 //! | `meta` | the state other than keys and sessions, and the state hash |
 //! | `mark` | keeping other releases away from data that they do not understand |
 //! | `view`, `reader`, `reading` | concurrent reads |
@@ -67,6 +68,7 @@ pub(crate) mod salvage;
 mod sequel;
 mod sessions;
 pub(crate) mod snapshot;
+mod space;
 mod statistics;
 mod value_cleanup;
 mod view;
@@ -114,6 +116,7 @@ use meta::Meta;
 use open::Loaded;
 use sessions::{SMALL_RESPONSE_BYTES, Sessions};
 use snapshot::SnapshotOfState;
+use space::SpaceCounts;
 use view::{Published, Shared};
 
 /// The target of log messages that tell where a state comes from and what became of its history. The simulator explains
@@ -234,6 +237,8 @@ impl KvStateMachine {
         let mut leases = Leases::new(loaded.leases, &loaded.versions.index, self.meta.revision);
         leases.set_paused(!self.meta.follow.takes_writes());
         self.shared.leases().replace(leases);
+        let counts = SpaceCounts::of(&loaded.versions.index, self.meta.revision);
+        *self.shared.space() = counts;
         let replaced = {
             let published = self.published();
             let mut view = self.shared.lock();
@@ -294,6 +299,7 @@ impl StateMachine for KvStateMachine {
             (versions.blocks.clone(), frozen)
         };
         self.unsaved_bytes = 0;
+        self.shared.space().checkpoint_begun();
         let writer = BlockWriter::new(blocks.clone(), self.step_bytes, self.meta.version);
         Box::new(Checkpoint {
             stage: Stage::Rows(Box::new(writer), Position::default()),

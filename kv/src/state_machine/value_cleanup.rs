@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::space::{Room, SCARCE_DEAD_PART};
 use super::{STORAGE, checkpoint};
 use crate::command::Revision;
 use crate::store::blocks::Blocks;
@@ -93,13 +94,11 @@ impl ValueCleanup {
         &mut self,
         versions: &Versions,
         floor: Revision,
-        (step_bytes, spare_bytes): (usize, u64),
+        (step_bytes, room): (usize, Room),
         version: ClusterVersion,
     ) -> Result<Option<u64>, StoreError> {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
-        if let Some(rewrite) =
-            self.rewrite.take().or_else(|| self.choose(blocks, &files, spare_bytes, version))
-        {
+        if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, room, version)) {
             return match self.rewrite(rewrite, blocks, step_bytes, version) {
                 // It is chosen again when it is repaired.
                 Err(error) if error.is_damaged_value() => Ok(Some(0)),
@@ -134,7 +133,7 @@ impl ValueCleanup {
         &self,
         blocks: &Blocks,
         files: &FileList,
-        spare_bytes: u64,
+        room: Room,
         version: ClusterVersion,
     ) -> Option<Rewrite> {
         if self.marking.is_some() {
@@ -154,19 +153,25 @@ impl ValueCleanup {
             return Some(begin(dead));
         }
         let file_bytes_max = blocks.value_dir().file_bytes_max;
-        let is_due = |file: &ValueFile| 2 * live(file) <= file.table.bytes() || file.is_damaged();
+        let is_scarce = room.is_scarce(self.marks.values().map(|dead| dead.bytes).sum());
+        let dead_part = if is_scarce { SCARCE_DEAD_PART } else { 2 };
+        let is_due = |file: &ValueFile| {
+            (file.table.bytes() - live(file)) * dead_part >= file.table.bytes() || file.is_damaged()
+        };
         let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
 
         let is_ready = |file: &ValueFile| {
             file.wanted().is_empty() && (may_have_holes(version) || file.lacking().is_empty())
         };
         let damaged = || files.iter().filter(|file| file.is_damaged());
-        let Some(spare_bytes) = spare_bytes.checked_sub(damaged().map(|file| live(file)).sum()) else {
-            let file = damaged().find(|file| is_ready(file) && live(file) <= spare_bytes)?;
+        let Some(spare_bytes) = room.spare_bytes.checked_sub(damaged().map(|file| live(file)).sum()) else {
+            let file = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)?;
 
             let frees_links = !raft::mutant!("damaged-link-kept");
             return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
         };
+        // The old files are freed only by the next snapshot, which needs space for the rows.
+        let spare_bytes = spare_bytes.saturating_sub(blocks.sizes().live_bytes);
         // Clients write meanwhile. If that left less than the critical limit, they could not even delete.
         let intact_bytes_max = if raft::mutant!("merge-fills-disk") { spare_bytes } else { spare_bytes / 2 };
         (0..files.len()).find_map(|first| {

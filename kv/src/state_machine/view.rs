@@ -16,6 +16,7 @@ use raft::core::LogId;
 use super::leases::Leases;
 use super::meta::Meta;
 use super::operation_counts::OperationCounts;
+use super::space::SpaceCounts;
 use crate::auth::Auth;
 use crate::command::{Refusal, Revision};
 use crate::follow::{FollowState, LOADING};
@@ -88,10 +89,11 @@ impl View {
 /// Called when new changes are visible, with the revision of the users and roles.
 type Alarm = Box<dyn Fn(u64) + Send + Sync>;
 
-/// The [`View`] and the [`Leases`], each behind its lock.
+/// The [`View`], the [`Leases`] and the [`SpaceCounts`], each behind its lock.
 pub(crate) struct Shared {
     view: Mutex<View>,
     leases: Mutex<Leases>,
+    space: Mutex<SpaceCounts>,
     alarm: OnceLock<Alarm>,
     pub(super) operations: OperationCounts,
     /// Whether the next entry waits for a damaged value.
@@ -100,14 +102,20 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new(published: Published, versions: Versions, leases: Leases) -> Arc<Self> {
+        let space = Mutex::new(SpaceCounts::of(&versions.index, published.revision));
         let view = Mutex::new(View { published, versions, pins: BTreeMap::new() });
         Arc::new(Self {
             view,
             leases: Mutex::new(leases),
+            space,
             alarm: OnceLock::new(),
             operations: OperationCounts::default(),
             is_blocked: AtomicBool::new(false),
         })
+    }
+
+    pub(super) fn space(&self) -> MutexGuard<'_, SpaceCounts> {
+        self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets what [`announce`](Self::announce) calls, unless it is already set.

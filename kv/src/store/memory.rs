@@ -32,8 +32,12 @@ pub struct MemoryDisk {
 /// Returns whether the power is off.
 type IsOff = Arc<dyn Fn() -> bool + Send + Sync>;
 
+/// Is told the size of all stores, before they grow and after one is removed. Fails if they do not fit.
+type Meter = Box<dyn Fn(u64) -> io::Result<()> + Send>;
+
 #[derive(Default)]
 struct DiskState {
+    meter: Option<Meter>,
     stores: BTreeMap<u64, StoredRows>,
     /// Whether changes are lost, because the node has no power.
     is_off: Option<IsOff>,
@@ -47,6 +51,9 @@ struct StoredRows {
     durable: Rows,
     /// The changes since the last flush, in order. Those of one group survive together or not at all.
     unflushed: Vec<Vec<RowChange>>,
+    /// The size of all rows that were ever [loaded](Store::load). As with sled, it never shrinks. The few rows that change in place are
+    /// left out.
+    file_bytes: u64,
 }
 
 impl StoredRows {
@@ -61,6 +68,12 @@ impl StoredRows {
 impl DiskState {
     fn is_off(&self) -> bool {
         self.is_off.as_ref().is_some_and(|is_off| is_off())
+    }
+
+    /// Tells the meter that the stores take `more_bytes` than they have now.
+    fn report_size(&self, more_bytes: u64) -> io::Result<()> {
+        let bytes: u64 = self.stores.values().map(|store| store.file_bytes).sum();
+        self.meter.as_ref().map_or(Ok(()), |meter| meter(bytes + more_bytes))
     }
 
     /// The rows of an open engine, unless its power is off.
@@ -86,6 +99,10 @@ impl MemoryDisk {
         self.lock().is_off = Some(Arc::new(is_off));
     }
 
+    pub(crate) fn set_meter(&self, meter: Meter) {
+        self.lock().meter = Some(meter);
+    }
+
     fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -103,7 +120,11 @@ impl MemoryDisk {
     /// Returns another disk with the flushed rows of this one.
     #[must_use]
     pub fn durable_copy(&self) -> Self {
-        let copy = |rows: &StoredRows| StoredRows { durable: rows.durable.clone(), unflushed: Vec::new() };
+        let copy = |rows: &StoredRows| StoredRows {
+            durable: rows.durable.clone(),
+            unflushed: Vec::new(),
+            file_bytes: rows.file_bytes,
+        };
         let stores = self.lock().stores.iter().map(|(number, rows)| (*number, copy(rows))).collect();
         Self { inner: Arc::new(Mutex::new(DiskState { stores, ..DiskState::default() })) }
     }
@@ -136,6 +157,8 @@ impl MemoryDisk {
         let mut disk = self.lock();
         if !disk.is_off() {
             disk.stores.remove(&number);
+            // Less always fits.
+            let _ = disk.report_size(0);
         }
     }
 }
@@ -149,6 +172,16 @@ pub(crate) struct MemoryStore {
 }
 
 impl MemoryStore {
+    fn grow(&self, bytes: u64) -> Result<(), StoreError> {
+        let mut disk = self.disk.lock();
+        if disk.powered(self).is_some() {
+            disk.report_size(bytes)
+                .map_err(|full| StoreError::io(format!("write memory store {}", self.number), full))?;
+            disk.stores.entry(self.number).and_modify(|store| store.file_bytes += bytes);
+        }
+        Ok(())
+    }
+
     fn apply(&self, groups: Vec<Vec<RowChange>>) {
         let mut rows = self.rows.write().unwrap_or_else(PoisonError::into_inner);
         groups.iter().flatten().for_each(|one| change(&mut rows, one.clone()));
@@ -191,6 +224,8 @@ impl Store for MemoryStore {
     }
 
     fn load(&self, changes: Vec<RowChange>) -> Result<(), StoreError> {
+        let added = changes.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len()));
+        self.grow(added.sum::<usize>() as u64)?;
         self.apply(changes.into_iter().map(|one| vec![one]).collect());
         Ok(())
     }

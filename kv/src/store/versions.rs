@@ -16,7 +16,7 @@ use super::cache::ValueCache;
 use super::index::Index;
 use super::recent::Recent;
 use super::row::{Position, Row, RowRef, Stamp};
-use crate::command::{KeyRange, LeaseId, Revision};
+use crate::command::{KeyRange, Revision};
 
 /// The number of keys that the first step of a scan reads. It doubles with each step, up to [`STEP_KEYS_MAX`].
 const STEP_KEYS_MIN: usize = 16;
@@ -80,8 +80,8 @@ impl Versions {
         Self { index, active, frozen: None, blocks, cache, saved, saved_floor }
     }
 
-    /// Adds the newest version of a key. Returns the lease that the key had.
-    pub(crate) fn insert(&self, row: &Row) -> Option<LeaseId> {
+    /// Adds the newest version of a key. Returns the one before it.
+    pub(crate) fn insert(&self, row: &Row) -> Option<Stamp> {
         // The value comes first, so that a reader that finds the version also finds its value.
         self.active.push(row);
         self.index.insert(&row.key, row.stamp)

@@ -409,6 +409,9 @@ impl<S: StateMachine> EventLoop<S> {
                     self.on_applied(last);
                 }
             }
+            Completion::CheckpointPostponed { shortage, unsaved_bytes } => {
+                self.storage.checkpoint_postponed(shortage, unsaved_bytes);
+            }
             Completion::CheckpointWritten { bytes } => self.storage.checkpoint_written(bytes),
             Completion::Checkpointed { last } => {
                 self.storage.checkpointed(last);
@@ -483,9 +486,12 @@ impl<S: StateMachine> EventLoop<S> {
         let Some(space) = self.storage.measured(free_bytes) else { return };
         let before = self.raft.space();
         let id = self.options.core.id;
+        let missing_bytes = self.storage.missing_bytes();
         match space.cmp(&before) {
-            Ordering::Greater => tracing::warn!(%id, ?space, free_bytes, "disk space is low"),
-            Ordering::Less => tracing::info!(%id, ?space, free_bytes, "disk space has recovered"),
+            Ordering::Greater => tracing::warn!(%id, ?space, free_bytes, missing_bytes, "disk space is low"),
+            Ordering::Less => {
+                tracing::info!(%id, ?space, free_bytes, missing_bytes, "disk space has recovered")
+            }
             Ordering::Equal => {}
         }
         self.raft.report_space(space);

@@ -11,6 +11,7 @@ use crate::clock::SharedClock;
 use crate::core::{
     Change, Configuration, Entry, Growth, Index, Member, NodeId, Reason, RequestError, RoleName, Term,
 };
+use crate::internal::SpareSpace;
 use crate::net::{BoxStream, SharedNet};
 use crate::snapshot::{ChunkReader, SnapshotDir, SnapshotError, SnapshotFile};
 use crate::transport::{self, Caller, PeerOptions, Probe};
@@ -83,6 +84,7 @@ pub(crate) struct HandleContext {
     pub(crate) caller: Caller,
     pub(crate) journal: Journal,
     pub(crate) priorities: Arc<Priorities>,
+    pub(crate) spare_space: SpareSpace,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }

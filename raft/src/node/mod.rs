@@ -38,7 +38,7 @@ mod removal;
 mod start;
 mod states;
 mod status;
-mod storage;
+pub(crate) mod storage;
 #[cfg(test)]
 mod testing;
 mod why;

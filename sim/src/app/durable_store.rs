@@ -37,6 +37,8 @@ pub(super) struct MemoryStore(MemoryDisk);
 
 impl DurableStore for MemoryStore {
     fn open(&mut self, _: u32, disk: &SimDisk) -> io::Result<Box<dyn Any + Send>> {
+        let metered = disk.clone();
+        kv::internal::meter_stores(&self.0, move |bytes| metered.set_store_bytes(bytes));
         let disk = disk.clone();
         self.0.powered_like(move || disk.is_off());
         Ok(Box::new(StoreKind::Memory(self.0.clone())))

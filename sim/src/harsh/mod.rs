@@ -4,11 +4,13 @@
 //! | file | rule |
 //! |---|---|
 //! | `client` | Each answer is the model's. |
+//! | `deletes` | No delete or expiry stops a member, and *deletes make room* on full disks, whatever the shape of the data. |
 //! | `recovery` | `raftkv recover` loses no key of which a copy is left. |
 //! | `served` | *Recovery*: every key of which a copy is left is served. *Honesty*: the others are named, and only they. |
 //! | `space` | *Space* comes back after deletes, also on a full disk, and a store is rebuilt on a disk that is 60 % full. |
 
 mod client;
+mod deletes;
 mod recovery;
 mod served;
 mod space;
@@ -162,7 +164,8 @@ impl HarshSteps<'_> {
             Stage::BeyondRepair => self.ready_members_serve().await,
             // The others keep their log for a member that is down, and ask it for their values.
             Stage::Checked if members.len() == self.cluster.machines().len() => {
-                Box::pin(self.space(members)).await
+                Box::pin(self.space(members)).await?;
+                Box::pin(self.deletes_on_full_disks(members)).await
             }
             _ => Ok(()),
         }

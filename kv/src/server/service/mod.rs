@@ -11,6 +11,7 @@ mod addresses;
 mod backup;
 mod concerns;
 mod damage;
+mod deletes;
 mod follow;
 mod lease;
 mod limits;

@@ -44,6 +44,8 @@ pub(super) struct Writes {
     pub(super) pending: AtomicU64,
     /// Forwarded commands that were not done, or whose outcome is unknown.
     pub(super) failed: AtomicU64,
+    /// The cluster time from which a delete that does not fit is logged again.
+    pub(super) next_space_warning_ms: AtomicU64,
 }
 
 impl Writes {
@@ -54,6 +56,7 @@ impl Writes {
             rewrites: Limiter::new(REWRITES_MAX.into()),
             pending: AtomicU64::new(0),
             failed: AtomicU64::new(0),
+            next_space_warning_ms: AtomicU64::new(0),
         }
     }
 }
@@ -87,7 +90,9 @@ impl Service {
         };
         let must_verify = self.must_verify(body);
         let must_ask = self.concerns_source(body);
+        let must_measure = self.may_not_fit(body);
         if !must_verify
+            && !must_measure
             && !must_ask
             && let Some(permit) = self.writes.proposals.try_acquire()
         {
@@ -97,6 +102,9 @@ impl Service {
         Ok(Running::new(async move {
             if must_ask {
                 service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
+            }
+            if must_measure {
+                service.local.in_time(timeout, service.admit_delete(body.clone())).await??;
             }
             let copies = match must_verify {
                 true => service.local.in_time(timeout, service.read_deciding(&body, &compressed)).await??,

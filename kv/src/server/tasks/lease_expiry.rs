@@ -9,7 +9,7 @@ use raft::node::Leadership;
 use tokio::sync::{Notify, watch};
 
 use crate::command::{Caller, CommandBody, LeaseId, Operation};
-use crate::server::local::Proposed;
+use crate::server::local::{Attached, Proposed};
 use crate::server::service::Service;
 
 /// The maximum number of leases that are revoked at the same time.
@@ -38,7 +38,8 @@ impl Service {
             }
         }
         let expired = node.reader.leases().take_expired(now_ms, raft::drawn!(REVOKED_MAX));
-        let answers: Vec<_> = expired.into_iter().map(|lease| (lease, self.revoke(lease, now_ms))).collect();
+        let answers: Vec<_> =
+            expired.into_iter().map(|lease| (lease, self.revoke(node, lease, now_ms))).collect();
         for (lease, answer) in answers {
             let outcome = match answer {
                 Ok(answer) => answer.await.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))),
@@ -56,7 +57,8 @@ impl Service {
         Some(Duration::from_millis(next_ms.saturating_sub(now_ms)).max(pause))
     }
 
-    fn revoke(&self, lease: LeaseId, now_ms: u64) -> Result<Proposed, Reason> {
+    fn revoke(&self, node: &Attached, lease: LeaseId, now_ms: u64) -> Result<Proposed, Reason> {
+        self.reserve_tombstones(node, node.reader.bytes_to_revoke(lease))?;
         let (caller, operation) = (Caller::Cluster, Operation::RevokeLease { lease });
         self.local.propose_at(now_ms, &CommandBody::Operate { stamp: None, caller, operation })
     }

@@ -173,7 +173,8 @@ fn a_merge_of_intact_files_leaves_half_of_the_spare_space() {
         member.machine.begin_checkpoint().run().unwrap();
     }
     let bytes: u64 = member.reader.value_files().1.iter().map(|file| file.table.bytes()).sum();
-    for (spare_bytes, files) in [(2 * bytes - 1, 8), (2 * bytes, 1)] {
+    let enough = 2 * bytes + member.machine.snapshot_bytes().unwrap();
+    for (spare_bytes, files) in [(enough - 1, 8), (enough, 1)] {
         while member.machine.cleanup().unwrap().step(spare_bytes).unwrap().is_some() {}
         assert_eq!(member.reader.value_files().1.len(), files);
     }

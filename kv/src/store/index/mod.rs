@@ -31,7 +31,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::row::{LARGE_VALUE_BYTES, Position, Stamp};
-use crate::command::{LeaseId, Revision};
+use crate::command::Revision;
 use page::{Entry, Page, PageBuilder};
 
 pub(crate) use builder::IndexBuilder;
@@ -132,15 +132,15 @@ impl Pages {
         }
     }
 
-    fn insert(&mut self, key: &[u8], stamp: Stamp) -> Option<LeaseId> {
+    fn insert(&mut self, key: &[u8], stamp: Stamp) -> Option<Stamp> {
         let (low, page) = self.page_mut(key);
-        let (mut older, mut lease) = (Vec::new(), None);
+        let mut older = Vec::new();
+        let mut replaced = None;
         match page.find(low, key) {
             None => page.insert(low, key, &Entry { stamps: vec![stamp], ..Entry::default() }),
             Some((entry, place)) => {
-                let before = Entry::stamps(entry).next();
-                lease = before.and_then(|before| before.lease);
-                let (before, position) = (before.as_ref().map(Stamp::position), stamp.position());
+                replaced = Entry::stamps(entry).next();
+                let (before, position) = (replaced.as_ref().map(Stamp::position), stamp.position());
                 assert!(before < Some(position), "{position:?} of a key was applied after {before:?}");
                 let entry = if Entry::versions(entry) < raft::drawn!(ON_PAGE_MAX, 2) {
                     Entry::with_newest(entry, stamp)
@@ -157,7 +157,7 @@ impl Pages {
         if !older.is_empty() {
             self.history.entry(key.into()).or_default().extend(older.into_iter().rev());
         }
-        lease
+        replaced
     }
 
     /// Drops the versions of a key that are not needed, until about [`TRIM_VERSIONS`] are dropped.
@@ -236,8 +236,8 @@ impl Index {
         self.pages.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the newest version of a key. Returns the lease that the key had.
-    pub(crate) fn insert(&self, key: &[u8], stamp: Stamp) -> Option<LeaseId> {
+    /// Adds the newest version of a key. Returns the one before it.
+    pub(crate) fn insert(&self, key: &[u8], stamp: Stamp) -> Option<Stamp> {
         self.write().insert(key, stamp)
     }
 

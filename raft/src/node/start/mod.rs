@@ -209,7 +209,16 @@ fn run<S: StateMachine>(
     let Begun { options, environment, lock, identity, wal_worker, formed } = begun;
     let Opened { machine, wal, recovered, snapshots, logged, history } = opened;
     let journal = options.journal(&identity, &environment.clock);
+    let (completed, completions) = mpsc::unbounded_channel();
+    let space = SpaceWatch::new(
+        environment.blocking.worker("space"),
+        Arc::clone(&environment.disk),
+        options.data_dir.clone(),
+        options.space,
+        completed.clone(),
+    );
     let context = HandleContext {
+        spare_space: space.shared(),
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
         journal: journal.clone(),
         priorities: Arc::default(),
@@ -221,7 +230,6 @@ fn run<S: StateMachine>(
         caller: transport.caller(),
         addresses: options.addresses(),
     };
-    let (completed, completions) = mpsc::unbounded_channel();
     let (requests_in, requests) = mpsc::channel(options.requests_max);
     let (leadership_in, leadership) = watch::channel(first_leadership(&raft));
     let (stopped_in, stopped) = watch::channel(None);
@@ -230,13 +238,6 @@ fn run<S: StateMachine>(
     let log_reads = LogReads::new(environment.blocking.worker("log reads"), wal.reader(), completed.clone());
     let extent = (machine.applied().last, wal.stats());
     let files = snapshot_files(&options, &snapshots, &machine, (wal.stats(), recovered.entries_bytes));
-    let space = SpaceWatch::new(
-        environment.blocking.worker("space"),
-        Arc::clone(&environment.disk),
-        options.data_dir.clone(),
-        options.space,
-        completed.clone(),
-    );
     let storage = Storage::new(
         &options,
         (LogWriter::new(wal_worker, wal, completed.clone()), log_reads),

@@ -7,6 +7,8 @@
 //! - The rest of the cleanup runs at a fixed pace.
 //! - Applying waits while too much of the state is only in memory. As the checkpoint and the cleanup after it advance,
 //!   more can be applied. So a slow disk makes clients slower, but does not stop them.
+//! - A checkpoint that does not fit on the disk is postponed. The cleanup goes on, and so does applying, up to the same limit once
+//!   more: reads need the first entry of each new leader.
 
 use std::collections::VecDeque;
 
@@ -24,6 +26,8 @@ const CLEANUP_TICKS: u32 = 3;
 /// Ticks between two checkpoints if little is written. Only a checkpoint lets the cleanup remove what was deleted, so a
 /// full cluster could not free space by deletions without it.
 const QUIET_TICKS: u32 = 500;
+/// Ticks between two attempts at a checkpoint that does not fit.
+const RETRY_TICKS: u32 = 20;
 
 /// A job that writes to the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +64,15 @@ pub(crate) struct Checkpoints {
     has_store: bool,
     has_cleanup: bool,
     cleanup: CleanupPace,
+    postponed: Option<Postponed>,
+}
+
+/// A checkpoint that waits for disk space.
+struct Postponed {
+    /// What was unsaved at its first attempt.
+    bytes: u64,
+    /// The time until the next attempt.
+    ticks_left: u32,
 }
 
 /// When the next step of the cleanup is due.
@@ -92,6 +105,7 @@ impl Checkpoints {
             given_bytes: 0,
             has_store: false,
             has_cleanup,
+            postponed: None,
             cleanup: CleanupPace { is_needed: has_cleanup, follows: false, owed_bytes: 0, ticks_left: 0 },
         }
     }
@@ -142,6 +156,7 @@ impl Checkpoints {
         self.given.clear();
         (self.given_bytes, self.before_cut) = (0, 0);
         self.cleanup.is_needed = self.has_cleanup;
+        self.postponed = None;
     }
 
     /// Requests a checkpoint, unless one is being written.
@@ -163,6 +178,9 @@ impl Checkpoints {
     /// Counts a tick.
     pub(crate) fn tick(&mut self) {
         self.cleanup.ticks_left = self.cleanup.ticks_left.saturating_sub(1);
+        if let Some(postponed) = &mut self.postponed {
+            postponed.ticks_left = postponed.ticks_left.saturating_sub(1);
+        }
         self.ticks = self.ticks.saturating_add(1);
         if self.ticks >= crate::drawn!(QUIET_TICKS, 8) && self.unsaved_bytes > 0 {
             self.request();
@@ -175,9 +193,13 @@ impl Checkpoints {
             return None;
         }
         let CleanupPace { is_needed, owed_bytes, ticks_left, .. } = self.cleanup;
+        let is_checkpoint_due = match &self.postponed {
+            Some(postponed) => postponed.ticks_left == 0,
+            None => self.requested || self.unsaved_bytes >= self.bytes,
+        };
         self.running = if is_needed && owed_bytes > 0 {
             Some(StoreJob::Cleanup)
-        } else if self.requested || self.unsaved_bytes >= self.bytes {
+        } else if is_checkpoint_due {
             self.cut();
             Some(StoreJob::Checkpoint)
         } else if is_needed && ticks_left == 0 {
@@ -199,6 +221,22 @@ impl Checkpoints {
         }
     }
 
+    pub(crate) fn is_postponed(&self) -> bool {
+        self.postponed.is_some()
+    }
+
+    /// The checkpoint has not begun, for lack of disk space. The state machine still has `unsaved_bytes`.
+    pub(crate) fn postpone(&mut self, unsaved_bytes: u64) {
+        self.running = None;
+        self.unwritten_bytes = 0;
+        self.unsaved_bytes = unsaved_bytes;
+        self.reported_bytes = unsaved_bytes;
+        self.before_cut = 0;
+        self.given_bytes = self.given.iter().sum();
+        let bytes = self.postponed.as_ref().map_or(unsaved_bytes, |earlier| earlier.bytes);
+        self.postponed = Some(Postponed { bytes, ticks_left: RETRY_TICKS });
+    }
+
     /// The checkpoint has written this much more.
     pub(crate) fn written(&mut self, bytes: u64) {
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
@@ -207,6 +245,7 @@ impl Checkpoints {
     /// The store durably contains everything up to `last`.
     pub(crate) fn ended(&mut self, last: LogId) {
         self.running = None;
+        self.postponed = None;
         self.ticks = 0;
         self.unwritten_bytes = 0;
         self.last = self.last.max(last);
@@ -228,7 +267,8 @@ impl Checkpoints {
     /// Whether the next group must wait until another one is applied or written.
     pub(crate) fn applying_must_wait(&self) -> bool {
         let waiting = self.unsaved_bytes + self.given_bytes + self.work_bytes();
-        waiting >= self.bytes.saturating_mul(crate::drawn!(BEHIND_MAX))
+        let postponed_bytes = self.postponed.as_ref().map_or(0, |postponed| postponed.bytes);
+        waiting.saturating_sub(postponed_bytes) >= self.bytes.saturating_mul(crate::drawn!(BEHIND_MAX))
     }
 
     /// The work that is left before the next checkpoint, as a part of the current one's size. Writing it is one half,
@@ -294,6 +334,24 @@ mod tests {
         assert_eq!(checkpoints.last(), LogId::new(1, 3));
         checkpoints.request();
         begin(&mut checkpoints);
+    }
+
+    #[test]
+    fn a_postponed_checkpoint_is_tried_again_while_the_cleanup_and_some_applying_go_on() {
+        let mut checkpoints = new();
+        apply(&mut checkpoints, 5_000);
+        begin(&mut checkpoints);
+        checkpoints.postpone(5_000);
+        assert!(!checkpoints.applying_must_wait());
+        checkpoints.request_cleanup();
+        (1..RETRY_TICKS).for_each(|_| checkpoints.tick());
+        assert_eq!(checkpoints.begin_next(), Some(StoreJob::Cleanup));
+        checkpoints.cleaned(None);
+        apply(&mut checkpoints, 5_200);
+        checkpoints.tick();
+        begin(&mut checkpoints);
+        checkpoints.postpone(5_200);
+        assert!(checkpoints.applying_must_wait(), "further attempts allow no more memory");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use crate::wal::WalStats;
 
 use super::garbage::StateSize;
 use super::loading::AbortFlag;
+use super::spare_space::Shortage;
 
 /// A client that waits for a snapshot file.
 pub(crate) type SnapshotWaiter = oneshot::Sender<Result<SnapshotFile, Reason>>;
@@ -23,6 +24,8 @@ pub(crate) enum Completion {
     /// Entries up to `last` are applied. `answers` answers the clients that wait for them. `is_blocked`: the rest of the group
     /// waits for a repair.
     Applied { last: LogId, is_blocked: bool, sizes: StateSizes, answers: Box<dyn FnOnce() + Send> },
+    /// A checkpoint has not begun, because it would not fit on the disk. The state machine still has `unsaved_bytes`.
+    CheckpointPostponed { shortage: Shortage, unsaved_bytes: u64 },
     /// A checkpoint has written this much more.
     CheckpointWritten { bytes: u64 },
     /// The store durably contains everything up to `last`.

@@ -25,6 +25,9 @@ use crate::state_machine::{
 use super::completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
 use super::garbage::StateSize;
 use super::loading::AbortFlag;
+use super::space::SpaceCheck;
+use super::spare_space::Shortage;
+use crate::internal::SpaceNeeds;
 use crate::node::handle::ProposalWaiter;
 
 /// The client that waits for a committed entry, if the entry was proposed here.
@@ -136,8 +139,9 @@ impl<S: StateMachine> MachineWorker<S> {
         }));
     }
 
-    /// Takes a checkpoint and writes it to the store.
-    pub(crate) fn checkpoint(&self) {
+    /// Takes a checkpoint and writes it to the store, if it fits.
+    pub(crate) fn checkpoint(&self, space: SpaceCheck) {
+        let cleanup = self.cleanup.clone();
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
         let worker = Arc::clone(&self.checkpoint);
         let (unfinished, failure) = (Arc::clone(&self.unfinished), Arc::clone(&self.failure));
@@ -145,7 +149,14 @@ impl<S: StateMachine> MachineWorker<S> {
             if failure.get().is_some() {
                 return;
             }
-            let job = machine.lock().unwrap_or_else(PoisonError::into_inner).begin_checkpoint();
+            let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(shortage) = checkpoint_shortage(cleanup.as_deref(), &space) {
+                let unsaved_bytes = machine.unsaved_bytes();
+                let _ = completions.send(Completion::CheckpointPostponed { shortage, unsaved_bytes });
+                return;
+            }
+            let job = machine.begin_checkpoint();
+            drop(machine);
             *unfinished.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
             let progress = completions.clone();
             in_steps(worker, completions, move || {
@@ -173,6 +184,10 @@ impl<S: StateMachine> MachineWorker<S> {
     /// Whether [`clean_up`](Self::clean_up) can do anything.
     pub(crate) fn has_cleanup(&self) -> bool {
         self.cleanup.is_some()
+    }
+
+    pub(crate) fn space_needs(&self) -> SpaceNeeds {
+        self.cleanup.as_ref().and_then(|cleanup| cleanup.space_needs()).unwrap_or_default()
     }
 
     pub(crate) fn is_cleanup_urgent(&self) -> bool {
@@ -266,7 +281,8 @@ impl<S: StateMachine> MachineWorker<S> {
     /// Writes a last checkpoint with everything that was passed on before, and closes the state machine. So the next start
     /// applies no entry again. Nobody must wait for completions any more, so that other jobs end. `failed` gets the
     /// error if the checkpoint fails.
-    pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
+    pub(crate) fn close(&self, space: SpaceCheck, failed: mpsc::UnboundedSender<String>) {
+        let cleanup = self.cleanup.clone();
         let (machine, checkpoints) = (Arc::clone(&self.machine), Arc::clone(&self.checkpoint));
         let (unfinished, failure) = (Arc::clone(&self.unfinished), Arc::clone(&self.failure));
         self.apply.submit(Box::new(move || {
@@ -275,6 +291,8 @@ impl<S: StateMachine> MachineWorker<S> {
                 let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
                 let saved = match failure.get() {
                     Some(why) => Err(why.clone()),
+                    // The log has these entries, and the next start applies them again.
+                    None if checkpoint_shortage(cleanup.as_deref(), &space).is_some() => Ok(()),
                     None => save_all(&mut *machine, unfinished).map_err(|error| machine_failed(&error)),
                 };
                 match saved {
@@ -354,6 +372,11 @@ fn apply_group<S: StateMachine>(
     // Sent from the event loop's thread, because waking its tasks from here would take a system call each.
     let answers = Box::new(move || answer(waiters, responses));
     Ok((Completion::Applied { last, is_blocked, sizes, answers }, rest))
+}
+
+/// What the disk lacks for all that is not in the store yet. `None` also if the store does not know its needs.
+fn checkpoint_shortage(store: Option<&dyn Cleanup>, space: &SpaceCheck) -> Option<Shortage> {
+    space.shortage(store?.space_needs()?.checkpoint_bytes)
 }
 
 /// Finishes the checkpoint that has begun, and writes another one for the entries after it.

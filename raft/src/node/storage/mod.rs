@@ -15,6 +15,7 @@
 //! | `loading.rs` | decides which snapshot the state machine loads, and when |
 //! | `snapshots.rs` | decides when a snapshot is due, which followers get one, and how much log they need |
 //! | `space.rs` | measures the free disk space and reserves some of it |
+//! | `spare_space.rs` | lets commands reserve disk space before they are proposed |
 
 mod blocked;
 mod checkpoints;
@@ -26,6 +27,7 @@ mod machine;
 mod marks;
 mod snapshots;
 pub(crate) mod space;
+pub(crate) mod spare_space;
 mod spares;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -55,6 +57,7 @@ use loading::Loading;
 use log::LogWork;
 use machine::Group;
 use marks::Marks;
+use spare_space::Shortage;
 use spares::Spares;
 
 /// The log is verified in pieces of at least this size.
@@ -99,6 +102,8 @@ struct Limits {
     /// How often a leader tells the other members what they must keep of the log.
     tell_ticks: u64,
     scrub_bytes_per_tick: u64,
+    /// The disk space that a checkpoint leaves to the log.
+    log_reserve_bytes: u64,
 }
 
 /// The outcome of loading a snapshot.
@@ -125,6 +130,8 @@ impl<S: StateMachine> Storage<S> {
             silent_ticks_max: options.keep_log_ticks.max(options.core.election_timeout_ticks),
             tell_ticks: u64::from(options.core.election_timeout_ticks),
             scrub_bytes_per_tick: u64::try_from(per_tick).unwrap_or(u64::MAX),
+            // Below the critical limit, so that the checkpoint of an admitted delete fits.
+            log_reserve_bytes: options.wal.segment_bytes.min(options.space.critical_bytes / 2),
         };
         let checkpoints = Checkpoints::new(options.checkpoint_bytes, applied, machine.has_cleanup());
         // If the space is measured, a missing snapshot waits for that.
@@ -171,6 +178,11 @@ impl<S: StateMachine> Storage<S> {
 
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         self.space.free_bytes()
+    }
+
+    /// How much more free disk space writes need.
+    pub(crate) fn missing_bytes(&self) -> u64 {
+        self.space.missing_bytes()
     }
 
     /// Whether all committed entries are applied.
@@ -348,12 +360,13 @@ impl<S: StateMachine> Storage<S> {
         match self.checkpoints.begin_next() {
             Some(StoreJob::Checkpoint) => {
                 tracing::debug!(through = %self.applied, "checkpoint started");
-                self.machine.checkpoint();
+                let kept_bytes = self.limits.log_reserve_bytes + self.unwritten_snapshot_bytes();
+                self.machine.checkpoint(self.space.check_keeping(kept_bytes));
             }
             Some(StoreJob::Cleanup) => {
                 // A snapshot that is being written needs the space too.
-                let taken = self.snapshots.taking_bytes().saturating_sub(self.machine.snapshot_written());
-                self.machine.clean_up(self.space.spare_bytes().saturating_sub(taken));
+                self.machine
+                    .clean_up(self.space.spare_bytes().saturating_sub(self.unwritten_snapshot_bytes()));
             }
             None => {}
         }
@@ -363,6 +376,20 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn begin_checkpoint(&mut self) {
         self.checkpoints.request();
         self.write_store();
+    }
+
+    /// A checkpoint has not begun, because it would not fit on the disk.
+    pub(crate) fn checkpoint_postponed(&mut self, shortage: Shortage, unsaved_bytes: u64) {
+        if !self.checkpoints.is_postponed() {
+            crate::sometimes!("store/checkpoint-postponed");
+            let Shortage { missing_bytes } = shortage;
+            tracing::warn!(
+                missing_bytes,
+                "a checkpoint waits for disk space; the log keeps its entries meanwhile"
+            );
+        }
+        self.checkpoints.postpone(unsaved_bytes);
+        self.continue_applying();
     }
 
     /// The current checkpoint has written this much more.
@@ -392,7 +419,7 @@ impl<S: StateMachine> Storage<S> {
     /// `failed` gets the error if one of them cannot be closed.
     pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
         self.log.close(self.limits.scrub_bytes_per_tick > 0, failed.clone());
-        self.machine.close(failed);
+        self.machine.close(self.space.check_keeping(self.limits.log_reserve_bytes), failed);
     }
 
     /// Writes the outline. Without space or a file descriptor, the old one stays.
@@ -601,11 +628,18 @@ impl<S: StateMachine> Storage<S> {
 
     /// The free space was measured. Returns what it means for the core, unless measuring failed.
     ///
-    /// The rest of the snapshot that is being written counts as used. Otherwise clients could use up its space, and the
-    /// node would stop.
+    /// What the running snapshot and the checkpoints have yet to write counts as used. Otherwise clients could use up their space.
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
-        let reserved = self.snapshots.taking_bytes().saturating_sub(self.machine.snapshot_written());
-        self.space.measured(free_bytes.map(|free| free.saturating_sub(reserved)))
+        let needs = self.machine.space_needs();
+        let promised_bytes = self.unwritten_snapshot_bytes() + needs.checkpoint_bytes;
+        // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
+        let cleanup_bytes = needs.cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
+        self.space.measured(free_bytes.map(|free| free.saturating_sub(promised_bytes)), cleanup_bytes)
+    }
+
+    /// The rest of the snapshot that is being written.
+    fn unwritten_snapshot_bytes(&self) -> u64 {
+        self.snapshots.taking_bytes().saturating_sub(self.machine.snapshot_written())
     }
 
     /// Starts a snapshot if one is needed and fits. If there is less space than `before`, also starts a checkpoint, so

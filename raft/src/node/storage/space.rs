@@ -8,6 +8,14 @@
 //! The ballast never counts as free space, whether it exists or not. So deleting it does not change the reported free
 //! space. Otherwise a full node would find space at each start, accept proposals, and use up its own reserve.
 //!
+//! Freeing space first takes space, and how much grows with the data. So the state machine names a *cleanup reserve*, which counts on
+//! top of the low limit. Writes are refused before they touch it. Deletes, and the jobs that free their space, may use it.
+//!
+//! ```text
+//!   | files | promised to running jobs |   for writes   | cleanup reserve | low - critical | critical | ballast |
+//!                                      |<------------------- spare ----------------------->|
+//! ```
+//!
 //! The node knows nothing about the time between two measurements. So the limits must leave enough space for everything
 //! that can be written in that time, and for a segment of the log, which is allocated as a whole. If measuring fails,
 //! the node continues with the last result, because nothing was lost.
@@ -24,6 +32,7 @@ use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode, SharedDisk};
 
 use super::completion::Completion;
+use super::spare_space::{Shortage, SpareSpace};
 
 /// The name of the ballast in the data directory.
 const BALLAST_NAME: &str = "ballast";
@@ -149,6 +158,23 @@ fn put_back(disk: &dyn Disk, dir: &Path, bytes: u64) {
     }
 }
 
+/// Measures the disk for a worker, right before it begins a checkpoint. A store cannot go on after a write that has failed.
+pub(crate) struct SpaceCheck {
+    disk: SharedDisk,
+    dir: PathBuf,
+    /// What must stay free for other files.
+    kept_bytes: u64,
+}
+
+impl SpaceCheck {
+    /// If the disk cannot be measured, only the write can tell whether these bytes fit.
+    pub(super) fn shortage(&self, bytes: u64) -> Option<Shortage> {
+        let free_bytes = self.disk.free_bytes(&self.dir).ok()?;
+        let missing_bytes = bytes.saturating_add(self.kept_bytes).saturating_sub(free_bytes);
+        (missing_bytes > 0 && !crate::mutant!("checkpoint-overflows")).then_some(Shortage { missing_bytes })
+    }
+}
+
 /// The free space is measured again when the log has grown by this part of it. Store and snapshots can grow by more than the log.
 const WRITTEN_PART: u64 = 16;
 
@@ -163,8 +189,11 @@ pub(crate) struct SpaceWatch {
     ticks_left: u32,
     /// Bytes of log written since the last measurement began.
     written_bytes: u64,
-    /// The result of the last measurement.
+    /// The result of the last measurement, without what is promised to running jobs.
     free_bytes: Option<u64>,
+    /// The cleanup reserve at that time.
+    cleanup_bytes: u64,
+    shared: SpareSpace,
 }
 
 impl SpaceWatch {
@@ -185,19 +214,37 @@ impl SpaceWatch {
             ticks_left: 0,
             written_bytes: 0,
             free_bytes: None,
+            cleanup_bytes: 0,
+            shared: SpareSpace::unmeasured(),
         }
     }
 
-    /// Free bytes without the ballast, as last measured.
+    /// The spare space, for other threads.
+    pub(crate) fn shared(&self) -> SpareSpace {
+        self.shared.clone()
+    }
+
+    /// A check that keeps this much free for other files.
+    pub(super) fn check_keeping(&self, kept_bytes: u64) -> SpaceCheck {
+        SpaceCheck { disk: Arc::clone(&self.disk), dir: self.dir.clone(), kept_bytes }
+    }
+
+    /// Free bytes without the ballast and the cleanup reserve, as last measured.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.free_bytes
+        self.free_bytes.map(|free| free.saturating_sub(self.cleanup_bytes))
+    }
+
+    /// How much more free space writes need.
+    pub(crate) fn missing_bytes(&self) -> u64 {
+        let needed_bytes = self.options.low_bytes.saturating_add(self.cleanup_bytes);
+        self.free_bytes.map_or(0, |free| needed_bytes.saturating_sub(free))
     }
 
     /// This much was written to the log, or will be to the store. On a small or nearly full disk, the next tick measures again: until the regular
     /// measurement, a fast writer could use up the rest.
     pub(crate) fn written(&mut self, bytes: u64) {
         self.written_bytes = self.written_bytes.saturating_add(bytes);
-        if self.written_bytes >= self.spare_bytes() / WRITTEN_PART {
+        if self.written_bytes >= self.spare_bytes().saturating_sub(self.cleanup_bytes) / WRITTEN_PART {
             self.ticks_left = 0;
         }
     }
@@ -233,10 +280,16 @@ impl SpaceWatch {
     }
 
     /// A measurement has ended. Returns its meaning, unless it failed.
-    pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
+    pub(crate) fn measured(&mut self, free_bytes: Option<u64>, cleanup_bytes: u64) -> Option<Space> {
         self.measuring = false;
-        self.free_bytes = free_bytes.or(self.free_bytes);
-        free_bytes.map(|bytes| self.options.space(bytes))
+        let free_bytes = free_bytes?;
+        self.free_bytes = Some(free_bytes);
+        self.cleanup_bytes = cleanup_bytes;
+        self.shared.set(self.spare_bytes());
+        Some(match self.options.space(free_bytes) {
+            Space::Ample if self.is_low() => Space::Low,
+            space => space,
+        })
     }
 
     /// Whether a file of this size can be written without going below the critical limit.
@@ -250,9 +303,9 @@ impl SpaceWatch {
         self.fits(bytes) || self.free_bytes.is_some_and(is_half)
     }
 
-    /// Whether the last measurement was below the low limit.
+    /// Whether the last measurement was below the low limit and the cleanup reserve together.
     pub(crate) fn is_low(&self) -> bool {
-        self.free_bytes.is_some_and(|free| self.options.space(free) != Space::Ample)
+        self.missing_bytes() > 0
     }
 
     /// How much can be written without going below the critical limit. Nothing until the space was measured.
@@ -288,6 +341,17 @@ mod tests {
         let mut unlimited = SpaceWatch::having(None, 0);
         unlimited.options.low_bytes = 0;
         assert_eq!(unlimited.spare_bytes(), u64::MAX, "it is never measured");
+    }
+
+    #[test]
+    fn the_cleanup_reserve_is_closed_to_writes_and_open_to_deletes() {
+        let mut watch = SpaceWatch::having(None, 10);
+        watch.options.low_bytes = 20;
+        assert_eq!(watch.measured(Some(120), 100), Some(Space::Ample));
+        assert_eq!(watch.measured(Some(90), 100), Some(Space::Low));
+        assert_eq!((watch.free_bytes(), watch.missing_bytes()), (Some(0), 30));
+        assert_eq!(watch.shared().reserve(50), Ok(()));
+        assert_eq!(watch.shared().reserve(50), Err(Shortage { missing_bytes: 20 }));
     }
 
     #[test]
@@ -408,9 +472,9 @@ mod tests {
         watch.tick();
         watch.tick();
         assert_eq!(jobs.count(), 1, "one at a time");
-        assert_eq!(watch.measured(Some(15)), Some(Space::Low));
+        assert_eq!(watch.measured(Some(15), 0), Some(Space::Low));
         assert!(watch.fits(5) && !watch.fits(6));
-        assert_eq!(watch.measured(None), None);
+        assert_eq!(watch.measured(None, 0), None);
         assert_eq!(watch.free_bytes(), Some(15));
         watch.tick();
         watch.tick();

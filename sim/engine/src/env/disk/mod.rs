@@ -88,6 +88,8 @@ struct DiskState {
     failed: Vec<(Call, PathBuf)>,
     /// The maximum size of all files together.
     capacity: u64,
+    /// The space of a store that keeps its rows elsewhere.
+    store_bytes: u64,
 }
 
 impl SimDisk {
@@ -109,6 +111,7 @@ impl SimDisk {
             fail_at: None,
             failed: Vec::new(),
             capacity: CAPACITY_BYTES,
+            store_bytes: 0,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -177,7 +180,16 @@ impl SimDisk {
     /// Sets the free disk space. `None` removes the limit. Removing or truncating files frees space again.
     pub fn set_free(&self, bytes: Option<u64>) {
         let mut state = self.state.lock();
-        state.capacity = bytes.map_or(CAPACITY_BYTES, |bytes| state.tree.bytes() + bytes);
+        state.capacity = bytes.map_or(CAPACITY_BYTES, |bytes| state.used_bytes() + bytes);
+    }
+
+    /// Sets the space of a store that keeps its rows elsewhere. Fails and changes nothing if the disk is too full.
+    pub fn set_store_bytes(&self, bytes: u64) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let more_bytes = bytes.saturating_sub(state.store_bytes);
+        state.take(Call::Write, Path::new("store"), more_bytes)?;
+        state.store_bytes = bytes;
+        Ok(())
     }
 
     /// The disk after a power loss at this moment: everything that was synced, and those unsynced changes that `seed`
@@ -189,6 +201,7 @@ impl SimDisk {
         let pattern = LossPattern::draw(&mut draw, oldest, state.calls);
         let image = Self::with(state.tree.after_power_loss(&pattern, &mut draw), draw);
         image.state.lock().capacity = state.capacity;
+        image.state.lock().store_bytes = state.store_bytes;
         image
     }
 
@@ -211,6 +224,7 @@ impl SimDisk {
         let image = Self::with(state.tree.copy(), state.draw.clone());
         let mut found = image.state.lock();
         (found.calls, found.capacity) = (state.calls, state.capacity);
+        found.store_bytes = state.store_bytes;
         drop(found);
         image
     }
@@ -264,13 +278,17 @@ impl SimDisk {
         self.state.lock().tree.lose_name(path)
     }
 
-    /// The size of all files together. One with several names counts once.
+    /// The size of all files and of the store together. A file with several names counts once.
     pub fn used_bytes(&self) -> u64 {
-        self.state.lock().tree.bytes()
+        self.state.lock().used_bytes()
     }
 }
 
 impl DiskState {
+    fn used_bytes(&self) -> u64 {
+        self.tree.bytes() + self.store_bytes
+    }
+
     /// Checks whether a call that changes nothing can succeed.
     fn reading(&mut self, of: Option<(Call, &Path)>) -> io::Result<()> {
         if self.off {
@@ -297,7 +315,7 @@ impl DiskState {
     /// Checks that the disk has space for `bytes` more.
     fn take(&mut self, kind: Call, path: &Path, bytes: u64) -> io::Result<()> {
         // Counting is slow, and most disks have no limit.
-        if bytes > 0 && self.capacity < CAPACITY_BYTES && self.tree.bytes() + bytes > self.capacity {
+        if bytes > 0 && self.capacity < CAPACITY_BYTES && self.used_bytes() + bytes > self.capacity {
             self.failed.push((kind, path.to_owned()));
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -414,7 +432,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.reading(None)?;
         state.tree.node(path)?;
-        Ok(state.capacity.saturating_sub(state.tree.bytes()))
+        Ok(state.capacity.saturating_sub(state.used_bytes()))
     }
 }
 

@@ -1,0 +1,187 @@
+//! Counts the disk space that the store is going to need (docs/adr/0006).
+//!
+//! A delete frees nothing by itself. The way from a full disk to a free one has three steps that write:
+//!
+//! 1. A checkpoint adds a *tombstone* for each deleted key to the store: a row with the key and no value.
+//! 2. A snapshot that is written before the compaction has these tombstones too.
+//! 3. After the compaction, the remaining rows are copied to a new store. Only then is the old store removed, and its space is
+//!    enough for the next snapshot.
+//!
+//! The *cleanup reserve* covers all three, whichever keys are deleted. History is not part of it, because the compaction drops that.
+//! Nor are large values, which are freed file by file.
+//!
+//! These numbers are estimates of one member. They decide whether a command is proposed, never what it does.
+
+use std::convert::Infallible;
+use std::ops::Bound;
+
+use raft::internal::SpaceNeeds;
+
+use super::reader::KvReader;
+use crate::backup::space::store_bytes;
+use crate::command::{Caller, KeyRange, LeaseId, Operation, Revision, Txn, TxnOperation};
+use crate::store::index::Index;
+use crate::store::row::{LARGE_VALUE_BYTES, Row, Stamp};
+use crate::store::versions::{Bounds, Staged};
+
+/// What a tombstone has besides its key.
+const TOMBSTONE_OVERHEAD_BYTES: u64 = 6;
+/// What another row has besides its key, its value and its lease.
+const ROW_OVERHEAD_BYTES: u64 = 10;
+const LEASE_BYTES: u64 = 9;
+/// What the store has of a value in a file: its checksum, and its line in the file's table.
+const SEPARATED_BYTES: u64 = 20;
+
+pub(super) const fn tombstone_bytes(key: &[u8]) -> u64 {
+    key.len() as u64 + TOMBSTONE_OVERHEAD_BYTES
+}
+
+fn row_bytes(key: &[u8], stamp: &Stamp) -> u64 {
+    if stamp.is_deletion() {
+        return tombstone_bytes(key);
+    }
+    let is_large = stamp.value_bytes as usize >= LARGE_VALUE_BYTES;
+    let value_bytes = if is_large { SEPARATED_BYTES } else { stamp.value_bytes.into() };
+    let lease_bytes = if stamp.lease.is_some() { LEASE_BYTES } else { 0 };
+    key.len() as u64 + value_bytes + lease_bytes + ROW_OVERHEAD_BYTES
+}
+
+/// The counters of one state.
+#[derive(Debug, Default)]
+pub(super) struct SpaceCounts {
+    /// The rows of the keys that exist.
+    row_bytes: u64,
+    /// The tombstones that these keys would get.
+    tombstone_bytes: u64,
+    /// The disk space for the versions that no checkpoint has begun to write.
+    unsaved_bytes: u64,
+    /// The disk space for the rest of the running checkpoint.
+    unwritten_bytes: u64,
+    /// The rows that a copy of the store has written, until the store that it replaces is removed.
+    copied_bytes: u64,
+}
+
+impl SpaceCounts {
+    /// Counts the keys of a store that was just opened or loaded.
+    pub(super) fn of(index: &Index, revision: Revision) -> Self {
+        let mut counts = Self::default();
+        index
+            .scan(Bound::Included(&[]), None, revision, usize::MAX, |key, stamp| counts.add_key(key, &stamp));
+        counts
+    }
+
+    fn add_key(&mut self, key: &[u8], stamp: &Stamp) {
+        if !stamp.is_deletion() {
+            self.row_bytes += row_bytes(key, stamp);
+            self.tombstone_bytes += tombstone_bytes(key);
+        }
+    }
+
+    /// `row` has replaced the version `before`. Its value will take `file_bytes` in a value file.
+    pub(super) fn applied(&mut self, row: &Row, before: Option<Stamp>, file_bytes: u64) {
+        self.add_key(&row.key, &row.stamp);
+        if let Some(before) = before.filter(|before| !before.is_deletion()) {
+            self.row_bytes = self.row_bytes.saturating_sub(row_bytes(&row.key, &before));
+            self.tombstone_bytes = self.tombstone_bytes.saturating_sub(tombstone_bytes(&row.key));
+        }
+        self.unsaved_bytes += store_bytes(row_bytes(&row.key, &row.stamp)) + file_bytes;
+    }
+
+    pub(super) fn checkpoint_begun(&mut self) {
+        self.unwritten_bytes = std::mem::take(&mut self.unsaved_bytes);
+    }
+
+    pub(super) const fn checkpoint_written(&mut self, bytes: u64) {
+        self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
+    }
+
+    pub(super) const fn checkpoint_ended(&mut self) {
+        self.unwritten_bytes = 0;
+    }
+
+    pub(super) const fn set_copied(&mut self, bytes: u64) {
+        self.copied_bytes = bytes;
+    }
+
+    pub(super) fn needs(&self) -> SpaceNeeds {
+        let in_store = store_bytes(self.tombstone_bytes);
+        let in_snapshot = self.tombstone_bytes;
+        let for_copy = store_bytes(self.row_bytes.saturating_sub(self.copied_bytes));
+        SpaceNeeds {
+            checkpoint_bytes: self.unsaved_bytes + self.unwritten_bytes,
+            cleanup_bytes: if raft::mutant!("no-cleanup-reserve") {
+                0
+            } else {
+                in_store + in_snapshot + for_copy
+            },
+        }
+    }
+}
+
+/// When space is scarce, a store or a value file is rewritten once one of this many bytes is dead.
+pub(super) const SCARCE_DEAD_PART: u64 = 8;
+
+/// The disk space for a step of the cleanup.
+#[derive(Clone, Copy)]
+pub(super) struct Room {
+    /// By how much the files may grow.
+    pub(super) spare_bytes: u64,
+    /// The part of that which is not in the cleanup reserve.
+    pub(super) unreserved_bytes: u64,
+}
+
+impl Room {
+    /// Whether space is so scarce that these dead bytes matter: they are at least half as many as the unreserved ones.
+    pub(super) fn is_scarce(self, dead_bytes: u64) -> bool {
+        2 * dead_bytes > self.unreserved_bytes && !raft::mutant!("dead-bytes-kept")
+    }
+}
+
+impl KvReader {
+    /// The disk space that it takes to delete all keys.
+    pub(crate) fn bytes_to_delete_all(&self) -> u64 {
+        store_bytes(self.shared.space().tombstone_bytes)
+    }
+
+    /// The disk space that it takes to delete the keys of a lease.
+    pub(crate) fn bytes_to_revoke(&self, lease: LeaseId) -> u64 {
+        store_bytes(self.leases().tombstone_bytes(lease))
+    }
+
+    /// At most the disk space that the deletes of an operation take. It passes over their keys, so call it on a worker. Ranges that
+    /// `caller` may not write count as empty, because the operation will be refused.
+    pub(crate) fn bytes_to_delete(&self, operation: &Operation, caller: &Caller) -> u64 {
+        let auth = self.auth();
+        let Ok(rights) = auth.rights(caller) else { return 0 };
+        let of_range = |range: &KeyRange| {
+            if rights.write(range).is_ok() { self.bytes_to_delete_range(range) } else { 0 }
+        };
+        match operation {
+            Operation::DeleteRange(delete) => of_range(&delete.range),
+            Operation::Txn(txn) => of_larger_branch(txn, &of_range),
+            Operation::RevokeLease { lease } => self.bytes_to_revoke(*lease),
+            _ => 0,
+        }
+    }
+
+    fn bytes_to_delete_range(&self, range: &KeyRange) -> u64 {
+        let Ok(view) = self.shared.pin(|now| Ok::<_, Infallible>(now.revision));
+        let staged = Staged::default();
+        let keys = view.versions.scan(&Bounds::from(range), view.published.revision, &staged);
+        store_bytes(
+            keys.filter(|(_, stamp)| !stamp.is_deletion()).map(|(key, _)| tombstone_bytes(&key)).sum(),
+        )
+    }
+}
+
+fn of_larger_branch(txn: &Txn, of_range: &dyn Fn(&KeyRange) -> u64) -> u64 {
+    let of_step = |step: &TxnOperation| match step {
+        TxnOperation::DeleteRange(delete) => of_range(&delete.range),
+        TxnOperation::Txn(nested) => of_larger_branch(nested, of_range),
+        _ => 0,
+    };
+    u64::max(txn.success.iter().map(of_step).sum(), txn.failure.iter().map(of_step).sum())
+}
+
+#[cfg(test)]
+mod tests;

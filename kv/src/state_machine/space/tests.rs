@@ -1,0 +1,115 @@
+use std::sync::Arc;
+
+use raft::core::{Entry, Payload, Term};
+use raft::disk::RealDisk;
+use raft::state_machine::StateMachine;
+
+use super::*;
+use crate::command::{Command, CommandBody, DeleteRange, Put};
+use crate::state_machine::{KvOptions, KvStateMachine};
+use crate::store::{MemoryDisk, StoreKind};
+use crate::version::{ClusterVersion, encode_raise};
+
+const LEASE: LeaseId = LeaseId::new(7).unwrap();
+
+struct Member {
+    machine: KvStateMachine,
+    reader: KvReader,
+    options: KvOptions,
+    _dir: tempfile::TempDir,
+}
+
+fn delete(prefix: &'static str) -> Operation {
+    Operation::DeleteRange(DeleteRange { range: KeyRange::Prefix(prefix.into()), prev_kv: false })
+}
+
+impl Member {
+    /// It has 50 keys under each of `0/` to `3/`, written in turns. Those under `0/` have the lease.
+    fn with_values_of(value_bytes: usize) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let options = KvOptions::new(dir.path(), StoreKind::Memory(MemoryDisk::default()));
+        let (machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options.clone()).unwrap();
+        let mut member = Self { machine, reader, options, _dir: dir };
+        member.apply(encode_raise(ClusterVersion::V4));
+        member.operate(Operation::GrantLease { lease: Some(LEASE), ttl_ms: 1_000 });
+        for n in 0..200 {
+            let put = Put::new(format!("{}/{n}", n % 4), vec![b'v'; value_bytes]);
+            member.operate(Operation::Put(Put { lease: (n % 4 == 0).then_some(LEASE), ..put }));
+        }
+        member.checkpoint();
+        member
+    }
+
+    fn apply(&mut self, command: bytes::Bytes) {
+        let index = self.machine.applied().last.index.next();
+        self.machine.apply(&[Entry { term: Term(1), index, payload: Payload::Command(command) }]).unwrap();
+    }
+
+    fn operate(&mut self, operation: Operation) {
+        self.apply(Command { cluster_time_ms: 0, body: CommandBody::of(operation) }.encode());
+    }
+
+    fn checkpoint(&mut self) {
+        self.machine.begin_checkpoint().run().unwrap();
+    }
+
+    fn needs(&self) -> SpaceNeeds {
+        self.reader.shared.space().needs()
+    }
+
+    fn block_bytes(&self) -> u64 {
+        self.reader.versions().0.blocks.bytes()
+    }
+}
+
+#[test]
+fn a_delete_takes_no_more_space_than_was_said_before() {
+    let mut member = Member::with_values_of(10);
+    let said = member.reader.bytes_to_delete(&delete("0/"), &Caller::Anonymous);
+    assert_eq!(said, member.reader.bytes_to_revoke(LEASE));
+    let before = member.block_bytes();
+    member.operate(delete("0/"));
+    let promised = member.needs().checkpoint_bytes;
+    member.checkpoint();
+    let taken = member.block_bytes() - before;
+    assert!(taken <= promised && promised <= said && said < 2 * taken, "{taken}, {promised}, {said}");
+    assert_eq!(member.reader.bytes_to_delete(&delete("0/"), &Caller::Anonymous), 0);
+    assert_eq!(member.reader.bytes_to_revoke(LEASE), 0);
+}
+
+#[test]
+fn the_reserve_is_the_same_after_a_restart_and_ends_with_the_last_key() {
+    let mut member = Member::with_values_of(10);
+    member.operate(delete("1/"));
+    member.operate(Operation::Put(Put::new("2/2", vec![b'v'; 900])));
+    member.checkpoint();
+    let before = member.needs();
+    assert!(before.cleanup_bytes > 0);
+    (member.machine, member.reader) =
+        KvStateMachine::open(Arc::new(RealDisk), member.options.clone()).unwrap();
+    assert_eq!(member.needs(), before);
+    member.operate(delete(""));
+    member.checkpoint();
+    assert_eq!(member.needs(), SpaceNeeds::default());
+}
+
+#[test]
+fn a_quarter_of_dead_bytes_is_freed_only_when_space_is_scarce() {
+    let in_rows: fn(&Member) -> u64 = Member::block_bytes;
+    let in_files: fn(&Member) -> u64 = |member| member.machine.linked_bytes();
+    for (value_bytes, size) in [(400, in_rows), (2_000, in_files)] {
+        let mut member = Member::with_values_of(value_bytes);
+        // Long keys, so that the reserve has room for the rewrite of the value file.
+        member.operate(Operation::Put(Put::new("k".repeat(8_000), "")));
+        member.operate(delete("0/"));
+        member.operate(Operation::Compact { revision: member.reader.revision() });
+        member.checkpoint();
+        let before = size(&member);
+        let cleanup = member.machine.cleanup().unwrap();
+        while cleanup.step(1 << 30).unwrap().is_some() {}
+        assert_eq!(size(&member), before);
+        let only_the_reserve = member.needs().cleanup_bytes;
+        while cleanup.step(only_the_reserve).unwrap().is_some() {}
+        assert!(size(&member) < before * 4 / 5, "values of {value_bytes} bytes");
+    }
+}

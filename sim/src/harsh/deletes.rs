@@ -1,0 +1,236 @@
+//! Deletes on disks that are full of keys and small values. Those are in the store's rows, where a delete first takes space.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kv::client::{Client, ClientError, Writer};
+use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation};
+use raft::core::Reason;
+
+use super::HarshSteps;
+use crate::cluster::low_space_bytes;
+use crate::random::Random;
+use crate::report::Failure;
+use crate::scenario::StoreKind;
+use crate::simulation::{HEAL_NS_MAX, SECOND};
+
+const NO_STOP: &str = "no delete stops a member";
+const ROOM: &str = "deletes make room";
+
+/// How many of 1,000 runs check this.
+const CHECKED_PER_MILLE: u32 = 150;
+
+/// The free space at first, as a multiple of the low limit. The tombstones of all keys then need more than that limit.
+const DISK_PER_LOW_LIMIT: u64 = 9;
+/// The keys and values of one transaction.
+const BATCH_BYTES: usize = 2_000;
+/// The sizes of keys and values: tiny keys, long keys, and the largest values that stay in their rows.
+const SHAPES: [(usize, usize); 3] = [(16, 8), (500, 0), (16, 490)];
+
+const PREFIX: &str = "full/";
+const LEASE_TTL: Duration = Duration::from_secs(20);
+
+/// What happens between the last write and the delete.
+#[derive(Clone, Copy, Debug)]
+enum Neighbour {
+    Nothing,
+    /// Another program takes the cleanup reserve on all disks.
+    FillsAll,
+    /// The same, but the leader does not see it on its own disk.
+    FillsFollowers,
+}
+
+struct Filling<'a> {
+    steps: &'a HarshSteps<'a>,
+    members: &'a BTreeSet<u8>,
+    client: Client,
+    key_bytes: usize,
+    value_bytes: usize,
+    /// If there is one, it has all keys, and its expiry deletes them.
+    lease: Option<LeaseId>,
+    /// How often each member had started before.
+    starts: Vec<u32>,
+}
+
+impl HarshSteps<'_> {
+    pub(super) async fn deletes_on_full_disks(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        let scenario = &self.context.scenario;
+        let mut random = Random::stream(self.context.seed, "deletes on full disks");
+        // The size of sled's files differs between two runs of a seed, so they cannot count against the simulated disk.
+        if !random.chance(CHECKED_PER_MILLE)
+            || scenario.store != StoreKind::Memory
+            || !scenario.leaders_can_last()
+        {
+            return Ok(());
+        }
+        let (key_bytes, value_bytes) = *random.pick(&SHAPES);
+        let neighbour = *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
+        let filling = Filling {
+            steps: self,
+            members,
+            client: self.workload.client(1),
+            key_bytes,
+            value_bytes,
+            lease: if random.chance(300) { LeaseId::new(1 << 40) } else { None },
+            starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
+        };
+        self.note(&format!(
+            "keys of {key_bytes} bytes with values of {value_bytes} fill the disks; then: {neighbour:?}"
+        ));
+        let outcome = filling.run(neighbour).await;
+        // A member that has stopped explains any other failure.
+        filling.expect_no_stop().and(outcome)
+    }
+}
+
+fn is_no_space(error: &ClientError) -> bool {
+    matches!(error.reason().raft(), Some(Reason::NoSpace { .. }))
+}
+
+fn delete(range: KeyRange) -> Operation {
+    Operation::DeleteRange(DeleteRange { range, prev_kv: false })
+}
+
+impl Filling<'_> {
+    async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
+        let low_bytes = low_space_bytes(&self.steps.context.scenario);
+        self.set_free(self.members, Some(DISK_PER_LOW_LIMIT * low_bytes));
+        self.fill().await?;
+        match neighbour {
+            Neighbour::Nothing => {}
+            Neighbour::FillsAll => {
+                self.delete_beside_neighbour(self.members).await?;
+                self.insist("a small delete works after a large one", delete(KeyRange::Key("none".into())))
+                    .await?;
+                self.set_free(self.members, None);
+            }
+            Neighbour::FillsFollowers => {
+                let leader = self.steps.cluster.leader();
+                let followers = self.members.iter().copied().filter(|node| Some(*node) != leader).collect();
+                self.delete_beside_neighbour(&followers).await?;
+                self.set_free(&followers, None);
+            }
+        }
+        if self.lease.is_none() {
+            self.insist("all keys are deleted", delete(KeyRange::Prefix(PREFIX.into()))).await?;
+        }
+        self.steps.until_right(ROOM, || self.has_keys().then(|| "the keys are gone".to_owned())).await?;
+        self.compact().await?;
+        self.insist("a write succeeds after the compaction", Operation::Put(Put::new("after", ""))).await
+    }
+
+    fn set_free(&self, nodes: &BTreeSet<u8>, bytes: Option<u64>) {
+        nodes.iter().for_each(|node| self.steps.cluster.machine(*node).fill_disk(bytes));
+    }
+
+    fn key(&self, number: usize) -> String {
+        format!("{PREFIX}{number:0digits$}", digits = self.key_bytes - PREFIX.len())
+    }
+
+    /// All keys go in one revision, so the first stands for all.
+    fn has_keys(&self) -> bool {
+        let model = self.steps.workload.model.now();
+        !model.pairs(&KeyRange::Key(self.key(0).into()), model.revision()).is_empty()
+    }
+
+    async fn pause(&self, ns: u64) -> Result<(), Failure> {
+        self.steps.watch_until(self.steps.context.time.now_ns() + ns).await
+    }
+
+    /// Writes until the cluster refuses, also after it has had time to shorten its log.
+    async fn fill(&self) -> Result<(), Failure> {
+        let keys_per_batch = BATCH_BYTES / (self.key_bytes + self.value_bytes);
+        let put = |number| {
+            TxnOperation::Put(Put {
+                lease: self.lease,
+                ..Put::new(self.key(number), vec![b'v'; self.value_bytes])
+            })
+        };
+        let mut written = 0;
+        let mut failures = 0;
+        while failures < 3 {
+            self.renew_lease().await;
+            let success = (written..written + keys_per_batch).map(put).collect();
+            match self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await {
+                Ok(_) => {
+                    written += keys_per_batch;
+                    failures = 0;
+                }
+                Err(_) => failures += 1,
+            }
+            // A node measures its free space only at its ticks.
+            self.pause(if failures == 0 { 1 } else { SECOND }).await?;
+        }
+        self.steps.note(&format!("{written} keys are written"));
+        Ok(())
+    }
+
+    async fn renew_lease(&self) {
+        if let Some(lease) = self.lease
+            && matches!(self.client.keep_lease_alive(lease).await, Ok(None))
+        {
+            // If this fails, so does the next write.
+            let _ = self.client.grant_lease(Some(lease), LEASE_TTL).await;
+        }
+    }
+
+    /// Leaves these nodes a little more than their critical limit, and deletes all keys or lets them expire. That may be refused.
+    async fn delete_beside_neighbour(&self, nodes: &BTreeSet<u8>) -> Result<(), Failure> {
+        // The last checkpoint and the last snapshot come first.
+        self.pause(6 * SECOND).await?;
+        self.renew_lease().await;
+        self.set_free(nodes, Some(low_space_bytes(&self.steps.context.scenario) * 7 / 8));
+        self.pause(SECOND).await?;
+        if self.lease.is_some() {
+            self.pause(LEASE_TTL.as_secs() * SECOND).await?;
+        } else if self
+            .client
+            .operate(delete(KeyRange::Prefix(PREFIX.into())))
+            .await
+            .is_err_and(|it| is_no_space(&it))
+        {
+            self.steps.note("the delete does not fit");
+        }
+        self.pause(3 * SECOND).await
+    }
+
+    async fn compact(&self) -> Result<(), Failure> {
+        let model = &self.steps.workload.model;
+        let revision = model.now().revision();
+        // An attempt with an unknown outcome may have worked, and the next one is then refused.
+        let attempt =
+            async || self.client.compact(revision).await.is_ok() || model.now().compacted() >= revision;
+        self.repeat("the history is compacted", attempt).await
+    }
+
+    async fn insist(&self, what: &str, operation: Operation) -> Result<(), Failure> {
+        self.repeat(what, async || self.client.operate(operation.clone()).await.is_ok()).await
+    }
+
+    /// Repeats an attempt until it succeeds.
+    async fn repeat(&self, what: &str, attempt: impl AsyncFn() -> bool) -> Result<(), Failure> {
+        let end_ns = self.steps.context.time.now_ns() + HEAL_NS_MAX;
+        while !attempt().await {
+            self.expect_no_stop()?;
+            if self.steps.context.time.now_ns() >= end_ns {
+                return Err(Failure::new(ROOM, self.steps.stuck(what, HEAL_NS_MAX).await.detail));
+            }
+            self.pause(SECOND / 2).await?;
+        }
+        Ok(())
+    }
+
+    /// A member may still stop for damage from earlier in the run, but not for lack of space.
+    fn expect_no_stop(&self) -> Result<(), Failure> {
+        for (node, starts) in self.members.iter().zip(&self.starts) {
+            let has_stopped = self.steps.cluster.view(*node).is_none();
+            let machine = self.steps.cluster.machine(*node);
+            if (has_stopped || machine.starts() != *starts)
+                && let Some(why) = machine.last_stop.as_ref().filter(|why| why.contains("no storage space"))
+            {
+                return Err(Failure::new(NO_STOP, format!("n{node} has stopped: {why}")));
+            }
+        }
+        Ok(())
+    }
+}
