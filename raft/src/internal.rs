@@ -3,7 +3,7 @@
 use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
-use crate::node::RaftHandle;
+pub use crate::node::handle::spare_space;
 pub use crate::node::storage::spare_space::{Shortage, SpareSpace};
 
 /// The disk space that a store is going to need, beyond what its files have now.
@@ -13,12 +13,6 @@ pub struct SpaceNeeds {
     pub checkpoint_bytes: u64,
     /// The *cleanup reserve*: what it takes to delete any part of the data, and then to free its space.
     pub cleanup_bytes: u64,
-}
-
-/// The disk space of a node that commands may still use.
-#[must_use]
-pub fn spare_space<R>(node: &RaftHandle<R>) -> &SpareSpace {
-    &node.context.spare_space
 }
 
 /// Like `tokio::spawn`, at the cost of one more allocation. Use it unless a task is spawned for each request.

@@ -7,6 +7,7 @@ use raft::disk::{Disk, SharedDisk};
 
 use super::error::BackupError;
 use super::state::Version;
+use crate::state_machine::space::store_bytes;
 use crate::store::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, RowRef};
 use crate::store::values::record;
 
@@ -37,12 +38,6 @@ impl StateSize {
     }
 }
 
-/// sled's files are about a fifth larger than their rows. A quarter leaves a margin.
-pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
-    row_bytes + row_bytes / 4
-}
-
-/// The free space on the disk that has `dir`, or will have it.
 fn free_bytes(disk: &dyn Disk, dir: &Path) -> io::Result<u64> {
     for dir in dir.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
         if disk.exists(dir)? {

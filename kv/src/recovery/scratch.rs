@@ -7,7 +7,8 @@ use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode, RealDisk, read_despite_damage};
 
 use super::{DataDir, Progress, RecoveryError};
-use crate::backup::space::{expect_space, store_bytes};
+use crate::backup::space::expect_space;
+use crate::state_machine::space::store_bytes;
 use crate::state_machine::{KvOptions, open_read_only};
 use crate::store::current_copy;
 use crate::store::directory::{self, Current};

@@ -27,11 +27,10 @@ use raft::internal::SpaceNeeds;
 use raft::state_machine::{Cleanup, StateMachineError};
 
 use super::index_upkeep::IndexUpkeep;
-use super::space::{Room, SCARCE_DEAD_PART};
+use super::space::{Room, SCARCE_DEAD_PART, store_bytes};
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
-use crate::backup::space::store_bytes;
 use crate::command::Revision;
 use crate::store::blocks::{BlockWriter, Blocks, Sizes};
 use crate::store::directory::StoreDir;

@@ -17,7 +17,7 @@
 //! | `sequel` | operations on a few keys of a backup |
 //! | `etcd_hash` | the hash of the history that etcd computes too |
 //! | `cost` | estimates the answer and the rows of a command before it is proposed |
-//! | `space` | counts the disk space that checkpoints, deletes and the cleanup will need |
+//! | `space`, `delete_cost` | count the disk space that checkpoints, deletes and the cleanup will need |
 //! | `meta` | the state other than keys and sessions, and the state hash |
 //! | `mark` | keeping other releases away from data that they do not understand |
 //! | `view`, `reader`, `reading` | concurrent reads |
@@ -45,6 +45,7 @@ pub(crate) mod compressed;
 pub(crate) mod copies;
 pub(crate) mod cost;
 mod deciding;
+mod delete_cost;
 pub(crate) mod etcd_hash;
 mod execute;
 mod follow;
@@ -68,7 +69,7 @@ pub(crate) mod salvage;
 mod sequel;
 mod sessions;
 pub(crate) mod snapshot;
-mod space;
+pub(crate) mod space;
 mod statistics;
 mod value_cleanup;
 mod view;

@@ -12,17 +12,13 @@
 //!
 //! These numbers are estimates of one member. They decide whether a command is proposed, never what it does.
 
-use std::convert::Infallible;
 use std::ops::Bound;
 
 use raft::internal::SpaceNeeds;
 
-use super::reader::KvReader;
-use crate::backup::space::store_bytes;
-use crate::command::{Caller, KeyRange, LeaseId, Operation, Revision, Txn, TxnOperation};
+use crate::command::Revision;
 use crate::store::index::Index;
 use crate::store::row::{LARGE_VALUE_BYTES, Row, Stamp};
-use crate::store::versions::{Bounds, Staged};
 
 /// What a tombstone has besides its key.
 const TOMBSTONE_OVERHEAD_BYTES: u64 = 6;
@@ -32,6 +28,12 @@ const LEASE_BYTES: u64 = 9;
 /// What the store has of a value in a file: its checksum, and its line in the file's table.
 const SEPARATED_BYTES: u64 = 20;
 
+/// sled's files are about a fifth larger than their rows. A quarter leaves a margin.
+pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
+    row_bytes + row_bytes / 4
+}
+
+/// The free space on the disk that has `dir`, or will have it.
 pub(super) const fn tombstone_bytes(key: &[u8]) -> u64 {
     key.len() as u64 + TOMBSTONE_OVERHEAD_BYTES
 }
@@ -52,7 +54,7 @@ pub(super) struct SpaceCounts {
     /// The rows of the keys that exist.
     row_bytes: u64,
     /// The tombstones that these keys would get.
-    tombstone_bytes: u64,
+    pub(super) tombstone_bytes: u64,
     /// The disk space for the versions that no checkpoint has begun to write.
     unsaved_bytes: u64,
     /// The disk space for the rest of the running checkpoint.
@@ -135,52 +137,6 @@ impl Room {
     pub(super) fn is_scarce(self, dead_bytes: u64) -> bool {
         2 * dead_bytes > self.unreserved_bytes && !raft::mutant!("dead-bytes-kept")
     }
-}
-
-impl KvReader {
-    /// The disk space that it takes to delete all keys.
-    pub(crate) fn bytes_to_delete_all(&self) -> u64 {
-        store_bytes(self.shared.space().tombstone_bytes)
-    }
-
-    /// The disk space that it takes to delete the keys of a lease.
-    pub(crate) fn bytes_to_revoke(&self, lease: LeaseId) -> u64 {
-        store_bytes(self.leases().tombstone_bytes(lease))
-    }
-
-    /// At most the disk space that the deletes of an operation take. It passes over their keys, so call it on a worker. Ranges that
-    /// `caller` may not write count as empty, because the operation will be refused.
-    pub(crate) fn bytes_to_delete(&self, operation: &Operation, caller: &Caller) -> u64 {
-        let auth = self.auth();
-        let Ok(rights) = auth.rights(caller) else { return 0 };
-        let of_range = |range: &KeyRange| {
-            if rights.write(range).is_ok() { self.bytes_to_delete_range(range) } else { 0 }
-        };
-        match operation {
-            Operation::DeleteRange(delete) => of_range(&delete.range),
-            Operation::Txn(txn) => of_larger_branch(txn, &of_range),
-            Operation::RevokeLease { lease } => self.bytes_to_revoke(*lease),
-            _ => 0,
-        }
-    }
-
-    fn bytes_to_delete_range(&self, range: &KeyRange) -> u64 {
-        let Ok(view) = self.shared.pin(|now| Ok::<_, Infallible>(now.revision));
-        let staged = Staged::default();
-        let keys = view.versions.scan(&Bounds::from(range), view.published.revision, &staged);
-        store_bytes(
-            keys.filter(|(_, stamp)| !stamp.is_deletion()).map(|(key, _)| tombstone_bytes(&key)).sum(),
-        )
-    }
-}
-
-fn of_larger_branch(txn: &Txn, of_range: &dyn Fn(&KeyRange) -> u64) -> u64 {
-    let of_step = |step: &TxnOperation| match step {
-        TxnOperation::DeleteRange(delete) => of_range(&delete.range),
-        TxnOperation::Txn(nested) => of_larger_branch(nested, of_range),
-        _ => 0,
-    };
-    u64::max(txn.success.iter().map(of_step).sum(), txn.failure.iter().map(of_step).sum())
 }
 
 #[cfg(test)]

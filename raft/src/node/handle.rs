@@ -101,6 +101,12 @@ pub struct RaftHandle<R> {
     pub(crate) context: Arc<HandleContext>,
 }
 
+/// The disk space of a node that commands may still use. It is no method, because only [`internal`](crate::internal) offers it.
+#[must_use]
+pub fn spare_space<R>(node: &RaftHandle<R>) -> &SpareSpace {
+    &node.context.spare_space
+}
+
 impl<R> Clone for RaftHandle<R> {
     fn clone(&self) -> Self {
         Self {

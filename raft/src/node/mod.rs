@@ -26,7 +26,7 @@ mod divergence;
 mod effects;
 mod event_loop;
 mod events;
-mod handle;
+pub(crate) mod handle;
 mod holds;
 mod options;
 mod peers;

@@ -5,8 +5,8 @@ use raft::disk::RealDisk;
 use raft::state_machine::StateMachine;
 
 use super::*;
-use crate::command::{Command, CommandBody, DeleteRange, Put};
-use crate::state_machine::{KvOptions, KvStateMachine};
+use crate::command::{Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Put};
+use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
 use crate::version::{ClusterVersion, encode_raise};
 
