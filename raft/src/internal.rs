@@ -4,7 +4,7 @@ use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
 pub use crate::node::handle::spare_space;
-pub use crate::node::storage::spare_space::{Shortage, SpareSpace};
+pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};
 
 /// The disk space that a store is going to need, beyond what its files have now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

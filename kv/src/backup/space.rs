@@ -38,6 +38,7 @@ impl StateSize {
     }
 }
 
+/// The free space on the disk that has `dir`, or will have it.
 fn free_bytes(disk: &dyn Disk, dir: &Path) -> io::Result<u64> {
     for dir in dir.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
         if disk.exists(dir)? {

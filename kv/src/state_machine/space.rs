@@ -33,7 +33,7 @@ pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
     row_bytes + row_bytes / 4
 }
 
-/// The free space on the disk that has `dir`, or will have it.
+/// The size of this key's tombstone.
 pub(super) const fn tombstone_bytes(key: &[u8]) -> u64 {
     key.len() as u64 + TOMBSTONE_OVERHEAD_BYTES
 }
@@ -120,7 +120,7 @@ impl SpaceCounts {
     }
 }
 
-/// When space is scarce, a store or a value file is rewritten once one of this many bytes is dead.
+/// When space is scarce, a store or a value file is rewritten once an eighth of it is dead.
 pub(super) const SCARCE_DEAD_PART: u64 = 8;
 
 /// The disk space for a step of the cleanup.
@@ -133,7 +133,7 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// Whether space is so scarce that these dead bytes matter: they are at least half as many as the unreserved ones.
+    /// Whether space is so scarce that these dead bytes matter: they are more than half as many as the unreserved ones.
     pub(super) fn is_scarce(self, dead_bytes: u64) -> bool {
         2 * dead_bytes > self.unreserved_bytes && !raft::mutant!("dead-bytes-kept")
     }

@@ -77,7 +77,7 @@ impl Raft {
         id == self.shared.id() || leader.progress.get(&id).is_some_and(lately)
     }
 
-    /// On each tick, a leader that is low on space transfers the leadership to a voter that is not. If that fails, it
+    /// On each tick, a leader that is low on space transfers the leadership to a voter with more. If that fails, it
     /// continues to lead and tries again later.
     pub(super) fn tick_space(&mut self) {
         let is_ample = self.shared.space == Space::Ample;
@@ -89,8 +89,13 @@ impl Raft {
         }
         leader.ticks_until_space_transfer = pause;
         let Role::Leader(leader) = &self.role else { return };
-        let has_space = |progress: &Progress| progress.space == Space::Ample && progress.acked_round > 0;
-        let to = self.best_successor(leader, has_space);
+        let having =
+            |space| self.best_successor(leader, |it: &Progress| it.space == space && it.acked_round > 0);
+        // A leader below the critical limit admits no delete, so even a voter with little space is better.
+        let to = match having(Space::Ample) {
+            None if self.shared.space == Space::Critical => having(Space::Low),
+            ample => ample,
+        };
         if let Some(to) = to {
             // If the transfer is refused now, a later tick tries again.
             let _ = self.on_transfer_leader(Some(to));

@@ -24,6 +24,7 @@ pub struct NodeStatus {
     /// The last entry that is durable in the state machine's store.
     pub checkpoint: LogId,
     /// Free bytes on the disk of the data directory, without the ballast, as last measured.
+    /// The space that the store reserves for its checkpoints and its cleanup does not count as free.
     pub free_bytes: Option<u64>,
     /// How long the next part of a snapshot that this node sends must wait, because all transfers share a rate limit.
     pub snapshot_delay: Duration,

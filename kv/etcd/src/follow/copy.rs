@@ -167,6 +167,7 @@ impl Follower {
                 || lag > raft::drawn!(WATCHED_MAX, 20);
             if must_load || *self.wants_snapshot.borrow() || session.compacted(own).await?.is_some() {
                 Box::pin(self.load(&session, &view)).await?;
+                self.notes().stalled_watches = 0;
                 continue;
             }
             let mut wants_snapshot = self.wants_snapshot.subscribe();

@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering;
 
 use raft::core::{Growth, Reason, RoleName};
-use raft::internal::{Shortage, spare_space};
+use raft::internal::{ReservedSpace, Shortage, spare_space};
 
 use super::Service;
 use crate::command::{CommandBody, Operation};
@@ -36,18 +36,23 @@ impl Service {
     }
 
     /// Counts the keys that a command deletes, and reserves the space for their tombstones.
-    pub(super) async fn admit_delete(&self, body: CommandBody) -> Result<(), ServerReason> {
-        let CommandBody::Operate { operation, caller, .. } = body else { return Ok(()) };
+    pub(super) async fn admit_delete(
+        &self,
+        body: CommandBody,
+    ) -> Result<Option<ReservedSpace>, ServerReason> {
+        let CommandBody::Operate { operation, caller, .. } = body else { return Ok(None) };
         let node = self.local.ready()?;
         let reader = node.reader.clone();
         let bytes = self.local.range_workers.run(move || reader.bytes_to_delete(&operation, &caller)).await?;
-        Ok(self.reserve_tombstones(node, bytes)?)
+        Ok(Some(self.reserve_tombstones(node, bytes)?))
     }
 
-    pub(in crate::server) fn reserve_tombstones(&self, node: &Attached, bytes: u64) -> Result<(), Reason> {
-        if raft::mutant!("delete-unmeasured") {
-            return Ok(());
-        }
+    pub(in crate::server) fn reserve_tombstones(
+        &self,
+        node: &Attached,
+        bytes: u64,
+    ) -> Result<ReservedSpace, Reason> {
+        let bytes = if raft::mutant!("delete-unmeasured") { 0 } else { bytes };
         spare_space(&node.raft).reserve(bytes).map_err(|Shortage { missing_bytes }| {
             let now_ms = self.local.stamp();
             if now_ms >= self.writes.next_space_warning_ms.load(Ordering::Relaxed) {

@@ -103,9 +103,10 @@ impl Service {
             if must_ask {
                 service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
             }
-            if must_measure {
-                service.local.in_time(timeout, service.admit_delete(body.clone())).await??;
-            }
+            let _space = match must_measure {
+                true => service.local.in_time(timeout, service.admit_delete(body.clone())).await??,
+                false => None,
+            };
             let copies = match must_verify {
                 true => service.local.in_time(timeout, service.read_deciding(&body, &compressed)).await??,
                 false => Copies::default(),

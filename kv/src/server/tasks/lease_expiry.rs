@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raft::clock;
 use raft::core::{Reason, RequestError, RoleName};
+use raft::internal::ReservedSpace;
 use raft::node::Leadership;
 use tokio::sync::{Notify, watch};
 
@@ -42,7 +43,7 @@ impl Service {
             expired.into_iter().map(|lease| (lease, self.revoke(node, lease, now_ms))).collect();
         for (lease, answer) in answers {
             let outcome = match answer {
-                Ok(answer) => answer.await.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))),
+                Ok((answer, _space)) => answer.await.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))),
                 Err(reason) => Err(RequestError::NotDone(reason)),
             };
             // If the outcome is unknown, this node has lost the leadership, and the next leader decides.
@@ -57,10 +58,17 @@ impl Service {
         Some(Duration::from_millis(next_ms.saturating_sub(now_ms)).max(pause))
     }
 
-    fn revoke(&self, node: &Attached, lease: LeaseId, now_ms: u64) -> Result<Proposed, Reason> {
-        self.reserve_tombstones(node, node.reader.bytes_to_revoke(lease))?;
+    fn revoke(
+        &self,
+        node: &Attached,
+        lease: LeaseId,
+        now_ms: u64,
+    ) -> Result<(Proposed, ReservedSpace), Reason> {
+        let space = self.reserve_tombstones(node, node.reader.bytes_to_revoke(lease))?;
         let (caller, operation) = (Caller::Cluster, Operation::RevokeLease { lease });
-        self.local.propose_at(now_ms, &CommandBody::Operate { stamp: None, caller, operation })
+        let proposed =
+            self.local.propose_at(now_ms, &CommandBody::Operate { stamp: None, caller, operation })?;
+        Ok((proposed, space))
     }
 }
 

@@ -7,8 +7,8 @@
 //! - The rest of the cleanup runs at a fixed pace.
 //! - Applying waits while too much of the state is only in memory. As the checkpoint and the cleanup after it advance,
 //!   more can be applied. So a slow disk makes clients slower, but does not stop them.
-//! - A checkpoint that does not fit on the disk is postponed. The cleanup goes on, and so does applying, up to the same limit once
-//!   more: reads need the first entry of each new leader.
+//! - A checkpoint that does not fit on the disk is postponed. The cleanup goes on. Applying may add two more checkpoints' worth,
+//!   because reads wait for the first entry of a new leader.
 
 use std::collections::VecDeque;
 
@@ -219,6 +219,10 @@ impl Checkpoints {
         if self.given.is_empty() {
             self.reported_bytes = 0;
         }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running == Some(StoreJob::Checkpoint)
     }
 
     pub(crate) fn is_postponed(&self) -> bool {

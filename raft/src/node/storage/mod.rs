@@ -177,7 +177,7 @@ impl<S: StateMachine> Storage<S> {
     }
 
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.space.free_bytes()
+        self.space.unreserved_bytes()
     }
 
     /// How much more free disk space writes need.
@@ -360,8 +360,8 @@ impl<S: StateMachine> Storage<S> {
         match self.checkpoints.begin_next() {
             Some(StoreJob::Checkpoint) => {
                 tracing::debug!(through = %self.applied, "checkpoint started");
-                let kept_bytes = self.limits.log_reserve_bytes + self.unwritten_snapshot_bytes();
-                self.machine.checkpoint(self.space.check_keeping(kept_bytes));
+                let space = self.space.check(self.limits.log_reserve_bytes, self.unwritten_snapshot_bytes());
+                self.machine.checkpoint(space);
             }
             Some(StoreJob::Cleanup) => {
                 // A snapshot that is being written needs the space too.
@@ -419,7 +419,7 @@ impl<S: StateMachine> Storage<S> {
     /// `failed` gets the error if one of them cannot be closed.
     pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
         self.log.close(self.limits.scrub_bytes_per_tick > 0, failed.clone());
-        self.machine.close(self.space.check_keeping(self.limits.log_reserve_bytes), failed);
+        self.machine.close(self.space.check(self.limits.log_reserve_bytes, 0), failed);
     }
 
     /// Writes the outline. Without space or a file descriptor, the old one stays.
@@ -631,7 +631,10 @@ impl<S: StateMachine> Storage<S> {
     /// What the running snapshot and the checkpoints have yet to write counts as used. Otherwise clients could use up their space.
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
         let needs = self.machine.space_needs();
-        let promised_bytes = self.unwritten_snapshot_bytes() + needs.checkpoint_bytes;
+        // A load replaces what no checkpoint has begun to write, and must not wait for its space.
+        let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
+        let promised_bytes =
+            self.unwritten_snapshot_bytes() + if is_replaced { 0 } else { needs.checkpoint_bytes };
         // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
         let cleanup_bytes = needs.cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
         self.space.measured(free_bytes.map(|free| free.saturating_sub(promised_bytes)), cleanup_bytes)

@@ -158,19 +158,26 @@ fn put_back(disk: &dyn Disk, dir: &Path, bytes: u64) {
     }
 }
 
+/// A store's files can grow by this much, however little is written to them.
+const MARGIN_BYTES: u64 = 1 << 20;
+
 /// Measures the disk for a worker, right before it begins a checkpoint. A store cannot go on after a write that has failed.
 pub(crate) struct SpaceCheck {
     disk: SharedDisk,
     dir: PathBuf,
-    /// What must stay free for other files.
-    kept_bytes: u64,
+    /// What a large checkpoint leaves to the log.
+    log_bytes: u64,
+    /// What the running snapshot has yet to write.
+    snapshot_bytes: u64,
 }
 
 impl SpaceCheck {
     /// If the disk cannot be measured, only the write can tell whether these bytes fit.
     pub(super) fn shortage(&self, bytes: u64) -> Option<Shortage> {
         let free_bytes = self.disk.free_bytes(&self.dir).ok()?;
-        let missing_bytes = bytes.saturating_add(self.kept_bytes).saturating_sub(free_bytes);
+        // Only a checkpoint lets a compaction free space. So a small one may take half of what is left.
+        let kept_bytes = self.log_bytes.min(bytes.max(MARGIN_BYTES)) + self.snapshot_bytes;
+        let missing_bytes = bytes.saturating_add(kept_bytes).saturating_sub(free_bytes);
         (missing_bytes > 0 && !crate::mutant!("checkpoint-overflows")).then_some(Shortage { missing_bytes })
     }
 }
@@ -224,13 +231,13 @@ impl SpaceWatch {
         self.shared.clone()
     }
 
-    /// A check that keeps this much free for other files.
-    pub(super) fn check_keeping(&self, kept_bytes: u64) -> SpaceCheck {
-        SpaceCheck { disk: Arc::clone(&self.disk), dir: self.dir.clone(), kept_bytes }
+    /// A check that keeps this much free for the log and the running snapshot.
+    pub(super) fn check(&self, log_bytes: u64, snapshot_bytes: u64) -> SpaceCheck {
+        SpaceCheck { disk: Arc::clone(&self.disk), dir: self.dir.clone(), log_bytes, snapshot_bytes }
     }
 
     /// Free bytes without the ballast and the cleanup reserve, as last measured.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
+    pub(crate) fn unreserved_bytes(&self) -> Option<u64> {
         self.free_bytes.map(|free| free.saturating_sub(self.cleanup_bytes))
     }
 
@@ -349,9 +356,22 @@ mod tests {
         watch.options.low_bytes = 20;
         assert_eq!(watch.measured(Some(120), 100), Some(Space::Ample));
         assert_eq!(watch.measured(Some(90), 100), Some(Space::Low));
-        assert_eq!((watch.free_bytes(), watch.missing_bytes()), (Some(0), 30));
-        assert_eq!(watch.shared().reserve(50), Ok(()));
-        assert_eq!(watch.shared().reserve(50), Err(Shortage { missing_bytes: 20 }));
+        assert_eq!((watch.unreserved_bytes(), watch.missing_bytes()), (Some(0), 30));
+        let delete = watch.shared().reserve(50).unwrap();
+        watch.measured(Some(90), 100);
+        assert_eq!(watch.shared().reserve(50).err(), Some(Shortage { missing_bytes: 20 }));
+        drop(delete);
+        assert_eq!(watch.shared().bytes(), 30, "no measurement has seen the delete yet");
+        watch.measured(Some(70), 100);
+        assert_eq!(watch.shared().bytes(), 60);
+    }
+
+    #[test]
+    fn only_a_small_checkpoint_may_use_the_space_of_the_log() {
+        let disk = Arc::new(Measured { ballast: None, free: 8 * MIB });
+        let check = SpaceCheck { disk, dir: "d".into(), log_bytes: 16 * MIB, snapshot_bytes: 0 };
+        let missing = |bytes| check.shortage(bytes).map(|it| it.missing_bytes / MIB);
+        assert_eq!([1_000, 4 * MIB, 5 * MIB, 100 * MIB].map(missing), [None, None, Some(2), Some(108)]);
     }
 
     #[test]
@@ -475,7 +495,7 @@ mod tests {
         assert_eq!(watch.measured(Some(15), 0), Some(Space::Low));
         assert!(watch.fits(5) && !watch.fits(6));
         assert_eq!(watch.measured(None, 0), None);
-        assert_eq!(watch.free_bytes(), Some(15));
+        assert_eq!(watch.unreserved_bytes(), Some(15));
         watch.tick();
         watch.tick();
         assert_eq!(jobs.count(), 2, "the next one after the interval");
