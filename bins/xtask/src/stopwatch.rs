@@ -30,7 +30,9 @@ impl Stopwatch {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("target/times-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let report = root().join(name);
-        let mut shell = program("sh");
+        // After Ctrl-C, the shell would wait for its command. It ends with this process instead.
+        let mut shell = program("setpriv");
+        shell.args(["--pdeathsig", "TERM", "sh"]);
         shell.args(["-c", r#""$@"; status=$?; times > "$0"; exit $status"#]).arg(&report);
         (Self { began: now(), report }, shell)
     }
