@@ -247,7 +247,12 @@ fn is_not_current(status: &Status) -> bool {
 }
 
 fn needs_login(status: &Status) -> bool {
-    let texts = ["user name is empty", "revision of auth store is old", "authentication is not enabled"];
+    let texts = [
+        "user name is empty",
+        "revision of auth store is old",
+        "revision in header is old",
+        "authentication is not enabled",
+    ];
     matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
         || texts.iter().any(|text| status.message().ends_with(text))
 }
@@ -399,5 +404,17 @@ impl Session {
             );
         }
         Ok((all.finalize().first_chunk().map_or(0, |start| u64::from_le_bytes(*start)), has_none))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_from_before_a_change_of_the_users_is_replaced_in_each_release_of_etcd() {
+        assert!(needs_login(&Status::unknown("auth: revision in header is old")));
+        assert!(needs_login(&Status::invalid_argument("etcdserver: revision of auth store is old")));
+        assert!(!needs_login(&Status::unavailable("etcdserver: no leader")));
     }
 }
