@@ -114,6 +114,8 @@ struct Copying {
     dropped: Dropped,
     /// Whether it is the purpose of the copy to move values into files, and how much work is done.
     moved_bytes: Option<u64>,
+    /// The tombstones for which space was reserved when the copy began.
+    deleted_bytes: u64,
     /// Whether the index may have kept deletions for this copy.
     kept_deletions: bool,
     /// Whether the files stay on disk when this is dropped.
@@ -331,6 +333,7 @@ impl StoreCleanup {
             None => {
                 let copy = progress.copy.insert(Copying::begin(&self.store_dir, self.step_bytes, version)?);
                 copy.moved_bytes = matches!(progress.separation, Separation::Due).then_some(0);
+                copy.deleted_bytes = self.shared.space().deleted_bytes;
                 copy
             }
         };
@@ -354,8 +357,10 @@ impl StoreCleanup {
             }
             progress.trimmed = if copy.kept_deletions { 0 } else { progress.trimmed };
             progress.blocks = Arc::downgrade(&copy.blocks);
+            let deleted_bytes = copy.deleted_bytes;
             // Otherwise, the installation has already passed the old store to `remove_later`.
             if self.replace(copy, &versions.blocks)? {
+                self.shared.space().copy_ended(deleted_bytes);
                 progress.replaced.push(versions.blocks.clone());
                 progress.index = IndexUpkeep::default();
                 self.store_dir.index_file.clear()?;
@@ -454,6 +459,7 @@ impl Copying {
             at: Position::default(),
             dropped: Dropped::default(),
             moved_bytes: None,
+            deleted_bytes: 0,
             kept_deletions: false,
             is_kept: false,
         })

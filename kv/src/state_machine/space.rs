@@ -7,8 +7,8 @@
 //! 3. After the compaction, the remaining rows are copied to a new store. Only then is the old store removed, and its space is
 //!    enough for the next snapshot.
 //!
-//! The *cleanup reserve* covers all three, whichever keys are deleted. History is not part of it, because the compaction drops that.
-//! Nor are large values, which are freed file by file.
+//! The *cleanup reserve* covers all three, whichever keys are deleted. After a delete, it keeps the room for steps 2 and 3 until
+//! the copy is done. Old values are not part of it, because the compaction drops them. Nor are large values, which are freed file by file.
 //!
 //! These numbers are estimates of one member. They decide whether a command is proposed, never what it does.
 
@@ -55,6 +55,8 @@ pub(super) struct SpaceCounts {
     row_bytes: u64,
     /// The tombstones that these keys would get.
     pub(super) tombstone_bytes: u64,
+    /// The tombstones that no copy of the store has seen yet. A compaction keeps those of its own revision, so the next copy may need them.
+    pub(super) deleted_bytes: u64,
     /// The disk space for the versions that no checkpoint has begun to write.
     unsaved_bytes: u64,
     /// The disk space for the rest of the running checkpoint.
@@ -73,7 +75,9 @@ impl SpaceCounts {
     }
 
     fn add_key(&mut self, key: &[u8], stamp: &Stamp) {
-        if !stamp.is_deletion() {
+        if stamp.is_deletion() {
+            self.deleted_bytes += tombstone_bytes(key);
+        } else {
             self.row_bytes += row_bytes(key, stamp);
             self.tombstone_bytes += tombstone_bytes(key);
         }
@@ -105,10 +109,15 @@ impl SpaceCounts {
         self.copied_bytes = bytes;
     }
 
+    /// A copy has replaced the store. It began when there were these `deleted_bytes`.
+    pub(super) const fn copy_ended(&mut self, deleted_bytes: u64) {
+        self.deleted_bytes = self.deleted_bytes.saturating_sub(deleted_bytes);
+    }
+
     pub(super) fn needs(&self) -> SpaceNeeds {
         let in_store = store_bytes(self.tombstone_bytes);
-        let in_snapshot = self.tombstone_bytes;
-        let for_copy = store_bytes(self.row_bytes.saturating_sub(self.copied_bytes));
+        let in_snapshot = self.tombstone_bytes + self.deleted_bytes;
+        let for_copy = store_bytes((self.row_bytes + self.deleted_bytes).saturating_sub(self.copied_bytes));
         SpaceNeeds {
             checkpoint_bytes: self.unsaved_bytes + self.unwritten_bytes,
             cleanup_bytes: if raft::mutant!("no-cleanup-reserve") {

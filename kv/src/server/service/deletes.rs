@@ -14,6 +14,10 @@ use crate::command::{CommandBody, Operation};
 use crate::server::local::Attached;
 use crate::wire::ServerReason;
 
+/// A delete needs room for its tombstones twice: in the store, and in the copy that frees its keys. So it never takes all spare space,
+/// and the compaction after it is not refused.
+const TOMBSTONE_COPIES: u64 = 2;
+
 /// The least time between two log lines about refusals. The expiry of a lease is tried ten times a second.
 const WARNING_PAUSE_MS: u64 = 10_000;
 
@@ -30,7 +34,7 @@ impl Service {
             return false;
         }
         self.local.node().is_some_and(|node| {
-            node.reader.bytes_to_delete_all() > spare_space(&node.raft).bytes()
+            TOMBSTONE_COPIES * node.reader.bytes_to_delete_all() > spare_space(&node.raft).bytes()
                 && node.leadership.borrow().role == RoleName::Leader
         })
     }
@@ -52,7 +56,7 @@ impl Service {
         node: &Attached,
         bytes: u64,
     ) -> Result<ReservedSpace, Reason> {
-        let bytes = if raft::mutant!("delete-unmeasured") { 0 } else { bytes };
+        let bytes = if raft::mutant!("delete-unmeasured") { 0 } else { TOMBSTONE_COPIES * bytes };
         spare_space(&node.raft).reserve(bytes).map_err(|Shortage { missing_bytes }| {
             let now_ms = self.local.stamp();
             if now_ms >= self.writes.next_space_warning_ms.load(Ordering::Relaxed) {

@@ -78,7 +78,7 @@ fn a_delete_takes_no_more_space_than_was_said_before() {
 }
 
 #[test]
-fn the_reserve_is_the_same_after_a_restart_and_ends_with_the_last_key() {
+fn the_reserve_is_the_same_after_a_restart_and_ends_when_the_deleted_keys_are_freed() {
     let mut member = Member::with_values_of(10);
     member.operate(delete("1/"));
     member.operate(Operation::Put(Put::new("2/2", vec![b'v'; 900])));
@@ -89,7 +89,12 @@ fn the_reserve_is_the_same_after_a_restart_and_ends_with_the_last_key() {
         KvStateMachine::open(Arc::new(RealDisk), member.options.clone()).unwrap();
     assert_eq!(member.needs(), before);
     member.operate(delete(""));
+    member.operate(Operation::Compact { revision: member.reader.revision() });
     member.checkpoint();
+    let only_the_reserve = member.needs().cleanup_bytes;
+    let stored_bytes = member.block_bytes();
+    while member.machine.cleanup().unwrap().step(only_the_reserve).unwrap().is_some() {}
+    assert!(member.block_bytes() < stored_bytes / 2, "the copy of the tombstones fits");
     assert_eq!(member.needs(), SpaceNeeds::default());
 }
 
