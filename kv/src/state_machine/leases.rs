@@ -37,6 +37,8 @@ struct Lease {
     keys: BTreeSet<Bytes>,
     /// The size of the tombstones that its end will write.
     tombstone_bytes: u64,
+    /// Whether it has expired on this leader, which could not propose to revoke it.
+    is_overdue: bool,
     deadline: Deadline,
 }
 
@@ -278,6 +280,7 @@ impl Leases {
             self.by_deadline.remove(&(before, id));
         }
         lease.deadline = Deadline::At(at);
+        lease.is_overdue = false;
         self.by_deadline.insert((at, id));
         if self.by_deadline.first() == Some(&(at, id)) {
             self.wake();
@@ -381,14 +384,18 @@ impl Leases {
             && lease.deadline == Deadline::Over
         {
             lease.deadline = Deadline::At(now_ms);
+            lease.is_overdue = true;
             self.by_deadline.insert((now_ms, id));
         }
     }
 
     /// When the next [`CheckpointEntry`] is due, if the last applied entry has the cluster time `applied_ms`.
     pub(crate) fn next_proposal_ms(&self, applied_ms: u64) -> Option<u64> {
+        // An expired lease may wait long for disk space. Once the log shows that its time is over, more entries would only fill the disk.
+        let is_overdue = |id| self.open.get(id).is_some_and(|lease| lease.is_overdue);
+        let earliest = self.by_checkpoint.iter().find(|(at, id)| *at > applied_ms || !is_overdue(id));
+        let next_ms = self.schedule.next_ms(applied_ms, earliest.map(|(at, _)| *at));
         // Renewals that wait are still answered.
-        let next_ms = self.schedule.next_ms(applied_ms, self.by_checkpoint.first().map(|(at, _)| *at));
         next_ms.filter(|_| !self.is_paused || self.schedule.has_renewals())
     }
 
