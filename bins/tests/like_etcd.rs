@@ -110,6 +110,13 @@ impl Servers {
         head.starts_with("HTTP/1.1 200").then(|| body.to_owned())
     }
 
+    /// A command gives up after a second of refused connections, whatever its `--timeout`.
+    fn wait_until_listening(&self, number: usize) {
+        run(eventually(&format!("server {number} listens"), || async {
+            TcpStream::connect(self.client(number)).is_ok()
+        }));
+    }
+
     fn wait(&self, number: usize) {
         let put = json!({ "key": "a2V5", "value": "dmFsdWU=" });
         run(eventually(&format!("server {number} serves"), || async {
@@ -302,6 +309,7 @@ fn clients_and_members_prove_who_they_are() {
     let get = ["get", "k", "--timeout", "60", "--endpoints", &endpoints];
     let with_certificate = ["--cacert", &ca, "--cert", &cert, "--key", &key];
     let put = ["put", "k", "v", "--timeout", "60", "--endpoints", &endpoints];
+    servers.wait_until_listening(0);
     let done = raftkv(&[&put[..], &with_certificate].concat(), "");
     assert_eq!(code(&done), 0, "{}\n{}", stderr(&done), servers.logs());
     assert_eq!(stdout(&raftkv(&[&get[..], &with_certificate].concat(), "")), "v\n");
@@ -423,10 +431,12 @@ fn members_can_make_their_own_certificates() {
     std::fs::write(&trusted, &made).unwrap();
     let endpoint = servers.client(0);
     let put = ["put", "k", "v", "--timeout", "60", "--endpoints", &endpoint, "--cacert", &trusted];
+    servers.wait_until_listening(0);
     let done = raftkv(&put, "");
     assert_eq!(code(&done), 0, "{}\n{}", stderr(&done), servers.logs());
     servers.processes.remove(0);
     servers.start(0, 3, &["--auto-tls", "--peer-auto-tls"]);
+    servers.wait_until_listening(0);
     let done = raftkv(&put, "");
     assert_eq!(code(&done), 0, "{}\n{}", stderr(&done), servers.logs());
     assert!(certificates() == made, "it uses the same certificate again");
