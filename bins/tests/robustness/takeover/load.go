@@ -96,6 +96,8 @@ type load struct {
 	client *clientv3.Client
 	stop   atomic.Bool
 	done   sync.WaitGroup
+	// Set when every etcd has restarted behind its front. raftkv answers no client before that.
+	hasMoved atomic.Bool
 
 	lock sync.Mutex
 	// The revision of each put that was acknowledged, and of each one that the watcher has seen.
@@ -196,6 +198,8 @@ func (l *load) watch(client *clientv3.Client, next int64) {
 		if err := response.Err(); areUsersEnabled && errors.Is(err, rpctypes.ErrLeaderChanged) {
 			// Its login has met an election of etcd, after a restart or a kill.
 			l.watch(client, next)
+		} else if err != nil && !l.hasMoved.Load() && isFromStoppingEtcd(err) {
+			l.watch(client, next)
 		} else if err != nil {
 			fail("the watch has ended before revision %d: %v", next, err)
 		}
@@ -214,6 +218,12 @@ func (l *load) watch(client *clientv3.Client, next int64) {
 			})
 		}
 	}
+}
+
+// isFromStoppingEtcd recognises what etcd answers to a new call after SIGTERM. With TLS, it stops its gRPC server before the
+// HTTP server around it, which then sends an empty response. Go's client resumes a watch after neither answer.
+func isFromStoppingEtcd(err error) bool {
+	return errors.Is(err, rpctypes.ErrStopped) || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
 }
 
 // check stops the clients, waits until their leases have expired, and judges what they have seen.

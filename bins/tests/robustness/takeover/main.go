@@ -84,6 +84,7 @@ func testCuts(page page) {
 	for _, m := range machines {
 		m.move(page)
 	}
+	load.hasMoved.Store(true)
 	operator := newOperator(page)
 	began := time.Now()
 	operator.succeed("cut --dry-run")
