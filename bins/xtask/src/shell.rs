@@ -36,11 +36,16 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
             command.env_remove(name);
         }
     }
-    // Incremental builds only pay off the second time. Optimising a crate in one piece takes less CPU time.
+    // rustc allocates with jemalloc, and is faster with transparent huge pages.
+    if Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
+        command.env("MALLOC_CONF", "thp:always,metadata_thp:always");
+    }
+    // Incremental builds only pay off the second time. Compiling a crate in one piece takes less CPU time.
     // A developer's build must stay as it is, to be shared.
     if std::env::var("CI").is_ok_and(|value| value == "true") {
         command.env("CARGO_INCREMENTAL", "0");
-        command.env("CARGO_PROFILE_SIM_CODEGEN_UNITS", "1");
+        // The simulator's profile inherits this.
+        command.env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1");
     }
     command
 }
