@@ -6,7 +6,9 @@ const CHECKED_IN: &str = "kv/etcd/proto/generated";
 const FRESH: &str = "target/generated";
 
 fn generate() -> Result {
-    command("cargo run --quiet --locked -p raftkv-proto-generator").arg(fresh_dir(FRESH)?).run()
+    // With `--workspace`, it shares most dependencies with the tests and with clippy.
+    command("cargo build --quiet --locked --workspace --bin raftkv-proto-generator").run()?;
+    command("target/debug/raftkv-proto-generator").arg(fresh_dir(FRESH)?).run()
 }
 
 pub(crate) fn rewrite() -> Result {

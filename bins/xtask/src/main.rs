@@ -66,13 +66,14 @@ type Schedule = &'static [&'static [(Priority, &'static str)]];
 /// cores while those tests sleep, and replace no program that a test runs.
 const CI: Schedule = &[
     &[(Normal, "format tidy")],
-    &[(Normal, "build features releases"), (Normal, "tools")],
+    &[(Normal, "build features releases"), (Normal, "tools go scripts")],
     // These tests can take both cores for many minutes. So only builds, which have no timeouts, run beside them.
-    &[(Normal, "library units processes bug-tests"), (Idle, "sim-build"), (Idle, "go")],
+    &[(Normal, "library units processes bug-tests"), (Idle, "sim-build"), (Idle, "lint docs api generated")],
+    // Each of these tests waits for cargo's lock on the normal build. So the idle lanes use only the simulator's.
     &[
         (Normal, "test page smoke upgrade helm clients takeover robustness etcd-e2e"),
         (Idle, "sweeps bug-plans"),
-        (Idle, "scripts sim-units sim-lint lint docs api generated"),
+        (Idle, "sim-units sim-lint"),
     ],
     &[(Normal, "tiers budget")],
 ];
@@ -92,7 +93,7 @@ static TASKS: &[Task] = &[
     suite(
         "units",
         &suites::DEFAULT,
-        "[FILTER..]: the targets of `cargo test`, with more cases and their slow tests",
+        "[FILTER..]: the targets of `cargo test`: their slow tests, and their loops with more cases",
     ),
     suite("processes", &suites::PROCESSES, "[FILTER..]: the program, as real processes"),
     suite("upgrade", &suites::UPGRADE, "[FILTER..]: rolling upgrades from the newest release"),
