@@ -13,6 +13,8 @@ pub struct SpaceNeeds {
     pub checkpoint_bytes: u64,
     /// The *cleanup reserve*: what it takes to delete any part of the data, and then to free its space.
     pub cleanup_bytes: u64,
+    /// Whether the cleanup is copying the store, and so is using that reserve.
+    pub is_copying: bool,
 }
 
 /// Like `tokio::spawn`, at the cost of one more allocation. Use it unless a task is spawned for each request.

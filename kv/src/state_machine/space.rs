@@ -125,6 +125,7 @@ impl SpaceCounts {
             } else {
                 in_store + in_snapshot + for_copy
             },
+            is_copying: self.copied_bytes > 0,
         }
     }
 }

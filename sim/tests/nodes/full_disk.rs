@@ -1,14 +1,18 @@
 //! A disk that fills up: the node refuses writes when little space is left, stops if a write fails, and recovers when
 //! there is enough space again.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft::core::{Growth, NodeId, Reason, RequestError, Space};
+use raft::internal::SpaceNeeds;
 use raft::node::{NodeOptions, RaftHandle, SpaceOptions};
+use raft::state_machine::{Cleanup, StateMachineError};
 use raftkv_sim::disk::SimDisk;
 
 use crate::nodes::harness::{
     End, assert_holds, options, pause, propose, read_back, run_node, run_node_with, with_node,
+    with_node_and_cleanup,
 };
 
 const KIB: u64 = 1 << 10;
@@ -59,6 +63,34 @@ fn only_growing_writes_are_refused_while_disk_space_is_low() {
         propose(node, 4, Growth::Grows).await.unwrap();
     });
     assert_eq!(read_back(&disk, "refused and taken"), [0, 2, 4]);
+}
+
+/// A cleanup that only reports what it needs.
+struct Needing(SpaceNeeds);
+
+impl Cleanup for Needing {
+    fn step(&self, _: u64) -> Result<Option<u64>, StateMachineError> {
+        Ok(None)
+    }
+
+    fn space_needs(&self) -> Option<SpaceNeeds> {
+        Some(self.0)
+    }
+}
+
+#[test]
+fn low_space_starts_a_snapshot_unless_the_store_is_being_copied() {
+    for is_copying in [false, true] {
+        let disk = SimDisk::new(1);
+        let cleanup = Needing(SpaceNeeds { is_copying, ..SpaceNeeds::default() });
+        with_node_and_cleanup(&disk, options(), Some(Arc::new(cleanup)), async |node| {
+            propose(node, 0, Growth::Grows).await.unwrap();
+            disk.set_free(Some(700 * KIB));
+            until(node, Space::Low, 700 * KIB).await;
+        });
+        let has_snapshot = disk.files().iter().any(|(path, _)| path.extension() == Some("snap".as_ref()));
+        assert_eq!(has_snapshot, !is_copying);
+    }
 }
 
 /// Options of a node with these limits and a ballast of this size.

@@ -10,6 +10,7 @@ use raft::clock::{Clock, RealClock};
 use raft::core::{Config, Growth, Member, NodeId, Reason, RequestError};
 use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, SpaceOptions, StartError, StopReason};
+use raft::state_machine::Cleanup;
 use raftkv_sim::disk::SimDisk;
 
 use crate::nodes::list::{ListMachine, item};
@@ -106,11 +107,25 @@ pub fn with_node<T>(
     options: NodeOptions,
     what: impl AsyncFnOnce(&RaftHandle<usize>) -> T,
 ) -> T {
+    with_node_and_cleanup(disk, options, None, what)
+}
+
+/// The same for a state machine with this cleanup.
+pub fn with_node_and_cleanup<T>(
+    disk: &SimDisk,
+    options: NodeOptions,
+    cleanup: Option<Arc<dyn Cleanup>>,
+    what: impl AsyncFnOnce(&RaftHandle<usize>) -> T,
+) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let run = async {
             let shared: SharedDisk = Arc::new(disk.clone());
-            let open = move || ListMachine::open(shared, dir());
+            let open = move || {
+                let mut machine = ListMachine::open(shared, dir())?;
+                machine.cleanup = cleanup;
+                Ok(machine)
+            };
             let node = raft::node::start(options, environment(disk), open).await.unwrap();
             let result = what(&node).await;
             assert_eq!(*node.shutdown().await, StopReason::Shutdown);

@@ -2,11 +2,12 @@
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::core::{Configuration, Entry, LogId, Payload, SnapshotMeta};
 use raft::disk::{OpenMode, SharedDisk};
-use raft::state_machine::{Applied, CheckpointJob, SnapshotJob, StateMachine, StateMachineError};
+use raft::state_machine::{Applied, CheckpointJob, Cleanup, SnapshotJob, StateMachine, StateMachineError};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -22,6 +23,7 @@ pub struct ListMachine {
     dir: PathBuf,
     now: List,
     unsaved: u64,
+    pub cleanup: Option<Arc<dyn Cleanup>>,
 }
 
 fn failed(source: std::io::Error) -> StateMachineError {
@@ -39,7 +41,7 @@ impl ListMachine {
         } else {
             List::default()
         };
-        Ok(Self { disk, dir, now, unsaved: 0 })
+        Ok(Self { disk, dir, now, unsaved: 0, cleanup: None })
     }
 
     pub fn items(&self) -> Vec<Vec<u8>> {
@@ -94,6 +96,10 @@ impl StateMachine for ListMachine {
         self.unsaved = 0;
         let (cut, disk, dir) = (self.now.clone(), self.disk.clone(), self.dir.clone());
         Box::new(move || Self::save(&disk, &dir, &cut).map(|()| cut.last).map_err(failed))
+    }
+
+    fn cleanup(&self) -> Option<Arc<dyn Cleanup>> {
+        self.cleanup.clone()
     }
 
     fn begin_snapshot(&mut self) -> Box<dyn SnapshotJob> {

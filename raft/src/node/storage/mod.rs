@@ -652,7 +652,12 @@ impl<S: StateMachine> Storage<S> {
             self.begin_checkpoint();
         }
         if space > before || space == Space::Ample {
-            self.snapshots.free_space(space > before);
+            // A copy of the store can itself make space low. A snapshot would then take the rest of the cleanup reserve, and the
+            // copy would be given up and begun again, for ever. A survey still starts a snapshot that really frees space.
+            let yields_to_copy = space == Space::Low
+                && self.machine.space_needs().is_copying
+                && !crate::mutant!("snapshot-starves-copy");
+            self.snapshots.free_space(space > before && !yields_to_copy);
         }
         if self.snapshots.is_awaited() && self.snapshots.begin(&self.space) {
             self.machine.snapshot();
