@@ -69,7 +69,7 @@ const CI: Schedule = &[
     &[(Normal, "build features releases"), (Normal, "tools go scripts")],
     // These tests can take both cores for many minutes. So only builds, which have no timeouts, run beside them.
     &[(Normal, "library units processes bug-tests"), (Idle, "sim-build"), (Idle, "lint docs api generated")],
-    // Each of these tests waits for cargo's lock on the normal build. So the idle lanes use only the simulator's.
+    // These tests mostly sleep, and must not be left until the end. So no idle lane here takes cargo's lock on the normal build.
     &[
         (Normal, "test page smoke upgrade helm clients takeover robustness etcd-e2e"),
         (Idle, "sweeps bug-plans"),
@@ -93,7 +93,7 @@ static TASKS: &[Task] = &[
     suite(
         "units",
         &suites::DEFAULT,
-        "[FILTER..]: the targets of `cargo test`: their slow tests, and their loops with more cases",
+        "[FILTER..]: the targets of `cargo test`, with more cases and their slow tests",
     ),
     suite("processes", &suites::PROCESSES, "[FILTER..]: the program, as real processes"),
     suite("upgrade", &suites::UPGRADE, "[FILTER..]: rolling upgrades from the newest release"),

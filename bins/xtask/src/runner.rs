@@ -30,8 +30,6 @@ pub(crate) struct Test {
     pub(crate) name: String,
     /// The tier in its `#[ignore]`, if it has one.
     ignored_until: Option<Tier>,
-    /// Whether its executable calls `testkit::cases`, so that the test may do more in a higher tier.
-    may_depend_on_tier: bool,
 }
 
 impl Suite {
@@ -59,12 +57,7 @@ impl Suite {
         tests.retain(|test| self.runs(test, tier));
         // The step `test` runs these in each tier.
         tests.retain(|test| !test.is_short_simulation());
-        if filters.is_empty() {
-            // The step `test` has these too, and they would do nothing new here.
-            tests.retain(|test| test.may_depend_on_tier || !self.runs(test, Tier::Quick));
-        } else {
-            tests.retain(|test| filters.iter().any(|filter| test.id().contains(filter)));
-        }
+        tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.id().contains(filter)));
         if tests.is_empty() {
             return Err(format!("no test of the {tier} tier matches {filters:?}").into());
         }
@@ -94,15 +87,10 @@ fn list(targets: &str) -> Result<Vec<Test>> {
     for executable in executables {
         let all = program(&executable.file).arg("--list").read()?;
         let ignored = program(&executable.file).args(["--list", "--ignored"]).read()?;
-        let may_depend_on_tier = reads_the_tier(&executable)?;
         for line in all.lines() {
             let Some(name) = line.strip_suffix(": test") else { continue };
-            let mut test = Test {
-                executable: executable.clone(),
-                name: name.to_owned(),
-                ignored_until: None,
-                may_depend_on_tier,
-            };
+            let mut test =
+                Test { executable: executable.clone(), name: name.to_owned(), ignored_until: None };
             // The executable says that a test is ignored, but only the source says for which tier.
             if ignored.lines().any(|ignored| ignored == line) {
                 let namesakes = slow
@@ -114,16 +102,6 @@ fn list(targets: &str) -> Result<Vec<Test>> {
         }
     }
     Ok(tests)
-}
-
-/// An executable that reads the tier's variable contains its name.
-fn reads_the_tier(executable: &Artifact) -> Result<bool> {
-    let status = program("grep").args(["--quiet", Tier::VARIABLE]).arg(&executable.file).status()?;
-    match status.code() {
-        Some(0) => Ok(true),
-        Some(1) => Ok(false),
-        _ => Err(format!("cannot search {}", executable.file.display()).into()),
-    }
 }
 
 impl Test {

@@ -59,7 +59,6 @@ pub(crate) fn etcd() -> Result<PathBuf> {
     conda("etcd", "etcd=3.4.16")
 }
 
-/// In an idle lane, a download can wait so long for a core that it times out.
 fn go_modules() -> Result {
     go("go -C bins/tests/clients/go mod download")?.run()?;
     go("go -C bins/tests/robustness mod download")?.run()?;

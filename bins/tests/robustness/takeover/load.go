@@ -220,8 +220,9 @@ func (l *load) watch(client *clientv3.Client, next int64) {
 	}
 }
 
-// isFromStoppingEtcd recognises what etcd answers to a new call after SIGTERM. With TLS, it stops its gRPC server before the
-// HTTP server around it, which then sends an empty response. Go's client resumes a watch after neither answer.
+// isFromStoppingEtcd recognises the two answers that etcd can give to a new call after SIGTERM. A login gets "server stopped".
+// With TLS, etcd also stops its gRPC server before the HTTP server around it, which then sends an empty response.
+// Go's client ends a watch at either one.
 func isFromStoppingEtcd(err error) bool {
 	return errors.Is(err, rpctypes.ErrStopped) || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
 }
