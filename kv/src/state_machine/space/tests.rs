@@ -99,6 +99,25 @@ fn the_reserve_is_the_same_after_a_restart_and_ends_when_the_deleted_keys_are_fr
 }
 
 #[test]
+fn the_node_is_told_while_the_store_is_copied() {
+    let mut member = Member::with_values_of(400);
+    let in_many_steps = KvOptions { step_bytes: 4_000, ..member.options.clone() };
+    (member.machine, member.reader) = KvStateMachine::open(Arc::new(RealDisk), in_many_steps).unwrap();
+    member.operate(delete("0/"));
+    member.operate(Operation::Compact { revision: member.reader.revision() });
+    member.checkpoint();
+    let only_the_reserve = member.needs().cleanup_bytes;
+    let cleanup = member.machine.cleanup().unwrap();
+    let mut told = vec![member.needs().is_copying];
+    while cleanup.step(only_the_reserve).unwrap().is_some() {
+        told.push(member.needs().is_copying);
+    }
+    told.push(member.needs().is_copying);
+    told.dedup();
+    assert_eq!(told, [false, true, false]);
+}
+
+#[test]
 fn a_quarter_of_dead_bytes_is_freed_only_when_space_is_scarce() {
     let in_rows: fn(&Member) -> u64 = Member::block_bytes;
     let in_files: fn(&Member) -> u64 = |member| member.machine.linked_bytes();

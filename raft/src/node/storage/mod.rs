@@ -654,6 +654,7 @@ impl<S: StateMachine> Storage<S> {
         if space > before || space == Space::Ample {
             // A copy of the store can itself make space low. A snapshot would then take the rest of the cleanup reserve, and the
             // copy would be given up and begun again, for ever. A survey still starts a snapshot that really frees space.
+            // Below the critical limit, the copy cannot go on anyway.
             let yields_to_copy = space == Space::Low
                 && self.machine.space_needs().is_copying
                 && !crate::mutant!("snapshot-starves-copy");

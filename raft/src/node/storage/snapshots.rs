@@ -354,9 +354,9 @@ impl Snapshots {
         self
     }
 
-    /// Disk space is low, or no longer. A new snapshot lets the node remove old parts of its log.
-    pub(crate) fn free_space(&mut self, is_low: bool) {
-        self.frees_space = is_low;
+    /// Asks for a snapshot because disk space is low, or withdraws that. A new snapshot lets the node remove old parts of its log.
+    pub(crate) fn free_space(&mut self, is_wanted: bool) {
+        self.frees_space = is_wanted;
     }
 
     /// Counts a tick. Returns whether damage calls for another snapshot.
