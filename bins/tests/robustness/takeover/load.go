@@ -93,9 +93,9 @@ func prepare(machines []*machine) {
 }
 
 type load struct {
-	client *clientv3.Client
-	stop   atomic.Bool
-	done   sync.WaitGroup
+	client, watcher *clientv3.Client
+	stop            atomic.Bool
+	done            sync.WaitGroup
 	// Set when every etcd has restarted behind its front. raftkv answers no client before that.
 	hasMoved atomic.Bool
 
@@ -113,8 +113,8 @@ func startLoad(machines []*machine, api *apiServer) *load {
 	all := urls(machines, "10.0.0.1", 2379)
 	l := &load{client: connect("app", all...), acknowledged: map[string]int64{}, watched: map[string]int64{},
 		promised: map[string]time.Time{}, ended: map[string]time.Time{}, lastWrite: time.Now()}
-	watcher := connect("root", all...)
-	go l.watch(watcher, must(watcher.Get(context.Background(), "none")).Header.Revision+1)
+	l.watcher = connect("root", all...)
+	go l.watch(must(l.watcher.Get(context.Background(), "none")).Header.Revision + 1)
 	l.repeat(5*time.Millisecond, l.write)
 	for holder := range 4 {
 		l.repeat(100*time.Millisecond, func(number int) { l.holdLease(fmt.Sprint("app/lease/", holder, "/", number), number%4) })
@@ -193,13 +193,13 @@ func (l *load) holdLease(key string, renewals int) {
 }
 
 // watch follows all keys. Go's client resumes by itself.
-func (l *load) watch(client *clientv3.Client, next int64) {
-	for response := range client.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
+func (l *load) watch(next int64) {
+	for response := range l.watcher.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
 		if err := response.Err(); areUsersEnabled && errors.Is(err, rpctypes.ErrLeaderChanged) {
 			// Its login has met an election of etcd, after a restart or a kill.
-			l.watch(client, next)
+			l.watch(next)
 		} else if err != nil && !l.hasMoved.Load() && isFromStoppingEtcd(err) {
-			l.watch(client, next)
+			l.watch(next)
 		} else if err != nil {
 			fail("the watch has ended before revision %d: %v", next, err)
 		}
@@ -225,6 +225,36 @@ func (l *load) watch(client *clientv3.Client, next int64) {
 // Go's client ends a watch at either one.
 func isFromStoppingEtcd(err error) bool {
 	return errors.Is(err, rpctypes.ErrStopped) || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
+}
+
+// renewLogins gives the clients new tokens while some member still knows their old ones. etcd forgets its tokens in a restart, and
+// early releases of 3.4 refuse a login that carries a forgotten one. Go's client would repeat that login for ever.
+func (l *load) renewLogins() {
+	for _, client := range []*clientv3.Client{l.client, l.watcher} {
+		retry("a new login", func(ctx context.Context) error {
+			// The client logs in whenever it opens a stream.
+			if _, err := client.KeepAliveOnce(ctx, clientv3.NoLease); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+				return err
+			}
+			return nil
+		})
+	}
+}
+
+// expectWatched puts a key, and waits until the watcher has seen it.
+func (l *load) expectWatched(key string) {
+	retry("a put of "+key, func(ctx context.Context) error {
+		_, err := l.client.Put(ctx, key, "")
+		return err
+	})
+	retry("the watcher goes on", func(context.Context) (err error) {
+		l.locked(func() {
+			if l.watched[key] == 0 {
+				err = fmt.Errorf("it has not seen %s", key)
+			}
+		})
+		return err
+	})
 }
 
 // check stops the clients, waits until their leases have expired, and judges what they have seen.

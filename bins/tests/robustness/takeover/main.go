@@ -83,6 +83,10 @@ func testCuts(page page) {
 	load := startLoad(machines, api)
 	for _, m := range machines {
 		m.move(page)
+		if *hasUsers && isBefore36() {
+			load.renewLogins()
+		}
+		load.expectWatched(fmt.Sprint("app/moved/", m.number))
 	}
 	load.hasMoved.Store(true)
 	operator := newOperator(page)
