@@ -1,6 +1,6 @@
 //! The simulated directories: the current names, the durable names, and the changes in between.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -279,17 +279,19 @@ impl Tree {
 
     /// The size of all files together. A file without a name does not count, even if it is open. One with two counts once.
     pub(super) fn bytes(&self) -> u64 {
-        let (mut bytes, mut open, mut counted) = (0, vec![ROOT], BTreeSet::new());
+        let mut files = Vec::new();
+        let mut open = vec![ROOT];
         while let Some(dir) = open.pop() {
             for node in self.dirs[&dir].names.values() {
                 match node {
-                    Node::File(file) if counted.insert(Arc::as_ptr(file)) => bytes += file.lock().len(),
-                    Node::File(_) => {}
+                    Node::File(file) => files.push(file),
                     Node::Dir(dir) => open.push(*dir),
                 }
             }
         }
-        bytes
+        files.sort_unstable_by_key(|file| Arc::as_ptr(file));
+        files.dedup_by_key(|file| Arc::as_ptr(file));
+        files.iter().map(|file| file.lock().len()).sum()
     }
 
     /// All files, sorted by path.
