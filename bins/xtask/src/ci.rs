@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+use std::thread::ScopedJoinHandle;
 
 use crate::records::{self, Passed};
 use crate::shell::{Result, Run, command};
@@ -20,6 +21,7 @@ pub(crate) struct Lane {
 pub(crate) enum Priority {
     Normal,
     /// Only while no other process wants it. That can take minutes, so such a step must have no short timeout.
+    /// The lane goes on beside the later stages. Only the last stage waits for it.
     Idle,
 }
 
@@ -41,18 +43,9 @@ pub(crate) fn run(tier: Tier, stages: &[Stage]) -> Result {
     command("rustc --version").run()?;
     fs::create_dir_all(records::path(tier, ""))?;
     File::create(records::path(tier, "passed"))?;
-    let mut outcomes = Vec::new();
-    for stage in stages {
-        let run_lane = |lane: &Lane| -> Vec<_> {
-            let is_other = |other: &Lane| !std::ptr::eq(other, lane) && other.priority == Priority::Normal;
-            let is_shown = !stage.iter().any(is_other);
-            lane.steps.iter().map(|step| run_step(&xtask, tier, step, lane.priority, is_shown)).collect()
-        };
-        std::thread::scope(|scope| {
-            let lanes: Vec<_> = stage.iter().map(|lane| scope.spawn(|| run_lane(lane))).collect();
-            outcomes.extend(lanes.into_iter().flat_map(|lane| lane.join().expect("a lane does not panic")));
-        });
-    }
+    let (earlier, last) = stages.split_at(stages.len() - 1);
+    let mut outcomes = run_stages(&xtask, tier, earlier);
+    outcomes.extend(run_stages(&xtask, tier, last));
     print_summary(&outcomes, Passed::read_all(records::path(tier, "passed"))?);
     let cpu_seconds: f64 = outcomes.iter().map(|it| it.times.cpu_seconds).sum();
     let total = format!("{} s, and {cpu_seconds:.0} s of CPU time", began.elapsed().as_secs());
@@ -64,6 +57,31 @@ pub(crate) fn run(tier: Tier, stages: &[Stage]) -> Result {
     }
     println!("\nall steps passed in {total}");
     Ok(())
+}
+
+/// Begins each stage when the normal lanes of the one before have ended. Returns when the idle lanes have ended too.
+fn run_stages(xtask: &Path, tier: Tier, stages: &[Stage]) -> Vec<Outcome> {
+    let join = |lane: ScopedJoinHandle<'_, Vec<Outcome>>| lane.join().expect("a lane does not panic");
+    std::thread::scope(|scope| {
+        let mut outcomes = Vec::new();
+        let mut idle = Vec::new();
+        for stage in stages {
+            let normal_lanes = stage.iter().filter(|lane| lane.priority == Priority::Normal).count();
+            let mut normal = Vec::new();
+            for Lane { steps, priority } in stage {
+                let is_shown = *priority == Priority::Normal && normal_lanes == 1;
+                let run = move |step: &&'static str| run_step(xtask, tier, step, *priority, is_shown);
+                let thread = scope.spawn(move || steps.iter().map(run).collect());
+                match priority {
+                    Priority::Normal => normal.push(thread),
+                    Priority::Idle => idle.push(thread),
+                }
+            }
+            outcomes.extend(normal.into_iter().flat_map(join));
+        }
+        outcomes.extend(idle.into_iter().flat_map(join));
+        outcomes
+    })
 }
 
 /// Times depend on the machine, so they never decide the verdict.

@@ -66,16 +66,16 @@ type Schedule = &'static [&'static [(Priority, &'static str)]];
 /// cores while those tests sleep, and replace no program that a test runs.
 const CI: Schedule = &[
     &[(Normal, "format tidy")],
-    &[(Normal, "build features releases"), (Normal, "tools go scripts")],
-    // These tests can take both cores for many minutes. So only builds, which have no timeouts, run beside them.
-    &[(Normal, "library units processes bug-tests"), (Idle, "sim-build"), (Idle, "lint docs api generated")],
-    // These tests mostly sleep, and must not be left until the end. So no idle lane here takes cargo's lock on the normal build.
     &[
-        (Normal, "test page smoke upgrade helm clients takeover robustness etcd-e2e"),
-        (Idle, "sweeps bug-plans"),
-        (Idle, "sim-units sim-lint"),
+        (Normal, "build features releases"),
+        (Normal, "tools go scripts"),
+        (Idle, "sim-build sim-units sim-lint sweeps bug-plans"),
     ],
-    &[(Normal, "tiers budget")],
+    // The lints hold cargo's lock on the normal build. `library` seldom needs it.
+    &[(Normal, "library units processes bug-tests"), (Idle, "lint docs api generated")],
+    // `page` and `test` need the simulator's build, so they come when its lock is free.
+    &[(Normal, "smoke upgrade helm clients takeover robustness etcd-e2e page test")],
+    &[(Normal, "tiers"), (Normal, "budget")],
 ];
 
 /// `test` now uses the unoptimised simulator, as on a newcomer's machine. The others have more cases, or older releases.

@@ -15,8 +15,8 @@ macro_rules! simulated {
 /// What `cargo test` builds for the simulator in CI.
 pub(crate) const QUICK_SIMULATOR: &str = simulated!("--test simulate");
 
-/// The targets of `cargo test`.
-pub(crate) const DEFAULT: Suite = Suite { targets: "", jobs: 2, prepare: || tools::browser().map(|()| None) };
+/// The targets of `cargo test`. They wait about as long as they compute.
+pub(crate) const DEFAULT: Suite = Suite { targets: "", jobs: 3, prepare: || tools::browser().map(|()| None) };
 
 /// They wait more than they compute.
 pub(crate) const PROCESSES: Suite =
@@ -36,10 +36,10 @@ pub(crate) const LIBRARY: Suite = Suite {
     prepare: || releases::unpack().map(|()| None),
 };
 
-/// A sweep uses all cores by itself.
+/// A sweep uses all cores by itself, but the tests of the tools do not.
 pub(crate) const SWEEPS: Suite = Suite {
     targets: simulated!("--test parts --test simulate --test locks --test jobs --test upgrade"),
-    jobs: 1,
+    jobs: 2,
     prepare: || Ok(None),
 };
 
