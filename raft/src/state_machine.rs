@@ -100,6 +100,10 @@ pub trait Cleanup: Send + Sync {
     fn space_needs(&self) -> Option<crate::internal::SpaceNeeds> {
         None
     }
+
+    /// Before each step, the node says whether it has too little disk space for writes. This method must not block, and is not offered either.
+    #[doc(hidden)]
+    fn set_space_low(&self, _is_low: bool) {}
 }
 
 /// Writes the state as bytes that [`StateMachine::install`] can read. A closure is a job of one step.

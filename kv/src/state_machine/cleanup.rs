@@ -7,7 +7,7 @@
 //!    one. So the files shrink, and no store is rewritten in place. A copy also moves large values that were written before
 //!    cluster version 3 into value files.
 //!
-//! When disk space is [scarce](Room::is_scarce), an eighth of dead bytes is enough for steps 2 and 3.
+//! When disk space is scarce, [fewer dead bytes](Room::early_divisor) are enough for steps 2 and 3.
 //!
 //! Between these, the index is [saved](super::index_upkeep). The blocks that the start has skipped are verified last.
 //!
@@ -20,14 +20,14 @@
 
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use raft::internal::SpaceNeeds;
 use raft::state_machine::{Cleanup, StateMachineError};
 
 use super::index_upkeep::IndexUpkeep;
-use super::space::{Room, SCARCE_DEAD_PART, store_bytes};
+use super::space::{Room, store_bytes};
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
@@ -58,6 +58,7 @@ pub(crate) struct StoreCleanup {
     shared: Arc<Shared>,
     step_bytes: usize,
     dead_bytes_min: u64,
+    is_space_low: AtomicBool,
     progress: Mutex<Progress>,
     /// Stores that a snapshot has replaced since the last step. An installation must not wait for a step to end.
     retired: Mutex<Vec<Arc<Blocks>>>,
@@ -143,6 +144,10 @@ impl Cleanup for StoreCleanup {
     fn space_needs(&self) -> Option<SpaceNeeds> {
         Some(self.shared.space().needs())
     }
+
+    fn set_space_low(&self, is_low: bool) {
+        self.is_space_low.store(is_low, Ordering::Relaxed);
+    }
 }
 
 impl StoreCleanup {
@@ -164,6 +169,7 @@ impl StoreCleanup {
             shared,
             step_bytes,
             dead_bytes_min,
+            is_space_low: AtomicBool::new(false),
             progress: Mutex::new(progress),
             retired: Mutex::default(),
         }
@@ -188,7 +194,7 @@ impl StoreCleanup {
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }
-        let room = self.room(progress, spare_bytes);
+        let room = self.room(progress, &versions.blocks.files(), spare_bytes);
         let blocks = Arc::downgrade(&versions.blocks);
         if !Weak::ptr_eq(&blocks, &progress.blocks) {
             let replaced = std::mem::take(&mut progress.replaced);
@@ -227,12 +233,18 @@ impl StoreCleanup {
         index.verify(&versions.blocks, self.step_bytes)
     }
 
-    /// A copy is what the cleanup reserve is for, so the reserve shrinks by what the copy has written.
-    fn room(&self, progress: &Progress, spare_bytes: u64) -> Room {
+    /// Updates the cleanup reserve. A copy is what it is for, so it shrinks by what the copy has written.
+    fn room(&self, progress: &Progress, files: &FileList, spare_bytes: u64) -> Room {
         let copied_bytes = progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes());
+        let largest_file_bytes = files.largest_bytes();
         let mut counts = self.shared.space();
+        counts.largest_file_bytes = largest_file_bytes;
         counts.set_copied(copied_bytes);
-        Room { spare_bytes, unreserved_bytes: spare_bytes.saturating_sub(counts.needs().cleanup_bytes) }
+        Room {
+            spare_bytes,
+            unreserved_bytes: spare_bytes.saturating_sub(counts.needs().cleanup_bytes),
+            is_low: self.is_space_low.load(Ordering::Relaxed),
+        }
     }
 
     /// Does a step of copying the store, if that is due and fits. Returns the work done.
@@ -253,7 +265,7 @@ impl StoreCleanup {
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
             || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1)
-            || (room.is_scarce(dead_bytes) && dead_bytes * SCARCE_DEAD_PART >= live_bytes + dead_bytes);
+            || room.early_divisor(dead_bytes).is_some_and(|n| dead_bytes * n > live_bytes + dead_bytes);
         let waits = is_due && !fits;
         if waits && !progress.copy_waits {
             let missing_bytes = needed_bytes - spare_bytes;

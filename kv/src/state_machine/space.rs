@@ -8,7 +8,8 @@
 //!    enough for the next snapshot.
 //!
 //! The *cleanup reserve* covers all three, whichever keys are deleted. After a delete, it keeps the room for steps 2 and 3 until
-//! the copy is done. Old values are not part of it, because the compaction drops them. Nor are large values, which are freed file by file.
+//! the copy is done. Old values are not part of it, because the compaction drops them. Large values are freed file by file, so the
+//! reserve has room to rewrite the largest value file.
 //!
 //! These numbers are estimates of one member. They decide whether a command is proposed, never what it does.
 
@@ -63,6 +64,8 @@ pub(super) struct SpaceCounts {
     unwritten_bytes: u64,
     /// The rows that a copy of the store has written, until the store that it replaces is removed.
     copied_bytes: u64,
+    /// The size of the largest value file, at the last step of the cleanup.
+    pub(super) largest_file_bytes: u64,
 }
 
 impl SpaceCounts {
@@ -118,20 +121,18 @@ impl SpaceCounts {
         let in_store = store_bytes(self.tombstone_bytes);
         let in_snapshot = self.tombstone_bytes + self.deleted_bytes;
         let for_copy = store_bytes((self.row_bytes + self.deleted_bytes).saturating_sub(self.copied_bytes));
+        let for_rewrite = if raft::mutant!("rewrite-unreserved") { 0 } else { self.largest_file_bytes };
         SpaceNeeds {
             checkpoint_bytes: self.unsaved_bytes + self.unwritten_bytes,
             cleanup_bytes: if raft::mutant!("no-cleanup-reserve") {
                 0
             } else {
-                in_store + in_snapshot + for_copy
+                in_store + in_snapshot + for_copy + for_rewrite
             },
             is_copying: self.copied_bytes > 0,
         }
     }
 }
-
-/// When space is scarce, a store or a value file is rewritten once an eighth of it is dead.
-pub(super) const SCARCE_DEAD_PART: u64 = 8;
 
 /// The disk space for a step of the cleanup.
 #[derive(Clone, Copy)]
@@ -140,12 +141,24 @@ pub(super) struct Room {
     pub(super) spare_bytes: u64,
     /// The part of that which is not in the cleanup reserve.
     pub(super) unreserved_bytes: u64,
+    /// Whether the member has too little space for writes.
+    pub(super) is_low: bool,
 }
 
 impl Room {
-    /// Whether space is so scarce that these dead bytes matter: they are more than half as many as the unreserved ones.
-    pub(super) fn is_scarce(self, dead_bytes: u64) -> bool {
-        2 * dead_bytes > self.unreserved_bytes && !raft::mutant!("dead-bytes-kept")
+    /// Returns `n` if a lack of space justifies rewriting a store or a value file as soon as 1/`n` of it is dead.
+    /// `dead_bytes` is what all such rewrites would free.
+    pub(super) fn early_divisor(self, dead_bytes: u64) -> Option<u64> {
+        if raft::mutant!("dead-bytes-kept") {
+            None
+        } else if self.is_low && !raft::mutant!("eighth-too-little") {
+            // The manual asks to delete an eighth. Less than that is then dead, because the tombstones are new rows.
+            Some(32)
+        } else if 2 * dead_bytes > self.unreserved_bytes {
+            Some(8)
+        } else {
+            None
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::space::{Room, SCARCE_DEAD_PART};
+use super::space::Room;
 use super::{STORAGE, checkpoint};
 use crate::command::Revision;
 use crate::store::blocks::Blocks;
@@ -99,6 +99,10 @@ impl ValueCleanup {
     ) -> Result<Option<u64>, StoreError> {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
         if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, room, version)) {
+            // The new file is written at the end, and the space may have shrunk since the group was chosen.
+            if rewrite.content.table.bytes() > room.spare_bytes {
+                return Ok(None);
+            }
             return match self.rewrite(rewrite, blocks, step_bytes, version) {
                 // It is chosen again when it is repaired.
                 Err(error) if error.is_damaged_value() => Ok(Some(0)),
@@ -153,10 +157,9 @@ impl ValueCleanup {
             return Some(begin(dead));
         }
         let file_bytes_max = blocks.value_dir().file_bytes_max;
-        let is_scarce = room.is_scarce(self.marks.values().map(|dead| dead.bytes).sum());
-        let dead_part = if is_scarce { SCARCE_DEAD_PART } else { 2 };
+        let divisor = room.early_divisor(self.marks.values().map(|dead| dead.bytes).sum()).unwrap_or(2);
         let is_due = |file: &ValueFile| {
-            (file.table.bytes() - live(file)) * dead_part >= file.table.bytes() || file.is_damaged()
+            (file.table.bytes() - live(file)) * divisor >= file.table.bytes() || file.is_damaged()
         };
         let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
 
@@ -172,8 +175,15 @@ impl ValueCleanup {
         };
         // The old files are freed only by the next snapshot, which needs space for the rows.
         let spare_bytes = spare_bytes.saturating_sub(blocks.sizes().live_bytes);
-        // Clients write meanwhile. If that left less than the critical limit, they could not even delete.
-        let intact_bytes_max = if raft::mutant!("merge-fills-disk") { spare_bytes } else { spare_bytes / 2 };
+        let intact_bytes_max = if room.is_low {
+            // The cleanup reserve has this much. A larger file would make it grow.
+            spare_bytes.min(files.largest_bytes())
+        } else if raft::mutant!("merge-fills-disk") {
+            spare_bytes
+        } else {
+            // Clients write meanwhile. If that left less than the critical limit, they could not even delete.
+            spare_bytes / 2
+        };
         (0..files.len()).find_map(|first| {
             let (mut bytes, mut intact_bytes) = (0, 0);
             let group = files.iter().skip(first).take(raft::drawn!(GROUP_FILES_MAX, 2)).take_while(|file| {

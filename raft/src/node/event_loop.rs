@@ -432,7 +432,7 @@ impl<S: StateMachine> EventLoop<S> {
             Completion::Loaded { file, abort, result } => {
                 return self.on_loaded(file, &abort, result).err().map(StopReason::Failed);
             }
-            Completion::Surveyed { size } => self.storage.surveyed(size, &self.raft.status()),
+            Completion::Surveyed { survey } => self.storage.surveyed(survey, &self.raft.status()),
             Completion::SpaceMeasured { free_bytes } => self.on_space_measured(free_bytes),
             Completion::Failed(reason) => return Some(StopReason::Failed(reason)),
         }

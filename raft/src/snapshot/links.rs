@@ -112,6 +112,14 @@ impl Links {
         Ok(link)
     }
 
+    /// Whether the store may have removed the file of one of these links. That is unknown for a link from before the start.
+    pub(super) fn may_have_orphan(&self, links: &[Link]) -> bool {
+        let sources: BTreeMap<u64, PathBuf> =
+            self.lock().sources.iter().map(|(path, number)| (*number, path.clone())).collect();
+        let is_removed = |path: &PathBuf| matches!(self.disk.exists(path), Ok(false));
+        links.iter().any(|link| sources.get(link).is_none_or(is_removed))
+    }
+
     /// Writes a file that has no other name yet. The name is not durable until [`sync`](Self::sync).
     pub(super) fn create(&self, content: &[u8]) -> Result<Link, SnapshotError> {
         let link = self.next()?;

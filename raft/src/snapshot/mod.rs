@@ -342,6 +342,12 @@ impl SnapshotDir {
         })
     }
 
+    /// Whether the newest snapshot may have an *orphan*: a link to a file that the store has removed. Only a newer snapshot frees it.
+    pub(crate) fn may_have_orphan(&self) -> bool {
+        let links = self.folder.lock().newest.as_ref().map(|file| Arc::clone(&file.links));
+        links.is_some_and(|links| self.folder.links.may_have_orphan(&links)) && !crate::mutant!("orphan-kept")
+    }
+
     /// Removes older snapshots and links that were in use at the last commit, and are no longer.
     pub(crate) fn remove_unused(&self) -> Result<(), SnapshotError> {
         let _committing = self.folder.committing.lock().unwrap_or_else(PoisonError::into_inner);

@@ -417,6 +417,22 @@ fn a_link_is_shared_between_snapshots_and_stays_while_one_is_read() {
 }
 
 #[test]
+fn a_link_is_an_orphan_once_the_store_has_removed_its_file() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, a, b] = ["snapshots", "a", "b"].map(|name| root.path().join(name));
+    [&a, &b].iter().for_each(|path| std::fs::write(path, "content").unwrap());
+    let snapshots = open(&dir).unwrap();
+    write_linked(&snapshots, 1, [b"", b""], &[&a, &b]);
+    assert!(!snapshots.may_have_orphan());
+    std::fs::remove_file(&a).unwrap();
+    assert!(snapshots.may_have_orphan());
+    let restarted = open(&dir).unwrap();
+    assert!(restarted.may_have_orphan());
+    write_linked(&restarted, 2, [b"", b""], &[&b]);
+    assert!(!restarted.may_have_orphan());
+}
+
+#[test]
 fn no_damaged_byte_of_a_snapshot_with_links_is_returned() {
     let root = tempfile::tempdir().unwrap();
     let (dir, linked) = (root.path().join("snapshots"), root.path().join("file"));

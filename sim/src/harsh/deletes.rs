@@ -1,4 +1,4 @@
-//! Deletes on disks that are full of keys and small values. Those are in the store's rows, where a delete first takes space.
+//! Deletes on full disks. Freeing space first takes space: for tombstones, and for a copy of the rows and values that stay.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,8 +26,12 @@ const DISK_PER_LOW_LIMIT: u64 = 9;
 const BATCH_BYTES: usize = 2_000;
 /// The sizes of keys and values: tiny keys, long keys, and the largest values that stay in their rows.
 const SHAPES: [(usize, usize); 3] = [(16, 8), (500, 0), (16, 490)];
+/// Such values go into value files.
+const LARGE_SHAPE: (usize, usize) = (16, 900);
 
 const PREFIX: &str = "full/";
+/// Every eighth key has this prefix, if only those are deleted. The manual says that an eighth is enough.
+const EIGHTH_PREFIX: &str = "full//";
 const LEASE_TTL: Duration = Duration::from_secs(20);
 
 /// What happens between the last write and the delete.
@@ -48,6 +52,8 @@ struct Filling<'a> {
     value_bytes: usize,
     /// If there is one, it has all keys, and its expiry deletes them.
     lease: Option<LeaseId>,
+    /// The prefix of the keys that are deleted.
+    deleted: &'static str,
     /// How often each member had started before.
     starts: Vec<u32>,
 }
@@ -65,17 +71,25 @@ impl HarshSteps<'_> {
         }
         let (key_bytes, value_bytes) = *random.pick(&SHAPES);
         let neighbour = *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
-        let filling = Filling {
+        let mut filling = Filling {
             steps: self,
             members,
             client: self.workload.client(1),
             key_bytes,
             value_bytes,
             lease: if random.chance(300) { LeaseId::new(1 << 40) } else { None },
+            deleted: PREFIX,
             starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
         };
+        if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
+            filling.deleted = EIGHTH_PREFIX;
+            if random.chance(400) {
+                (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
+            }
+        }
         self.note(&format!(
-            "keys of {key_bytes} bytes with values of {value_bytes} fill the disks; then: {neighbour:?}"
+            "keys of {} bytes with values of {} fill the disks; then: {neighbour:?}, and a delete of {}",
+            filling.key_bytes, filling.value_bytes, filling.deleted
         ));
         let outcome = filling.run(neighbour).await;
         // A member that has stopped explains any other failure.
@@ -112,7 +126,7 @@ impl Filling<'_> {
             }
         }
         if self.lease.is_none() {
-            self.insist("all keys are deleted", delete(KeyRange::Prefix(PREFIX.into()))).await?;
+            self.insist("the keys are deleted", delete(KeyRange::Prefix(self.deleted.into()))).await?;
         }
         self.steps.until_right(ROOM, || self.has_keys().then(|| "the keys are gone".to_owned())).await?;
         self.compact().await?;
@@ -124,10 +138,11 @@ impl Filling<'_> {
     }
 
     fn key(&self, number: usize) -> String {
-        format!("{PREFIX}{number:0digits$}", digits = self.key_bytes - PREFIX.len())
+        let prefix = if number.is_multiple_of(8) { self.deleted } else { PREFIX };
+        format!("{prefix}{number:0digits$}", digits = self.key_bytes - prefix.len())
     }
 
-    /// All keys go in one revision, so the first stands for all.
+    /// The deleted keys go in one revision, so the first stands for all.
     fn has_keys(&self) -> bool {
         let model = self.steps.workload.model.now();
         !model.pairs(&KeyRange::Key(self.key(0).into()), model.revision()).is_empty()
@@ -140,11 +155,11 @@ impl Filling<'_> {
     /// Writes until the cluster refuses, also after it has had time to shorten its log.
     async fn fill(&self) -> Result<(), Failure> {
         let keys_per_batch = BATCH_BYTES / (self.key_bytes + self.value_bytes);
+        // Value files are compressed, and other bytes would not fill them.
+        let mut random = Random::stream(self.steps.context.seed, "the value that fills the disks");
+        let value: Vec<u8> = (0..self.value_bytes).map(|_| random.below(256) as u8).collect();
         let put = |number| {
-            TxnOperation::Put(Put {
-                lease: self.lease,
-                ..Put::new(self.key(number), vec![b'v'; self.value_bytes])
-            })
+            TxnOperation::Put(Put { lease: self.lease, ..Put::new(self.key(number), value.clone()) })
         };
         let mut written = 0;
         let mut failures = 0;

@@ -137,3 +137,30 @@ fn a_quarter_of_dead_bytes_is_freed_only_when_space_is_scarce() {
         assert!(size(&member) < before * 4 / 5, "values of {value_bytes} bytes");
     }
 }
+
+#[test]
+fn the_reserve_alone_is_enough_to_free_a_twentieth_while_writes_are_refused() {
+    let in_rows: fn(&Member) -> u64 = Member::block_bytes;
+    let in_files: fn(&Member) -> u64 = |member| member.machine.linked_bytes();
+    for (value_bytes, size) in [(400, in_rows), (2_000, in_files)] {
+        let mut member = Member::with_values_of(0);
+        for n in 0..200_u64 {
+            let incompressible =
+                (0..value_bytes).map(|at: u64| crc32c::crc32c(&at.pow(3).to_le_bytes()) as u8);
+            member
+                .operate(Operation::Put(Put::new(format!("{}-{n}", n % 20), Vec::from_iter(incompressible))));
+        }
+        member.checkpoint();
+        member.operate(delete("0-"));
+        member.operate(Operation::Compact { revision: member.reader.revision() });
+        member.checkpoint();
+        let before = size(&member);
+        let cleanup = member.machine.cleanup().unwrap();
+        while cleanup.step(1 << 30).unwrap().is_some() {}
+        assert_eq!(size(&member), before);
+        cleanup.set_space_low(true);
+        let only_the_reserve = member.needs().cleanup_bytes;
+        while cleanup.step(only_the_reserve).unwrap().is_some() {}
+        assert!(size(&member) < before * 97 / 100, "values of {value_bytes} bytes");
+    }
+}

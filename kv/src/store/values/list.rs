@@ -53,6 +53,11 @@ impl FileList {
         Some((file, file.table.find(position)?))
     }
 
+    /// The size of the largest file, or 0.
+    pub(crate) fn largest_bytes(&self) -> u64 {
+        self.iter().map(|file| file.table.bytes()).max().unwrap_or(0)
+    }
+
     /// The size of all files.
     pub(crate) fn bytes(&self) -> u64 {
         self.iter().map(|file| file.table.bytes()).sum()

@@ -6,7 +6,7 @@ use crate::core::{Entry, Index, LogId, LogRead, ReadyNumber, Reason};
 use crate::snapshot::SnapshotFile;
 use crate::wal::WalStats;
 
-use super::garbage::StateSize;
+use super::garbage::Survey;
 use super::loading::AbortFlag;
 use super::spare_space::Shortage;
 
@@ -40,8 +40,8 @@ pub(crate) enum Completion {
     SnapshotVerified { at_least: Index, waiter: SnapshotWaiter },
     /// The state machine has loaded a snapshot, or failed to.
     Loaded { file: SnapshotFile, abort: AbortFlag, result: Result<(), LoadFault> },
-    /// Unused snapshots were removed, and the state has this size, if the state machine knows it.
-    Surveyed { size: Option<StateSize> },
+    /// Unused snapshots were removed. There is no survey unless the state machine knows its size.
+    Surveyed { survey: Option<Survey> },
     /// The free disk space was measured; `None` if that failed.
     SpaceMeasured { free_bytes: Option<u64> },
     /// A disk or the store failed. The node must stop.

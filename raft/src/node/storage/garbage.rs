@@ -44,6 +44,16 @@ impl StateSize {
     }
 }
 
+/// What a survey has found.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Survey {
+    pub(crate) state: StateSize,
+    /// Whether the newest snapshot may link a file that the store has removed. This is only checked while space is low.
+    ///
+    /// The sizes hardly show it: a rewritten file is only a little smaller than the old one, but both are on the disk.
+    pub(crate) may_have_orphan: bool,
+}
+
 /// What a new snapshot would replace.
 #[derive(Clone, Copy)]
 pub(super) struct Replaceable {

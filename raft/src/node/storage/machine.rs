@@ -23,7 +23,7 @@ use crate::state_machine::{
 };
 
 use super::completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
-use super::garbage::StateSize;
+use super::garbage::{StateSize, Survey};
 use super::loading::AbortFlag;
 use super::space::SpaceCheck;
 use super::spare_space::Shortage;
@@ -195,8 +195,9 @@ impl<S: StateMachine> MachineWorker<S> {
     }
 
     /// Runs a step of the state machine's cleanup.
-    pub(crate) fn clean_up(&self, spare_bytes: u64) {
+    pub(crate) fn clean_up(&self, spare_bytes: u64, is_space_low: bool) {
         let Some(cleanup) = self.cleanup.clone() else { return };
+        cleanup.set_space_low(is_space_low);
         let completions = self.completions.clone();
         self.checkpoint.submit(Box::new(move || {
             let _ = completions.send(match cleanup.step(spare_bytes) {
@@ -207,7 +208,7 @@ impl<S: StateMachine> MachineWorker<S> {
     }
 
     /// Measures the state, and removes the snapshots that nobody uses any more. A state that is being loaded has no size.
-    pub(crate) fn survey(&self, is_loading: bool) {
+    pub(crate) fn survey(&self, is_loading: bool, is_space_low: bool) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
         let (worker, snapshots) = (Arc::clone(&self.snapshot), Arc::clone(&self.snapshots));
         self.apply.submit(Box::new(move || {
@@ -220,8 +221,10 @@ impl<S: StateMachine> MachineWorker<S> {
                 if completions.is_closed() {
                     return;
                 }
+                let may_have_orphan = is_space_low && snapshots.may_have_orphan();
+                let survey = size.map(|state| Survey { state, may_have_orphan });
                 let _ = completions.send(match snapshots.remove_unused() {
-                    Ok(_) => Completion::Surveyed { size },
+                    Ok(_) => Completion::Surveyed { survey },
                     Err(error) => Completion::Failed(snapshot_failed(&error)),
                 });
             }));

@@ -39,10 +39,9 @@ use crate::core::{
 };
 use crate::snapshot::SnapshotFile;
 use crate::state_machine::StateMachine;
-use crate::wal::WalStats;
+use crate::wal::{SPARES_KEPT, WalStats};
 
 pub(crate) use completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
-pub(crate) use garbage::StateSize;
 pub(crate) use loading::AbortFlag;
 pub(crate) use log::{LogReads, LogWriter, Write};
 pub(crate) use machine::{MachineWorker, Waiter};
@@ -52,7 +51,7 @@ pub(crate) use space::SpaceWatch;
 use super::options::NodeOptions;
 use blocked::{Blocked, Unblocking};
 use checkpoints::{Checkpoints, StoreJob};
-use garbage::SurveyTimer;
+use garbage::{Survey, SurveyTimer};
 use loading::Loading;
 use log::LogWork;
 use machine::Group;
@@ -104,6 +103,8 @@ struct Limits {
     scrub_bytes_per_tick: u64,
     /// The disk space that a checkpoint leaves to the log.
     log_reserve_bytes: u64,
+    /// About what the log keeps after a snapshot: its spare files, its last segment, and the next one.
+    kept_log_bytes: u64,
 }
 
 /// The outcome of loading a snapshot.
@@ -132,6 +133,7 @@ impl<S: StateMachine> Storage<S> {
             scrub_bytes_per_tick: u64::try_from(per_tick).unwrap_or(u64::MAX),
             // Below the critical limit, so that the checkpoint of an admitted delete fits.
             log_reserve_bytes: options.wal.segment_bytes.min(options.space.critical_bytes / 2),
+            kept_log_bytes: options.wal.segment_bytes.saturating_mul(SPARES_KEPT as u64 + 2),
         };
         let checkpoints = Checkpoints::new(options.checkpoint_bytes, applied, machine.has_cleanup());
         // If the space is measured, a missing snapshot waits for that.
@@ -195,7 +197,7 @@ impl<S: StateMachine> Storage<S> {
         self.space.tick();
         self.checkpoints.tick();
         if self.survey.tick() {
-            self.machine.survey(self.snapshots.is_loading());
+            self.machine.survey(self.snapshots.is_loading(), self.space.is_low());
         }
         if self.machine.is_cleanup_urgent() {
             self.checkpoints.request_cleanup();
@@ -365,8 +367,8 @@ impl<S: StateMachine> Storage<S> {
             }
             Some(StoreJob::Cleanup) => {
                 // A snapshot that is being written needs the space too.
-                self.machine
-                    .clean_up(self.space.spare_bytes().saturating_sub(self.unwritten_snapshot_bytes()));
+                let spare_bytes = self.space.spare_bytes().saturating_sub(self.unwritten_snapshot_bytes());
+                self.machine.clean_up(spare_bytes, self.space.is_low());
             }
             None => {}
         }
@@ -612,12 +614,12 @@ impl<S: StateMachine> Storage<S> {
 
     /// A survey has ended. Frees what has become garbage since the last one: a reader may have ended that kept old versions, a
     /// job may fit now, or the members may need less of the log.
-    pub(crate) fn surveyed(&mut self, size: Option<StateSize>, status: &Status) {
+    pub(crate) fn surveyed(&mut self, survey: Option<Survey>, status: &Status) {
         self.survey.ended();
         if self.machine.has_cleanup() && !crate::mutant!("cleanup-sleeps") {
             self.checkpoints.request_cleanup();
         }
-        if size.is_some_and(|size| self.snapshots.is_due_for_space(self.applied.index, size, &self.space)) {
+        if survey.is_some_and(|it| self.snapshots.is_due_for_space(self.applied.index, it, &self.space)) {
             crate::sometimes!("snapshot/frees-space");
             self.machine.snapshot();
         }
@@ -635,8 +637,13 @@ impl<S: StateMachine> Storage<S> {
         let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
         let promised_bytes =
             self.unwritten_snapshot_bytes() + if is_replaced { 0 } else { needs.checkpoint_bytes };
+        let mut cleanup_bytes = needs.cleanup_bytes;
+        if cleanup_bytes > 0 && !crate::mutant!("snapshot-growth-unreserved") {
+            // The next snapshot grows by the rows that are new in the log. It frees as much of the log, except for the files that stay.
+            cleanup_bytes += self.snapshots.growth_bytes().min(self.limits.kept_log_bytes);
+        }
         // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
-        let cleanup_bytes = needs.cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
+        let cleanup_bytes = cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
         self.space.measured(free_bytes.map(|free| free.saturating_sub(promised_bytes)), cleanup_bytes)
     }
 

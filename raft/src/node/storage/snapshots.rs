@@ -7,7 +7,7 @@ use crate::core::{Entry, Index, NodeId, PeerStatus, ProgressState, Reason, RoleN
 use crate::snapshot::{SnapshotDir, SnapshotFile};
 
 use super::completion::SnapshotWaiter;
-use super::garbage::{Replaceable, StateSize};
+use super::garbage::{Replaceable, Survey};
 use super::space::SpaceWatch;
 
 /// The number of positions in [`RecentLog`].
@@ -267,14 +267,15 @@ impl Snapshots {
     }
 
     /// Whether to write a snapshot now to free space ([`garbage`](super::garbage)). If so, it counts as started.
-    pub(crate) fn is_due_for_space(&mut self, applied: Index, state: StateSize, space: &SpaceWatch) -> bool {
-        self.next_bytes = Some(state.own_bytes);
+    pub(crate) fn is_due_for_space(&mut self, applied: Index, survey: Survey, space: &SpaceWatch) -> bool {
+        self.next_bytes = Some(survey.state.own_bytes);
         let old = Replaceable {
             snapshot_bytes: self.dir.newest_sizes().state_bytes,
             log_bytes: self.unsaved_bytes,
             log_bytes_min: self.log_bytes_min,
         };
-        if !old.is_worth(state, space.is_low()) || crate::mutant!("garbage-kept") {
+        let is_worth = survey.may_have_orphan || old.is_worth(survey.state, space.is_low());
+        if !is_worth || crate::mutant!("garbage-kept") {
             return false;
         }
         self.sending.retain(|_, sending| sending.is_running);
@@ -304,6 +305,11 @@ impl Snapshots {
     fn next_file_bytes(&self) -> u64 {
         let most = || self.dir.newest_size().1.saturating_add(self.unsaved_bytes);
         self.next_bytes.unwrap_or_else(most)
+    }
+
+    /// How much larger than the newest file a new one would be, without linked files.
+    pub(crate) fn growth_bytes(&self) -> u64 {
+        self.next_bytes.map_or(0, |next| next.saturating_sub(self.dir.newest_sizes().own_bytes))
     }
 
     /// Marks a snapshot as started. Returns false if one is already being written, the state is about to be replaced,

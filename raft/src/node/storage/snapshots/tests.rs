@@ -5,6 +5,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::core::{Boot, Config, Configuration, LogId, Payload, Raft, SnapshotMeta, Space, Term};
 use crate::disk::RealDisk;
+use crate::node::storage::garbage::StateSize;
 
 pub(in super::super) fn dir(at: &tempfile::TempDir) -> Arc<SnapshotDir> {
     Arc::new(SnapshotDir::open(Arc::new(RealDisk), &at.path().join("snapshots"), 1).unwrap())
@@ -368,7 +369,8 @@ fn a_snapshot_that_frees_space_may_use_the_reserve_and_needs_no_new_entry() {
     let mut snapshots = Snapshots::new(Arc::clone(&dir), 10, 100, 0);
     let mut is_due = |free| {
         let state = StateSize { own_bytes: 100, linked_bytes: 0 };
-        snapshots.is_due_for_space(Index(10), state, &SpaceWatch::having(Some(free), 1_000))
+        let survey = Survey { state, may_have_orphan: false };
+        snapshots.is_due_for_space(Index(10), survey, &SpaceWatch::having(Some(free), 1_000))
     };
     let file = write(&dir, 10, 5_000);
     assert!(!is_due(2_000), "the file cannot be replaced while it is in use");
