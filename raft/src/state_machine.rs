@@ -101,7 +101,7 @@ pub trait Cleanup: Send + Sync {
         None
     }
 
-    /// Before each step, the node says whether it has too little disk space for writes. This method must not block, and is not offered either.
+    /// Before each step, the node says whether its disk space is low. This method must not block. It is not offered to other programs.
     #[doc(hidden)]
     fn set_space_low(&self, _is_low: bool) {}
 }

@@ -59,7 +59,7 @@ const fn suite(name: &'static str, suite: &'static Suite, about: &'static str) -
     Task { name, about, run: Action::Suite(suite) }
 }
 
-/// The stages run one after the other, and the lanes of a stage side by side. A lane names its steps.
+/// The stages begin one after the other, and the lanes of a stage run side by side. A lane names its steps.
 type Schedule = &'static [&'static [(Priority, &'static str)]];
 
 /// Tests with real timeouts have the only normal lane of their stage, so nothing competes with them for a core. The idle lanes use the
@@ -73,7 +73,7 @@ const CI: Schedule = &[
     ],
     // The lints hold cargo's lock on the normal build. `library` seldom needs it.
     &[(Normal, "library units processes bug-tests"), (Idle, "lint docs api generated")],
-    // `page` and `test` need the simulator's build, so they come when its lock is free.
+    // `page` and `test` wait for cargo's lock on the simulator's build, so they come last.
     &[(Normal, "smoke upgrade helm clients takeover robustness etcd-e2e page test")],
     &[(Normal, "tiers"), (Normal, "budget")],
 ];

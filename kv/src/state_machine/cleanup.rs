@@ -265,7 +265,9 @@ impl StoreCleanup {
         let is_due = progress.copy.is_some()
             || matches!(progress.separation, Separation::Due)
             || dead_bytes >= live_bytes.max(self.dead_bytes_min).max(1)
-            || room.early_divisor(dead_bytes).is_some_and(|n| dead_bytes * n > live_bytes + dead_bytes);
+            || room
+                .early_divisor(dead_bytes)
+                .is_some_and(|n| dead_bytes * n >= (live_bytes + dead_bytes).max(1));
         let waits = is_due && !fits;
         if waits && !progress.copy_waits {
             let missing_bytes = needed_bytes - spare_bytes;

@@ -141,7 +141,7 @@ pub(super) struct Room {
     pub(super) spare_bytes: u64,
     /// The part of that which is not in the cleanup reserve.
     pub(super) unreserved_bytes: u64,
-    /// Whether the member has too little space for writes.
+    /// Whether the member is low on space. Writes are refused if a majority is.
     pub(super) is_low: bool,
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::space::Room;
+use super::space::{Room, store_bytes};
 use super::{STORAGE, checkpoint};
 use crate::command::Revision;
 use crate::store::blocks::Blocks;
@@ -99,7 +99,7 @@ impl ValueCleanup {
     ) -> Result<Option<u64>, StoreError> {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
         if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, room, version)) {
-            // The new file is written at the end, and the space may have shrunk since the group was chosen.
+            // The new file is written at the end, and the space may have shrunk. Then the rewrite is given up, and chosen again later.
             if rewrite.content.table.bytes() > room.spare_bytes {
                 return Ok(None);
             }
@@ -174,15 +174,15 @@ impl ValueCleanup {
             return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
         };
         // The old files are freed only by the next snapshot, which needs space for the rows.
-        let spare_bytes = spare_bytes.saturating_sub(blocks.sizes().live_bytes);
+        let row_bytes = blocks.sizes().live_bytes;
         let intact_bytes_max = if room.is_low {
-            // The cleanup reserve has this much. A larger file would make it grow.
-            spare_bytes.min(files.largest_bytes())
+            // The cleanup reserve has room for the rows with a margin, and for one file. A larger file would make it grow.
+            spare_bytes.saturating_sub(store_bytes(row_bytes)).min(files.largest_bytes())
         } else if raft::mutant!("merge-fills-disk") {
-            spare_bytes
+            spare_bytes.saturating_sub(row_bytes)
         } else {
             // Clients write meanwhile. If that left less than the critical limit, they could not even delete.
-            spare_bytes / 2
+            spare_bytes.saturating_sub(row_bytes) / 2
         };
         (0..files.len()).find_map(|first| {
             let (mut bytes, mut intact_bytes) = (0, 0);

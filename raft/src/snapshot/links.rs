@@ -112,8 +112,9 @@ impl Links {
         Ok(link)
     }
 
-    /// Whether the store may have removed the file of one of these links. That is unknown for a link from before the start.
-    pub(super) fn may_have_orphan(&self, links: &[Link]) -> bool {
+    /// Whether the store may have removed the file of one of these links. That is unknown for a link from before the start,
+    /// and for a file that was [created](Self::create) here.
+    pub(super) fn may_have_stale_link(&self, links: &[Link]) -> bool {
         let sources: BTreeMap<u64, PathBuf> =
             self.lock().sources.iter().map(|(path, number)| (*number, path.clone())).collect();
         let is_removed = |path: &PathBuf| matches!(self.disk.exists(path), Ok(false));

@@ -342,10 +342,11 @@ impl SnapshotDir {
         })
     }
 
-    /// Whether the newest snapshot may have an *orphan*: a link to a file that the store has removed. Only a newer snapshot frees it.
-    pub(crate) fn may_have_orphan(&self) -> bool {
+    /// Whether the newest snapshot may have a *stale link*: one to a file that the store has removed. Only a newer snapshot frees it.
+    pub(crate) fn may_have_stale_link(&self) -> bool {
         let links = self.folder.lock().newest.as_ref().map(|file| Arc::clone(&file.links));
-        links.is_some_and(|links| self.folder.links.may_have_orphan(&links)) && !crate::mutant!("orphan-kept")
+        links.is_some_and(|links| self.folder.links.may_have_stale_link(&links))
+            && !crate::mutant!("stale-link-kept")
     }
 
     /// Removes older snapshots and links that were in use at the last commit, and are no longer.

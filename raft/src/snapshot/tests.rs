@@ -417,19 +417,19 @@ fn a_link_is_shared_between_snapshots_and_stays_while_one_is_read() {
 }
 
 #[test]
-fn a_link_is_an_orphan_once_the_store_has_removed_its_file() {
+fn a_link_is_stale_once_the_store_has_removed_its_file() {
     let root = tempfile::tempdir().unwrap();
     let [dir, a, b] = ["snapshots", "a", "b"].map(|name| root.path().join(name));
     [&a, &b].iter().for_each(|path| std::fs::write(path, "content").unwrap());
     let snapshots = open(&dir).unwrap();
     write_linked(&snapshots, 1, [b"", b""], &[&a, &b]);
-    assert!(!snapshots.may_have_orphan());
+    assert!(!snapshots.may_have_stale_link());
     std::fs::remove_file(&a).unwrap();
-    assert!(snapshots.may_have_orphan());
+    assert!(snapshots.may_have_stale_link());
     let restarted = open(&dir).unwrap();
-    assert!(restarted.may_have_orphan());
+    assert!(restarted.may_have_stale_link());
     write_linked(&restarted, 2, [b"", b""], &[&b]);
-    assert!(!restarted.may_have_orphan());
+    assert!(!restarted.may_have_stale_link());
 }
 
 #[test]

@@ -31,7 +31,7 @@ const LARGE_SHAPE: (usize, usize) = (16, 900);
 
 const PREFIX: &str = "full/";
 /// Every eighth key has this prefix, if only those are deleted. The manual says that an eighth is enough.
-const EIGHTH_PREFIX: &str = "full//";
+const EIGHTH_PREFIX: &str = "full/-";
 const LEASE_TTL: Duration = Duration::from_secs(20);
 
 /// What happens between the last write and the delete.
@@ -155,7 +155,7 @@ impl Filling<'_> {
     /// Writes until the cluster refuses, also after it has had time to shorten its log.
     async fn fill(&self) -> Result<(), Failure> {
         let keys_per_batch = BATCH_BYTES / (self.key_bytes + self.value_bytes);
-        // Value files are compressed, and other bytes would not fill them.
+        // Value files are compressed, so repeated bytes would not fill them.
         let mut random = Random::stream(self.steps.context.seed, "the value that fills the disks");
         let value: Vec<u8> = (0..self.value_bytes).map(|_| random.below(256) as u8).collect();
         let put = |number| {

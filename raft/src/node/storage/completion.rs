@@ -40,7 +40,7 @@ pub(crate) enum Completion {
     SnapshotVerified { at_least: Index, waiter: SnapshotWaiter },
     /// The state machine has loaded a snapshot, or failed to.
     Loaded { file: SnapshotFile, abort: AbortFlag, result: Result<(), LoadFault> },
-    /// Unused snapshots were removed. There is no survey unless the state machine knows its size.
+    /// Unused snapshots were removed. There is no survey during a load, or if the state machine does not know its size.
     Surveyed { survey: Option<Survey> },
     /// The free disk space was measured; `None` if that failed.
     SpaceMeasured { free_bytes: Option<u64> },

@@ -51,7 +51,7 @@ pub(crate) struct Survey {
     /// Whether the newest snapshot may link a file that the store has removed. This is only checked while space is low.
     ///
     /// The sizes hardly show it: a rewritten file is only a little smaller than the old one, but both are on the disk.
-    pub(crate) may_have_orphan: bool,
+    pub(crate) may_have_stale_link: bool,
 }
 
 /// What a new snapshot would replace.

@@ -195,12 +195,12 @@ impl<S: StateMachine> MachineWorker<S> {
     }
 
     /// Runs a step of the state machine's cleanup.
-    pub(crate) fn clean_up(&self, spare_bytes: u64, is_space_low: bool) {
+    pub(crate) fn clean_up(&self, spare_bytes: impl FnOnce() -> u64 + Send + 'static, is_space_low: bool) {
         let Some(cleanup) = self.cleanup.clone() else { return };
         cleanup.set_space_low(is_space_low);
         let completions = self.completions.clone();
         self.checkpoint.submit(Box::new(move || {
-            let _ = completions.send(match cleanup.step(spare_bytes) {
+            let _ = completions.send(match cleanup.step(spare_bytes()) {
                 Ok(bytes) => Completion::CleanedUp { bytes },
                 Err(error) => failed(&error),
             });
@@ -221,8 +221,8 @@ impl<S: StateMachine> MachineWorker<S> {
                 if completions.is_closed() {
                     return;
                 }
-                let may_have_orphan = is_space_low && snapshots.may_have_orphan();
-                let survey = size.map(|state| Survey { state, may_have_orphan });
+                let may_have_stale_link = is_space_low && snapshots.may_have_stale_link();
+                let survey = size.map(|state| Survey { state, may_have_stale_link });
                 let _ = completions.send(match snapshots.remove_unused() {
                     Ok(_) => Completion::Surveyed { survey },
                     Err(error) => Completion::Failed(snapshot_failed(&error)),

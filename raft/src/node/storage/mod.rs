@@ -367,8 +367,10 @@ impl<S: StateMachine> Storage<S> {
             }
             Some(StoreJob::Cleanup) => {
                 // A snapshot that is being written needs the space too.
-                let spare_bytes = self.space.spare_bytes().saturating_sub(self.unwritten_snapshot_bytes());
-                self.machine.clean_up(spare_bytes, self.space.is_low());
+                let snapshot_bytes = self.unwritten_snapshot_bytes();
+                let spare_bytes = self.space.spare_bytes_later();
+                self.machine
+                    .clean_up(move || spare_bytes().saturating_sub(snapshot_bytes), self.space.is_low());
             }
             None => {}
         }
@@ -412,6 +414,9 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn cleaned_up(&mut self, bytes: Option<u64>) {
         // A rewrite takes space before it frees any.
         self.space.written(bytes.unwrap_or(0));
+        if bytes.is_some() {
+            self.snapshots.store_cleaned();
+        }
         self.checkpoints.cleaned(bytes);
         self.write_store();
         self.continue_applying();
@@ -638,8 +643,10 @@ impl<S: StateMachine> Storage<S> {
         let promised_bytes =
             self.unwritten_snapshot_bytes() + if is_replaced { 0 } else { needs.checkpoint_bytes };
         let mut cleanup_bytes = needs.cleanup_bytes;
-        if cleanup_bytes > 0 && !crate::mutant!("snapshot-growth-unreserved") {
-            // The next snapshot grows by the rows that are new in the log. It frees as much of the log, except for the files that stay.
+        let keeps_reserve = cleanup_bytes > 0;
+        if keeps_reserve && !crate::mutant!("snapshot-growth-unreserved") {
+            // The next snapshot grows by the rows that are new in the log. Removing that log pays for the growth, but the log
+            // keeps some of its files. So the disk loses at most their size.
             cleanup_bytes += self.snapshots.growth_bytes().min(self.limits.kept_log_bytes);
         }
         // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
@@ -660,7 +667,7 @@ impl<S: StateMachine> Storage<S> {
         }
         if space > before || space == Space::Ample {
             // A copy of the store can itself make space low. A snapshot would then take the rest of the cleanup reserve, and the
-            // copy would be given up and begun again, for ever. A survey still starts a snapshot that really frees space.
+            // copy would be given up and begun again, for ever. A survey still starts a snapshot that it expects to free space.
             // Below the critical limit, the copy cannot go on anyway.
             let yields_to_copy = space == Space::Low
                 && self.machine.space_needs().is_copying

@@ -125,6 +125,9 @@ pub(crate) struct Snapshots {
     wanted: Vec<(Index, SnapshotWaiter)>,
     /// The log must become shorter, because disk space is low.
     frees_space: bool,
+    /// Whether a survey has started a snapshot since the cleanup last did any work. A stale link is then no reason for another:
+    /// it may be one that each snapshot has.
+    has_renewed_links: bool,
     /// The last snapshot was given up, or the log does not reach back to it. Another one has not begun yet.
     is_missing: bool,
     /// If the last snapshot would have been damaged: the ticks until the next one may begin.
@@ -160,6 +163,7 @@ impl Snapshots {
             helped: BTreeSet::new(),
             wanted: Vec::new(),
             frees_space: false,
+            has_renewed_links: false,
             is_missing: false,
             repair_ticks: None,
             log_bytes: 0,
@@ -274,14 +278,22 @@ impl Snapshots {
             log_bytes: self.unsaved_bytes,
             log_bytes_min: self.log_bytes_min,
         };
-        let is_worth = survey.may_have_orphan || old.is_worth(survey.state, space.is_low());
+        let frees_file = survey.may_have_stale_link && !self.has_renewed_links;
+        let is_worth = frees_file || old.is_worth(survey.state, space.is_low());
         if !is_worth || crate::mutant!("garbage-kept") {
             return false;
         }
         self.sending.retain(|_, sending| sending.is_running);
         let (newest, _) = self.dir.newest_size();
         let can_replace = newest < applied || (newest == applied && !self.dir.is_newest_in_use());
-        can_replace && self.begin_if(|bytes| space.fits_to_free(bytes))
+        let begins = can_replace && self.begin_if(|bytes| space.fits_to_free(bytes));
+        self.has_renewed_links |= begins;
+        begins
+    }
+
+    /// The cleanup has done some work, so it may have removed a linked file.
+    pub(crate) fn store_cleaned(&mut self) {
+        self.has_renewed_links = false;
     }
 
     /// The state machine has loaded the file that ends at `last`.
@@ -398,6 +410,7 @@ impl Snapshots {
     /// The snapshot will not be completed. Another one is needed as soon as there is enough space. Clients do not wait for
     /// that.
     pub(crate) fn given_up(&mut self) {
+        self.has_renewed_links = false;
         self.refuse_clients(self.taking_bytes());
         (self.taking, self.repair_ticks) = (None, None);
         self.is_missing = true;

@@ -236,6 +236,22 @@ impl SpaceWatch {
         SpaceCheck { disk: Arc::clone(&self.disk), dir: self.dir.clone(), log_bytes, snapshot_bytes }
     }
 
+    /// Returns a function for a worker, which tells the [spare bytes](Self::spare_bytes). While space is low it measures again,
+    /// because the last measurement may have missed what the worker has just written.
+    pub(super) fn spare_bytes_later(&self) -> impl FnOnce() -> u64 + Send + use<> {
+        let known_bytes = self.spare_bytes();
+        let is_low = self.is_low();
+        let disk = Arc::clone(&self.disk);
+        let dir = self.dir.clone();
+        let options = self.options;
+        move || {
+            if is_low && let Ok(free_bytes) = measure(disk.as_ref(), &dir, &options) {
+                return known_bytes.min(free_bytes.saturating_sub(options.critical_bytes));
+            }
+            known_bytes
+        }
+    }
+
     /// Free bytes without the ballast and the cleanup reserve, as last measured.
     pub(crate) fn unreserved_bytes(&self) -> Option<u64> {
         self.free_bytes.map(|free| free.saturating_sub(self.cleanup_bytes))
@@ -372,6 +388,14 @@ mod tests {
         let check = SpaceCheck { disk, dir: "d".into(), log_bytes: 16 * MIB, snapshot_bytes: 0 };
         let missing = |bytes| check.shortage(bytes).map(|it| it.missing_bytes / MIB);
         assert_eq!([1_000, 4 * MIB, 5 * MIB, 100 * MIB].map(missing), [None, None, Some(2), Some(108)]);
+    }
+
+    #[test]
+    fn a_worker_sees_what_was_written_since_space_was_found_low() {
+        let mut watch = SpaceWatch::having(Some(30), 10);
+        watch.options.ballast_bytes = 0;
+        watch.disk = Arc::new(Measured { ballast: None, free: 12 });
+        assert_eq!(watch.spare_bytes_later()(), 2);
     }
 
     #[test]

@@ -369,7 +369,7 @@ fn a_snapshot_that_frees_space_may_use_the_reserve_and_needs_no_new_entry() {
     let mut snapshots = Snapshots::new(Arc::clone(&dir), 10, 100, 0);
     let mut is_due = |free| {
         let state = StateSize { own_bytes: 100, linked_bytes: 0 };
-        let survey = Survey { state, may_have_orphan: false };
+        let survey = Survey { state, may_have_stale_link: false };
         snapshots.is_due_for_space(Index(10), survey, &SpaceWatch::having(Some(free), 1_000))
     };
     let file = write(&dir, 10, 5_000);
@@ -377,4 +377,18 @@ fn a_snapshot_that_frees_space_may_use_the_reserve_and_needs_no_new_entry() {
     drop(file);
     assert!(!is_due(199));
     assert!(is_due(200));
+}
+
+#[test]
+fn a_link_that_stays_stale_starts_one_snapshot_until_the_cleanup_works_again() {
+    let at = tempfile::tempdir().unwrap();
+    let dir = dir(&at);
+    let mut snapshots = Snapshots::new(Arc::clone(&dir), 10, 100, 0);
+    let survey = Survey { state: StateSize { own_bytes: 500, linked_bytes: 0 }, may_have_stale_link: true };
+    let space = SpaceWatch::having(Some(2_000), 1_000);
+    assert!(snapshots.is_due_for_space(Index(10), survey, &space));
+    snapshots.taken(&write(&dir, 10, 100));
+    assert!(!snapshots.is_due_for_space(Index(11), survey, &space));
+    snapshots.store_cleaned();
+    assert!(snapshots.is_due_for_space(Index(11), survey, &space));
 }
