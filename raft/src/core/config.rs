@@ -23,7 +23,7 @@ pub struct Config {
     pub inflight_bytes_max: u64,
     /// The maximum size of the log in memory. At this limit, proposals are refused as `Overloaded` until
     /// [`Raft::release_log`](super::Raft::release_log) or [`Raft::compact`](super::Raft::compact) frees memory. The
-    /// caller must retain less than this of the applied log.
+    /// caller must retain less than this of the applied log. A node lets as many bytes of proposals wait for disk space.
     pub log_bytes_max: u64,
     /// The maximum size of uncommitted entries. At this limit, proposals are refused as `Overloaded`.
     pub uncommitted_bytes_max: u64,

@@ -49,6 +49,12 @@ impl Raft {
         voters.filter(|id| !growth.fits(self.space_of(leader, *id))).collect()
     }
 
+    /// Whether this node leads, and a quorum has enough space for commands that make the state grow.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_space_to_grow(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if self.has_quorum_space(leader, Growth::Grows))
+    }
+
     /// Whether a quorum has enough space for such a command.
     pub(super) fn has_quorum_space(&self, leader: &Leader, growth: Growth) -> bool {
         let others = || leader.progress.values().map(|progress| progress.space);

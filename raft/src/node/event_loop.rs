@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::clock::{BoxFuture, Monotonic, SharedClock};
 use crate::core::{
-    Index, LogId, LogReader, MachineState, Message, MessageBody, Raft, ReadyNumber, Reason, RoleName,
+    Growth, Index, LogId, LogReader, MachineState, Message, MessageBody, Raft, ReadyNumber, Reason, RoleName,
     SnapshotOutcome,
 };
 use crate::snapshot::SnapshotFile;
@@ -36,6 +36,7 @@ use super::recorder::Recorder;
 use super::removal::Removal;
 use super::status::NodeStatus;
 use super::storage::{AbortFlag, Completion, LoadEnd, LoadFault, Storage};
+use super::write_window::{Proposal, WriteWindow};
 
 /// How many inputs of each kind one turn takes at most, so that no kind starves the others.
 const TURN_MAX: usize = 1024;
@@ -59,6 +60,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) raft: Raft,
     pub(super) storage: Storage<S>,
     pub(super) pending: Pending<S::Response>,
+    pub(super) window: WriteWindow<S::Response>,
     pub(super) peers: Peers,
     pub(super) divergence: Divergence,
     pub(super) removal: Removal,
@@ -99,6 +101,7 @@ impl<S: StateMachine> EventLoop<S> {
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
+            window: WriteWindow::new(),
             peers,
             divergence,
             removal: Removal::new(timeout_ticks),
@@ -133,6 +136,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let StopReason::Failed(reason) = &reason {
             self.recorder.journal().note_failure(reason);
         }
+        self.window.stop();
         self.pending.stop();
         self.peers.shutdown().await;
         // Another thread may just be adding a request. In a queue that nobody reads it would stay as long as there is a
@@ -185,6 +189,7 @@ impl<S: StateMachine> EventLoop<S> {
             *next_tick = (*next_tick + self.options.tick).max(now);
             *timer = self.clock.sleep_until(*next_tick);
         }
+        self.propose_waiting();
         self.begin_reads(reads);
         self.raft.announce_commit();
         while self.raft.has_ready() {
@@ -249,13 +254,12 @@ impl<S: StateMachine> EventLoop<S> {
         // Sending an answer fails only if the client has gone away.
         let no_leader = Reason::NotLeader { leader: None };
         match request {
-            Request::Propose { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
             Request::Read { waiter } if self.is_fenced() => Reads::refuse(vec![waiter], &no_leader),
             Request::Change { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
-            Request::Propose { command, growth, waiter } => match self.raft.propose_as(command, growth) {
-                Ok(id) => self.pending.proposals.insert(id, waiter),
-                Err(reason) => _ = waiter.send(Err(reason.into())),
-            },
+            Request::Propose { command, growth, waiter } => {
+                self.window.push(Proposal { command, growth, waiter }, self.options.core.log_bytes_max);
+                self.propose_waiting();
+            }
             Request::Read { waiter } => reads.push(waiter),
             Request::Status { waiter } => _ = waiter.send(self.status()),
             Request::Change { changes, waiter } => match self.raft.propose_change(&changes) {
@@ -273,6 +277,36 @@ impl<S: StateMachine> EventLoop<S> {
             Request::Shutdown => return self.on_shutdown(),
         }
         None
+    }
+
+    /// Passes the proposals that fit into the write window to the core.
+    fn propose_waiting(&mut self) {
+        if self.raft.role() != RoleName::Leader {
+            self.window.forget_appended();
+        }
+        // If the core refuses all writes, nobody should wait for that.
+        let window_bytes = if self.raft.has_space_to_grow() { self.storage.window_bytes() } else { None };
+        while let Some(proposal) = self.window.next(window_bytes.unwrap_or(u64::MAX)) {
+            let bytes = proposal.bytes();
+            let Proposal { command, growth, waiter } = proposal;
+            let proposed = if self.is_fenced() {
+                Err(Reason::NotLeader { leader: None })
+            } else {
+                self.raft.propose_as(command, growth)
+            };
+            match proposed {
+                Ok(id) => {
+                    if growth == Growth::Grows && window_bytes.is_some() {
+                        self.window.appended(id.index, bytes);
+                    }
+                    self.pending.proposals.insert(id, waiter);
+                }
+                Err(reason) => _ = waiter.send(Err(reason.into())),
+            }
+        }
+        if self.window.waiting() > 0 {
+            self.storage.measure_soon();
+        }
     }
 
     /// Transfers the leadership before the node stops, if it leads.
@@ -483,6 +517,8 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn on_space_measured(&mut self, free_bytes: Option<u64>) {
+        // A failed measurement counts too. Otherwise writes would wait for ever on a disk that cannot be measured.
+        self.window.measured(self.storage.measured_through());
         let Some(space) = self.storage.measured(free_bytes) else { return };
         let before = self.raft.space();
         let id = self.options.core.id;
@@ -566,7 +602,7 @@ impl<S: StateMachine> EventLoop<S> {
             checkpoint: self.storage.checkpoint(),
             free_bytes: self.storage.free_bytes(),
             snapshot_delay: self.peers.snapshot_delay(),
-            proposals_waiting: self.pending.proposals.len() as u64,
+            proposals_waiting: (self.pending.proposals.len() + self.window.waiting()) as u64,
             agreed: self.divergence.agreed(self.options.core.id, self.raft.configuration()),
             diverged: self.divergence.found(),
         }

@@ -7,6 +7,7 @@
 //! | `effects.rs`, `events.rs` | carry out what the core asks for, and publish what happened |
 //! | `storage` | the log, the state machine, its snapshots and the free disk space, with one worker for each |
 //! | `pending` | requests of clients that wait for a result |
+//! | `write_window.rs` | holds back proposals that could fill the disk before it is measured again |
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
@@ -42,6 +43,7 @@ pub(crate) mod storage;
 #[cfg(test)]
 mod testing;
 mod why;
+mod write_window;
 
 pub use cluster_time::ClusterTime;
 pub use handle::{Leadership, RaftHandle, StopReason};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation};
 use raft::core::Reason;
@@ -24,6 +25,8 @@ const CHECKED_PER_MILLE: u32 = 150;
 const DISK_PER_LOW_LIMIT: u64 = 9;
 /// The keys and values of one transaction.
 const BATCH_BYTES: usize = 2_000;
+/// A burst has this many transactions at once. Their 300 KB are more than any low limit that is drawn.
+const BURST_BATCHES: usize = 150;
 /// The sizes of keys and values: tiny keys, long keys, and the largest values that stay in their rows.
 const SHAPES: [(usize, usize); 3] = [(16, 8), (500, 0), (16, 490)];
 /// Such values go into value files.
@@ -50,6 +53,8 @@ struct Filling<'a> {
     client: Client,
     key_bytes: usize,
     value_bytes: usize,
+    /// How many transactions are sent at once.
+    batches: usize,
     /// If there is one, it has all keys, and its expiry deletes them.
     lease: Option<LeaseId>,
     /// The prefix of the keys that are deleted.
@@ -79,6 +84,7 @@ impl HarshSteps<'_> {
             value_bytes,
             lease: if random.chance(300) { LeaseId::new(1 << 40) } else { None },
             deleted: PREFIX,
+            batches: 1,
             starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
         };
         if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
@@ -86,10 +92,12 @@ impl HarshSteps<'_> {
             if random.chance(400) {
                 (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
             }
+        } else if filling.lease.is_none() && random.chance(300) {
+            filling.batches = BURST_BATCHES;
         }
         self.note(&format!(
-            "keys of {} bytes with values of {} fill the disks; then: {neighbour:?}, and a delete of {}",
-            filling.key_bytes, filling.value_bytes, filling.deleted
+            "keys of {} bytes with values of {} fill the disks, {} requests at a time; then: {neighbour:?}, and a delete of {}",
+            filling.key_bytes, filling.value_bytes, filling.batches, filling.deleted
         ));
         let outcome = filling.run(neighbour).await;
         // A member that has stopped explains any other failure.
@@ -109,6 +117,10 @@ impl Filling<'_> {
     async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
         self.set_free(self.members, Some(DISK_PER_LOW_LIMIT * low_bytes));
+        if self.batches > 1 {
+            // The disks stand for small ones, so the members must know their size before the first burst.
+            self.pause(2 * SECOND).await?;
+        }
         self.fill().await?;
         match neighbour {
             Neighbour::Nothing => {}
@@ -142,10 +154,15 @@ impl Filling<'_> {
         format!("{prefix}{number:0digits$}", digits = self.key_bytes - prefix.len())
     }
 
-    /// The deleted keys go in one revision, so the first stands for all.
     fn has_keys(&self) -> bool {
         let model = self.steps.workload.model.now();
-        !model.pairs(&KeyRange::Key(self.key(0).into()), model.revision()).is_empty()
+        // The keys go in one revision, so the first stands for all. But a burst may have lost its first request.
+        let range = if self.batches == 1 {
+            KeyRange::Key(self.key(0).into())
+        } else {
+            KeyRange::Prefix(PREFIX.into())
+        };
+        !model.pairs(&range, model.revision()).is_empty()
     }
 
     async fn pause(&self, ns: u64) -> Result<(), Failure> {
@@ -165,18 +182,21 @@ impl Filling<'_> {
         let mut failures = 0;
         while failures < 3 {
             self.renew_lease().await;
-            let success = (written..written + keys_per_batch).map(put).collect();
-            match self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await {
-                Ok(_) => {
-                    written += keys_per_batch;
-                    failures = 0;
-                }
-                Err(_) => failures += 1,
+            let send = |batch| {
+                let first = written + batch * keys_per_batch;
+                let success = (first..first + keys_per_batch).map(put).collect();
+                self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() })
+            };
+            if join_all((0..self.batches).map(send)).await.iter().any(Result::is_ok) {
+                written += self.batches * keys_per_batch;
+                failures = 0;
+            } else {
+                failures += 1;
             }
             // A node measures its free space only at its ticks.
             self.pause(if failures == 0 { 1 } else { SECOND }).await?;
         }
-        self.steps.note(&format!("{written} keys are written"));
+        self.steps.note(&format!("up to {written} keys are written"));
         Ok(())
     }
 

@@ -100,6 +100,26 @@ fn with_space(low_bytes: u64, ballast_bytes: u64) -> NodeOptions {
 }
 
 #[test]
+fn a_burst_that_is_larger_than_the_disk_is_refused_in_time() {
+    let disk = SimDisk::new(1);
+    let mut options = with_space(256 * KIB, 0);
+    options.core.log_bytes_max = 1_000 * KIB;
+    with_node(&disk, options, async |node| {
+        propose(node, 0, Growth::Grows).await.unwrap();
+        disk.set_free(Some(280 * KIB));
+        until(node, Space::Ample, 280 * KIB).await;
+        let start = |_| node.propose_start(vec![7; 1_000].into(), Growth::Grows).unwrap();
+        let mut refused = 0;
+        for answer in Vec::from_iter((0..400).map(start)) {
+            let answer = answer.await.unwrap();
+            assert!(answer.is_ok() || is_refused(&answer), "{answer:?}");
+            refused += usize::from(answer.is_err());
+        }
+        assert!((1..400).contains(&refused));
+    });
+}
+
+#[test]
 fn a_node_with_a_full_disk_can_restart_because_of_its_ballast() {
     let watchful = with_space(4 * KIB, 16 * KIB);
     // A node that never measures its disk space fills the disk completely.

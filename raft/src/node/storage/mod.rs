@@ -79,6 +79,8 @@ pub(crate) struct Storage<S: StateMachine> {
     limits: Limits,
     /// The last entry that the state machine has applied.
     applied: LogId,
+    /// The last entry that was applied when the newest measurement of free space began.
+    measured_through: Index,
     /// Committed groups that were not passed to the state machine yet.
     held_back: VecDeque<Group<S::Response>>,
     blocked: Option<Blocked>,
@@ -149,6 +151,7 @@ impl<S: StateMachine> Storage<S> {
             loading: Loading::default(),
             limits,
             applied,
+            measured_through: Index::ZERO,
             held_back: VecDeque::new(),
             blocked: None,
             checkpoints,
@@ -187,6 +190,19 @@ impl<S: StateMachine> Storage<S> {
         self.space.missing_bytes()
     }
 
+    /// The size of the [write window](super::write_window), unless the free space is never measured.
+    pub(crate) fn window_bytes(&self) -> Option<u64> {
+        self.space.window_bytes()
+    }
+
+    pub(crate) fn measured_through(&self) -> Index {
+        self.measured_through
+    }
+
+    pub(crate) fn measure_soon(&mut self) {
+        self.space.measure_soon();
+    }
+
     /// Whether all committed entries are applied.
     pub(crate) fn is_idle(&self) -> bool {
         self.checkpoints.is_idle() && self.held_back.is_empty()
@@ -194,7 +210,9 @@ impl<S: StateMachine> Storage<S> {
 
     /// Counts a tick. `is_quiet`: no write is in progress.
     pub(crate) fn tick(&mut self, is_quiet: bool) {
-        self.space.tick();
+        if self.space.tick() {
+            self.measured_through = self.applied.index;
+        }
         self.checkpoints.tick();
         if self.survey.tick() {
             self.machine.survey(self.snapshots.is_loading(), self.space.is_low());

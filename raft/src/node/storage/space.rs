@@ -16,9 +16,9 @@
 //!                                      |<------------------- spare ----------------------->|
 //! ```
 //!
-//! The node knows nothing about the time between two measurements. So the limits must leave enough space for everything
-//! that can be written in that time, and for a segment of the log, which is allocated as a whole. If measuring fails,
-//! the node continues with the last result, because nothing was lost.
+//! The node knows nothing about the time between two measurements. The leader bounds what it admits in that time by its own free
+//! space (`write_window.rs`). The limits must leave room for that, and for a segment of the log, which is allocated as a whole.
+//! If measuring fails, the node continues with the last result, because nothing was lost.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -185,6 +185,9 @@ impl SpaceCheck {
 /// The free space is measured again when the log has grown by this part of it. Store and snapshots can grow by more than the log.
 const WRITTEN_PART: u64 = 16;
 
+/// A byte of a command can take about this many on the disk: in the log, the store, the snapshot and the cleanup reserve.
+const DISK_BYTES_PER_BYTE: u64 = 6;
+
 /// Measures the free disk space at intervals.
 pub(crate) struct SpaceWatch {
     worker: Arc<dyn Worker>,
@@ -268,15 +271,29 @@ impl SpaceWatch {
     pub(crate) fn written(&mut self, bytes: u64) {
         self.written_bytes = self.written_bytes.saturating_add(bytes);
         if self.written_bytes >= self.spare_bytes().saturating_sub(self.cleanup_bytes) / WRITTEN_PART {
-            self.ticks_left = 0;
+            self.measure_soon();
         }
     }
 
-    /// Counts a tick, and starts a measurement if it is time.
-    pub(crate) fn tick(&mut self) {
+    /// Makes the next tick measure.
+    pub(super) fn measure_soon(&mut self) {
+        self.ticks_left = 0;
+    }
+
+    /// How many bytes of commands may be unmeasured. `None` if the space is never measured.
+    pub(super) fn window_bytes(&self) -> Option<u64> {
+        let unreserved_bytes = self.spare_bytes().saturating_sub(self.cleanup_bytes);
+        // A leader that is low on space still takes writes if a quorum is not. It goes on with half the low limit,
+        // which by default is the distance between the two limits.
+        let room_bytes = unreserved_bytes.max(self.options.low_bytes / 2);
+        (self.options.low_bytes > 0).then_some(room_bytes / DISK_BYTES_PER_BYTE)
+    }
+
+    /// Counts a tick, and starts a measurement if it is time. Returns whether it has.
+    pub(crate) fn tick(&mut self) -> bool {
         self.ticks_left = self.ticks_left.saturating_sub(1);
         if self.ticks_left > 0 || self.measuring || self.options.low_bytes == 0 {
-            return;
+            return false;
         }
         self.measuring = true;
         self.ticks_left = self.options.check_ticks;
@@ -290,6 +307,7 @@ impl SpaceWatch {
             // The receiver is gone only when the node has stopped.
             let _ = completions.send(Completion::SpaceMeasured { free_bytes: free_bytes.ok() });
         }));
+        true
     }
 
     /// Runs a small job on the data directory, beside the measurements.

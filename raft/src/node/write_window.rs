@@ -1,0 +1,95 @@
+//! Flow control for proposals, so that a burst cannot fill the disk between two measurements of the free space.
+//!
+//! The core refuses writes only after a measurement has found space low, and a measurement knows what a command needs only after it
+//! is applied. Until then the command is *unmeasured*. The *window* bounds the size of such commands by the free space. Further
+//! proposals wait, in their order. The window of a roomy disk is larger than the log in memory, so nothing waits there.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::core::{Growth, Index, Reason};
+
+use super::handle::ProposalWaiter;
+
+/// What a command takes besides its own bytes, both in the queue and on the disk.
+const OVERHEAD_BYTES: u64 = 48;
+
+pub(super) struct Proposal<R> {
+    pub(super) command: Bytes,
+    pub(super) growth: Growth,
+    pub(super) waiter: ProposalWaiter<R>,
+}
+
+impl<R> Proposal<R> {
+    pub(super) fn bytes(&self) -> u64 {
+        self.command.len() as u64 + OVERHEAD_BYTES
+    }
+}
+
+pub(super) struct WriteWindow<R> {
+    /// The indexes and sizes of the unmeasured commands that make the state grow, oldest first.
+    unmeasured: VecDeque<(Index, u64)>,
+    unmeasured_bytes: u64,
+    waiting: VecDeque<Proposal<R>>,
+    waiting_bytes: u64,
+}
+
+impl<R> WriteWindow<R> {
+    pub(super) const fn new() -> Self {
+        Self { unmeasured: VecDeque::new(), unmeasured_bytes: 0, waiting: VecDeque::new(), waiting_bytes: 0 }
+    }
+
+    /// Adds a proposal to the queue, or refuses it if more than `bytes_max` are waiting.
+    pub(super) fn push(&mut self, proposal: Proposal<R>, bytes_max: u64) {
+        if self.waiting_bytes > bytes_max {
+            // Sending an answer fails only if the client has gone away.
+            let _ = proposal.waiter.send(Err(Reason::Overloaded.into()));
+            return;
+        }
+        self.waiting_bytes += proposal.bytes();
+        self.waiting.push_back(proposal);
+    }
+
+    /// A command that makes the state grow was appended to the log.
+    pub(super) fn appended(&mut self, index: Index, bytes: u64) {
+        self.unmeasured.push_back((index, bytes));
+        self.unmeasured_bytes += bytes;
+    }
+
+    /// The node does not lead, so its entries may never be applied.
+    pub(super) fn forget_appended(&mut self) {
+        self.unmeasured.clear();
+        self.unmeasured_bytes = 0;
+    }
+
+    /// A measurement has counted the entries up to `applied`.
+    pub(super) fn measured(&mut self, applied: Index) {
+        while let Some((_, bytes)) = self.unmeasured.pop_front_if(|(index, _)| *index <= applied) {
+            self.unmeasured_bytes -= bytes;
+        }
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// The node stops. No waiting command is in its log.
+    pub(super) fn stop(&mut self) {
+        while let Some(proposal) = self.next(u64::MAX) {
+            let _ = proposal.waiter.send(Err(Reason::Stopped.into()));
+        }
+    }
+
+    /// Takes the oldest waiting proposal, if it fits into the window. One that is larger than the window goes alone.
+    pub(super) fn next(&mut self, window_bytes: u64) -> Option<Proposal<R>> {
+        let proposal = self.waiting.pop_front_if(|proposal| {
+            proposal.growth != Growth::Grows
+                || self.unmeasured.is_empty()
+                || self.unmeasured_bytes + proposal.bytes() <= window_bytes
+                || crate::mutant!("burst-unbounded")
+        })?;
+        self.waiting_bytes -= proposal.bytes();
+        Some(proposal)
+    }
+}
