@@ -354,6 +354,9 @@ impl<S: StateMachine> EventLoop<S> {
                     self.storage.keep_log(after);
                 }
             }
+            // To the core this is a lost message, so the leader sends the entries again.
+            Incoming::Message(Message { body: MessageBody::AppendEntries { entries, .. }, .. })
+                if !entries.is_empty() && self.storage.log_must_wait(self.raft.space()) => {}
             Incoming::Message(message) => self.step(message),
             // It may have been under way when the outlines were compared.
             Incoming::Snapshot { from, .. } if self.conflicts.history.strangers().contains_key(&from) => {}

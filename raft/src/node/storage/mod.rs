@@ -672,6 +672,14 @@ impl<S: StateMachine> Storage<S> {
         self.space.measured(free_bytes.map(|free| free.saturating_sub(promised_bytes)), cleanup_bytes)
     }
 
+    /// Whether a follower takes no entries until its running snapshot ends. Only that snapshot lets the log shrink. If it is slow,
+    /// the log would fill the disk first, while the other members still have space.
+    pub(crate) fn log_must_wait(&self, space: Space) -> bool {
+        space == Space::Critical
+            && self.snapshots.taking_bytes() > 0
+            && !crate::mutant!("log-outruns-snapshot")
+    }
+
     /// The rest of the snapshot that is being written.
     fn unwritten_snapshot_bytes(&self) -> u64 {
         self.snapshots.taking_bytes().saturating_sub(self.machine.snapshot_written())
