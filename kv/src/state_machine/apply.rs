@@ -77,6 +77,7 @@ impl KvStateMachine {
             self.hashes.record(entry.index, self.meta.chain.0);
         }
         self.shared.is_blocked.store(is_blocked, Ordering::Relaxed);
+        self.count_responses();
         let published = self.published();
         self.shared.lock().published = published;
         if raft::mutant!("view-overwritten") {

@@ -22,6 +22,25 @@ pub(crate) struct Cost {
     pub(crate) rewrites: usize,
 }
 
+/// Whether the answer to an operation can have keys and values.
+pub(crate) fn returns_pairs(operation: &Operation) -> bool {
+    match operation {
+        Operation::Put(put) | Operation::Update(Update { put, .. }) => put.prev_kv,
+        Operation::DeleteRange(delete) => delete.prev_kv,
+        Operation::Txn(txn) => txn_returns_pairs(txn),
+        _ => false,
+    }
+}
+
+fn txn_returns_pairs(txn: &Txn) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|step| match step {
+        TxnOperation::Put(put) | TxnOperation::Update(Update { put, .. }) => put.prev_kv,
+        TxnOperation::DeleteRange(delete) => delete.prev_kv,
+        TxnOperation::Range(range) => !range.count_only,
+        TxnOperation::Txn(nested) => txn_returns_pairs(nested),
+    })
+}
+
 struct Estimate<'a> {
     reader: &'a KvReader,
     /// Most commands need none.

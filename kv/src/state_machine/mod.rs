@@ -17,7 +17,7 @@
 //! | `sequel` | operations on a few keys of a backup |
 //! | `etcd_hash` | the hash of the history that etcd computes too |
 //! | `cost` | estimates the answer and the rows of a command before it is proposed |
-//! | `space`, `delete_cost` | count the disk space that checkpoints, deletes and the cleanup will need |
+//! | `space`, `disk_cost` | count the disk space that checkpoints, deletes and the cleanup will need |
 //! | `meta` | the state other than keys and sessions, and the state hash |
 //! | `mark` | keeping other releases away from data that they do not understand |
 //! | `view`, `reader`, `reading` | concurrent reads |
@@ -45,7 +45,7 @@ pub(crate) mod compressed;
 pub(crate) mod copies;
 pub(crate) mod cost;
 mod deciding;
-mod delete_cost;
+mod disk_cost;
 pub(crate) mod etcd_hash;
 mod execute;
 mod follow;
@@ -185,7 +185,7 @@ impl KvStateMachine {
         let mark = VersionMark::new(&store_dir, supported);
         let KvOptions { step_bytes, dead_bytes_min, .. } = options;
         let cleanup = StoreCleanup::new(store_dir.clone(), shared.clone(), step_bytes, dead_bytes_min);
-        let machine = Self {
+        let mut machine = Self {
             hashes,
             has_leftovers: true,
             store_dir,
@@ -202,6 +202,7 @@ impl KvStateMachine {
             lost,
             expects_repairs: false,
         };
+        machine.count_responses();
         Ok((machine, KvReader::new(shared, mark)))
     }
 
@@ -218,6 +219,10 @@ impl KvStateMachine {
 
     fn published(&self) -> Published {
         Published::of(&self.meta, self.sessions.len(), self.shared.leases().hash(), self.auth.clone())
+    }
+
+    fn count_responses(&mut self) {
+        self.shared.space().responses = self.sessions.count_responses();
     }
 
     /// Replaces the state with that of a new, complete store.
@@ -240,6 +245,7 @@ impl KvStateMachine {
         self.shared.leases().replace(leases);
         let counts = SpaceCounts::of(&loaded.versions.index, self.meta.revision);
         *self.shared.space() = counts;
+        self.count_responses();
         let replaced = {
             let published = self.published();
             let mut view = self.shared.lock();
@@ -321,7 +327,7 @@ impl StateMachine for KvStateMachine {
 
     fn snapshot_bytes(&self) -> Option<u64> {
         let saved = self.shared.lock().versions.blocks.sizes().live_bytes;
-        Some(saved + self.unsaved_bytes)
+        Some(saved + self.unsaved_bytes + self.shared.space().responses.bytes)
     }
 
     fn linked_bytes(&self) -> u64 {

@@ -21,6 +21,7 @@ use raft::core::Index;
 use serde::{Deserialize, Serialize};
 
 use super::range::PAIR_BYTES;
+use super::space::KeptResponses;
 use crate::command::{KeyValue, OperationResult, Refusal, Response, SessionId, SessionStamp, TxnResult};
 
 /// Expired sessions are removed from memory when cluster time passes a multiple of this.
@@ -75,6 +76,11 @@ impl Session {
         now_ms.saturating_sub(self.active_ms) > self.ttl_ms
     }
 
+    /// What its responses have beyond the size of small ones.
+    fn large_bytes(&self) -> u64 {
+        self.kept_bytes.saturating_sub(SMALL_RESPONSE_BYTES * self.responses.len() as u64)
+    }
+
     fn acknowledge(&mut self, acked_below: u64) {
         if acked_below <= self.acked_below {
             return;
@@ -126,16 +132,38 @@ pub(crate) struct Sessions {
     open: BTreeMap<SessionId, Arc<Session>>,
     /// The sessions that changed or ended since the last checkpoint began.
     dirty: BTreeSet<SessionId>,
+    /// While this is false, counting the large responses needs no pass over the sessions.
+    may_have_large: bool,
 }
 
 impl Sessions {
     /// Restores the sessions of a store or a snapshot.
     pub(crate) fn restore(limits: SessionLimits, open: BTreeMap<SessionId, Arc<Session>>) -> Self {
-        Self { limits, open, dirty: BTreeSet::new() }
+        Self { limits, open, dirty: BTreeSet::new(), may_have_large: true }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.open.len()
+    }
+
+    /// Counts the large responses, for the disk space that they take.
+    pub(super) fn count_responses(&mut self) -> KeptResponses {
+        let mut kept = KeptResponses {
+            bytes: 0,
+            unsaved_bytes: 0,
+            sessions: self.open.len() as u64,
+            session_bytes_max: self.limits.response_bytes_max,
+        };
+        if self.may_have_large {
+            for (id, session) in self.open.iter().filter(|(_, session)| session.large_bytes() > 0) {
+                kept.bytes += session.large_bytes();
+                if self.dirty.contains(id) {
+                    kept.unsaved_bytes += session.large_bytes();
+                }
+            }
+            self.may_have_large = kept.bytes > 0;
+        }
+        kept
     }
 
     /// Returns all sessions as they are now.
@@ -266,6 +294,7 @@ impl Sessions {
         if let Some(before) = session.responses.insert(stamp.request, kept) {
             session.kept_bytes -= kept_bytes(&before);
         }
+        self.may_have_large |= session.large_bytes() > 0;
     }
 }
 

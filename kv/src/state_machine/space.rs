@@ -11,6 +11,9 @@
 //! the copy is done. Old values are not part of it, because the compaction drops them. Large values are freed file by file, so the
 //! reserve has room to rewrite the largest value file.
 //!
+//! Sessions keep responses, such as the old values of a delete. A large response is written with each checkpoint of its session,
+//! with each snapshot and with each copy, so the reserve has room for that too.
+//!
 //! These numbers are estimates of one member. They decide whether a command is proposed, never what it does.
 
 use std::ops::Bound;
@@ -28,6 +31,16 @@ const ROW_OVERHEAD_BYTES: u64 = 10;
 const LEASE_BYTES: u64 = 9;
 /// What the store has of a value in a file: its checksum, and its line in the file's table.
 const SEPARATED_BYTES: u64 = 20;
+
+/// sled writes the rows of a session several times, because it splits their pages in place.
+const RESPONSE_CHECKPOINT_COPIES: u64 = 3;
+/// A kept response may be in one more checkpoint, in a snapshot, and in a copy of the store.
+const RESPONSE_CLEANUP_COPIES: u64 = RESPONSE_CHECKPOINT_COPIES + 2;
+
+/// The disk space that a session needs to keep a response of this size.
+pub(super) const fn response_disk_bytes(bytes: u64) -> u64 {
+    bytes.saturating_mul(RESPONSE_CHECKPOINT_COPIES + RESPONSE_CLEANUP_COPIES)
+}
 
 /// sled's files are about a fifth larger than their rows. A quarter leaves a margin.
 pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
@@ -49,6 +62,17 @@ fn row_bytes(key: &[u8], stamp: &Stamp) -> u64 {
     key.len() as u64 + value_bytes + lease_bytes + ROW_OVERHEAD_BYTES
 }
 
+/// The large responses that the sessions keep. Small ones are no larger than their commands, and are not counted.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KeptResponses {
+    pub(super) bytes: u64,
+    /// The part of them that the next checkpoint writes.
+    pub(super) unsaved_bytes: u64,
+    /// How many sessions are open, and how much each may keep.
+    pub(super) sessions: u64,
+    pub(super) session_bytes_max: u64,
+}
+
 /// The counters of one state.
 #[derive(Debug, Default)]
 pub(super) struct SpaceCounts {
@@ -66,6 +90,7 @@ pub(super) struct SpaceCounts {
     copied_bytes: u64,
     /// The size of the largest value file, at the last step of the cleanup.
     pub(super) largest_file_bytes: u64,
+    pub(super) responses: KeptResponses,
 }
 
 impl SpaceCounts {
@@ -97,7 +122,13 @@ impl SpaceCounts {
     }
 
     pub(super) fn checkpoint_begun(&mut self) {
-        self.unwritten_bytes = std::mem::take(&mut self.unsaved_bytes);
+        self.unwritten_bytes = self.next_checkpoint_bytes();
+        self.unsaved_bytes = 0;
+        self.responses.unsaved_bytes = 0;
+    }
+
+    const fn next_checkpoint_bytes(&self) -> u64 {
+        self.unsaved_bytes + RESPONSE_CHECKPOINT_COPIES * self.responses.unsaved_bytes
     }
 
     pub(super) const fn checkpoint_written(&mut self, bytes: u64) {
@@ -122,12 +153,13 @@ impl SpaceCounts {
         let in_snapshot = self.tombstone_bytes + self.deleted_bytes;
         let for_copy = store_bytes((self.row_bytes + self.deleted_bytes).saturating_sub(self.copied_bytes));
         let for_rewrite = if raft::mutant!("rewrite-unreserved") { 0 } else { self.largest_file_bytes };
+        let for_responses = RESPONSE_CLEANUP_COPIES * self.responses.bytes;
         SpaceNeeds {
-            checkpoint_bytes: self.unsaved_bytes + self.unwritten_bytes,
+            checkpoint_bytes: self.next_checkpoint_bytes() + self.unwritten_bytes,
             cleanup_bytes: if raft::mutant!("no-cleanup-reserve") {
                 0
             } else {
-                in_store + in_snapshot + for_copy + for_rewrite
+                in_store + in_snapshot + for_copy + for_rewrite + for_responses
             },
             is_copying: self.copied_bytes > 0,
         }

@@ -20,6 +20,7 @@ use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::constants::{draw, draw_ms};
 use crate::context::RunContext;
 use crate::harsh::HarshWorkload;
+use crate::harsh::deletes::asks_for_old_values;
 use crate::scenario;
 use crate::workload::view::{FinishRequest, KvView, previous_release};
 use crate::workload::{etcd_api, grpc};
@@ -44,7 +45,8 @@ impl App for KvApp {
         let id = options.core.id;
         let kv = kv_options(&context, &options, *store);
         let mut server = server_options(&context, node);
-        server.front_end = context.has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
+        let has_etcd_api = context.has_etcd_api || asks_for_old_values(&context);
+        server.front_end = has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
         server.auto_compaction = etcd_api::auto_compaction(&context);
         let setup = NodeSetup { raft: options, kv, server };
         Box::pin(async move {
@@ -136,7 +138,11 @@ pub(crate) fn kv_options(context: &RunContext, raft: &NodeOptions, store: StoreK
         sessions: SessionLimits {
             sessions_max: workload.sessions_max as usize,
             responses_max: workload.responses_max as usize,
-            response_bytes_max: draw("response_bytes_max", 1 << 10, &[0, 1 << 20]),
+            response_bytes_max: if asks_for_old_values(context) {
+                1 << 20
+            } else {
+                draw("response_bytes_max", 1 << 10, &[0, 1 << 20])
+            },
         },
         // A few rows, so that other jobs run in between.
         step_bytes: checkpoint_bytes as usize / draw("steps of a checkpoint", 8, &[1, 3]),

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use etcd::proto::etcdserverpb::DeleteRangeRequest;
+use etcd::proto::etcdserverpb::kv_client::KvClient;
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation};
@@ -10,16 +12,21 @@ use raft::core::Reason;
 
 use super::HarshSteps;
 use crate::cluster::low_space_bytes;
+use crate::context::RunContext;
 use crate::random::Random;
 use crate::report::Failure;
 use crate::scenario::StoreKind;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
+use crate::workload::grpc::{self, Channel};
+use crate::workload::model::bounds;
 
 const NO_STOP: &str = "no delete stops a member";
 const ROOM: &str = "deletes make room";
 
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 150;
+/// How many more do so with a delete that returns the old values.
+const OLD_VALUES_PER_MILLE: u32 = 30;
 
 /// The free space at first, as a multiple of the low limit. The tombstones of all keys then need more than that limit.
 const DISK_PER_LOW_LIMIT: u64 = 9;
@@ -63,19 +70,23 @@ struct Filling<'a> {
     starts: Vec<u32>,
 }
 
+/// Whether this run deletes with `prev_kv` on full disks. Its members then serve etcd's API, and its sessions keep large responses.
+pub(crate) fn asks_for_old_values(context: &RunContext) -> bool {
+    context.scenario.harsh && Random::stream(context.seed, "old values").chance(OLD_VALUES_PER_MILLE)
+}
+
 impl HarshSteps<'_> {
     pub(super) async fn deletes_on_full_disks(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let scenario = &self.context.scenario;
         let mut random = Random::stream(self.context.seed, "deletes on full disks");
+        let is_drawn = random.chance(CHECKED_PER_MILLE) || asks_for_old_values(&self.context);
         // The size of sled's files differs between two runs of a seed, so they cannot count against the simulated disk.
-        if !random.chance(CHECKED_PER_MILLE)
-            || scenario.store != StoreKind::Memory
-            || !scenario.leaders_can_last()
-        {
+        if !is_drawn || scenario.store != StoreKind::Memory || !scenario.leaders_can_last() {
             return Ok(());
         }
         let (key_bytes, value_bytes) = *random.pick(&SHAPES);
-        let neighbour = *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
+        let mut neighbour =
+            *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
         let mut filling = Filling {
             steps: self,
             members,
@@ -87,7 +98,11 @@ impl HarshSteps<'_> {
             batches: 1,
             starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
         };
-        if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
+        if asks_for_old_values(&self.context) {
+            neighbour = Neighbour::Nothing;
+            filling.lease = None;
+            (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
+        } else if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
             filling.deleted = EIGHTH_PREFIX;
             if random.chance(400) {
                 (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
@@ -137,7 +152,12 @@ impl Filling<'_> {
                 self.set_free(&followers, None);
             }
         }
-        if self.lease.is_none() {
+        if asks_for_old_values(&self.steps.context) {
+            self.repeat("the keys are deleted and returned", async || self.delete_with_old_values().await)
+                .await?;
+            // A checkpoint comes before the response is acknowledged.
+            self.pause(6 * SECOND).await?;
+        } else if self.lease.is_none() {
             self.insist("the keys are deleted", delete(KeyRange::Prefix(self.deleted.into()))).await?;
         }
         self.steps.until_right(ROOM, || self.has_keys().then(|| "the keys are gone".to_owned())).await?;
@@ -227,6 +247,22 @@ impl Filling<'_> {
             self.steps.note("the delete does not fit");
         }
         self.pause(3 * SECOND).await
+    }
+
+    /// Tries each member. Returns whether one has answered.
+    async fn delete_with_old_values(&self) -> bool {
+        let (key, range_end) = bounds(KeyRange::Prefix(PREFIX.into()));
+        let request = DeleteRangeRequest { key, range_end, prev_kv: true };
+        for node in self.members {
+            let mut client = KvClient::new(Channel::anonymous(&self.steps.context, 1, *node));
+            match grpc::within(&self.steps.context, 10 * SECOND, client.delete_range(request.clone())).await {
+                Ok(_) => return true,
+                Err(status) => {
+                    self.steps.note(&format!("the delete on n{node} has failed: {}", status.message()))
+                }
+            }
+        }
+        false
     }
 
     async fn compact(&self) -> Result<(), Failure> {

@@ -10,7 +10,7 @@
 //! | `space` | *Space* comes back after deletes, also on a full disk, and a store is rebuilt on a disk that is 60 % full. |
 
 mod client;
-mod deletes;
+pub(crate) mod deletes;
 mod recovery;
 mod served;
 mod space;

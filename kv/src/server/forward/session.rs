@@ -10,6 +10,7 @@ use crate::client::internal::{OpenRequest, Window, result_in_session};
 use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Caller, CommandBody, Operation, Refusal, Response};
 use crate::server::local::{REQUEST_TIMEOUT, timed_out};
+use crate::state_machine::cost::returns_pairs;
 use crate::wire::{Reply, RequestBody};
 
 use super::{Forwarder, Request, wrong_answer};
@@ -39,7 +40,8 @@ impl MemberSession {
 }
 
 impl Forwarder {
-    /// Executes an operation of `caller` exactly once. With `until_known`, this does not time out while the outcome is unknown.
+    /// Executes an operation of `caller` in the session, if the disk has space for its response.
+    /// With `until_known`, this does not time out while the outcome is unknown.
     pub(crate) async fn operate(
         self: &Arc<Self>,
         caller: Caller,
@@ -49,12 +51,23 @@ impl Forwarder {
         let mut compressed =
             self.local.node().map(|node| node.reader.compress(&mut operation)).unwrap_or_default();
         let deadline = self.local.clock.now() + REQUEST_TIMEOUT;
+        // Without a session, the outcome can stay unknown.
+        let is_session_optional =
+            !until_known && returns_pairs(&operation) && !raft::mutant!("session-required");
         let (mut window, mut open) = self.begin(deadline).await?;
         let mut body = open.body(caller, operation);
         loop {
             let mut request =
                 Request { body, compressed, open: Some(&open), deadline, until_known, maybe_done: false };
-            let Reply::Command(response) = self.run(&mut request).await? else { return Err(wrong_answer()) };
+            let reply = match self.run(&mut request).await {
+                Err(ClientError::NotDone(reason))
+                    if is_session_optional && matches!(reason.raft(), Some(Reason::NoSpace { .. })) =>
+                {
+                    Box::pin(self.run_without_session(&mut request)).await?
+                }
+                reply => reply?,
+            };
+            let Reply::Command(response) = reply else { return Err(wrong_answer()) };
             match result_in_session(response, "the leader", request.maybe_done) {
                 Err(ClientError::NotDone(ClientReason::Refused(Refusal::SessionExpired { .. }))) => {}
                 result => return result,
@@ -67,6 +80,16 @@ impl Forwarder {
             (window, open) = self.begin(deadline).await?;
             body = open.again(&refused);
         }
+    }
+
+    /// Sends an operation again that was not done for lack of disk space. Perhaps only its response did not fit, and without a
+    /// session nobody keeps that. The operation is then not retried after a change of leader.
+    async fn run_without_session(&self, request: &mut Request<'_>) -> Result<Reply, ClientError> {
+        if let RequestBody::Propose(CommandBody::Operate { stamp, .. }) = Arc::make_mut(&mut request.body) {
+            *stamp = None;
+        }
+        request.open = None;
+        self.run(request).await
     }
 
     /// Takes the next number of the session.

@@ -25,6 +25,7 @@ mod range_pages;
 mod range_parts;
 mod read;
 mod released;
+mod responses;
 mod status;
 mod survey;
 pub(super) mod tokens;
@@ -43,6 +44,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use raft::clock::BoxFuture;
 use raft::core::{Reason, RequestError};
+use raft::internal::ReservedSpace;
 
 use crate::client::{Client, ClientError, ClientReason};
 use crate::command::Caller;
@@ -125,6 +127,7 @@ pub(crate) enum Running {
     Proposal {
         proposed: Proposed,
         _permit: Permit,
+        _space: Option<ReservedSpace>,
     },
     Other(BoxFuture<'static, Outcome>),
 }

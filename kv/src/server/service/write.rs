@@ -10,6 +10,7 @@ use raft::core::Reason;
 
 use super::limits::{Budget, InFlight, Limiter, Permit, Reservation};
 use super::parts::Data;
+use super::responses::reserve_response;
 use super::{Api, Running, Service};
 use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Command, CommandBody, Operation, OperationResult};
@@ -84,9 +85,14 @@ impl Service {
         timeout: Duration,
     ) -> Result<Running, ServerReason> {
         let start = |service: &Self, body: &CommandBody, compressed: &Compressed, copies: Copies, _permit| {
-            let raft = &service.local.ready()?.raft;
+            let node = service.local.ready()?;
+            let _space = reserve_response(node, body)?;
             let payload = copies.with(compressed.with(Command::encode_body(service.local.stamp(), body)));
-            Ok(Running::Proposal { proposed: raft.propose_start(payload, body.growth())?, _permit })
+            Ok(Running::Proposal {
+                proposed: node.raft.propose_start(payload, body.growth())?,
+                _permit,
+                _space,
+            })
         };
         let must_verify = self.must_verify(body);
         let must_ask = self.concerns_source(body);
@@ -129,7 +135,7 @@ fn check_limits(limits: Limits, operation: &Operation, taken_bytes: usize) -> Re
 }
 
 impl Data<'_> {
-    /// Executes an operation exactly once. Afterwards this member's own state includes it, so that serializable reads
+    /// Executes an operation, never twice. Afterwards this member's own state includes it, so that serializable reads
     /// and new watches on this member see it.
     ///
     /// # Errors

@@ -5,7 +5,9 @@ use raft::disk::RealDisk;
 use raft::state_machine::StateMachine;
 
 use super::*;
-use crate::command::{Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Put};
+use crate::command::{
+    Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Put, SessionId, SessionStamp,
+};
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
 use crate::version::{ClusterVersion, encode_raise};
@@ -46,7 +48,17 @@ impl Member {
     }
 
     fn operate(&mut self, operation: Operation) {
-        self.apply(Command { cluster_time_ms: 0, body: CommandBody::of(operation) }.encode());
+        self.command(CommandBody::of(operation));
+    }
+
+    fn command(&mut self, body: CommandBody) {
+        self.apply(Command { cluster_time_ms: 0, body }.encode());
+    }
+
+    fn delete_and_compact(&mut self, prefix: &'static str) {
+        self.operate(delete(prefix));
+        self.operate(Operation::Compact { revision: self.reader.revision() });
+        self.checkpoint();
     }
 
     fn checkpoint(&mut self) {
@@ -88,9 +100,7 @@ fn the_reserve_is_the_same_after_a_restart_and_ends_when_the_deleted_keys_are_fr
     (member.machine, member.reader) =
         KvStateMachine::open(Arc::new(RealDisk), member.options.clone()).unwrap();
     assert_eq!(member.needs(), before);
-    member.operate(delete(""));
-    member.operate(Operation::Compact { revision: member.reader.revision() });
-    member.checkpoint();
+    member.delete_and_compact("");
     let only_the_reserve = member.needs().cleanup_bytes;
     let stored_bytes = member.block_bytes();
     while member.machine.cleanup().unwrap().step(only_the_reserve).unwrap().is_some() {}
@@ -99,13 +109,37 @@ fn the_reserve_is_the_same_after_a_restart_and_ends_when_the_deleted_keys_are_fr
 }
 
 #[test]
+fn a_kept_response_counts_until_its_session_ends() {
+    const OLD_VALUES_BYTES: u64 = 50 * 2_000;
+    let mut member = Member::with_values_of(2_000);
+    member.command(CommandBody::OpenSession { ttl_ms: 1_000 });
+    let session = SessionId(member.machine.applied().last.index.0);
+    let stamp = Some(SessionStamp { session, request: 1, acked_below: 1 });
+    let operation =
+        Operation::DeleteRange(DeleteRange { range: KeyRange::Prefix("1/".into()), prev_kv: true });
+    let said = member.reader.bytes_to_keep_response(&operation);
+    let before = member.needs().cleanup_bytes;
+
+    member.command(CommandBody::Operate { stamp, caller: Caller::Anonymous, operation });
+    let needs = member.needs();
+    assert!(needs.checkpoint_bytes > OLD_VALUES_BYTES && needs.cleanup_bytes > before + OLD_VALUES_BYTES);
+    assert!(needs.checkpoint_bytes + needs.cleanup_bytes <= before + said, "{needs:?}, {said}");
+    assert!(member.machine.snapshot_bytes() > Some(OLD_VALUES_BYTES));
+
+    member.checkpoint();
+    (member.machine, member.reader) =
+        KvStateMachine::open(Arc::new(RealDisk), member.options.clone()).unwrap();
+    assert_eq!(member.needs(), SpaceNeeds { checkpoint_bytes: 0, ..needs });
+    member.command(CommandBody::CloseSession { session });
+    assert!(member.needs().cleanup_bytes <= before);
+}
+
+#[test]
 fn the_node_is_told_while_the_store_is_copied() {
     let mut member = Member::with_values_of(400);
     let in_many_steps = KvOptions { step_bytes: 4_000, ..member.options.clone() };
     (member.machine, member.reader) = KvStateMachine::open(Arc::new(RealDisk), in_many_steps).unwrap();
-    member.operate(delete("0/"));
-    member.operate(Operation::Compact { revision: member.reader.revision() });
-    member.checkpoint();
+    member.delete_and_compact("0/");
     let only_the_reserve = member.needs().cleanup_bytes;
     let cleanup = member.machine.cleanup().unwrap();
     let mut told = vec![member.needs().is_copying];
@@ -125,9 +159,7 @@ fn a_quarter_of_dead_bytes_is_freed_only_when_space_is_scarce() {
         let mut member = Member::with_values_of(value_bytes);
         // Long keys, so that the reserve has room for the rewrite of the value file.
         member.operate(Operation::Put(Put::new("k".repeat(8_000), "")));
-        member.operate(delete("0/"));
-        member.operate(Operation::Compact { revision: member.reader.revision() });
-        member.checkpoint();
+        member.delete_and_compact("0/");
         let before = size(&member);
         let cleanup = member.machine.cleanup().unwrap();
         while cleanup.step(1 << 30).unwrap().is_some() {}
@@ -151,9 +183,7 @@ fn the_reserve_alone_is_enough_to_free_a_twentieth_while_writes_are_refused() {
                 .operate(Operation::Put(Put::new(format!("{}-{n}", n % 20), Vec::from_iter(incompressible))));
         }
         member.checkpoint();
-        member.operate(delete("0-"));
-        member.operate(Operation::Compact { revision: member.reader.revision() });
-        member.checkpoint();
+        member.delete_and_compact("0-");
         let before = size(&member);
         let cleanup = member.machine.cleanup().unwrap();
         while cleanup.step(1 << 30).unwrap().is_some() {}

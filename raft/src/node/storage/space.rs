@@ -326,7 +326,7 @@ impl SpaceWatch {
         let free_bytes = free_bytes?;
         self.free_bytes = Some(free_bytes);
         self.cleanup_bytes = cleanup_bytes;
-        self.shared.set(self.spare_bytes());
+        self.shared.set(self.spare_bytes(), cleanup_bytes);
         Some(match self.options.space(free_bytes) {
             Space::Ample if self.is_low() => Space::Low,
             space => space,
@@ -391,6 +391,8 @@ mod tests {
         assert_eq!(watch.measured(Some(120), 100), Some(Space::Ample));
         assert_eq!(watch.measured(Some(90), 100), Some(Space::Low));
         assert_eq!((watch.unreserved_bytes(), watch.missing_bytes()), (Some(0), 30));
+        assert_eq!(watch.shared().borrow(5, 100).err(), Some(Shortage { missing_bytes: 25 }));
+        drop(watch.shared().borrow(70, 10).unwrap());
         let delete = watch.shared().reserve(50).unwrap();
         watch.measured(Some(90), 100);
         assert_eq!(watch.shared().reserve(50).err(), Some(Shortage { missing_bytes: 20 }));

@@ -16,6 +16,7 @@ pub struct SpareSpace(Arc<Mutex<Account>>);
 #[derive(Debug)]
 struct Account {
     spare_bytes: u64,
+    cleanup_bytes: u64,
     reserved_bytes: u64,
 }
 
@@ -31,20 +32,24 @@ impl Account {
 pub struct ReservedSpace {
     of: SpareSpace,
     bytes: u64,
+    /// What counts as used from the drop until the next measurement.
+    used_bytes: u64,
 }
 
 impl SpareSpace {
     /// Everything fits until the first measurement.
     pub(crate) fn unmeasured() -> Self {
-        Self(Arc::new(Mutex::new(Account { spare_bytes: u64::MAX, reserved_bytes: 0 })))
+        Self(Arc::new(Mutex::new(Account { spare_bytes: u64::MAX, cleanup_bytes: 0, reserved_bytes: 0 })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Account> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set(&self, bytes: u64) {
-        self.lock().spare_bytes = bytes;
+    pub(super) fn set(&self, spare_bytes: u64, cleanup_bytes: u64) {
+        let mut account = self.lock();
+        account.spare_bytes = spare_bytes;
+        account.cleanup_bytes = cleanup_bytes;
     }
 
     /// What can still be reserved.
@@ -53,17 +58,34 @@ impl SpareSpace {
         self.lock().available_bytes()
     }
 
+    /// The cleanup reserve at the last measurement. It is part of the spare bytes.
+    #[must_use]
+    pub fn cleanup_bytes(&self) -> u64 {
+        self.lock().cleanup_bytes
+    }
+
     /// Reserves space, so that commands that come together do not all count on the same bytes.
     ///
     /// # Errors
     /// There is less. Nothing is reserved then.
     pub fn reserve(&self, bytes: u64) -> Result<ReservedSpace, Shortage> {
+        let mut reserved = self.borrow(bytes, 0)?;
+        reserved.used_bytes = bytes;
+        Ok(reserved)
+    }
+
+    /// Reserves space only until the result is dropped. The caller must count what its commands have used, in `left_bytes`.
+    ///
+    /// # Errors
+    /// Less than `left_bytes` would remain. Borrowing nothing always succeeds.
+    pub fn borrow(&self, bytes: u64, left_bytes: u64) -> Result<ReservedSpace, Shortage> {
         let mut account = self.lock();
-        if bytes > account.available_bytes() {
-            return Err(Shortage { missing_bytes: bytes - account.available_bytes() });
+        let missing_bytes = bytes.saturating_add(left_bytes).saturating_sub(account.available_bytes());
+        if bytes > 0 && missing_bytes > 0 {
+            return Err(Shortage { missing_bytes });
         }
         account.reserved_bytes += bytes;
-        Ok(ReservedSpace { of: self.clone(), bytes })
+        Ok(ReservedSpace { of: self.clone(), bytes, used_bytes: 0 })
     }
 }
 
@@ -71,7 +93,6 @@ impl Drop for ReservedSpace {
     fn drop(&mut self) {
         let mut account = self.of.lock();
         account.reserved_bytes -= self.bytes;
-        // They count as used until the next measurement.
-        account.spare_bytes = account.spare_bytes.saturating_sub(self.bytes);
+        account.spare_bytes = account.spare_bytes.saturating_sub(self.used_bytes);
     }
 }

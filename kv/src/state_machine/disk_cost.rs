@@ -1,13 +1,33 @@
-//! Estimates the disk space that the tombstones of a delete will take, before it is proposed.
+//! Estimates the disk space that the tombstones and the response of a command will take, before it is proposed.
 
 use std::convert::Infallible;
 
 use super::reader::KvReader;
-use super::space::{store_bytes, tombstone_bytes};
+use super::sessions::SMALL_RESPONSE_BYTES;
+use super::space::{response_disk_bytes, store_bytes, tombstone_bytes};
 use crate::command::{Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation};
 use crate::store::versions::{Bounds, Staged};
 
 impl KvReader {
+    /// The disk space that the sessions need if each keeps as much as it may.
+    pub(crate) fn bytes_to_fill_sessions(&self) -> u64 {
+        let responses = self.shared.space().responses;
+        response_disk_bytes(responses.sessions.saturating_mul(responses.session_bytes_max))
+    }
+
+    /// The disk space for the responses that the sessions keep now.
+    pub(crate) fn bytes_of_responses(&self) -> u64 {
+        response_disk_bytes(self.shared.space().responses.bytes)
+    }
+
+    /// At most the disk space that a session needs to keep the response to an operation. It looks at a bounded number of keys.
+    pub(crate) fn bytes_to_keep_response(&self, operation: &Operation) -> u64 {
+        let bytes = self.cost(operation).answer_bytes as u64;
+        // No session keeps a larger response. But the estimate is an upper bound, so the real response may be kept.
+        let bytes_max = self.shared.space().responses.session_bytes_max;
+        response_disk_bytes(bytes.min(bytes_max).saturating_sub(SMALL_RESPONSE_BYTES))
+    }
+
     /// The disk space that it takes to delete all keys.
     pub(crate) fn bytes_to_delete_all(&self) -> u64 {
         store_bytes(self.shared.space().tombstone_bytes)
