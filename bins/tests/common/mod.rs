@@ -369,9 +369,15 @@ pub(crate) fn run<F: Future>(future: F) -> F::Output {
 
 /// Waits until `condition` holds. Fails if that takes far longer than on the slowest machine.
 pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
-    let deadline = now() + PATIENCE;
+    let began = now();
     while !condition().await {
-        assert!(now() < deadline, "within {} s: {what}", PATIENCE.as_secs());
-        sleep_ms(20).await;
+        let waited = now().since(began);
+        assert!(waited < PATIENCE, "within {} s: {what}", PATIENCE.as_secs());
+        sleep_ms(poll_pause_ms(waited)).await;
     }
+}
+
+/// Many conditions start a process, so a long wait looks less often.
+fn poll_pause_ms(waited: Duration) -> u64 {
+    (waited.as_millis() as u64 / 8).clamp(20, 400)
 }

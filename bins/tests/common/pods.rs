@@ -119,14 +119,15 @@ impl Pods {
     }
 
     pub(crate) fn wait<T>(&self, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-        let deadline = now() + PATIENCE;
+        let began = now();
         loop {
             if let Some(found) = look() {
                 return found;
             }
             let logs = || (0..5).map(|pod| format!("--- m{pod}\n{}", self.log(pod))).collect::<String>();
-            assert!(now() < deadline, "in time: {what}\n{:?}\n{}", self.members(), logs());
-            run(sleep_ms(100));
+            let waited = now().since(began);
+            assert!(waited < PATIENCE, "in time: {what}\n{:?}\n{}", self.members(), logs());
+            run(sleep_ms(super::poll_pause_ms(waited).max(100)));
         }
     }
 
