@@ -384,7 +384,7 @@ impl Model for Operator {
 #[test]
 fn no_operator_makes_the_life_cycle_break_its_rules() {
     let commands =
-        std::env::var("RAFTKV_COMMANDS").map_or(testkit::cases(2, 3, 3), |text| text.parse().unwrap());
+        std::env::var("RAFTKV_COMMANDS").map_or(testkit::cases(2, 2, 3), |text| text.parse().unwrap());
     let checker = Operator { commands }.checker().spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_properties();

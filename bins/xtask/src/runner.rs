@@ -14,6 +14,10 @@ use crate::tier::Tier;
 /// A test that takes longer hangs. One in an idle lane can wait for a core for most of that time.
 const TEST_SECONDS_MAX: u64 = 2_400;
 
+const SEEDS: &str = "RAFTKV_SIM_SEEDS";
+/// The full tier runs all 100, as a user does.
+const SEEDS_OF_A_TYPE_IN_CI: &str = "30";
+
 /// Test targets that are built and run together.
 pub(crate) struct Suite {
     /// The arguments of `cargo test` that select them.
@@ -38,14 +42,17 @@ impl Suite {
         list(self.targets)
     }
 
-    /// CI runs every test except those of the full tier. The full tier also repeats the targets of `cargo test`, with more cases.
+    /// CI runs every test except those of the full tier. The full tier also repeats the targets of `cargo test` with more cases,
+    /// and the simulations of types with more seeds.
     pub(crate) fn runs(&self, test: &Test, tier: Tier) -> bool {
         // Without arguments, cargo selects the default targets.
         let is_of_cargo_test = self.targets.is_empty();
         match tier {
             Tier::Quick => test.ignored_until.is_none() && is_of_cargo_test,
             Tier::Ci => test.ignored_until != Some(Tier::Full),
-            Tier::Full => test.ignored_until == Some(Tier::Full) || is_of_cargo_test,
+            Tier::Full => {
+                test.ignored_until == Some(Tier::Full) || is_of_cargo_test || test.simulates_a_type()
+            }
         }
     }
 
@@ -119,6 +126,11 @@ impl Test {
         self.executable.target == "simulate" && self.ignored_until.is_none()
     }
 
+    /// Whether the simulator's `test!` or `upgrade_test!` has made this test.
+    fn simulates_a_type(&self) -> bool {
+        self.name == "simulation"
+    }
+
     /// The command that runs only this test, in this task's tier.
     pub(crate) fn command(&self, seconds_max: u64) -> (Stopwatch, Command) {
         let (stopwatch, mut command) = Stopwatch::start();
@@ -128,6 +140,9 @@ impl Test {
         command.arg(&self.executable.file).args(["--include-ignored", "--exact", &self.name]);
         command.current_dir(&self.executable.package).stdin(Stdio::null());
         command.env(Tier::VARIABLE, Tier::of_this_task().to_string());
+        if self.simulates_a_type() && Tier::of_this_task() == Tier::Ci && std::env::var_os(SEEDS).is_none() {
+            command.env(SEEDS, SEEDS_OF_A_TYPE_IN_CI);
+        }
         (stopwatch, command)
     }
 

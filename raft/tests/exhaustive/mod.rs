@@ -32,5 +32,11 @@ fn a_follower_is_replaced() {
 #[test]
 #[ignore = "ci tier"]
 fn the_leader_is_replaced() {
+    explore(replacing(1, Limits { campaigns: 1, heartbeats: 0, crashes: 0 }));
+}
+
+#[test]
+#[ignore = "full tier"]
+fn the_leader_is_replaced_with_a_crash() {
     explore(replacing(1, Limits { campaigns: 1, heartbeats: 0, crashes: 1 }));
 }

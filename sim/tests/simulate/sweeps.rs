@@ -2,10 +2,10 @@
 
 use crate::program::{Exits, json_lines, sim};
 
-/// The number of runs of each kind. The costlier kinds have a part of it.
+/// The number of runs of each kind. The costlier kinds have half as many, and the cheap harsh runs twice as many.
 fn seeds() -> u64 {
     let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
-    if text.is_empty() { 100 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
+    if text.is_empty() { 50 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
 }
 
 /// All runs must pass. Returns their summary.
@@ -19,11 +19,15 @@ fn fixed_seeds_on_sled() {
     sweep(&format!("--seeds 0..{}", seeds().div_ceil(2)));
 }
 
-/// At least 95 % of the causes that `raftkv why` names were active, and it names one for four in five elections and stalls.
 #[test]
 #[ignore = "ci tier"]
 fn fixed_seeds_in_memory_whose_explanations_name_the_true_cause() {
-    let summary = sweep(&format!("--seeds 0..{} --store memory", seeds()));
+    sweep_and_grade_explanations(&format!("0..{}", seeds()));
+}
+
+/// At least 95 % of the causes that `raftkv why` names were active, and it names one for four in five elections and stalls.
+fn sweep_and_grade_explanations(seeds: &str) {
+    let summary = sweep(&format!("--seeds {seeds} --store memory"));
     let [right, wrong, unknown] = ["right", "wrong", "unknown"].map(|grade| {
         let (before, _) = summary.rsplit_once(&format!(" explanations {grade}")).expect(&summary);
         before.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
@@ -34,7 +38,7 @@ fn fixed_seeds_in_memory_whose_explanations_name_the_true_cause() {
 #[test]
 #[ignore = "ci tier"]
 fn harsh_seeds() {
-    let seeds = seeds();
+    let seeds = 2 * seeds();
     sweep(&format!("--seeds 0..{seeds} --harsh --store memory"));
     sweep(&format!("--seeds {seeds}..{} --harsh", seeds + seeds.div_ceil(4)));
 }
@@ -49,7 +53,7 @@ fn seeds_with_an_operator() {
 #[test]
 #[ignore = "ci tier"]
 fn other_modes() {
-    sweep("--seeds 200..225 --leases safe --store memory");
+    sweep("--seeds 200..210 --leases safe --store memory");
     sweep("--seeds 225..230 --leases safe");
     sweep("--seeds 230..234 --nodes 1");
     sweep("--seeds 234..238 --nodes 2");
@@ -60,10 +64,11 @@ fn other_modes() {
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
-    sweep("--seeds 50..200");
-    sweep("--seeds 100..200 --store memory");
+    sweep("--seeds 25..200");
+    sweep_and_grade_explanations("50..200");
+    sweep("--seeds 210..225 --leases safe --store memory");
     sweep("--seeds 125..200 --harsh");
-    sweep("--seeds 50..150 --operator --store memory");
+    sweep("--seeds 25..150 --operator --store memory");
     repeat_in_two_processes("103..112");
 }
 

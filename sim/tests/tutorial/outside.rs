@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 /// Stands between cargo and rustc. Optimising the simulator would take longer than the few runs of these tests.
 const UNOPTIMISED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tutorial/unoptimised");
 
-/// The number of ordinary runs of a simulation. A user's test has 100, as the tests `locks`, `jobs` and `upgrade` have.
+/// The number of ordinary runs of a simulation. A user's test has 100.
 const SEEDS: u64 = 4;
 
 fn repository() -> &'static Path {
