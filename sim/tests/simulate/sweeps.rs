@@ -69,7 +69,7 @@ fn further_seeds() {
     sweep("--seeds 210..225 --leases safe --store memory");
     sweep("--seeds 125..200 --harsh");
     sweep("--seeds 25..150 --operator --store memory");
-    repeat_in_two_processes("103..112");
+    repeat_in_two_processes("102..112");
 }
 
 /// Each of these plans once broke a rule.
@@ -85,7 +85,7 @@ fn regressions() {
 #[test]
 #[ignore = "ci tier"]
 fn determinism_in_two_processes() {
-    repeat_in_two_processes("100..103");
+    repeat_in_two_processes("100..102");
 }
 
 fn repeat_in_two_processes(seeds: &str) {

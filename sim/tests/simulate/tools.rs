@@ -176,7 +176,7 @@ fn shrinking_keeps_the_cause() {
 
     let dir = tempfile::tempdir().unwrap();
     let small = dir.path().join("small.json");
-    search("shrink --quiet --runs-max 60 -o").arg(&small).arg(TWO_REASONS).exits(0);
+    search("shrink --quiet --runs-max 24 -o").arg(&small).arg(TWO_REASONS).exits(0);
     let text = sim("run --no-pages --plan").arg(&small).exits(1);
     assert!(text.contains(NO_SNAPSHOT), "{text}");
     assert_eq!(Plan::load(&small).unwrap().faults.len(), 1);
