@@ -34,7 +34,11 @@ impl DiskLimits {
         let segment_min = 2 * limits.request_bytes;
         let segment_bytes = limits.segment_bytes.unwrap_or(part(16 * MIB).max(segment_min));
         let low_min = segment_bytes.max(limits.free_critical_bytes.unwrap_or(0));
-        let free_low_bytes = limits.free_low_bytes.unwrap_or(part(256 * MIB).max(low_min));
+        // The last write that is admitted must not reach the critical limit. It can begin a segment, grow the file for the next
+        // one, and add its value to the store. But a tiny disk must keep room for data.
+        let last_write_bytes = segment_min + 2 * limits.request_bytes;
+        let low_default = part(256 * MIB).max((part(128 * MIB) + last_write_bytes).min(size / 4));
+        let free_low_bytes = limits.free_low_bytes.unwrap_or(low_default.max(low_min));
         Self {
             segment_bytes,
             checkpoint_bytes: limits.checkpoint_bytes.unwrap_or(part(8 * MIB).max(limits.request_bytes)),
@@ -69,6 +73,8 @@ mod tests {
         assert_eq!((full.free_low_bytes, full.segment_bytes), (256 * MIB, 16 * MIB));
         let small = DiskLimits::new(&limits, 300 * MIB);
         assert_eq!((small.free_low_bytes, small.free_critical_bytes), (30 * MIB, 15 * MIB));
+        let tiny = DiskLimits::new(&Limits::default(), 40 * MIB);
+        assert_eq!((tiny.free_low_bytes, tiny.free_critical_bytes), (8 * MIB, 2 * MIB));
         assert!(small.segment_bytes < 4 * MIB && small.ballast_bytes < 4 * MIB, "{small:?}");
     }
 
