@@ -1,14 +1,38 @@
-//! Estimates the disk space that the tombstones and the response of a command will take, before it is proposed.
+//! Estimates the disk space for the tombstones, the rewritten values and the response of a command, before it is proposed.
 
 use std::convert::Infallible;
 
 use super::reader::KvReader;
 use super::sessions::SMALL_RESPONSE_BYTES;
 use super::space::{response_disk_bytes, store_bytes, tombstone_bytes};
-use crate::command::{Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation};
+use crate::command::{Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation, Update};
 use crate::store::versions::{Bounds, Staged};
 
+/// A small value that is written again goes into sled's files and into the next snapshot. For a large one, the rest is a margin.
+const REWRITE_COPIES: u64 = 3;
+
 impl KvReader {
+    /// The disk space for the stored values that an operation writes again.
+    pub(crate) fn bytes_to_rewrite(&self, operation: &Operation) -> u64 {
+        match operation {
+            Operation::Update(update) => self.bytes_to_update(update),
+            Operation::Txn(txn) => of_larger_branch(txn, &|step| match step {
+                TxnOperation::Update(update) => self.bytes_to_update(update),
+                _ => 0,
+            }),
+            _ => 0,
+        }
+    }
+
+    fn bytes_to_update(&self, update: &Update) -> u64 {
+        if !update.keep_value {
+            return 0;
+        }
+        let Ok(view) = self.shared.pin(|now| Ok::<_, Infallible>(now.revision));
+        let stamp = view.versions.index.get(&update.put.key, view.published.revision);
+        stamp.map_or(0, |stamp| REWRITE_COPIES * u64::from(stamp.value_bytes))
+    }
+
     /// The disk space that the sessions need if each keeps as much as it may.
     pub(crate) fn bytes_to_fill_sessions(&self) -> u64 {
         let responses = self.shared.space().responses;
@@ -48,7 +72,10 @@ impl KvReader {
         };
         match operation {
             Operation::DeleteRange(delete) => of_range(&delete.range),
-            Operation::Txn(txn) => of_larger_branch(txn, &of_range),
+            Operation::Txn(txn) => of_larger_branch(txn, &|step| match step {
+                TxnOperation::DeleteRange(delete) => of_range(&delete.range),
+                _ => 0,
+            }),
             Operation::RevokeLease { lease } => self.bytes_to_revoke(*lease),
             _ => 0,
         }
@@ -64,11 +91,10 @@ impl KvReader {
     }
 }
 
-fn of_larger_branch(txn: &Txn, of_range: &dyn Fn(&KeyRange) -> u64) -> u64 {
+fn of_larger_branch(txn: &Txn, of_plain_step: &dyn Fn(&TxnOperation) -> u64) -> u64 {
     let of_step = |step: &TxnOperation| match step {
-        TxnOperation::DeleteRange(delete) => of_range(&delete.range),
-        TxnOperation::Txn(nested) => of_larger_branch(nested, of_range),
-        _ => 0,
+        TxnOperation::Txn(nested) => of_larger_branch(nested, of_plain_step),
+        step => of_plain_step(step),
     };
     u64::max(txn.success.iter().map(of_step).sum(), txn.failure.iter().map(of_step).sum())
 }

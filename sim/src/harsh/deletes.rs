@@ -7,7 +7,7 @@ use etcd::proto::etcdserverpb::DeleteRangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
-use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation};
+use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
 use raft::core::Reason;
 
 use super::HarshSteps;
@@ -62,6 +62,8 @@ struct Filling<'a> {
     value_bytes: usize,
     /// How many transactions are sent at once.
     batches: usize,
+    /// Whether short transactions first write large values again and again.
+    rewrites: bool,
     /// If there is one, it has all keys, and its expiry deletes them.
     lease: Option<LeaseId>,
     /// The prefix of the keys that are deleted.
@@ -96,6 +98,7 @@ impl HarshSteps<'_> {
             lease: if random.chance(300) { LeaseId::new(1 << 40) } else { None },
             deleted: PREFIX,
             batches: 1,
+            rewrites: false,
             starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
         };
         if asks_for_old_values(&self.context) {
@@ -109,6 +112,8 @@ impl HarshSteps<'_> {
             }
         } else if filling.lease.is_none() && random.chance(300) {
             filling.batches = BURST_BATCHES;
+        } else {
+            filling.rewrites = filling.lease.is_none() && random.chance(200);
         }
         self.note(&format!(
             "keys of {} bytes with values of {} fill the disks, {} requests at a time; then: {neighbour:?}, and a delete of {}",
@@ -132,9 +137,12 @@ impl Filling<'_> {
     async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
         self.set_free(self.members, Some(DISK_PER_LOW_LIMIT * low_bytes));
-        if self.batches > 1 {
+        if self.batches > 1 || self.rewrites {
             // The disks stand for small ones, so the members must know their size before the first burst.
             self.pause(2 * SECOND).await?;
+        }
+        if self.rewrites {
+            self.rewrite_values(3 * low_bytes).await?;
         }
         self.fill().await?;
         match neighbour {
@@ -176,8 +184,8 @@ impl Filling<'_> {
 
     fn has_keys(&self) -> bool {
         let model = self.steps.workload.model.now();
-        // The keys go in one revision, so the first stands for all. But a burst may have lost its first request.
-        let range = if self.batches == 1 {
+        // The keys go in one revision, so the first stands for all. But after a burst or rewrites, the first may be missing.
+        let range = if self.batches == 1 && !self.rewrites {
             KeyRange::Key(self.key(0).into())
         } else {
             KeyRange::Prefix(PREFIX.into())
@@ -189,12 +197,40 @@ impl Filling<'_> {
         self.steps.watch_until(self.steps.context.time.now_ns() + ns).await
     }
 
+    /// Value files are compressed, so repeated bytes would not fill them.
+    fn value(&self, bytes: usize) -> Vec<u8> {
+        let mut random = Random::stream(self.steps.context.seed, "the value that fills the disks");
+        (0..bytes).map(|_| random.below(256) as u8).collect()
+    }
+
+    /// Puts values of this total size, and then updates all of them at once, keeping the values. Any of it may be refused.
+    async fn rewrite_values(&self, bytes: u64) -> Result<(), Failure> {
+        const KEYS: usize = 100;
+        let key = |number| format!("{PREFIX}rewritten/{number}");
+        let value = self.value(bytes as usize / KEYS);
+        for number in 0..KEYS {
+            let _ = self.client.put(key(number), value.clone()).await;
+        }
+        let update = |number| {
+            TxnOperation::Update(Update {
+                put: Put::new(key(number), ""),
+                keep_value: true,
+                keep_lease: false,
+            })
+        };
+        for _ in 0..3 {
+            self.pause(SECOND).await?;
+            let success = (0..KEYS).map(update).collect();
+            let outcome = self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await;
+            self.steps.note(&format!("{bytes} bytes of values are written again: {:?}", outcome.map(drop)));
+        }
+        Ok(())
+    }
+
     /// Writes until the cluster refuses, also after it has had time to shorten its log.
     async fn fill(&self) -> Result<(), Failure> {
         let keys_per_batch = BATCH_BYTES / (self.key_bytes + self.value_bytes);
-        // Value files are compressed, so repeated bytes would not fill them.
-        let mut random = Random::stream(self.steps.context.seed, "the value that fills the disks");
-        let value: Vec<u8> = (0..self.value_bytes).map(|_| random.below(256) as u8).collect();
+        let value = self.value(self.value_bytes);
         let put = |number| {
             TxnOperation::Put(Put { lease: self.lease, ..Put::new(self.key(number), value.clone()) })
         };

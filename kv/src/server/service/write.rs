@@ -8,9 +8,9 @@ use std::time::Duration;
 use raft::clock::{self, BoxFuture};
 use raft::core::Reason;
 
+use super::expansion::reserve_expansion;
 use super::limits::{Budget, InFlight, Limiter, Permit, Reservation};
 use super::parts::Data;
-use super::responses::reserve_response;
 use super::{Api, Running, Service};
 use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Command, CommandBody, Operation, OperationResult};
@@ -86,7 +86,7 @@ impl Service {
     ) -> Result<Running, ServerReason> {
         let start = |service: &Self, body: &CommandBody, compressed: &Compressed, copies: Copies, _permit| {
             let node = service.local.ready()?;
-            let _space = reserve_response(node, body)?;
+            let _space = reserve_expansion(node, body)?;
             let payload = copies.with(compressed.with(Command::encode_body(service.local.stamp(), body)));
             Ok(Running::Proposal {
                 proposed: node.raft.propose_start(payload, body.growth())?,

@@ -32,7 +32,6 @@ impl Account {
 pub struct ReservedSpace {
     of: SpareSpace,
     bytes: u64,
-    /// What counts as used from the drop until the next measurement.
     used_bytes: u64,
 }
 
@@ -69,9 +68,7 @@ impl SpareSpace {
     /// # Errors
     /// There is less. Nothing is reserved then.
     pub fn reserve(&self, bytes: u64) -> Result<ReservedSpace, Shortage> {
-        let mut reserved = self.borrow(bytes, 0)?;
-        reserved.used_bytes = bytes;
-        Ok(reserved)
+        Ok(self.borrow(bytes, 0)?.using(bytes))
     }
 
     /// Reserves space only until the result is dropped. The caller must count what its commands have used, in `left_bytes`.
@@ -86,6 +83,14 @@ impl SpareSpace {
         }
         account.reserved_bytes += bytes;
         Ok(ReservedSpace { of: self.clone(), bytes, used_bytes: 0 })
+    }
+}
+
+impl ReservedSpace {
+    /// After the drop, this much of it counts as used until the next measurement.
+    pub const fn using(mut self, bytes: u64) -> Self {
+        self.used_bytes = bytes;
+        self
     }
 }
 

@@ -1,0 +1,56 @@
+//! The leader refuses a short command that would take more disk space than it has.
+//!
+//! The write window bounds commands by their length. Besides [deletes](super::deletes), two kinds expand far beyond that:
+//!
+//! - An update that keeps a value writes that value again.
+//! - A session keeps its responses until they are acknowledged, so they go into checkpoints and snapshots. A delete with `prev_kv` has
+//!   a large one.
+//!
+//! Neither frees anything, so they must not use the cleanup reserve.
+
+use raft::core::{Reason, RoleName};
+use raft::internal::{ReservedSpace, spare_space};
+
+use crate::command::{CommandBody, Operation};
+use crate::server::local::Attached;
+use crate::state_machine::cost::returns_pairs;
+
+/// Reserves the disk space for what a command adds to its own length. Hold it until the command is applied.
+pub(super) fn reserve_expansion(
+    node: &Attached,
+    body: &CommandBody,
+) -> Result<Option<ReservedSpace>, Reason> {
+    let CommandBody::Operate { stamp, operation, .. } = body else { return Ok(None) };
+    let rewritten_bytes =
+        if raft::mutant!("update-unmeasured") { 0 } else { node.reader.bytes_to_rewrite(operation) };
+    let response_bytes = if stamp.is_some() { response_bytes(node, operation) } else { 0 };
+    let bytes = rewritten_bytes + response_bytes;
+    if bytes == 0 || node.leadership.borrow().role != RoleName::Leader {
+        return Ok(None);
+    }
+    let spare = spare_space(&node.raft);
+    // The last measurement may not have seen the kept responses. If it has, they count twice, which leaves a margin.
+    let left_bytes = spare.cleanup_bytes() + node.reader.bytes_of_responses();
+    match spare.borrow(bytes, left_bytes) {
+        Ok(reserved) => Ok(Some(reserved.using(rewritten_bytes))),
+        Err(shortage) => {
+            tracing::debug!(
+                shortage.missing_bytes,
+                rewritten_bytes,
+                response_bytes,
+                "a command does not fit on the disk"
+            );
+            Err(Reason::NoSpace { growth: body.growth(), full: [node.raft.id()].into() })
+        }
+    }
+}
+
+/// The space to reserve for a response. None is needed while the disk has room for all that the sessions may keep.
+fn response_bytes(node: &Attached, operation: &Operation) -> u64 {
+    if !returns_pairs(operation) || raft::mutant!("response-unmeasured") {
+        return 0;
+    }
+    let spare = spare_space(&node.raft);
+    let all_fit = node.reader.bytes_to_fill_sessions() <= spare.bytes().saturating_sub(spare.cleanup_bytes());
+    if all_fit { 0 } else { node.reader.bytes_to_keep_response(operation) }
+}
