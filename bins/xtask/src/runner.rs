@@ -15,7 +15,7 @@ use crate::tier::Tier;
 const TEST_SECONDS_MAX: u64 = 2_400;
 
 const SEEDS: &str = "RAFTKV_SIM_SEEDS";
-/// The full tier runs all 100, as a user does.
+/// The full tier runs 100 seeds, as a user's test does.
 const SEEDS_OF_A_TYPE_IN_CI: &str = "30";
 
 /// Test targets that are built and run together.
