@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
@@ -26,6 +26,9 @@ use crate::disk::{Disk, OpenMode};
 
 /// The name of the file in a data directory.
 pub const HISTORY_FILE: &str = "history";
+
+/// It has the same bytes. Release 0.3.0 ignores it, so it may lack the newest marks, and counts only if the file itself is unusable.
+pub(crate) const HISTORY_COPY_FILE: &str = "history.copy";
 
 const STAGED_FILE: &str = "history.tmp";
 
@@ -151,33 +154,66 @@ impl State {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History(Arc<Mutex<State>>);
 
+/// The marks in a file. `None` if it is missing, damaged or of another member.
+fn read(disk: &dyn Disk, path: &Path, incarnation: u64) -> Option<VecDeque<Mark>> {
+    let file = disk.open(path, OpenMode::Read).ok()?;
+    let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX.into()) as usize];
+    file.read_at(&mut bytes, 0).ok()?;
+    let (format, owner, marks): (u32, u64, VecDeque<Mark>) =
+        decode_body(first_frame(&bytes, FILE_BYTES_MAX).ok()??).ok()?;
+    ((format, owner) == (FORMAT, incarnation) && !crate::mutant!("history-forgotten")).then_some(marks)
+}
+
+/// The files of the outline that exist, but are damaged or of another member.
+#[must_use]
+pub fn damaged_outlines(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Vec<PathBuf> {
+    let is_damaged =
+        |path: &PathBuf| disk.exists(path).unwrap_or(true) && read(disk, path, incarnation).is_none();
+    [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| dir.join(name)).into_iter().filter(is_damaged).collect()
+}
+
 impl History {
-    /// Reads the file. It only helps to notice a conflict, so one that is missing, damaged or of another member counts as empty.
-    pub(crate) fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
-        let read = || {
-            let file = disk.open(&dir.join(HISTORY_FILE), OpenMode::Read).ok()?;
-            let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX.into()) as usize];
-            file.read_at(&mut bytes, 0).ok()?;
-            let (format, owner, marks): (u32, u64, VecDeque<Mark>) =
-                decode_body(first_frame(&bytes, FILE_BYTES_MAX).ok()??).ok()?;
-            ((format, owner) == (FORMAT, incarnation) && !crate::mutant!("history-forgotten"))
-                .then_some(marks)
-        };
-        let marks = read().unwrap_or_default();
+    /// Reads the outline at a start, and writes both files again unless they agree.
+    pub(crate) fn open(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
+        for path in damaged_outlines(disk, dir, incarnation) {
+            tracing::error!(file = %path.display(), "an outline of the committed entries is damaged; check the disk");
+        }
+        let history = Self::load(disk, dir, incarnation);
+        let [file, copy] =
+            [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| read(disk, &dir.join(name), incarnation));
+        // A node must start on a full disk. Its next mark tries again.
+        if file != copy
+            && let Err(error) = history.store(disk, dir, incarnation)
+        {
+            tracing::warn!(%error, "cannot copy the outline of the committed entries");
+        }
+        history
+    }
+
+    /// Reads the file, or else its copy. Without either, the outline is empty.
+    fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
+        let mut marks = read(disk, &dir.join(HISTORY_FILE), incarnation);
+        if marks.is_none() && !crate::mutant!("outline-uncopied") {
+            marks = read(disk, &dir.join(HISTORY_COPY_FILE), incarnation);
+        }
+        let marks = marks.unwrap_or_default();
         let head = marks.back().map_or(LogId::ZERO, |last| last.id);
         Self(Arc::new(Mutex::new(State { marks, head, ..State::default() })))
     }
 
-    /// Replaces the file. A crash may keep the old one.
+    /// Replaces the file and its copy. A crash may keep the old ones.
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
         let (staged, mut bytes, marks) = (dir.join(STAGED_FILE), BytesMut::new(), self.lock().outline());
         encode_frame(&(FORMAT, incarnation, marks), FILE_BYTES_MAX, &mut bytes).map_err(io::Error::other)?;
         remove::file(disk, &staged, Replacement::NoData)?;
-        let file = disk.open(&staged, OpenMode::CreateNew)?;
-        file.write_at(&bytes, 0)?;
-        file.sync_data()?;
-        disk.rename(&staged, &dir.join(HISTORY_FILE))?;
-        disk.sync_dir(dir)
+        for name in [HISTORY_FILE, HISTORY_COPY_FILE] {
+            let file = disk.open(&staged, OpenMode::CreateNew)?;
+            file.write_at(&bytes, 0)?;
+            file.sync_data()?;
+            disk.rename(&staged, &dir.join(name))?;
+            disk.sync_dir(dir)?;
+        }
+        Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -328,7 +364,23 @@ mod tests {
         assert_eq!(bytes[8..], [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 0, 3, 4, 0]].concat());
         bytes[12] ^= 1;
         std::fs::write(dir.join(HISTORY_FILE), bytes).unwrap();
+        std::fs::remove_file(dir.join(HISTORY_COPY_FILE)).unwrap();
         assert_eq!(load(7), []);
+    }
+
+    #[test]
+    fn either_file_restores_the_other() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
+        let history = of(&log(&[1, 1, 1, 3], "x"));
+        history.store(&RealDisk, dir, 7).unwrap();
+        for path in [HISTORY_FILE, HISTORY_COPY_FILE, HISTORY_FILE].map(|name| dir.join(name)) {
+            std::fs::write(&path, "damaged").unwrap();
+            assert_eq!(damaged_outlines(&RealDisk, dir, 7), std::slice::from_ref(&path));
+            assert_eq!(History::open(&RealDisk, dir, 7).outline(), history.outline());
+            std::fs::remove_file(path).unwrap();
+            assert_eq!(History::open(&RealDisk, dir, 7).outline(), history.outline());
+        }
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
+pub use crate::history::damaged_outlines;
 pub use crate::node::handle::spare_space;
+pub use crate::node::start::owner::is_of_another_cluster;
 pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};
 
 /// The disk space that a store is going to need, beyond what its files have now.

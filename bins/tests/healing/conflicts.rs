@@ -88,7 +88,9 @@ fn elect_a_second_leader_of_a_term(has_outline: bool) {
     }
     pods.processes[0] = None;
     if !has_outline {
-        std::fs::remove_file(pods.volume(0).join("history")).unwrap();
+        for name in ["history", "history.copy"] {
+            std::fs::remove_file(pods.volume(0).join(name)).unwrap();
+        }
     }
     pods.wipe(1);
     std::fs::rename(old, pods.volume(1)).unwrap();

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft::core::Index;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
+use raft::internal::damaged_outlines;
 use raft::recovery::Damage;
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
 use raft::wal::{self, WalError};
@@ -121,7 +122,12 @@ impl Check<'_> {
             self.found(&path, "it is missing");
         }
         match identity::load(&*self.dir.disk, &self.dir.path) {
-            Ok(Some(identity)) => Ok(identity.log_created),
+            Ok(Some(identity)) => {
+                for path in damaged_outlines(&*self.dir.disk, &self.dir.path, identity.incarnation) {
+                    self.found(&path, "it is damaged, or belongs to another member");
+                }
+                Ok(identity.log_created)
+            }
             Ok(None) | Err(IdentityError::Damaged { .. }) => self.exists(logs),
             Err(error) => Err(error.into()),
         }

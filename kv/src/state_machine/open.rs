@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use raft::core::LogId;
 use raft::disk::SharedDisk;
+use raft::identity::Identity;
+use raft::internal::is_of_another_cluster;
 
 use super::checkpoint;
 use super::leases::StoredLeases;
@@ -88,11 +90,15 @@ pub(crate) fn open_read_only(
     dir: &Path,
     current: Current,
     copy: &StoreKind,
+    owner: Option<&Identity>,
 ) -> Result<Versions, StoreError> {
     copy.prepare()?;
     let missing = || damaged(format!("store.{} is missing or damaged", current.number));
     let engine = copy.open(current.number)?.ok_or_else(missing)?;
     let meta = read_meta(&engine, ClusterVersion::NEWEST)?;
+    if meta.configuration.as_ref().zip(owner).is_some_and(|(its, owner)| is_of_another_cluster(its, owner)) {
+        return Err(damaged("it belongs to another cluster"));
+    }
     Ok(load(&ValueDir::open(disk, dir, super::options::STEP_BYTES)?, current.durable, engine, meta, None)?
         .versions)
 }

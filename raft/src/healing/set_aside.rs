@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::core::NodeId;
 use crate::disk::Disk;
 use crate::disk::remove::{self, Replacement};
+use crate::history::HISTORY_COPY_FILE;
 use crate::identity::{self, COPY_FILE, IDENTITY_FILE};
 use crate::lifecycle::{HISTORY_FILE, HOLD_FILE};
 use crate::node::StartError;
@@ -21,8 +22,17 @@ const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
 /// A power cut can bring back the backup in `restore`, with which a new member would try to form a cluster.
-const FILES: [&str; 8] =
-    ["logs", "snapshots", "store", "restore", HISTORY_FILE, HOLD_FILE, COPY_FILE, IDENTITY_FILE];
+const FILES: [&str; 9] = [
+    "logs",
+    "snapshots",
+    "store",
+    "restore",
+    HISTORY_FILE,
+    HISTORY_COPY_FILE,
+    HOLD_FILE,
+    COPY_FILE,
+    IDENTITY_FILE,
+];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -146,6 +156,7 @@ mod tests {
             }
             fs::write(dir.join(HOLD_FILE), "").unwrap();
             fs::write(dir.join(HISTORY_FILE), "").unwrap();
+            fs::write(dir.join(HISTORY_COPY_FILE), "").unwrap();
             for name in &FILES[..moved] {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
@@ -153,7 +164,17 @@ mod tests {
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
-                ["CONFLICT", "history", "identity", "identity.copy", "logs", "restore", "snapshots", "store"]
+                [
+                    "CONFLICT",
+                    "history",
+                    "history.copy",
+                    "identity",
+                    "identity.copy",
+                    "logs",
+                    "restore",
+                    "snapshots",
+                    "store"
+                ]
             );
             fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
             finish(&RealDisk, dir).unwrap();

@@ -36,7 +36,7 @@ mod priorities;
 mod priority_exchange;
 mod recorder;
 mod removal;
-mod start;
+pub(crate) mod start;
 mod states;
 mod status;
 pub(crate) mod storage;

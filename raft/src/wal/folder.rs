@@ -27,6 +27,7 @@ use super::cut::CutSegments;
 use super::error::Context;
 use super::extent::Extent;
 use super::format::{Attached, HEADER_BYTES, Header, HeaderFault, InForce, LogState, Salt, VERSION};
+use super::trailer::Trailer;
 use super::{WalError, WalIdentity, WalOptions};
 
 const SEGMENT_SUFFIX: &str = ".wal";
@@ -324,16 +325,21 @@ impl Folder {
         let (configuration, attached) = Attached::encode(configuration);
         let identity = self.identity;
         let header = Header { identity, sequence, origin, log_state, discards_from, configuration: attached };
-        let (from, file) = self.take_file()?;
-        let size = (header.records_at() + record_bytes).max(self.options.segment_bytes);
-        file.preallocate(size).during("preallocate", &from)?;
-        let bytes = file.len().during("get the length of", &from)?;
+        let size = Trailer::file_bytes(header.records_at() + record_bytes, self.options.segment_bytes);
         let (mut head, crc) = header.encode();
         head.extend_from_slice(&configuration);
-        file.write_at(&head, 0).during("write the header of", &from)?;
-        file.sync_data().during("sync", &from)?;
         let path = self.dir.join(name_of(sequence));
-        self.disk.rename(&from, &path).during("rename", &from)?;
+        let (file, bytes) = loop {
+            let has_prepared_file = !self.spares.is_empty() || self.next.is_some();
+            match self.make_file(&path, size, &head) {
+                // Somebody has deleted it to make space. It had no data.
+                Err(WalError::Io { source, .. })
+                    if source.kind() == ErrorKind::NotFound
+                        && has_prepared_file
+                        && !mutant!("spare-required") => {}
+                made => break made?,
+            }
+        };
         if sequence == 1 || !mutant!("dirsync") {
             self.sync_dir()?;
             self.record(Extent { newest: sequence, bytes, start })?;
@@ -341,6 +347,17 @@ impl Folder {
         let (salt, records_at) = (Salt::of(&header, crc), header.records_at());
         let segment = Segment { path, bytes, salt, records_at, prev, last: prev };
         Ok(Begun { segment, file, log_state: beginning.log_state })
+    }
+
+    /// Makes a file of at least this size at `path`, whose `head` is durable. Returns it with its length.
+    fn make_file(&mut self, path: &Path, size: u64, head: &[u8]) -> Result<(Box<dyn File>, u64), WalError> {
+        let (from, file) = self.take_file()?;
+        file.preallocate(size).during("preallocate", &from)?;
+        let bytes = file.len().during("get the length of", &from)?;
+        file.write_at(head, 0).during("write the header of", &from)?;
+        file.sync_data().during("sync", &from)?;
+        self.disk.rename(&from, path).during("rename", &from)?;
+        Ok((file, bytes))
     }
 
     /// A file for a new segment, with any content.

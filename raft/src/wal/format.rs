@@ -2,7 +2,7 @@
 //! I/O.
 //!
 //! ```text
-//! segment  header (512 bytes), the configuration in force at its start, records without gaps, then zeros or old data
+//! segment  header (512 bytes), the configuration in force at its start, records without gaps, zeros or old data, `trailer`
 //! header   magic 8 | version 4 | cluster 16 | member 8 | incarnation 8 | sequence 8 | origin 1
 //!          | prev term 8, index 8 | log state 38 | discards from 8 | configuration: length 4, crc 4 | zeros | crc 4
 //! log state  hard state: term 8, voted 1, for 8 | lease 4 | damaged 1, up to term 8, index 8
@@ -523,13 +523,13 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: HardState) {
     put_u64(out, hard_state.voted_for.map_or(0, |id| id.0));
 }
 
-fn put_log_id(out: &mut Vec<u8>, id: LogId) {
+pub(super) fn put_log_id(out: &mut Vec<u8>, id: LogId) {
     put_u64(out, id.term.0);
     put_u64(out, id.index.0);
 }
 
 /// Encodes everything except the last entry.
-fn put_log_state(out: &mut Vec<u8>, log_state: LogState) {
+pub(super) fn put_log_state(out: &mut Vec<u8>, log_state: LogState) {
     let lost = log_state.damage.filter(|_| !mutant!("damage-forgotten"));
     put_hard_state(out, log_state.hard_state);
     put_u32(out, log_state.lease_ms);
@@ -546,7 +546,7 @@ fn put_u64(out: &mut Vec<u8>, value: u64) {
 }
 
 /// Reads integers from the front of a slice.
-struct Reader<'a>(&'a [u8]);
+pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl Reader<'_> {
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
@@ -555,15 +555,15 @@ impl Reader<'_> {
         Some(*head)
     }
 
-    fn u32(&mut self) -> Option<u32> {
+    pub(super) fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_le_bytes)
     }
 
-    fn u64(&mut self) -> Option<u64> {
+    pub(super) fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn flag(&mut self) -> Option<bool> {
+    pub(super) fn flag(&mut self) -> Option<bool> {
         match self.array()? {
             [0] => Some(false),
             [1] => Some(true),
@@ -571,11 +571,11 @@ impl Reader<'_> {
         }
     }
 
-    fn log_id(&mut self) -> Option<LogId> {
+    pub(super) fn log_id(&mut self) -> Option<LogId> {
         Some(LogId { term: Term(self.u64()?), index: Index(self.u64()?) })
     }
 
-    fn log_state(&mut self, last: LogId) -> Option<LogState> {
+    pub(super) fn log_state(&mut self, last: LogId) -> Option<LogState> {
         let (hard_state, lease_ms) = (self.hard_state()?, self.u32()?);
         let (is_damaged, lost) = (self.flag()?, self.log_id()?);
         Some(LogState { last, hard_state, lease_ms, damage: is_damaged.then_some(lost) })

@@ -14,6 +14,7 @@ use super::extent::Extent;
 use super::folder::{Files, Found, sequence_of};
 use super::format::{HEADER_BYTES, InForce, Record, decode_record, find_markers};
 use super::recovery::{self, End};
+use super::trailer::Trailer;
 use super::{Fault, Retain, WalError, WalIdentity};
 
 /// How many times a log is read that its node keeps changing.
@@ -209,7 +210,13 @@ fn content_of(found: &Found, bytes: &[u8], configuration: InForce) -> SegmentCon
         (end, chain) = (end + len, next);
     }
     let markers = find_markers(rest_from(HEADER_BYTES), found.salt, HEADER_BYTES);
-    let synced = markers.iter().map(|marker| marker.marker.synced).max().unwrap_or(header.records_at());
+    let in_trailer = Trailer::find(bytes, found.salt).map(|trailer| trailer.synced);
+    let synced = markers
+        .iter()
+        .map(|marker| marker.marker.synced)
+        .chain(in_trailer)
+        .max()
+        .unwrap_or(header.records_at());
     SegmentContent {
         is_origin: header.origin,
         prev: header.prev(),

@@ -4,7 +4,7 @@
 //! The log is a directory of *segments*, files of a fixed size. A segment is filled with zeros or old data before it is
 //! used, so that its fsyncs change no metadata. It starts with a header: whose log this is, the hard state, the entry
 //! before the segment's first one, and the configuration in force there. Records follow: entries, hard states, and
-//! *sync markers*, which record how far the log was synced. `format` describes the bytes.
+//! *sync markers*, which record how far the log was synced. `format` describes the bytes. A `trailer` on the last page says that too.
 //!
 //! The segments are read in order. If a segment's `prev` lies inside the entries before it, the rest of those is
 //! truncated. So truncating means starting a new segment, which is as atomic as one rename. Restarting the log after a
@@ -64,6 +64,7 @@ mod stored;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod trailer;
 mod types;
 mod walk;
 
@@ -307,7 +308,7 @@ impl Wal {
         }
         let OpenEnd { newest, bytes, scan, .. } = end;
         let capacity = live.last().map_or(0, |segment| segment.bytes);
-        let mut tail = Tail::found(*newest, scan, capacity, log_state);
+        let mut tail = Tail::found(*newest, scan, capacity, bytes.len() as u64, log_state);
         tail.settle(&bytes)?;
         Ok((live, tail))
     }
@@ -425,6 +426,9 @@ impl Wal {
         let beginning =
             Beginning { origin: replace, log_state, configuration, discards_from: 0, start: start.index };
         let begun = self.folder.begin(&beginning, record_bytes)?;
+        if kept == self.segments.len() {
+            self.tail.seal()?;
+        }
         let buffer = self.tail.take_buffer();
         let (segment, tail) = Tail::begun(begun, buffer);
         self.tail = tail;

@@ -10,7 +10,7 @@
 //! - In the newest segment, the first invalid record ends the log. If it is before the last offset known to be synced,
 //!   it is damage. After it, it is a torn write and is cut off.
 //!
-//! That offset is the highest one in any marker of the segment, including markers after the invalid record. Markers
+//! That offset is the highest one in the trailer or in any marker, including markers after the invalid record. Markers
 //! have a checksum of their own, so they can be verified although the chain of checksums is broken. Valid *records*
 //! after the first invalid one prove nothing, because unsynced writes can reach the disk in any order.
 //!
@@ -24,8 +24,8 @@
 //! if it had been compacted. Nothing that the node has acknowledged is lost.
 //!
 //! Otherwise the log ends before the damage. The entries after it are set aside (`cut`), and a leader sends them again. But the node
-//! must remember *how far* its log had come, and its vote. Markers contain both, and there is always a marker after
-//! damage, because only a later marker distinguishes damage from a torn write. The records after the newest marker are
+//! must remember *how far* its log had come, and its vote. Markers and the trailer contain both, and one of them always
+//! follows damage, because nothing else distinguishes damage from a torn write. The records after the newest marker are
 //! read as usual, up to the first invalid one. If the damage is in an older segment, the newest one is intact and
 //! contains both.
 //!
@@ -57,6 +57,7 @@ use super::format::{
 };
 use super::history::History;
 use super::replay::{Replay, Scan, corrupt};
+use super::trailer::Trailer;
 use super::{Fault, Retain, WalError, WalIdentity};
 
 /// The content of the segments.
@@ -181,13 +182,15 @@ pub(super) fn scan_log(
 /// The recorded extent, unless it is out of date. Fails if its newest segment is missing.
 fn current_extent(extent: Option<Extent>, newest: &Part) -> Result<Option<Extent>, WalError> {
     match extent.filter(|_| !mutant!("extent-ignored")) {
-        Some(extent) if extent.newest > newest.sequence() => Err(WalError::Corrupt {
-            path: newest.path().with_file_name(name_of(extent.newest)),
-            offset: 0,
-            reason: "the file is missing, so term and vote are lost".to_owned(),
-        }),
+        Some(extent) if extent.newest > newest.sequence() => Err(missing_end(newest.path(), extent.newest)),
         extent => Ok(extent.filter(|extent| extent.newest == newest.sequence())),
     }
+}
+
+/// The error for a missing newest segment, which was beside this file.
+fn missing_end(beside: &Path, sequence: u64) -> WalError {
+    let reason = "the file is missing, so term and vote are lost".to_owned();
+    WalError::Corrupt { path: beside.with_file_name(name_of(sequence)), offset: 0, reason }
 }
 
 /// The damage, if segments before `first` are missing and the state machine lacks their entries.
@@ -410,6 +413,9 @@ impl Reading {
         };
         // The end of the log may be written again, so it is kept exactly as it was verified.
         let content = Content::read(&*newest.file, &newest.path)?.expecting(len);
+        if Trailer::find(&content.bytes, newest.salt).is_some_and(|trailer| trailer.is_sealed) {
+            return Err(missing_end(&newest.path, newest.header.sequence + 1));
+        }
         let room = room_in(&newest, &content)?;
         let bytes = content.bytes;
         let scan = self.take_whole(&newest, room, |log| log.read_segment(&newest, &bytes))?;
@@ -517,7 +523,7 @@ fn room_in(newest: &Found, content: &Content) -> Result<u64, WalError> {
 }
 
 /// The state of the log at the end of a segment that may be damaged: from its newest marker, or else its header, and
-/// the records after that. `None` if there is neither.
+/// the records after that. `None` if there is neither. If synced records after those are destroyed, the trailer has the state.
 ///
 /// Markers from the last time that the segment was opened are the newest. Older ones can remain after a torn write that
 /// was cut off.
@@ -537,6 +543,9 @@ fn state_at_end(salt: Salt, header: Option<&Header>, bytes: &[u8]) -> Option<Rea
             Record::Marker(_) => {}
         }
         (from, at, chain) = (at + len, at + len, next);
+    }
+    if let Some(trailer) = Trailer::beyond(bytes, salt, at) {
+        log_state = trailer.log_state;
     }
     let next_bytes = length_if_next(rest_from(at), log_state.last).unwrap_or(RECORD_BYTES);
     Some(Reach { log_state, end: at, proof: from..at + next_bytes })
@@ -630,6 +639,9 @@ pub(super) fn judge_tail(part: &Found, bytes: &[u8], scan: &mut Scan, last: LogI
     for found in find_markers(rest, part.salt, scan.end) {
         scan.synced = scan.synced.max(found.marker.synced);
         torn_bytes = torn_bytes.max(found.end - scan.end);
+    }
+    if let Some(trailer) = Trailer::beyond(bytes, part.salt, scan.end) {
+        scan.synced = scan.synced.max(trailer.synced);
     }
     if scan.end < scan.synced && !mutant!("corrupt-as-torn") {
         let reason = format!(

@@ -14,6 +14,7 @@ use super::error::Context;
 use super::folder::{Begun, Found, Segment};
 use super::format::{self, HEADER_BYTES, LogState, MARKER_BYTES, Salt, SyncMarker};
 use super::replay::Scan;
+use super::trailer::Trailer;
 
 /// A buffer of this size is written to the file, without a sync.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
@@ -22,8 +23,10 @@ pub(super) struct Tail {
     file: Box<dyn File>,
     path: PathBuf,
     salt: Salt,
-    /// The length of the file.
+    /// Where the space for records ends.
     capacity: u64,
+    /// Where the trailer is written, if the file has room for one.
+    trailer_at: Option<u64>,
     /// The checksum of the last record, from which the checksum of the next one continues.
     chain: u32,
     /// Records that are not written yet. They belong at `written`. Invariant: `written + buffer.len() <= capacity`.
@@ -45,11 +48,13 @@ impl Tail {
     pub(super) fn begun(begun: Begun, buffer: Vec<u8>) -> (Segment, Self) {
         let Begun { segment, file, log_state } = begun;
         let (salt, records_at) = (segment.salt, segment.records_at);
+        let trailer_at = Trailer::offset(segment.bytes);
         let tail = Self {
             file,
             path: segment.path.clone(),
             salt,
-            capacity: segment.bytes,
+            capacity: trailer_at.unwrap_or(segment.bytes),
+            trailer_at,
             chain: salt.chain(),
             buffer,
             written: records_at,
@@ -62,13 +67,23 @@ impl Tail {
     }
 
     /// The tail in a segment found by recovery. Nothing after the last offset known to be synced counts as durable
-    /// before [`settle`](Self::settle).
-    pub(super) fn found(found: Found, scan: Scan, capacity: u64, log_state: LogState) -> Self {
+    /// before [`settle`](Self::settle). A bad sector makes `usable_bytes` less than `file_bytes`.
+    pub(super) fn found(
+        found: Found,
+        scan: Scan,
+        usable_bytes: u64,
+        file_bytes: u64,
+        log_state: LogState,
+    ) -> Self {
+        // An earlier release may have written records in its place.
+        let trailer_at =
+            Trailer::offset(file_bytes).filter(|at| scan.end <= *at && usable_bytes == file_bytes);
         Self {
             file: found.file,
             path: found.path,
             salt: found.salt,
-            capacity,
+            capacity: trailer_at.unwrap_or(usable_bytes),
+            trailer_at,
             chain: scan.chain,
             buffer: Vec::new(),
             written: scan.end,
@@ -191,10 +206,22 @@ impl Tail {
             self.write()?;
         }
         if self.synced < self.written {
+            self.write_trailer(false)?;
             self.file.sync_data().during("sync", &self.path)?;
             self.synced = self.written;
         }
         Ok(())
+    }
+
+    /// Records that the next segment exists, which must be durable. This needs no sync, because the extent says so after a crash.
+    pub(super) fn seal(&self) -> Result<(), WalError> {
+        self.write_trailer(!mutant!("segment-unsealed"))
+    }
+
+    fn write_trailer(&self, is_sealed: bool) -> Result<(), WalError> {
+        let Some(at) = self.trailer_at else { return Ok(()) };
+        let trailer = Trailer { is_sealed, synced: self.synced, log_state: self.log_state };
+        self.file.write_at(&trailer.encode(self.salt), at).during("write", &self.path)
     }
 
     /// Adds a marker that covers all synced records, unless the last marker does, or there is no space for it.

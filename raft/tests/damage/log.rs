@@ -2,6 +2,9 @@
 
 use super::*;
 
+const PAGE_BYTES: usize = 4096;
+const FOUR_PAGES: WalOptions = WalOptions { segment_bytes: 4 * PAGE_BYTES as u64, ..OPTIONS };
+
 fn lost(recovered: &Recovered) -> Option<LogId> {
     recovered.damage.map(|damage| damage.last)
 }
@@ -75,6 +78,57 @@ fn a_missing_or_truncated_segment_is_noticed() {
         let (_, recovered) = member.open().unwrap();
         assert_eq!((recovered.start, lost(&recovered)), (LogId::ZERO, Some(LogId::new(1, 40))), "{segment}");
     }
+}
+
+#[test]
+fn one_destroyed_page_loses_no_entry_and_no_vote_in_silence() {
+    // The records end on the third page, which also has the second vote.
+    let all = [entries(1, 1..=40), entries(2, 41..=46)].concat();
+    for page in 1..4 {
+        for filler in [0, 0xA5] {
+            let member = Member::with_options(&all, FOUR_PAGES);
+            let file = RealDisk.open(&member.files(".wal")[0], OpenMode::Write).unwrap();
+            file.write_at(&[filler; PAGE_BYTES], (page * PAGE_BYTES) as u64).unwrap();
+            let (_, recovered) = member.open().unwrap();
+            assert_eq!(recovered.hard_state, HardState { term: Term(2), voted_for: Some(NodeId(2)) });
+            assert_eq!(lost(&recovered), (page < 3).then_some(LogId::new(2, 46)), "page {page}");
+            assert_eq!(recovered.entries == all, page == 3);
+        }
+    }
+}
+
+#[test]
+fn a_copy_that_lacks_the_extent_and_the_last_segments_is_refused() {
+    let member = Member::with_options(&entries(1, 1..=120), FOUR_PAGES);
+    std::fs::remove_file(&member.files(".extent")[0]).unwrap();
+    let segments = member.files(".wal");
+    assert_eq!(segments.len(), 3);
+    for segment in segments[1..].iter().rev() {
+        std::fs::remove_file(segment).unwrap();
+        assert_refused(&member, "is missing");
+    }
+}
+
+#[test]
+fn an_entry_of_about_the_size_of_a_segment_leaves_the_trailer_its_page() {
+    for bytes in (11_000..21_000).step_by(700) {
+        let large =
+            [Entry { payload: Payload::Command(vec![7; bytes].into()), ..entries(1, 1..=1).remove(0) }];
+        assert!(Member::with_options(&large, FOUR_PAGES).open().unwrap().1.entries == large, "{bytes}");
+    }
+}
+
+#[test]
+fn the_files_for_later_segments_may_be_deleted_while_the_log_runs() {
+    let member = Member::with(&entries(1, 1..=40));
+    let (mut wal, _) = member.open().unwrap();
+    wal.compact(Index(40)).unwrap();
+    let prepared = [member.files(".spare"), member.files(".tmp")].concat();
+    assert_eq!(prepared.len(), 3);
+    prepared.iter().for_each(|path| std::fs::remove_file(path).unwrap());
+    wal.append(None, &entries(1, 41..=90)).unwrap();
+    wal.sync().unwrap();
+    assert!(member.open().unwrap().1.entries.ends_with(&entries(1, 41..=90)));
 }
 
 #[test]

@@ -29,13 +29,18 @@ fn entries(term: u64, indexes: RangeInclusive<u64>) -> Vec<Entry> {
 struct Member {
     dir: tempfile::TempDir,
     disk: FaultyDisk,
+    options: WalOptions,
 }
 
 impl Member {
-    /// Writes the entries in groups of two.
     fn with(entries: &[Entry]) -> Self {
-        let member = Self { dir: tempfile::tempdir().unwrap(), disk: FaultyDisk::default() };
-        let mut wal = Wal::create(member.disk(), &member.logs(), OWNER, OPTIONS).unwrap();
+        Self::with_options(entries, OPTIONS)
+    }
+
+    /// Writes the entries in groups of two.
+    fn with_options(entries: &[Entry], options: WalOptions) -> Self {
+        let member = Self { dir: tempfile::tempdir().unwrap(), disk: FaultyDisk::default(), options };
+        let mut wal = Wal::create(member.disk(), &member.logs(), OWNER, options).unwrap();
         let mut term = Term(0);
         for group in entries.chunks(2) {
             let next = group[group.len() - 1].term;
@@ -57,7 +62,7 @@ impl Member {
     }
 
     fn open(&self) -> Result<(Wal, Recovered), WalError> {
-        Wal::open(self.disk(), &self.logs(), OWNER, OPTIONS)
+        Wal::open(self.disk(), &self.logs(), OWNER, self.options)
     }
 
     fn files(&self, suffix: &str) -> Vec<PathBuf> {

@@ -16,6 +16,7 @@ mod formats;
 mod lock;
 mod open;
 mod origin;
+pub(crate) mod owner;
 mod regain;
 mod replay;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::error::StartError;
 use super::lock::DataLock;
+use super::owner::is_of_another_cluster;
 use super::regain::Remains;
 use super::{formats, origin, replay};
 use crate::clock::Monotonic;
@@ -113,6 +114,7 @@ pub(super) fn open_storage<S: StateMachine>(
     let machine = open()?;
     let dir = dir.with_importer(machine.importer());
     let applied = machine.applied();
+    refuse_foreign_store(&applied, &identity, &options.data_dir)?;
     let newest = |recovered: Option<&(Index, Configuration)>| {
         newest_configuration(recovered, &applied).unwrap_or_else(|| formed.clone())
     };
@@ -153,7 +155,7 @@ pub(super) fn open_storage<S: StateMachine>(
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
     let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
-    let history = History::load(disk.as_ref(), &options.data_dir, identity.incarnation);
+    let history = History::open(disk.as_ref(), &options.data_dir, identity.incarnation);
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged, history };
     restart_after_state(&mut opened)?;
 
@@ -168,6 +170,15 @@ pub(super) fn open_storage<S: StateMachine>(
     replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
     opened.history.jump_to(opened.machine.applied().last);
     Ok(opened)
+}
+
+/// Call this before the log is opened, which would give up its own entries for a state that is ahead.
+fn refuse_foreign_store(applied: &Applied, identity: &Identity, dir: &Path) -> Result<(), StartError> {
+    if applied.configuration.as_ref().is_some_and(|its| is_of_another_cluster(its, identity)) {
+        let why = "its store belongs to another cluster; move the store away, and the node rebuilds its own";
+        return Err(StartError::DataDir { path: dir.to_owned(), source: std::io::Error::other(why) });
+    }
+    Ok(())
 }
 
 /// A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.

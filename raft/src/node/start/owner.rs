@@ -1,0 +1,19 @@
+//! Notices a store of another cluster, such as one that was copied from the wrong directory.
+//!
+//! A state has no cluster id. But its configuration names each member's disk by a random incarnation. Within one cluster, an id is never
+//! used for a second disk, while different clusters usually have the same ids.
+
+use crate::core::{Configuration, NodeId};
+use crate::identity::Identity;
+
+/// Whether a state with this configuration knows this member or a founder by another disk than `identity` does.
+#[must_use]
+pub fn is_of_another_cluster(configuration: &Configuration, identity: &Identity) -> bool {
+    // An incarnation of 0 is unknown.
+    let differs = |id: NodeId, ours: u64| {
+        ours != 0 && configuration.nodes.get(&id).is_some_and(|its| ![0, ours].contains(&its.incarnation))
+    };
+    let mut founders = identity.cluster.iter().flat_map(|record| &record.members);
+    differs(identity.member, identity.incarnation)
+        || founders.any(|(id, founder)| differs(*id, founder.incarnation))
+}

@@ -1,0 +1,81 @@
+//! The *trailer* of a segment says how far it is durable, on a page that has no records.
+//!
+//! Sync markers lie between the records. So one destroyed page at the end of the log takes many acknowledged writes together with the
+//! markers that prove them, and the rest looks like a log with a torn write. The trailer is on the last page of the file, and is
+//! written again with each sync.
+//!
+//! When the next segment begins, the trailer is *sealed*. A log that ends with a sealed segment has lost its end, even if its
+//! [extent](super::extent) is gone too, as after an interrupted copy.
+//!
+//! ```text
+//! trailer  format 4 | sealed 1 | synced 8 | last term 8, index 8 | log state 38 | crc 4
+//! ```
+//!
+//! The checksum continues from that of the header, so the trailer of a file's earlier use is invalid. A segment without a valid trailer
+//! is judged by its markers alone. Releases before 0.4.0 take the trailer for old data, and may write records over it. If they leave
+//! it, it says less than their markers.
+
+use crc32c::crc32c_append;
+
+use super::format::{LogState, Reader, Salt, put_log_id, put_log_state};
+
+const FORMAT: u32 = 1;
+const BODY_BYTES: usize = 67;
+const PAGE_BYTES: u64 = 4096;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Trailer {
+    /// Whether a later segment exists.
+    pub(super) is_sealed: bool,
+    /// Everything before this offset had been synced.
+    pub(super) synced: u64,
+    /// The state of the log after the records that were being synced. They may have been acknowledged since.
+    pub(super) log_state: LogState,
+}
+
+impl Trailer {
+    /// Where it is in a file of this length. A file of less than two pages has none.
+    pub(super) const fn offset(file_bytes: u64) -> Option<u64> {
+        if file_bytes < 2 * PAGE_BYTES { None } else { Some((file_bytes / PAGE_BYTES - 1) * PAGE_BYTES) }
+    }
+
+    /// The length of a file with `used_bytes` before its trailer. That is `usual_bytes` if possible.
+    pub(super) fn file_bytes(used_bytes: u64, usual_bytes: u64) -> u64 {
+        let bytes = used_bytes.max(usual_bytes);
+        match Self::offset(bytes) {
+            Some(offset) if offset < used_bytes => used_bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES,
+            _ => bytes,
+        }
+    }
+
+    pub(super) fn encode(self, salt: Salt) -> Vec<u8> {
+        let mut out = Vec::with_capacity(BODY_BYTES + 4);
+        out.extend_from_slice(&FORMAT.to_le_bytes());
+        out.push(self.is_sealed.into());
+        out.extend_from_slice(&self.synced.to_le_bytes());
+        put_log_id(&mut out, self.log_state.last);
+        put_log_state(&mut out, self.log_state);
+        let crc = crc32c_append(salt.chain(), &out);
+        out.extend_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// The trailer among the bytes of a whole segment, if it is valid.
+    pub(super) fn find(segment: &[u8], salt: Salt) -> Option<Self> {
+        let offset = usize::try_from(Self::offset(segment.len() as u64)?).ok()?;
+        let (body, rest) = segment.get(offset..)?.split_at_checked(BODY_BYTES)?;
+        let mut reader = Reader(body);
+        if Reader(rest).u32()? != crc32c_append(salt.chain(), body) || reader.u32()? != FORMAT {
+            return None;
+        }
+        let is_sealed = reader.flag()?;
+        let synced = reader.u64()?;
+        let last = reader.log_id()?;
+        Some(Self { is_sealed, synced, log_state: reader.log_state(last)? })
+    }
+
+    /// The trailer, if it shows that synced records follow `end`.
+    pub(super) fn beyond(segment: &[u8], salt: Salt, end: u64) -> Option<Self> {
+        Self::find(segment, salt).filter(|trailer| trailer.synced > end && !crate::mutant!("trailer-ignored"))
+    }
+}
