@@ -142,6 +142,8 @@ pub struct KvStateMachine {
     /// Whether users or roles changed since the last checkpoint began.
     is_auth_dirty: bool,
     unsaved_bytes: u64,
+    /// What was unsaved when the last checkpoint began.
+    frozen_bytes: u64,
     lost: Option<String>,
     /// Whether a server repairs damaged values, so that an entry can wait for one.
     expects_repairs: bool,
@@ -199,6 +201,7 @@ impl KvStateMachine {
             auth,
             is_auth_dirty: false,
             unsaved_bytes: 0,
+            frozen_bytes: 0,
             lost,
             expects_repairs: false,
         };
@@ -305,7 +308,7 @@ impl StateMachine for KvStateMachine {
             versions.frozen = Some(frozen.clone());
             (versions.blocks.clone(), frozen)
         };
-        self.unsaved_bytes = 0;
+        self.frozen_bytes = std::mem::take(&mut self.unsaved_bytes);
         self.shared.space().checkpoint_begun();
         let writer = BlockWriter::new(blocks.clone(), self.step_bytes, self.meta.version);
         Box::new(Checkpoint {
@@ -326,7 +329,11 @@ impl StateMachine for KvStateMachine {
     }
 
     fn snapshot_bytes(&self) -> Option<u64> {
-        let saved = self.shared.lock().versions.blocks.sizes().live_bytes;
+        let saved = {
+            let versions = &self.shared.lock().versions;
+            // The values of a running checkpoint have no file yet that a snapshot could link.
+            versions.blocks.sizes().live_bytes + if versions.frozen.is_some() { self.frozen_bytes } else { 0 }
+        };
         Some(saved + self.unsaved_bytes + self.shared.space().responses.bytes)
     }
 

@@ -35,6 +35,7 @@ use super::priorities::Priorities;
 use super::recorder::Recorder;
 use super::removal::Removal;
 use super::status::NodeStatus;
+use super::storage::space::Window;
 use super::storage::{AbortFlag, Completion, LoadEnd, LoadFault, Storage};
 use super::write_window::{Proposal, WriteWindow};
 
@@ -282,21 +283,24 @@ impl<S: StateMachine> EventLoop<S> {
     /// Passes the proposals that fit into the write window to the core.
     fn propose_waiting(&mut self) {
         if self.raft.role() != RoleName::Leader {
-            self.window.forget_appended();
+            self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
         }
         // If the core refuses all writes, nobody should wait for that.
-        let window_bytes = if self.raft.has_space_to_grow() { self.storage.window_bytes() } else { None };
-        while let Some(proposal) = self.window.next(window_bytes.unwrap_or(u64::MAX)) {
+        let window = if self.raft.has_space_to_grow() { self.storage.window() } else { Window::Unlimited };
+        while let Some(proposal) = self.window.next(window) {
             let bytes = proposal.bytes();
+            let is_too_large = proposal.exceeds(window);
             let Proposal { command, growth, waiter } = proposal;
             let proposed = if self.is_fenced() {
                 Err(Reason::NotLeader { leader: None })
+            } else if is_too_large {
+                Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
             } else {
                 self.raft.propose_as(command, growth)
             };
             match proposed {
                 Ok(id) => {
-                    if growth == Growth::Grows && window_bytes.is_some() {
+                    if growth == Growth::Grows && window != Window::Unlimited {
                         self.window.appended(id.index, bytes);
                     }
                     self.pending.proposals.insert(id, waiter);

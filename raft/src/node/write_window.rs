@@ -3,6 +3,7 @@
 //! The core refuses writes only after a measurement has found space low, and a measurement knows what a command needs only after it
 //! is applied. Until then the command is *unmeasured*. The *window* bounds the size of such commands by the free space. Further
 //! proposals wait, in their order. The window of a roomy disk is larger than the log in memory, so nothing waits there.
+//! A command that is larger than the whole window is refused.
 
 use std::collections::VecDeque;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use crate::core::{Growth, Index, Reason};
 
 use super::handle::ProposalWaiter;
+use super::storage::space::Window;
 
 /// What a command takes besides its own bytes, both in the queue and on the disk.
 const OVERHEAD_BYTES: u64 = 48;
@@ -24,6 +26,13 @@ pub(super) struct Proposal<R> {
 impl<R> Proposal<R> {
     pub(super) fn bytes(&self) -> u64 {
         self.command.len() as u64 + OVERHEAD_BYTES
+    }
+
+    /// Whether it may not fit on the disk even alone.
+    pub(super) fn exceeds(&self, window: Window) -> bool {
+        self.growth == Growth::Grows
+            && matches!(window, Window::Bytes(bytes) if self.bytes() > bytes)
+            && !crate::mutant!("large-write-admitted")
     }
 }
 
@@ -57,10 +66,11 @@ impl<R> WriteWindow<R> {
         self.unmeasured_bytes += bytes;
     }
 
-    /// The node does not lead, so its entries may never be applied.
-    pub(super) fn forget_appended(&mut self) {
+    /// The node does not lead. If it is elected, its log up to `last` is unmeasured, and counts with this size.
+    pub(super) fn inherit(&mut self, last: Index, bytes: u64) {
         self.unmeasured.clear();
         self.unmeasured_bytes = 0;
+        self.appended(last, bytes);
     }
 
     /// A measurement has counted the entries up to `applied`.
@@ -76,18 +86,23 @@ impl<R> WriteWindow<R> {
 
     /// The node stops. No waiting command is in its log.
     pub(super) fn stop(&mut self) {
-        while let Some(proposal) = self.next(u64::MAX) {
+        while let Some(proposal) = self.next(Window::Unlimited) {
             let _ = proposal.waiter.send(Err(Reason::Stopped.into()));
         }
     }
 
-    /// Takes the oldest waiting proposal, if it fits into the window. One that is larger than the window goes alone.
-    pub(super) fn next(&mut self, window_bytes: u64) -> Option<Proposal<R>> {
+    /// Takes the oldest waiting proposal, unless it must wait longer. It may [exceed](Proposal::exceeds) the window.
+    pub(super) fn next(&mut self, window: Window) -> Option<Proposal<R>> {
         let proposal = self.waiting.pop_front_if(|proposal| {
-            proposal.growth != Growth::Grows
-                || self.unmeasured.is_empty()
-                || self.unmeasured_bytes + proposal.bytes() <= window_bytes
-                || crate::mutant!("burst-unbounded")
+            let is_its_turn = match window {
+                Window::Unlimited => true,
+                Window::Bytes(bytes) => {
+                    self.unmeasured.is_empty()
+                        || self.unmeasured_bytes.saturating_add(proposal.bytes()) <= bytes
+                }
+                Window::Paused => false,
+            };
+            is_its_turn || proposal.growth != Growth::Grows || crate::mutant!("burst-unbounded")
         })?;
         self.waiting_bytes -= proposal.bytes();
         Some(proposal)

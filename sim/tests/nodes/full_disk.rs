@@ -120,6 +120,19 @@ fn a_burst_that_is_larger_than_the_disk_is_refused_in_time() {
 }
 
 #[test]
+fn a_write_that_may_not_fit_is_refused_while_smaller_ones_go_on() {
+    let disk = SimDisk::new(1);
+    with_node(&disk, with_space(16 * KIB, 0), async |node| {
+        propose(node, 0, Growth::Grows).await.unwrap();
+        disk.set_free(Some(24 * KIB));
+        until(node, Space::Ample, 24 * KIB).await;
+        let answer = node.propose_start(vec![7; 4_000].into(), Growth::Grows).unwrap().await.unwrap();
+        assert!(is_refused(&answer), "{answer:?}");
+        propose(node, 1, Growth::Grows).await.unwrap();
+    });
+}
+
+#[test]
 fn a_node_with_a_full_disk_can_restart_because_of_its_ballast() {
     let watchful = with_space(4 * KIB, 16 * KIB);
     // A node that never measures its disk space fills the disk completely.

@@ -135,6 +135,16 @@ fn a_kept_response_counts_until_its_session_ends() {
 }
 
 #[test]
+fn the_size_of_a_snapshot_includes_the_values_of_a_running_checkpoint() {
+    let mut member = Member::with_values_of(0);
+    member.operate(Operation::Put(Put::new("large", vec![b'v'; 100_000])));
+    let mut checkpoint = member.machine.begin_checkpoint();
+    assert!(member.machine.snapshot_bytes() > Some(100_000));
+    checkpoint.run().unwrap();
+    assert!(member.machine.snapshot_bytes() < Some(50_000));
+}
+
+#[test]
 fn the_node_is_told_while_the_store_is_copied() {
     let mut member = Member::with_values_of(400);
     let in_many_steps = KvOptions { step_bytes: 4_000, ..member.options.clone() };

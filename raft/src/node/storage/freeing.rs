@@ -5,6 +5,7 @@ use crate::state_machine::StateMachine;
 
 use super::Storage;
 use super::garbage::Survey;
+use super::space::Window;
 
 impl<S: StateMachine> Storage<S> {
     pub(crate) fn free_bytes(&self) -> Option<u64> {
@@ -16,9 +17,8 @@ impl<S: StateMachine> Storage<S> {
         self.space.missing_bytes()
     }
 
-    /// The size of the [write window](super::write_window), unless the free space is never measured.
-    pub(crate) fn window_bytes(&self) -> Option<u64> {
-        self.space.window_bytes()
+    pub(crate) fn window(&self) -> Window {
+        self.space.window()
     }
 
     pub(crate) fn measured_through(&self) -> Index {

@@ -186,7 +186,22 @@ impl SpaceCheck {
 const WRITTEN_PART: u64 = 16;
 
 /// A byte of a command can take about this many on the disk: in the log, the store, the snapshot and the cleanup reserve.
-const DISK_BYTES_PER_BYTE: u64 = 6;
+/// Long keys take the most.
+const DISK_BYTES_PER_BYTE: u64 = 8;
+
+/// A leader that has become low on space admits no writes for this many intervals between measurements.
+const PAUSED_CHECKS: u32 = 2;
+
+/// Which commands that make the state grow a leader may append now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Window {
+    /// All, because the free space is not known.
+    Unlimited,
+    /// So many bytes of them may be unmeasured.
+    Bytes(u64),
+    /// None. The leader has just become low on space. The followers probably are too, but they apply and measure later.
+    Paused,
+}
 
 /// Measures the free disk space at intervals.
 pub(crate) struct SpaceWatch {
@@ -203,6 +218,8 @@ pub(crate) struct SpaceWatch {
     free_bytes: Option<u64>,
     /// The cleanup reserve at that time.
     cleanup_bytes: u64,
+    /// For how many ticks space has been low.
+    low_ticks: u32,
     shared: SpareSpace,
 }
 
@@ -225,6 +242,7 @@ impl SpaceWatch {
             written_bytes: 0,
             free_bytes: None,
             cleanup_bytes: 0,
+            low_ticks: 0,
             shared: SpareSpace::unmeasured(),
         }
     }
@@ -280,17 +298,25 @@ impl SpaceWatch {
         self.ticks_left = 0;
     }
 
-    /// How many bytes of commands may be unmeasured. `None` if the space is never measured.
-    pub(super) fn window_bytes(&self) -> Option<u64> {
+    pub(super) fn window(&self) -> Window {
+        if self.free_bytes.is_none() {
+            return Window::Unlimited;
+        }
+        let is_newly_low =
+            self.is_low() && self.low_ticks < PAUSED_CHECKS.saturating_mul(self.options.check_ticks);
+        if is_newly_low && !crate::mutant!("low-leader-unpaused") {
+            return Window::Paused;
+        }
         let unreserved_bytes = self.spare_bytes().saturating_sub(self.cleanup_bytes);
-        // A leader that is low on space still takes writes if a quorum is not. It goes on with half the low limit,
+        // A leader that stays low on space still takes writes if a quorum is not. It goes on with half the low limit,
         // which by default is the distance between the two limits.
         let room_bytes = unreserved_bytes.max(self.options.low_bytes / 2);
-        (self.options.low_bytes > 0).then_some(room_bytes / DISK_BYTES_PER_BYTE)
+        Window::Bytes(room_bytes / DISK_BYTES_PER_BYTE)
     }
 
     /// Counts a tick, and starts a measurement if it is time. Returns whether it has.
     pub(crate) fn tick(&mut self) -> bool {
+        self.low_ticks = if self.is_low() { self.low_ticks.saturating_add(1) } else { 0 };
         self.ticks_left = self.ticks_left.saturating_sub(1);
         if self.ticks_left > 0 || self.measuring || self.options.low_bytes == 0 {
             return false;
@@ -400,6 +426,16 @@ mod tests {
         assert_eq!(watch.shared().bytes(), 30, "no measurement has seen the delete yet");
         watch.measured(Some(70), 100);
         assert_eq!(watch.shared().bytes(), 60);
+    }
+
+    #[test]
+    fn low_space_pauses_writes_until_the_followers_have_measured() {
+        let mut watch = SpaceWatch::having(Some(MIB), 0);
+        for _ in 0..PAUSED_CHECKS * watch.options.check_ticks {
+            assert_eq!(watch.window(), Window::Paused);
+            watch.tick();
+        }
+        assert_eq!(watch.window(), Window::Bytes(16 * MIB));
     }
 
     #[test]
