@@ -12,7 +12,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -154,40 +154,48 @@ impl State {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History(Arc<Mutex<State>>);
 
-/// The marks in a file. `None` if it is missing, damaged or of another member.
-fn read(disk: &dyn Disk, path: &Path, incarnation: u64) -> Option<VecDeque<Mark>> {
+/// The incarnation and the marks in a file. `None` if it is missing or damaged.
+fn decode(disk: &dyn Disk, path: &Path) -> Option<(u64, VecDeque<Mark>)> {
     let file = disk.open(path, OpenMode::Read).ok()?;
     let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX.into()) as usize];
     file.read_at(&mut bytes, 0).ok()?;
     let (format, owner, marks): (u32, u64, VecDeque<Mark>) =
         decode_body(first_frame(&bytes, FILE_BYTES_MAX).ok()??).ok()?;
-    ((format, owner) == (FORMAT, incarnation) && !crate::mutant!("history-forgotten")).then_some(marks)
+    (format == FORMAT).then_some((owner, marks))
 }
 
-/// The files of the outline that exist, but are damaged or of another member.
+/// The marks in a file of this member. A recovery leaves the files of an earlier incarnation behind.
+fn read(disk: &dyn Disk, path: &Path, incarnation: u64) -> Option<VecDeque<Mark>> {
+    let (owner, marks) = decode(disk, path)?;
+    (owner == incarnation && !crate::mutant!("history-forgotten")).then_some(marks)
+}
+
+/// The files of the outline that exist, but are damaged.
 #[must_use]
-pub fn damaged_outlines(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Vec<PathBuf> {
-    let is_damaged =
-        |path: &PathBuf| disk.exists(path).unwrap_or(true) && read(disk, path, incarnation).is_none();
+pub fn damaged_outlines(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
+    let is_damaged = |path: &PathBuf| disk.exists(path).unwrap_or(true) && decode(disk, path).is_none();
     [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| dir.join(name)).into_iter().filter(is_damaged).collect()
 }
 
 impl History {
     /// Reads the outline at a start, and writes both files again unless they agree.
-    pub(crate) fn open(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
-        for path in damaged_outlines(disk, dir, incarnation) {
+    pub(crate) fn open(disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<Self> {
+        for path in damaged_outlines(disk, dir) {
             tracing::error!(file = %path.display(), "an outline of the committed entries is damaged; check the disk");
         }
         let history = Self::load(disk, dir, incarnation);
         let [file, copy] =
             [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| read(disk, &dir.join(name), incarnation));
-        // A node must start on a full disk. Its next mark tries again.
-        if file != copy
-            && let Err(error) = history.store(disk, dir, incarnation)
-        {
-            tracing::warn!(%error, "cannot copy the outline of the committed entries");
+        if file == copy {
+            return Ok(history);
         }
-        history
+        match history.store(disk, dir, incarnation) {
+            // A node must start on a full disk. Its next mark tries again.
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                Ok(history)
+            }
+            stored => stored.map(|()| history),
+        }
     }
 
     /// Reads the file, or else its copy. Without either, the outline is empty.
@@ -376,10 +384,10 @@ mod tests {
         history.store(&RealDisk, dir, 7).unwrap();
         for path in [HISTORY_FILE, HISTORY_COPY_FILE, HISTORY_FILE].map(|name| dir.join(name)) {
             std::fs::write(&path, "damaged").unwrap();
-            assert_eq!(damaged_outlines(&RealDisk, dir, 7), std::slice::from_ref(&path));
-            assert_eq!(History::open(&RealDisk, dir, 7).outline(), history.outline());
+            assert_eq!(damaged_outlines(&RealDisk, dir), std::slice::from_ref(&path));
+            assert_eq!(History::open(&RealDisk, dir, 7).unwrap().outline(), history.outline());
             std::fs::remove_file(path).unwrap();
-            assert_eq!(History::open(&RealDisk, dir, 7).outline(), history.outline());
+            assert_eq!(History::open(&RealDisk, dir, 7).unwrap().outline(), history.outline());
         }
     }
 

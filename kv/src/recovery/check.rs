@@ -54,6 +54,9 @@ pub fn check(
         }
         lock => Some(lock?),
     };
+    for path in damaged_outlines(&*dir.disk, &dir.path) {
+        check.found(&path, "it is damaged");
+    }
     let has_run = check.identity(&logs)?;
     if has_run {
         progress(format_args!("verifying the log"));
@@ -122,12 +125,7 @@ impl Check<'_> {
             self.found(&path, "it is missing");
         }
         match identity::load(&*self.dir.disk, &self.dir.path) {
-            Ok(Some(identity)) => {
-                for path in damaged_outlines(&*self.dir.disk, &self.dir.path, identity.incarnation) {
-                    self.found(&path, "it is damaged, or belongs to another member");
-                }
-                Ok(identity.log_created)
-            }
+            Ok(Some(identity)) => Ok(identity.log_created),
             Ok(None) | Err(IdentityError::Damaged { .. }) => self.exists(logs),
             Err(error) => Err(error.into()),
         }

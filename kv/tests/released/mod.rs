@@ -85,7 +85,7 @@ async fn upgrade_cluster(dir: &Path, first: &[u64], late: &[u64]) {
             .collect();
         names.sort();
         // It is written within an election timeout.
-        names.retain(|name| name != "history");
+        names.retain(|name| !name.to_string_lossy().starts_with("history"));
         assert_eq!(names, ["LOCK", "identity", "identity.copy", "logs", "snapshots", "store"]);
     }
 }

@@ -66,7 +66,7 @@ impl<R> WriteWindow<R> {
         self.unmeasured_bytes += bytes;
     }
 
-    /// The node does not lead. If it is elected, its log up to `last` is unmeasured, and counts with this size.
+    /// The node does not lead. If it is elected, its log up to `last` is unmeasured, and may have up to `bytes`.
     pub(super) fn inherit(&mut self, last: Index, bytes: u64) {
         self.unmeasured.clear();
         self.unmeasured_bytes = 0;

@@ -7,6 +7,7 @@ use crate::disk::{File, read_despite_damage};
 
 use super::WalError;
 use super::error::Context;
+use super::trailer::Trailer;
 
 pub(super) struct Content {
     /// With zeros for bad sectors.
@@ -19,9 +20,17 @@ impl Content {
     pub(super) fn read(file: &dyn File, path: &Path) -> Result<Self, WalError> {
         let len = file.len().during("get the length of", path)?;
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-        let read = read_despite_damage(file, &mut bytes, 0).during("read", path)?;
-        bytes.truncate(read.bytes);
-        Ok(Self { bytes, unknown: read.unreadable })
+        let Some(trailer_at) = Trailer::offset(len) else {
+            let read = read_despite_damage(file, &mut bytes, 0).during("read", path)?;
+            bytes.truncate(read.bytes);
+            return Ok(Self { bytes, unknown: read.unreadable });
+        };
+        // The trailer comes first. Otherwise that of a running node could speak of records that were read before they were written.
+        let (records, rest) = bytes.split_at_mut(trailer_at as usize);
+        let rest = read_despite_damage(file, rest, trailer_at).during("read", path)?;
+        let records = read_despite_damage(file, records, 0).during("read", path)?;
+        bytes.truncate(records.bytes + rest.bytes);
+        Ok(Self { bytes, unknown: [records.unreadable, rest.unreadable].concat() })
     }
 
     /// Notes that the file had at least this length.

@@ -15,7 +15,7 @@
 //!
 //! # Rules
 //! - Entries may be acknowledged after [`Wal::sync`], not after [`Wal::append`] (§3.8 of Ongaro's dissertation;
-//!   rule 1). One sync makes all earlier appends durable, with one write.
+//!   rule 1). One sync makes all earlier appends durable.
 //! - Changes to the files (a new segment, truncation, reset, compaction) are durable when the call returns (rule 4).
 //!   Everything up to the `prev` of a new segment is synced first. Compaction removes segments one at a time, oldest
 //!   first, and makes each removal durable before the next, so a crash never leaves a gap.
@@ -426,6 +426,7 @@ impl Wal {
         let beginning =
             Beginning { origin: replace, log_state, configuration, discards_from: 0, start: start.index };
         let begun = self.folder.begin(&beginning, record_bytes)?;
+        // Otherwise the old tail is retired below.
         if kept == self.segments.len() {
             self.tail.seal()?;
         }
@@ -450,7 +451,7 @@ impl Wal {
         self.live.set(self.segments.iter(), self.tail.synced());
     }
 
-    /// Makes all appended records durable, with at most one write and one fsync.
+    /// Makes all appended records durable, with at most one fsync.
     ///
     /// # Errors
     /// The disk failed, now or before.

@@ -544,10 +544,10 @@ fn state_at_end(salt: Salt, header: Option<&Header>, bytes: &[u8]) -> Option<Rea
         }
         (from, at, chain) = (at + len, at + len, next);
     }
-    if let Some(trailer) = Trailer::beyond(bytes, salt, at) {
-        log_state = trailer.log_state;
-    }
     let next_bytes = length_if_next(rest_from(at), log_state.last).unwrap_or(RECORD_BYTES);
+    if let Some(trailer) = Trailer::beyond(bytes, salt, at) {
+        log_state = trailer.merged_with(log_state);
+    }
     Some(Reach { log_state, end: at, proof: from..at + next_bytes })
 }
 

@@ -12,8 +12,8 @@
 //! ```
 //!
 //! The checksum continues from that of the header, so the trailer of a file's earlier use is invalid. A segment without a valid trailer
-//! is judged by its markers alone. Releases before 0.4.0 take the trailer for old data, and may write records over it. If they leave
-//! it, it says less than their markers.
+//! is judged by its markers alone. Releases before 0.4.0 take the trailer for old data, and may write records over it, or leave it
+//! out of date.
 
 use crc32c::crc32c_append;
 
@@ -74,8 +74,53 @@ impl Trailer {
         Some(Self { is_sealed, synced, log_state: reader.log_state(last)? })
     }
 
+    /// The furthest state that the log may have had, by this and by its intact records. Those are further if an earlier release has
+    /// cut off a destroyed end and gone on.
+    pub(super) fn merged_with(self, records: LogState) -> LogState {
+        let own = self.log_state;
+        let progress = |state: LogState| (state.hard_state.term, state.hard_state.voted_for.is_some());
+        LogState {
+            last: own.last.max(records.last),
+            hard_state: if progress(own) > progress(records) { own.hard_state } else { records.hard_state },
+            lease_ms: own.lease_ms.max(records.lease_ms),
+            damage: own.damage.max(records.damage),
+        }
+    }
+
     /// The trailer, if it shows that synced records follow `end`.
     pub(super) fn beyond(segment: &[u8], salt: Salt, end: u64) -> Option<Self> {
         Self::find(segment, salt).filter(|trailer| trailer.synced > end && !crate::mutant!("trailer-ignored"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{HardState, LogId, NodeId, Term};
+
+    #[test]
+    fn the_format_does_not_change() {
+        let hard_state = HardState { term: Term(5), voted_for: Some(NodeId(6)) };
+        let log_state =
+            LogState { last: LogId::new(3, 4), hard_state, lease_ms: 7, damage: Some(LogId::new(8, 9)) };
+        let trailer = Trailer { is_sealed: true, synced: 2, log_state };
+        let [salt, other_salt] = Salt::guesses(&[0; 512], 1, 1).try_into().unwrap();
+        let numbers = |numbers: &[u64]| Vec::from_iter(numbers.iter().flat_map(|it| it.to_le_bytes()));
+        let body = [
+            vec![1, 0, 0, 0, 1],
+            numbers(&[2, 3, 4, 5]),
+            vec![1],
+            numbers(&[6]),
+            vec![7, 0, 0, 0, 1],
+            numbers(&[8, 9]),
+        ]
+        .concat();
+        let bytes = [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat();
+        assert_eq!(trailer.encode(salt), bytes);
+
+        let mut segment = [vec![0; 4096], bytes].concat();
+        segment.resize(9_000, 0);
+        assert_eq!(Trailer::find(&segment, salt), Some(trailer));
+        assert_eq!(Trailer::find(&segment, other_salt), None);
     }
 }

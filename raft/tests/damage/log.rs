@@ -98,6 +98,26 @@ fn one_destroyed_page_loses_no_entry_and_no_vote_in_silence() {
 }
 
 #[test]
+fn an_outdated_trailer_takes_no_later_vote_or_entry() {
+    let member = Member::with_options(&entries(1, 1..=46), FOUR_PAGES);
+    let path = member.files(".wal").remove(0);
+    let trailer = std::fs::read(&path).unwrap().split_off(3 * PAGE_BYTES);
+    let file = RealDisk.open(&path, OpenMode::Write).unwrap();
+    // Release 0.3.0 sees no trailer. It cuts off the destroyed page, and goes on.
+    file.write_at(&[0; 2 * PAGE_BYTES], 2 * PAGE_BYTES as u64).unwrap();
+    let (mut wal, recovered) = member.open().unwrap();
+    let next = recovered.entries.len() as u64 + 1;
+    let vote = HardState { term: Term(2), voted_for: Some(NodeId(3)) };
+    wal.append(Some(vote), &entries(2, next..=next)).unwrap();
+    wal.sync().unwrap();
+    file.write_at(&trailer, 3 * PAGE_BYTES as u64).unwrap();
+
+    let (_, recovered) = member.open().unwrap();
+    assert_eq!(recovered.hard_state, vote);
+    assert!(recovered.entries.ends_with(&entries(2, next..=next)));
+}
+
+#[test]
 fn a_copy_that_lacks_the_extent_and_the_last_segments_is_refused() {
     let member = Member::with_options(&entries(1, 1..=120), FOUR_PAGES);
     std::fs::remove_file(&member.files(".extent")[0]).unwrap();

@@ -155,7 +155,8 @@ pub(super) fn open_storage<S: StateMachine>(
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
     let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
-    let history = History::open(disk.as_ref(), &options.data_dir, identity.incarnation);
+    let history = History::open(disk.as_ref(), &options.data_dir, identity.incarnation)
+        .map_err(|source| StartError::DataDir { path: options.data_dir.clone(), source })?;
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged, history };
     restart_after_state(&mut opened)?;
 
@@ -175,7 +176,7 @@ pub(super) fn open_storage<S: StateMachine>(
 /// Call this before the log is opened, which would give up its own entries for a state that is ahead.
 fn refuse_foreign_store(applied: &Applied, identity: &Identity, dir: &Path) -> Result<(), StartError> {
     if applied.configuration.as_ref().is_some_and(|its| is_of_another_cluster(its, identity)) {
-        let why = "its store belongs to another cluster; move the store away, and the node rebuilds its own";
+        let why = "its store belongs to another cluster; put its own store back, or move this one away to have it rebuilt";
         return Err(StartError::DataDir { path: dir.to_owned(), source: std::io::Error::other(why) });
     }
     Ok(())

@@ -17,3 +17,30 @@ pub fn is_of_another_cluster(configuration: &Configuration, identity: &Identity)
     differs(identity.member, identity.incarnation)
         || founders.any(|(id, founder)| differs(*id, founder.incarnation))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::Member;
+    use crate::identity::ClusterRecord;
+
+    fn record(disks: &[(u64, u64)]) -> ClusterRecord {
+        let member = |&(id, incarnation)| {
+            (NodeId(id), Member { incarnation, address: String::new(), context: "".into() })
+        };
+        ClusterRecord { cluster: 1, members: disks.iter().map(member).collect(), origin: None }
+    }
+
+    #[test]
+    fn only_another_disk_under_a_known_id_shows_another_cluster() {
+        let identity = Identity {
+            member: NodeId(4),
+            incarnation: 40,
+            cluster: Some(record(&[(1, 10), (2, 0)])),
+            log_created: true,
+        };
+        let is_foreign = |disks| is_of_another_cluster(&record(disks).configuration(), &identity);
+        assert!(is_foreign(&[(1, 11)]) && is_foreign(&[(4, 41)]));
+        assert!(!is_foreign(&[(1, 10), (2, 20), (3, 30), (4, 0)]));
+    }
+}

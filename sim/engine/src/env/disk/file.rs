@@ -115,7 +115,8 @@ impl FileState {
     /// Cuts off most zeros at the end, as if they had not been preallocated.
     pub(super) fn trim(&mut self) {
         let used = self.cached.last_key_value().map_or(0, |(number, _)| (number + 1) * SECTOR_BYTES);
-        self.len = self.len.min(used + TRIMMED_BYTES);
+        // Whole pages, so that the trailer of a log segment stays on the last one.
+        self.len = self.len.min((used + TRIMMED_BYTES).next_multiple_of(4096));
     }
 
     pub(super) fn sync(&mut self) {
