@@ -113,6 +113,11 @@ async fn serve(connection: &Connection, stream: BoxStream) -> io::Result<()> {
     };
     let answering = async {
         let (response, body) = connection.call(request).await.into_parts();
+        let has_status = response.headers.contains_key("grpc-status");
+        assert!(
+            !has_status || http_body::Body::is_end_stream(&body),
+            "a status in the headers does not end the stream"
+        );
         frame::send(&mut to, &response.headers, body).await?;
         std::future::pending().await
     };

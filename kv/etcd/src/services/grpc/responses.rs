@@ -167,6 +167,11 @@ impl http_body::Body for Paced {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 
+    /// A call that fails before its first message has its status in the headers. Those must end the stream.
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
