@@ -111,10 +111,9 @@ pub(super) fn open_storage<S: StateMachine>(
     if !identity.log_created {
         create_log(disk, options, identity.clone(), wal_identity, &dir)?;
     }
-    let machine = open()?;
+    let machine = refuse_foreign_store(open()?, &identity, &options.data_dir)?;
     let dir = dir.with_importer(machine.importer());
     let applied = machine.applied();
-    refuse_foreign_store(&applied, &identity, &options.data_dir)?;
     let newest = |recovered: Option<&(Index, Configuration)>| {
         newest_configuration(recovered, &applied).unwrap_or_else(|| formed.clone())
     };
@@ -155,8 +154,7 @@ pub(super) fn open_storage<S: StateMachine>(
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
     let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
-    let history = History::open(disk.as_ref(), &options.data_dir, identity.incarnation)
-        .map_err(|source| StartError::DataDir { path: options.data_dir.clone(), source })?;
+    let history = open_history(disk, &options.data_dir, &identity)?;
     let mut opened = Opened { machine, wal, recovered, snapshots: Arc::new(dir), logged, history };
     restart_after_state(&mut opened)?;
 
@@ -174,12 +172,21 @@ pub(super) fn open_storage<S: StateMachine>(
 }
 
 /// Call this before the log is opened, which would give up its own entries for a state that is ahead.
-fn refuse_foreign_store(applied: &Applied, identity: &Identity, dir: &Path) -> Result<(), StartError> {
-    if applied.configuration.as_ref().is_some_and(|its| is_of_another_cluster(its, identity)) {
+fn refuse_foreign_store<S: StateMachine>(
+    machine: S,
+    identity: &Identity,
+    dir: &Path,
+) -> Result<S, StartError> {
+    if machine.applied().configuration.as_ref().is_some_and(|its| is_of_another_cluster(its, identity)) {
         let why = "its store belongs to another cluster; put its own store back, or move this one away to have it rebuilt";
         return Err(StartError::DataDir { path: dir.to_owned(), source: std::io::Error::other(why) });
     }
-    Ok(())
+    Ok(machine)
+}
+
+fn open_history(disk: &SharedDisk, dir: &Path, identity: &Identity) -> Result<History, StartError> {
+    History::open(disk.as_ref(), dir, identity.incarnation)
+        .map_err(|source| StartError::DataDir { path: dir.to_owned(), source })
 }
 
 /// A start must not fail for want of space if a leader can send the entries. Half of the space is left for other files.
