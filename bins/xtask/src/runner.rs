@@ -64,6 +64,10 @@ impl Suite {
         tests.retain(|test| self.runs(test, tier));
         // The step `test` runs these in each tier.
         tests.retain(|test| !test.is_short_simulation());
+        if tier == Tier::Ci && filters.is_empty() {
+            // The step `test` runs these too, and they have only one size. The full tier times each of them.
+            tests.retain(|test| !(self.runs(test, Tier::Quick) && test.is_unit_test()));
+        }
         tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.id().contains(filter)));
         if tests.is_empty() {
             return Err(format!("no test of the {tier} tier matches {filters:?}").into());
@@ -124,6 +128,10 @@ impl Test {
     /// The short simulated runs, and the test that starts them. They have only one size, which the step `test` runs.
     fn is_short_simulation(&self) -> bool {
         self.executable.target == "simulate" && self.ignored_until.is_none()
+    }
+
+    fn is_unit_test(&self) -> bool {
+        ["lib", "bin"].contains(&self.executable.kind.as_str())
     }
 
     /// Whether the simulator's `test!` or `upgrade_test!` has made this test.

@@ -2,7 +2,7 @@
 
 use crate::program::{Exits, json_lines, sim};
 
-/// The number of runs of each kind. The costlier kinds have half as many, and the cheap harsh runs twice as many.
+/// The number of runs in memory. The costlier kinds have a part of it.
 fn seeds() -> u64 {
     let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
     if text.is_empty() { 50 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
@@ -38,9 +38,9 @@ fn sweep_and_grade_explanations(seeds: &str) {
 #[test]
 #[ignore = "ci tier"]
 fn harsh_seeds() {
-    let seeds = 2 * seeds();
+    let seeds = seeds();
     sweep(&format!("--seeds 0..{seeds} --harsh --store memory"));
-    sweep(&format!("--seeds {seeds}..{} --harsh", seeds + seeds.div_ceil(4)));
+    sweep(&format!("--seeds {}..{} --harsh", 2 * seeds, 2 * seeds + seeds.div_ceil(4)));
 }
 
 #[test]
@@ -67,7 +67,8 @@ fn further_seeds() {
     sweep("--seeds 25..200");
     sweep_and_grade_explanations("50..200");
     sweep("--seeds 210..225 --leases safe --store memory");
-    sweep("--seeds 125..200 --harsh");
+    sweep("--seeds 50..100 --harsh --store memory");
+    sweep("--seeds 113..200 --harsh");
     sweep("--seeds 25..150 --operator --store memory");
     repeat_in_two_processes("102..112");
 }
