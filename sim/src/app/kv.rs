@@ -20,7 +20,7 @@ use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::constants::{draw, draw_ms};
 use crate::context::RunContext;
 use crate::harsh::HarshWorkload;
-use crate::harsh::deletes::asks_for_old_values;
+use crate::harsh::deletes::Variant;
 use crate::scenario;
 use crate::workload::view::{FinishRequest, KvView, previous_release};
 use crate::workload::{etcd_api, grpc};
@@ -40,12 +40,18 @@ impl App for KvApp {
     }
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<Box<dyn Process>, String>> {
-        let Start { context, node, options, environment, store, is_store_damaged } = start;
+        let Start { context, node, mut options, environment, store, is_store_damaged } = start;
         let Ok(store) = store.downcast::<StoreKind>() else { panic!("the store of another app") };
         let id = options.core.id;
         let kv = kv_options(&context, &options, *store);
         let mut server = server_options(&context, node);
-        let has_etcd_api = context.has_etcd_api || asks_for_old_values(&context);
+        let variant = Variant::of(&context);
+        match variant {
+            Some(Variant::Rewrites) => server.requests.request_bytes_max = 12 << 10,
+            Some(Variant::RareSnapshots) => options.snapshot_log_bytes = Variant::LONG_LOG_BYTES,
+            Some(Variant::OldValues) | None => {}
+        }
+        let has_etcd_api = context.has_etcd_api || variant == Some(Variant::OldValues);
         server.front_end = has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
         server.auto_compaction = etcd_api::auto_compaction(&context);
         let setup = NodeSetup { raft: options, kv, server };
@@ -138,7 +144,7 @@ pub(crate) fn kv_options(context: &RunContext, raft: &NodeOptions, store: StoreK
         sessions: SessionLimits {
             sessions_max: workload.sessions_max as usize,
             responses_max: workload.responses_max as usize,
-            response_bytes_max: if asks_for_old_values(context) {
+            response_bytes_max: if Variant::of(context) == Some(Variant::OldValues) {
                 1 << 20
             } else {
                 draw("response_bytes_max", 1 << 10, &[0, 1 << 20])

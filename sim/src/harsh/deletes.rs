@@ -25,8 +25,6 @@ const ROOM: &str = "deletes make room";
 
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 150;
-/// How many more do so with a delete that returns the old values.
-const OLD_VALUES_PER_MILLE: u32 = 30;
 
 /// The free space at first, as a multiple of the low limit. The tombstones of all keys then need more than that limit.
 const DISK_PER_LOW_LIMIT: u64 = 9;
@@ -62,8 +60,7 @@ struct Filling<'a> {
     value_bytes: usize,
     /// How many transactions are sent at once.
     batches: usize,
-    /// Whether short transactions first write large values again and again.
-    rewrites: bool,
+    variant: Option<Variant>,
     /// If there is one, it has all keys, and its expiry deletes them.
     lease: Option<LeaseId>,
     /// The prefix of the keys that are deleted.
@@ -72,16 +69,41 @@ struct Filling<'a> {
     starts: Vec<u32>,
 }
 
-/// Whether this run deletes with `prev_kv` on full disks. Its members then serve etcd's API, and its sessions keep large responses.
-pub(crate) fn asks_for_old_values(context: &RunContext) -> bool {
-    context.scenario.harsh && Random::stream(context.seed, "old values").chance(OLD_VALUES_PER_MILLE)
+/// A way to fill or free the disks that needs its own options on the members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Variant {
+    /// A delete with `prev_kv`, through etcd's API. Sessions keep large responses.
+    OldValues,
+    /// Short transactions write large values again. Requests are too small to carry copies of those.
+    Rewrites,
+    /// An eighth of the large values is deleted. Snapshots are so rare that the rewrite of one value file is not worth one.
+    RareSnapshots,
+}
+
+impl Variant {
+    /// The option `snapshot_log_bytes` with [`Self::RareSnapshots`].
+    pub(crate) const LONG_LOG_BYTES: u64 = 384 << 10;
+
+    /// These runs come on top of [`CHECKED_PER_MILLE`].
+    pub(crate) fn of(context: &RunContext) -> Option<Self> {
+        if !context.scenario.harsh {
+            return None;
+        }
+        match Random::stream(context.seed, "old values").below(1_000) {
+            0..30 => Some(Self::OldValues),
+            30..45 => Some(Self::Rewrites),
+            45..60 => Some(Self::RareSnapshots),
+            _ => None,
+        }
+    }
 }
 
 impl HarshSteps<'_> {
     pub(super) async fn deletes_on_full_disks(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let scenario = &self.context.scenario;
         let mut random = Random::stream(self.context.seed, "deletes on full disks");
-        let is_drawn = random.chance(CHECKED_PER_MILLE) || asks_for_old_values(&self.context);
+        let variant = Variant::of(&self.context);
+        let is_drawn = random.chance(CHECKED_PER_MILLE) || variant.is_some();
         // The size of sled's files differs between two runs of a seed, so they cannot count against the simulated disk.
         if !is_drawn || scenario.store != StoreKind::Memory || !scenario.leaders_can_last() {
             return Ok(());
@@ -98,10 +120,13 @@ impl HarshSteps<'_> {
             lease: if random.chance(300) { LeaseId::new(1 << 40) } else { None },
             deleted: PREFIX,
             batches: 1,
-            rewrites: false,
+            variant,
             starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
         };
-        if asks_for_old_values(&self.context) {
+        if let Some(variant) = variant {
+            if variant == Variant::RareSnapshots {
+                filling.deleted = EIGHTH_PREFIX;
+            }
             neighbour = Neighbour::Nothing;
             filling.lease = None;
             (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
@@ -112,8 +137,6 @@ impl HarshSteps<'_> {
             }
         } else if filling.lease.is_none() && random.chance(300) {
             filling.batches = BURST_BATCHES;
-        } else {
-            filling.rewrites = filling.lease.is_none() && random.chance(200);
         }
         self.note(&format!(
             "keys of {} bytes with values of {} fill the disks, {} requests at a time; then: {neighbour:?}, and a delete of {}",
@@ -137,11 +160,11 @@ impl Filling<'_> {
     async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
         self.set_free(self.members, Some(DISK_PER_LOW_LIMIT * low_bytes));
-        if self.batches > 1 || self.rewrites {
+        if self.batches > 1 || self.variant == Some(Variant::Rewrites) {
             // The disks stand for small ones, so the members must know their size before the first burst.
             self.pause(2 * SECOND).await?;
         }
-        if self.rewrites {
+        if self.variant == Some(Variant::Rewrites) {
             self.rewrite_values(3 * low_bytes).await?;
         }
         self.fill().await?;
@@ -160,7 +183,7 @@ impl Filling<'_> {
                 self.set_free(&followers, None);
             }
         }
-        if asks_for_old_values(&self.steps.context) {
+        if self.variant == Some(Variant::OldValues) {
             self.repeat("the keys are deleted and returned", async || self.delete_with_old_values().await)
                 .await?;
             // A checkpoint comes before the response is acknowledged.
@@ -185,7 +208,7 @@ impl Filling<'_> {
     fn has_keys(&self) -> bool {
         let model = self.steps.workload.model.now();
         // The keys go in one revision, so the first stands for all. But after a burst or rewrites, the first may be missing.
-        let range = if self.batches == 1 && !self.rewrites {
+        let range = if self.batches == 1 && self.variant != Some(Variant::Rewrites) {
             KeyRange::Key(self.key(0).into())
         } else {
             KeyRange::Prefix(PREFIX.into())
