@@ -7,6 +7,7 @@ use kv::command::KeyRange;
 
 use super::HarshSteps;
 use super::client::key_name;
+use super::deletes::Variant;
 use crate::app::Workload;
 use crate::cluster::{Unsynced, data_dir, low_space_bytes};
 use crate::constants::draw;
@@ -170,11 +171,17 @@ impl HarshSteps<'_> {
         let entries_bytes = storage.snapshot_entries * u64::from(3 * workload.value_bytes + 200);
         let log_bytes =
             entries_bytes + 4 * storage.retain_log_bytes + draw("snapshot_log_bytes", 0, &[1, 4 << 10]);
+        // A longer log between two snapshots stays too, and no snapshot is written to free less than a sixteenth of it.
+        let long_log_bytes = if Variant::of(&self.context) == Some(Variant::RareSnapshots) {
+            Variant::LONG_LOG_BYTES
+        } else {
+            0
+        };
         let bounds = [
             ("store/values", 1 << 10),
-            ("snapshots/links", sessions_bytes + (2 << 10)),
-            ("snapshots", 2 * sessions_bytes + (4 << 10)),
-            ("logs", 2 * log_bytes + 6 * storage.segment_bytes.max(4 << 10)),
+            ("snapshots/links", sessions_bytes + (2 << 10) + long_log_bytes / 16),
+            ("snapshots", 2 * sessions_bytes + (4 << 10) + long_log_bytes / 16),
+            ("logs", 2 * (log_bytes + long_log_bytes) + 6 * storage.segment_bytes.max(4 << 10)),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
         let left: Vec<_> =
