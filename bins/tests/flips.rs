@@ -67,7 +67,7 @@ fn flip(data_dir: &Path, (begin, end, at): (&str, &str, At), random: u64) -> Opt
     });
     let path = found.get(random as usize % found.len().max(1))?;
     let mut bytes = std::fs::read(path).unwrap();
-    // Only zeros lie between the records of a segment and its trailer, which has the last page.
+    // The last page of a segment has its trailer, and no records.
     let trailer_bytes = if name(path).ends_with(".wal") { 4096 } else { 0 };
     let used = used(&bytes[..bytes.len() - trailer_bytes]);
     let position = match at {

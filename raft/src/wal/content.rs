@@ -25,10 +25,10 @@ impl Content {
             bytes.truncate(read.bytes);
             return Ok(Self { bytes, unknown: read.unreadable });
         };
-        // The trailer comes first. Otherwise that of a running node could speak of records that were read before they were written.
-        let (records, rest) = bytes.split_at_mut(trailer_at as usize);
-        let rest = read_despite_damage(file, rest, trailer_at).during("read", path)?;
-        let records = read_despite_damage(file, records, 0).during("read", path)?;
+        // The trailer is read first. Otherwise that of a running node could cover records that were written after they were read.
+        let (front, back) = bytes.split_at_mut(trailer_at as usize);
+        let rest = read_despite_damage(file, back, trailer_at).during("read", path)?;
+        let records = read_despite_damage(file, front, 0).during("read", path)?;
         bytes.truncate(records.bytes + rest.bytes);
         Ok(Self { bytes, unknown: [records.unreadable, rest.unreadable].concat() })
     }

@@ -426,7 +426,7 @@ impl Wal {
         let beginning =
             Beginning { origin: replace, log_state, configuration, discards_from: 0, start: start.index };
         let begun = self.folder.begin(&beginning, record_bytes)?;
-        // Otherwise the old tail is retired below.
+        // An old tail that is retired below needs no seal.
         if kept == self.segments.len() {
             self.tail.seal()?;
         }

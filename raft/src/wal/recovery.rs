@@ -413,7 +413,7 @@ impl Reading {
         };
         // The end of the log may be written again, so it is kept exactly as it was verified.
         let content = Content::read(&*newest.file, &newest.path)?.expecting(len);
-        if Trailer::find(&content.bytes, newest.salt).is_some_and(|trailer| trailer.is_sealed) {
+        if Trailer::seals(&content.bytes, newest.salt) {
             return Err(missing_end(&newest.path, newest.header.sequence + 1));
         }
         let room = room_in(&newest, &content)?;

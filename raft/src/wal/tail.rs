@@ -213,7 +213,7 @@ impl Tail {
         Ok(())
     }
 
-    /// Records that the next segment exists, which must be durable. This needs no sync, because the extent says so after a crash.
+    /// Records that the next segment exists, which must be durable. It is not synced: if a crash takes it, only the extent is left to say so.
     pub(super) fn seal(&self) -> Result<(), WalError> {
         self.write_trailer(!mutant!("segment-unsealed"))
     }

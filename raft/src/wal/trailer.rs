@@ -17,7 +17,7 @@
 
 use crc32c::crc32c_append;
 
-use super::format::{LogState, Reader, Salt, put_log_id, put_log_state};
+use super::format::{LogState, Reader, Salt, find_markers, put_log_id, put_log_state};
 
 const FORMAT: u32 = 1;
 const BODY_BYTES: usize = 67;
@@ -74,8 +74,18 @@ impl Trailer {
         Some(Self { is_sealed, synced, log_state: reader.log_state(last)? })
     }
 
-    /// The furthest state that the log may have had, by this and by its intact records. Those are further if an earlier release has
-    /// cut off a destroyed end and gone on.
+    /// Whether the segment has a successor. A seal is out of date if an earlier release has appended records after it.
+    pub(super) fn seals(segment: &[u8], salt: Salt) -> bool {
+        let Some(trailer) = Self::find(segment, salt).filter(|trailer| trailer.is_sealed) else {
+            return false;
+        };
+        let rest =
+            usize::try_from(trailer.synced).ok().and_then(|end| segment.get(end..)).unwrap_or_default();
+        find_markers(rest, salt, trailer.synced).is_empty()
+    }
+
+    /// The furthest state that the log may have had. Usually that is the trailer's. But after a downgrade, an earlier release
+    /// appends without updating the trailer, so the state after the intact `records` can be further.
     pub(super) fn merged_with(self, records: LogState) -> LogState {
         let own = self.log_state;
         let progress = |state: LogState| (state.hard_state.term, state.hard_state.voted_for.is_some());

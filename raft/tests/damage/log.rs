@@ -130,6 +130,30 @@ fn a_copy_that_lacks_the_extent_and_the_last_segments_is_refused() {
 }
 
 #[test]
+fn a_seal_does_not_count_after_an_earlier_release_has_appended() {
+    let member = Member::with_options(&entries(1, 1..=5), FOUR_PAGES);
+    let (mut wal, _) = member.open().unwrap();
+    // A truncation begins a new segment, and leaves room in the sealed one.
+    let vote = HardState { term: Term(2), voted_for: None };
+    wal.append(Some(vote), &entries(2, 5..=5)).unwrap();
+    wal.sync().unwrap();
+    let [sealed, newest] = member.files(".wal").try_into().unwrap();
+    std::fs::remove_file(newest).unwrap();
+    std::fs::remove_file(&member.files(".extent")[0]).unwrap();
+    assert_refused(&member, "is missing");
+
+    // Release 0.3.0 sees no trailer.
+    let seal = std::fs::read(&sealed).unwrap().split_off(3 * PAGE_BYTES);
+    let file = RealDisk.open(&sealed, OpenMode::Write).unwrap();
+    file.write_at(&[0; PAGE_BYTES], 3 * PAGE_BYTES as u64).unwrap();
+    let (mut wal, _) = member.open().unwrap();
+    wal.append(None, &entries(1, 6..=7)).unwrap();
+    wal.sync().unwrap();
+    file.write_at(&seal, 3 * PAGE_BYTES as u64).unwrap();
+    assert_eq!(member.open().unwrap().1.entries, entries(1, 1..=7));
+}
+
+#[test]
 fn an_entry_of_about_the_size_of_a_segment_leaves_the_trailer_its_page() {
     for bytes in (11_000..21_000).step_by(700) {
         let large =
