@@ -283,6 +283,7 @@ impl<S: StateMachine> EventLoop<S> {
     /// Passes the proposals that fit into the write window to the core.
     fn propose_waiting(&mut self) {
         if self.raft.role() != RoleName::Leader {
+            // The size of those entries is not known. That of the whole log in memory bounds it.
             self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
         }
         // If the core refuses all writes, nobody should wait for that.

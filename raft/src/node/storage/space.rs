@@ -195,11 +195,12 @@ const PAUSED_CHECKS: u32 = 2;
 /// Which commands that make the state grow a leader may append now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Window {
-    /// All, because the free space is not known.
+    /// The window holds none back. The core may still refuse them.
     Unlimited,
     /// So many bytes of them may be unmeasured.
     Bytes(u64),
-    /// None. The leader has just become low on space. The followers probably are too, but they apply and measure later.
+    /// None. The leader has not measured its disk yet, or it has just become low on space. Then the followers probably are low too,
+    /// but they apply and measure later.
     Paused,
 }
 
@@ -211,6 +212,8 @@ pub(crate) struct SpaceWatch {
     options: SpaceOptions,
     completions: mpsc::UnboundedSender<Completion>,
     measuring: bool,
+    /// Whether a measurement has ended, even with an error.
+    has_measured: bool,
     ticks_left: u32,
     /// Bytes of log written since the last measurement began.
     written_bytes: u64,
@@ -238,6 +241,7 @@ impl SpaceWatch {
             options,
             completions,
             measuring: false,
+            has_measured: false,
             ticks_left: 0,
             written_bytes: 0,
             free_bytes: None,
@@ -300,7 +304,8 @@ impl SpaceWatch {
 
     pub(super) fn window(&self) -> Window {
         if self.free_bytes.is_none() {
-            return Window::Unlimited;
+            let awaits_measurement = self.options.low_bytes > 0 && !self.has_measured;
+            return if awaits_measurement { Window::Paused } else { Window::Unlimited };
         }
         let is_newly_low =
             self.is_low() && self.low_ticks < PAUSED_CHECKS.saturating_mul(self.options.check_ticks);
@@ -349,6 +354,7 @@ impl SpaceWatch {
     /// A measurement has ended. Returns its meaning, unless it failed.
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>, cleanup_bytes: u64) -> Option<Space> {
         self.measuring = false;
+        self.has_measured = true;
         let free_bytes = free_bytes?;
         self.free_bytes = Some(free_bytes);
         self.cleanup_bytes = cleanup_bytes;
@@ -436,6 +442,14 @@ mod tests {
             watch.tick();
         }
         assert_eq!(watch.window(), Window::Bytes(16 * MIB));
+    }
+
+    #[test]
+    fn writes_wait_for_the_first_measurement_but_not_for_its_success() {
+        let mut watch = SpaceWatch::having(None, 0);
+        assert_eq!(watch.window(), Window::Paused);
+        watch.measured(None, 0);
+        assert_eq!(watch.window(), Window::Unlimited);
     }
 
     #[test]
