@@ -129,7 +129,7 @@ impl Data<'_> {
             .map_err(|failure| self.read_error(failure))
     }
 
-    /// Executes a transaction exactly once. One that changes nothing is a linearizable read, without a log entry.
+    /// Executes a transaction at most once. One that changes nothing is a linearizable read, without a log entry.
     ///
     /// # Errors
     /// See [`ClientError`].
