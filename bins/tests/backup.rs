@@ -170,7 +170,9 @@ fn a_node_can_be_saved_when_the_others_are_lost() {
     let client = cluster.client(1);
     run(async { client.put("key", "value").await.unwrap() });
     run(eventually("everything is in the store", || async {
-        cluster.node_status(1).is_some_and(|node| node["checkpoint"] == node["applied"])
+        cluster
+            .node_status(1)
+            .is_some_and(|node| node["revision"] == 2 && node["checkpoint"] == node["applied"])
     }));
     for id in 1..=3 {
         cluster.kill(id);

@@ -63,6 +63,8 @@ fn a_flipped_byte_in_the_log_is_found_and_repaired() {
     let text = raftkv(&["wal", "inspect", dir.join("logs").to_str().unwrap()], "");
     assert!(stdout(&text).contains("DAMAGED") && code(&text) == 1, "{}{}", stdout(&text), stderr(&text));
 
+    // On a slow machine, a checkpoint has put the entries into the store. Only the other members should have them.
+    std::fs::remove_dir_all(dir.join("store")).unwrap();
     cluster.start(2);
     let is_complete = |node: Value| node["damaged"].is_null() && node["last"].as_u64() >= Some(41);
     run(eventually("node 2 has fetched what it lost", || async {

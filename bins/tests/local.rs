@@ -157,8 +157,12 @@ fn starts_again_after_a_member_was_removed() {
     let base = testkit::ports::free_block();
     let local = Local::start(dir.path(), base);
     let endpoints = local.endpoints();
-    let removed = with_endpoints(&endpoints, &["member", "remove", "1"]);
-    assert_eq!(code(&removed), 0, "{}", stderr(&removed));
+    // It is refused while another member still starts.
+    run(eventually("member 1 is removed", || async {
+        let removed = with_endpoints(&endpoints, &["member", "remove", "1"]);
+        assert!(code(&removed) == 0 || stderr(&removed).contains("refused: "), "{removed:?}");
+        code(&removed) == 0
+    }));
     local.line("n1 is no longer a member");
     local.stop();
 

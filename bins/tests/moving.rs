@@ -176,7 +176,9 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     expect(&second, "put k 2", 0, "");
 
     let [third, fourth] = [(); 2].map(|()| Single::started(&[&source(&first)]));
-    wait_for(&fourth, "status", "the hashes were equal");
+    for standby in [&third, &fourth] {
+        wait_for(standby, "status", "the hashes were equal");
+    }
     expect(&third, "promote", 0, "takes writes, after a pause");
     let probe = |node: &Single, path: &str| http(&node.metrics, &format!("GET {path}"), "", "").status;
     assert_eq!([&first, &third, &fourth].map(|node| probe(node, "/readyz/takes_writes")), [503, 200, 503]);

@@ -209,7 +209,8 @@ fn damage_to_different_entries_on_all_members_loses_no_write() {
         let status = cluster.raftkv(&["status"]);
         (stdout(&status) + &stderr(&status)).contains("run `raftkv recover` with all their data directories")
     }));
-    assert!(cluster.log(1).contains("`raftkv recover`"), "{}", cluster.log(1));
+    let advises = |id| cluster.log(id).contains("`raftkv recover`");
+    run(eventually("each log names the way out", || async { (1..=3).all(advises) }));
     kill_all(&mut cluster);
     let found = stdout(&raftkv(&["check", cluster.data_dir(1).to_str().unwrap()], ""));
     assert!(found.contains(".cut: it was cut off the damaged log"), "{found}");
@@ -272,7 +273,9 @@ fn status_says_so_if_no_member_has_a_state() {
     (1..=3)
         .for_each(|id| crate::common::values::restore(&cluster.data_dir(id), &[("k".to_owned(), vec![1])]));
     cluster.start_all();
-    (1..=3).for_each(|id| _ = run(cluster.client(id).get("k")).unwrap());
+    run(cluster.client(1).get("k")).unwrap();
+    let has_state = |id| cluster.node_status(id).is_some_and(|status| status["revision"] == 2);
+    run(eventually("every member has its state", || async { (1..=3).all(has_state) }));
     for id in 1..=3 {
         cluster.stop(id);
         ["store", "snapshots"]
@@ -280,6 +283,9 @@ fn status_says_so_if_no_member_has_a_state() {
             .for_each(|name| std::fs::remove_dir_all(cluster.data_dir(id).join(name)).unwrap());
     }
     (1..=3).for_each(|id| cluster.start(id));
+    // A member that still opens its files does not say that it is behind.
+    let is_behind = |id| cluster.node_status(id).is_some_and(|status| status["behind"] == true);
+    run(eventually("all lack a state", || async { (1..=3).all(is_behind) }));
     run(eventually("one leads", || async { stdout(&cluster.raftkv(&["status"])).contains(" leader ") }));
     let (status, get) = (cluster.raftkv(&["status"]), cluster.raftkv(&["get", "k", "--timeout", "1s"]));
     assert_eq!(code(&status), 1);

@@ -60,7 +60,7 @@ fn a_store_with_keys_or_history_is_refused_and_stays_as_it_is() {
     // After the advice it runs, and again after that, because it cleans up.
     assert_eq!(code(&command(&node.client, "compact 3")), 0);
     for _ in 0..2 {
-        let output = command(&node.client, &format!("{SMALL} --seconds 500ms"));
+        let output = command(&node.client, &format!("{SMALL} --seconds 2"));
         let (keys, revision) = contents(&node);
         let state = format!("the store is empty again, and compacted at revision {revision}");
         assert!(code(&output) == 0 && keys == 0 && stdout(&output).contains(&state), "{output:?}");
@@ -85,7 +85,7 @@ fn wrong_endpoints_and_options_are_refused_before_any_write() {
     let line = format!("--endpoints {} {SMALL} --raftkv x", one.client);
     let output = raftkv(&Vec::from_iter(line.split(' ')), "");
     assert!(stderr(&output).contains("--endpoints is ignored, because --raftkv"), "{output:?}");
-    let output = command(&one.client, &format!("{SMALL} --keys 5 --seconds 1"));
+    let output = command(&one.client, &format!("{SMALL} --keys 5 --seconds 2"));
     assert!(code(&output) == 0 && stderr(&output).contains("is ignored, because --keys"), "{output:?}");
     assert_eq!([contents(&one), contents(&other)], [(0, 1), (0, 1)]);
 }
@@ -174,7 +174,9 @@ fn a_run_uses_tls_needs_root_and_outlasts_its_token() {
     expect_refusal(&endpoint, &format!("{tls} --user writer:pw"), "cannot check the right to compact");
     assert!(http(&node.metrics, "GET /metrics", "", "").body.contains("\netcd_mvcc_put_total 0\n"));
 
-    let output = command(&endpoint, &format!("{SMALL} {tls} --user root:pw --seconds 2.5 --json"));
+    // The watches have opened before a compaction passes their first revision.
+    let small = SMALL.replace("200ms", "1s");
+    let output = command(&endpoint, &format!("{small} {tls} --user root:pw --seconds 2.5 --json"));
     assert_eq!(code(&output), 0, "{output:?}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let figures = &report["raftkv"];

@@ -82,7 +82,10 @@ fn full_disks_take_writes_again_when_most_of_each_file_is_compacted() {
     let revision = put_noise(&cluster, LARGE, || {});
     assert!(used_bytes(&cluster, 1) > LARGE * 8 / 10);
     delete_and_expect(&cluster, "b/", revision, LARGE * 6 / 10);
-    run(cluster.client(3).put("x", "v")).unwrap();
+    let client = cluster.client(3);
+    run(eventually("the members have measured the free space", || async {
+        client.put("x", "v").await.inspect_err(|error| assert!(no_space(error), "{error}")).is_ok()
+    }));
     assert!((1..=3).all(|id| cluster.ended(id).is_none()), "no node has stopped\n{}", cluster.logs());
 }
 

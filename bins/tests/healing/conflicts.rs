@@ -69,6 +69,18 @@ fn the_states_show_a_second_leader_of_a_term_if_the_outline_of_the_history_is_lo
 }
 
 fn elect_a_second_leader_of_a_term(has_outline: bool) {
+    assert!((0..5).any(|_| try_a_second_leader(has_outline)), "the two sides never had the same term");
+}
+
+fn newest_term(pods: &Pods) -> u64 {
+    pods.wait("a member tells its term", || {
+        let status: Value = serde_json::from_slice(&pods.raftkv(&["status", "--json"]).stdout).ok()?;
+        status["nodes"].as_array()?.iter().filter_map(|node| node["term"].as_u64()).max()
+    })
+}
+
+/// Returns false if a split vote has given the two sides different terms.
+fn try_a_second_leader(has_outline: bool) -> bool {
     let mut pods = Pods::started(&["--self-healing"]);
     pods.put("both");
     pods.wait("m2 leads", || {
@@ -82,6 +94,7 @@ fn elect_a_second_leader_of_a_term(has_outline: bool) {
     pods.processes[2] = None;
     pods.start(1, &[]);
     pods.put("lost");
+    let term = newest_term(&pods);
     if !has_outline {
         // A checkpoint comes within 5 s. Without it, the member would outline the entries again as it applies them.
         run(sleep_ms(8_000));
@@ -96,6 +109,9 @@ fn elect_a_second_leader_of_a_term(has_outline: bool) {
     std::fs::rename(old, pods.volume(1)).unwrap();
     (1..3).for_each(|pod| pods.start(pod, &[]));
     (0..20).for_each(|number| pods.put(&format!("later{number}")));
+    if newest_term(&pods) != term {
+        return false;
+    }
 
     pods.expect_hold(0, "put back to an earlier state");
     pods.expect_hold(0, "put back to an earlier state");
@@ -106,6 +122,7 @@ fn elect_a_second_leader_of_a_term(has_outline: bool) {
     (0..3).for_each(|pod| pods.start(pod, &[]));
     pods.wait_for_voters(3, &[]);
     pods.expect_key("lost");
+    true
 }
 
 #[test]

@@ -33,8 +33,13 @@ fn two_empty_members_are_named_with_the_next_step_and_form_no_cluster_from_a_sho
     (0..2).for_each(|pod| pods.wipe(pod));
     let since = [0, 1].map(|pod| pods.log(pod).len());
     (0..2).for_each(|pod| pods.start(pod, &[]));
-    let status = pods.status_with("has lost its data");
-    assert!(code(&status) == 1 && stdout(&status).contains("`raftkv recover`"), "{status:?}");
+    // The advice comes only when the leader has stepped down.
+    let status = pods.wait("status names the cause and the next step", || {
+        let status = pods.raftkv(&["status"]);
+        let text = stdout(&status);
+        (text.contains("has lost its data") && text.contains("`raftkv recover`")).then_some(status)
+    });
+    assert_eq!(code(&status), 1, "{status:?}");
     pods.expect_concerns(2, "empty_member", 2);
     (0..2).for_each(|pod| pods.wait_for_line(pod, since[pod], "the cluster exists"));
 
@@ -93,7 +98,8 @@ fn files_that_were_set_aside_are_named_until_they_are_deleted() {
 
 #[test]
 fn a_member_that_is_added_by_hand_is_not_taken_for_silent_when_it_arrives() {
-    let mut pods = Pods::started(&["--self-healing"]);
+    // A newcomer has two election timeouts to start, which are 600 ticks.
+    let mut pods = Pods::started(&["--self-healing", "--election-timeout=3000"]);
     let add = format!(r#"{{"peerURLs": ["{}"], "isLearner": true}}"#, pods.peer_url(3));
     pods.wait("it is added", || {
         (http(&pods.endpoints()[0], "POST /v3/cluster/member/add", "", &add).status == 200).then_some(())
@@ -104,7 +110,7 @@ fn a_member_that_is_added_by_hand_is_not_taken_for_silent_when_it_arrives() {
     };
     pods.wait("it has long been silent", || {
         silent_ticks(serde_json::from_slice(&pods.raftkv(&["status", "--json"]).stdout).ok()?)
-            .filter(|ticks| *ticks > 300)
+            .filter(|ticks| *ticks > 700)
     });
     // Only its own list names it.
     let list: String = (0..4).map(|pod| format!("m{pod}={}\n", pods.peer_url(pod))).collect();

@@ -46,8 +46,11 @@ fn of_two_clusters_status_shows_the_larger_and_leaves_a_tie_to_a_person() {
 fn each_empty_member_has_a_row() {
     let mut pods = Pods::started(&["--self-healing"]);
     (0..2).for_each(|pod| pods.wipe(pod));
+    let since = [0, 1].map(|pod| pods.log(pod).len());
     (0..2).for_each(|pod| pods.start(pod, &[]));
-    pods.wait("both wait", || (0..2).all(|pod| pods.log(pod).contains("the cluster exists")).then_some(()));
+    pods.wait("both wait", || {
+        (0..2).all(|pod| pods.log(pod)[since[pod]..].contains("the cluster exists")).then_some(())
+    });
     for order in [[0, 1, 2], [2, 1, 0]].repeat(4) {
         let text = pods.status_at(&order);
         assert_eq!((text.matches(" starting ").count(), text.matches(" m2 ").count()), (2, 1), "{text}");
