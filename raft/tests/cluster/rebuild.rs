@@ -31,6 +31,11 @@ fn snapshots(cluster: &Cluster, id: NodeId) -> PathBuf {
     cluster.dir.path().join(id.to_string()).join("snapshots")
 }
 
+fn newest_snapshot(cluster: &Cluster, id: NodeId) -> PathBuf {
+    let paths = std::fs::read_dir(snapshots(cluster, id)).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension() == Some("snap".as_ref())).max().unwrap()
+}
+
 fn lose_state(cluster: &mut Cluster, id: NodeId) {
     cluster.stores.insert(id, Arc::default());
 }
@@ -95,7 +100,7 @@ async fn a_node_with_a_damaged_snapshot_asks_another_member() {
     let mut cluster = with_short_logs(3).await;
     let lost = NodeId(3);
     lose_state(&mut cluster, lost);
-    let file = std::fs::read_dir(snapshots(&cluster, lost)).unwrap().next().unwrap().unwrap().path();
+    let file = newest_snapshot(&cluster, lost);
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -110,7 +115,7 @@ async fn a_single_member_keeps_its_damaged_snapshot_and_stops() {
     let mut cluster = with_short_logs(1).await;
     let id = NodeId(1);
     lose_state(&mut cluster, id);
-    let file = std::fs::read_dir(snapshots(&cluster, id)).unwrap().next().unwrap().unwrap().path();
+    let file = newest_snapshot(&cluster, id);
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;

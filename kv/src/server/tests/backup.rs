@@ -167,8 +167,10 @@ fn a_restored_node_can_crash_during_its_first_start() {
         let (path, before, ..) = saved(&net, old.path()).await;
         let dir = new.path().join("n1");
         backup::restore(&disk(), &path, &dir, 0).unwrap();
-        let restored = std::fs::read_dir(raft::snapshot::restore_dir(&dir)).unwrap().next().unwrap().unwrap();
-        let (name, bytes) = (restored.path(), std::fs::read(restored.path()).unwrap());
+        let mut paths =
+            std::fs::read_dir(raft::snapshot::restore_dir(&dir)).unwrap().map(|it| it.unwrap().path());
+        let name = paths.find(|path| path.extension() == Some("snap".as_ref())).unwrap();
+        let bytes = std::fs::read(&name).unwrap();
         let net = testkit::in_memory::net();
         let node = Node::start(setup(new.path(), 1, 1), environment(&net)).await.unwrap();
         self::client(&net, &["client1"]).get("x").await.unwrap();
