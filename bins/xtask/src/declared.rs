@@ -15,6 +15,8 @@ pub(crate) struct Declared {
     pub(crate) file: String,
     pub(crate) function: String,
     pub(crate) ignored_until: Option<Tier>,
+    /// Whether its file has a loop whose size depends on the tier.
+    pub(crate) has_sizes: bool,
 }
 
 pub(crate) fn all() -> Result<Vec<Declared>> {
@@ -25,12 +27,16 @@ pub(crate) fn all() -> Result<Vec<Declared>> {
             continue;
         }
         let package = path.ancestors().find(|dir| dir.join("Cargo.toml").exists()).ok_or("no package")?;
-        for (function, ignored_until) in functions(&std::fs::read_to_string(&path)?) {
+        let text = std::fs::read_to_string(&path)?;
+        // In two parts, so that this file does not match.
+        let has_sizes = text.contains(concat!("testkit::", "cases("));
+        for (function, ignored_until) in functions(&text) {
             tests.push(Declared {
                 package: package.to_owned(),
                 file: file.to_owned(),
                 function: function.to_owned(),
                 ignored_until,
+                has_sizes,
             });
         }
     }

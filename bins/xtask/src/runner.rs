@@ -34,6 +34,8 @@ pub(crate) struct Test {
     pub(crate) name: String,
     /// The tier in its `#[ignore]`, if it has one.
     ignored_until: Option<Tier>,
+    /// Whether it may have more cases in a higher tier.
+    has_sizes: bool,
 }
 
 impl Suite {
@@ -65,8 +67,8 @@ impl Suite {
         // The step `test` runs these in each tier.
         tests.retain(|test| !test.is_short_simulation());
         if tier == Tier::Ci && filters.is_empty() {
-            // The step `test` runs these too, and they have only one size. The full tier times each of them.
-            tests.retain(|test| !(self.runs(test, Tier::Quick) && test.is_unit_test()));
+            // The step `test` runs the quick tests. Only the full tier repeats those of one size, to time them.
+            tests.retain(|test| test.has_sizes || !self.runs(test, Tier::Quick));
         }
         tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.id().contains(filter)));
         if tests.is_empty() {
@@ -89,8 +91,7 @@ impl Suite {
 
 /// Builds the targets that these arguments of `cargo test` select, and lists all their tests.
 fn list(targets: &str) -> Result<Vec<Test>> {
-    let mut slow = declared::all()?;
-    slow.retain(|declared| declared.ignored_until.is_some());
+    let declared = declared::all()?;
     let mut executables = cargo::build_tests(targets)?;
     executables.retain(|artifact| artifact.has_tests);
     executables.sort();
@@ -100,14 +101,21 @@ fn list(targets: &str) -> Result<Vec<Test>> {
         let ignored = program(&executable.file).args(["--list", "--ignored"]).read()?;
         for line in all.lines() {
             let Some(name) = line.strip_suffix(": test") else { continue };
-            let mut test =
-                Test { executable: executable.clone(), name: name.to_owned(), ignored_until: None };
+            let mut test = Test {
+                executable: executable.clone(),
+                name: name.to_owned(),
+                ignored_until: None,
+                has_sizes: false,
+            };
+            let function = test.function();
+            let namesakes: Vec<_> = declared
+                .iter()
+                .filter(|it| it.function == function && it.package == executable.package)
+                .collect();
+            test.has_sizes = namesakes.iter().any(|it| it.has_sizes);
             // The executable says that a test is ignored, but only the source says for which tier.
             if ignored.lines().any(|ignored| ignored == line) {
-                let namesakes = slow
-                    .iter()
-                    .filter(|it| it.package == executable.package && it.function == test.function());
-                test.ignored_until = namesakes.filter_map(|it| it.ignored_until).min();
+                test.ignored_until = namesakes.iter().filter_map(|it| it.ignored_until).min();
             }
             tests.push(test);
         }
@@ -128,10 +136,6 @@ impl Test {
     /// The short simulated runs, and the test that starts them. They have only one size, which the step `test` runs.
     fn is_short_simulation(&self) -> bool {
         self.executable.target == "simulate" && self.ignored_until.is_none()
-    }
-
-    fn is_unit_test(&self) -> bool {
-        ["lib", "bin"].contains(&self.executable.kind.as_str())
     }
 
     /// Whether the simulator's `test!` or `upgrade_test!` has made this test.
