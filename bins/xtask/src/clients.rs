@@ -83,7 +83,7 @@ pub(crate) fn takeover(arguments: &[String]) -> Result {
                 raftkv = root().join("target/release/raftkv");
             }
             runs.extend(
-                ["-migrate", "-setup=systemd -users", "-megabytes=1000 -cuts=10 -burst=32"]
+                ["-migrate", "-setup=systemd -users", "-megabytes=1000 -cuts=10 -write-gap=5ms -burst=32"]
                     .map(|flags| (&new, flags)),
             );
         }

@@ -115,7 +115,7 @@ func startLoad(machines []*machine, api *apiServer) *load {
 		promised: map[string]time.Time{}, ended: map[string]time.Time{}, lastWrite: time.Now()}
 	l.watcher = connect("root", all...)
 	go l.watch(must(l.watcher.Get(context.Background(), "none")).Header.Revision + 1)
-	l.repeat(5*time.Millisecond, l.write)
+	l.repeat(*writeGap, l.write)
 	for holder := range 4 {
 		l.repeat(100*time.Millisecond, func(number int) { l.holdLease(fmt.Sprint("app/lease/", holder, "/", number), number%4) })
 	}

@@ -23,7 +23,8 @@ var (
 	setup    = flag.String("setup", "kubeadm", "the section of the page: systemd or kubeadm")
 	hasUsers = flag.Bool("users", false, "enable authentication")
 	megabyte = flag.Int("megabytes", 10, "the size of the data")
-	cuts     = flag.Int("cuts", 3, "how often to cut there and back; a member is killed during the second and the third")
+	cuts     = flag.Int("cuts", 2, "how often to cut there and back; in the second round, a leader is killed during each switch")
+	writeGap = flag.Duration("write-gap", 20*time.Millisecond, "the time between two puts, which limits the precision of the pauses")
 	migrates = flag.Bool("migrate", false, "test `raftkv migrate` instead of the cut")
 	burst    = flag.Int("burst", 0, "afterwards, so many clients write at full speed, and the rate of the way back is measured")
 )
@@ -104,7 +105,7 @@ func testCuts(page page) {
 	pauses := map[string][]time.Duration{}
 	for round := 1; round <= *cuts; round++ {
 		for _, command := range []string{"cut", "cut back"} {
-			victim := map[string]string{"2 cut": "raftkv", "3 cut back": "etcd"}[fmt.Sprint(round, " ", command)]
+			victim := map[string]string{"2 cut": "raftkv", "2 cut back": "etcd"}[fmt.Sprint(round, " ", command)]
 			pause := load.longestPause(func() { switchSides(operator, machines, command, victim) })
 			fmt.Printf("round %d, %s: the writer waited at most %d ms\n", round, command, pause.Milliseconds())
 			if victim == "" {
