@@ -5,7 +5,7 @@ use crate::program::{Exits, json_lines, sim};
 /// The number of runs in memory. The costlier kinds have a part of it.
 fn seeds() -> u64 {
     let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
-    if text.is_empty() { 50 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
+    if text.is_empty() { 30 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
 }
 
 /// All runs must pass. Returns their summary.
@@ -40,7 +40,7 @@ fn sweep_and_grade_explanations(seeds: &str) {
 fn harsh_seeds() {
     let seeds = seeds();
     sweep(&format!("--seeds 0..{seeds} --harsh --store memory"));
-    sweep(&format!("--seeds {}..{} --harsh", 2 * seeds, 2 * seeds + seeds.div_ceil(4)));
+    sweep(&format!("--seeds 100..{} --harsh", 100 + seeds.div_ceil(4)));
 }
 
 #[test]
@@ -64,12 +64,12 @@ fn other_modes() {
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
-    sweep("--seeds 25..200");
-    sweep_and_grade_explanations("50..200");
+    sweep("--seeds 15..200");
+    sweep_and_grade_explanations("30..200");
     sweep("--seeds 210..225 --leases safe --store memory");
-    sweep("--seeds 50..100 --harsh --store memory");
-    sweep("--seeds 113..200 --harsh");
-    sweep("--seeds 25..150 --operator --store memory");
+    sweep("--seeds 30..100 --harsh --store memory");
+    sweep("--seeds 108..200 --harsh");
+    sweep("--seeds 15..150 --operator --store memory");
     repeat_in_two_processes("102..112");
 }
 
