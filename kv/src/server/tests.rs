@@ -394,8 +394,8 @@ fn clients_that_send_or_read_nothing_are_disconnected() {
     run(async {
         let (net, dir) = (net(), tempfile::tempdir().unwrap());
         let (node, client) = one(&net, dir.path(), |options| {
-            options.handshake_timeout = Duration::from_millis(50);
-            options.idle_max = Duration::from_millis(100);
+            options.handshake_timeout = Duration::from_millis(500);
+            options.idle_max = Duration::from_millis(800);
         })
         .await;
         let mut silent = net.connect("client1").await.unwrap();

@@ -33,8 +33,8 @@ async fn diverge(cluster: &mut Cluster, who_leads: bool) -> NodeId {
             cluster.propose(&item).await;
         }
     }
-    cluster.stores[&wrong].wrong_item_at.store(0, Ordering::SeqCst);
     let reason = cluster.stopped(wrong).await;
+    cluster.stores[&wrong].wrong_item_at.store(0, Ordering::SeqCst);
     assert!(reason.contains(&format!("first at entry {first};")), "{reason}");
     assert_eq!(cluster.stores[&wrong].condemned.lock().unwrap().len(), 1);
     wrong

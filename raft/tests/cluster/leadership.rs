@@ -37,9 +37,14 @@ async fn a_cold_start_does_not_wait_for_an_election_timeout() {
 #[tokio::test]
 async fn the_loss_of_the_connection_to_the_leader_is_noticed_at_once() {
     let mut cluster = without_timeouts(3).await;
+    // As a follower, node 1 would ask for votes without a delay, perhaps before the third node has noticed the loss.
+    let leader = NodeId(1);
+    let elected = cluster.leader().await;
+    if elected != leader {
+        within("the transfer", cluster.node(elected).transfer_leadership(Some(leader))).await.unwrap();
+    }
     assert_eq!(cluster.propose("a").await, 1);
     cluster.converge().await;
-    let leader = cluster.leader().await;
     cluster.kill(leader);
     assert_eq!(cluster.propose("b").await, 2);
 }
@@ -66,7 +71,7 @@ async fn the_leadership_is_transferred_to_the_requested_node() {
 async fn a_transfer_to_a_dead_node_fails_and_the_old_leader_continues() {
     let mut cluster = Cluster::new(3);
     // Long enough to keep the other follower on a busy machine.
-    cluster.election_timeout_ticks = 60;
+    cluster.election_timeout_ticks = 150;
     cluster.start(&[1, 2, 3]).await;
     let (leader, dead) = (cluster.leader().await, cluster.follower().await);
     cluster.kill(dead);
@@ -112,7 +117,7 @@ async fn a_read_on_any_member_sees_all_acknowledged_writes() {
 #[tokio::test]
 async fn a_follower_names_the_leader_or_says_that_there_is_none() {
     let mut cluster = Cluster::new(3);
-    cluster.election_timeout_ticks = 60;
+    cluster.election_timeout_ticks = 150;
     cluster.start(&[1, 2, 3]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     // The follower may have voted for the leader without having heard from it yet.

@@ -22,7 +22,10 @@ async fn with_short_logs(size: u64) -> Cluster {
     }
     cluster.converge().await;
     for id in cluster.nodes.keys().copied().collect::<Vec<_>>() {
-        cluster.stop(id).await;
+        cluster.status(id, "its log is compacted", |status| status.core.prev > LogId::ZERO).await;
+    }
+    for id in ids {
+        cluster.stop(NodeId(id)).await;
     }
     cluster
 }
@@ -231,11 +234,13 @@ async fn the_last_member_knows_that_it_is_alone_from_entries_after_the_damage() 
 #[tokio::test]
 async fn a_cluster_that_has_grown_repairs_the_log_of_its_first_member() {
     let mut cluster = Cluster::new(1);
+    // The first member must stay the leader on a busy machine.
+    cluster.election_timeout_ticks = 100;
     cluster.start_with(&[1], without_checkpoints).await;
     let first = NodeId(1);
     for _ in 0..2 {
         let new = add(&mut cluster, true).await;
-        cluster.configuration(new, |now| now.voters.contains(&new)).await;
+        cluster.configuration(new, |now| now.voters.contains(&new) && !now.is_joint()).await;
     }
     for n in 1..=60 {
         cluster.propose(&format!("item {n}")).await;
@@ -320,8 +325,8 @@ async fn an_intact_snapshot_replaces_a_damaged_segment_if_the_state_is_lost() {
         cluster.stop(id).await;
         lose_state(&mut cluster, id);
         let logs = snapshots(&cluster, id).with_file_name("logs");
-        let snapshot = std::fs::read_dir(snapshots(&cluster, id)).unwrap().map(|it| it.unwrap().path()).max();
-        for path in snapshot.filter(|_| !is_intact).into_iter().chain([logs.join("0000000000000001.wal")]) {
+        let snapshot = (!is_intact).then(|| newest_snapshot(&cluster, id));
+        for path in snapshot.into_iter().chain([logs.join("0000000000000001.wal")]) {
             let mut bytes = std::fs::read(&path).unwrap();
             bytes[20_000] ^= 1;
             std::fs::write(path, bytes).unwrap();

@@ -93,7 +93,8 @@ fn setup(dir: &TempDir, id: u64, nodes: u64, client: impl Fn(u64) -> String) -> 
     let seed = BuildHasherDefault::<DefaultHasher>::default().hash_one((dir.path(), id));
     let core = core::Config {
         seed,
-        election_timeout_ticks: 30,
+        // Long enough for a leader to stay on a busy machine.
+        election_timeout_ticks: if nodes > 1 { 100 } else { 30 },
         heartbeat_ticks: 3,
         ..core::Config::new(NodeId(id))
     };

@@ -136,9 +136,9 @@ fn a_place_that_a_crashed_member_has_left_is_given_up_with_the_next_request() {
         let left = pb::PutRequest { key: "l/b".into(), lease: other, ..Default::default() };
         kv.put(left).await.unwrap();
         let pause = Duration::from_millis(100);
-        assert!(clock::timeout(&RealClock, pause, client.lock(request(other))).await.is_err());
         let mut is_left = true;
         for _ in 0..50 {
+            assert!(clock::timeout(&RealClock, pause, client.lock(request(other))).await.is_err());
             clock::sleep(&RealClock, pause).await;
             let place = pb::RangeRequest { key: "l/b".into(), ..Default::default() };
             is_left = kv.range(place).await.unwrap().into_inner().count > 0;

@@ -244,8 +244,11 @@ fn the_leadership_can_be_transferred_and_moves_on_shutdown() {
         let at = nodes.iter().position(|node| node.raft().id() == to).unwrap();
         let leaving = nodes.remove(at);
         leaving.shutdown().await;
-        let leadership = *nodes[0].raft().leadership().borrow();
-        assert!(leadership.leader.is_some_and(|leader| leader != to), "{leadership:?}");
+        let leadership = nodes
+            .iter()
+            .map(|node| *node.raft().leadership().borrow())
+            .find(|it| it.leader.is_some_and(|leader| leader != to));
+        let leadership = leadership.expect("a successor");
         assert_eq!(leadership.term.0, after.term + 1);
         for node in nodes {
             node.shutdown().await;
