@@ -16,7 +16,7 @@ pub(crate) struct Declared {
     pub(crate) function: String,
     pub(crate) ignored_until: Option<Tier>,
     /// Whether its file has a loop whose size depends on the tier.
-    pub(crate) has_sizes: bool,
+    pub(crate) scales_with_tier: bool,
 }
 
 pub(crate) fn all() -> Result<Vec<Declared>> {
@@ -29,14 +29,14 @@ pub(crate) fn all() -> Result<Vec<Declared>> {
         let package = path.ancestors().find(|dir| dir.join("Cargo.toml").exists()).ok_or("no package")?;
         let text = std::fs::read_to_string(&path)?;
         // In two parts, so that this file does not match.
-        let has_sizes = text.contains(concat!("testkit::", "cases("));
+        let scales_with_tier = text.contains(concat!("testkit::", "cases("));
         for (function, ignored_until) in functions(&text) {
             tests.push(Declared {
                 package: package.to_owned(),
                 file: file.to_owned(),
                 function: function.to_owned(),
                 ignored_until,
-                has_sizes,
+                scales_with_tier,
             });
         }
     }

@@ -93,7 +93,7 @@ static TASKS: &[Task] = &[
     suite(
         "units",
         &suites::DEFAULT,
-        "[FILTER..]: the targets of `cargo test`, with more cases and their slow tests",
+        "[FILTER..]: the slow tests in the targets of `cargo test`, and their loops with more cases",
     ),
     suite("processes", &suites::PROCESSES, "[FILTER..]: the program, as real processes"),
     suite("upgrade", &suites::UPGRADE, "[FILTER..]: rolling upgrades from the newest release"),

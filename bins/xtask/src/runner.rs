@@ -35,7 +35,7 @@ pub(crate) struct Test {
     /// The tier in its `#[ignore]`, if it has one.
     ignored_until: Option<Tier>,
     /// Whether it may have more cases in a higher tier.
-    has_sizes: bool,
+    scales_with_tier: bool,
 }
 
 impl Suite {
@@ -67,8 +67,8 @@ impl Suite {
         // The step `test` runs these in each tier.
         tests.retain(|test| !test.is_short_simulation());
         if tier == Tier::Ci && filters.is_empty() {
-            // The step `test` runs the quick tests. Only the full tier repeats those of one size, to time them.
-            tests.retain(|test| test.has_sizes || !self.runs(test, Tier::Quick));
+            // The step `test` runs the quick tests. Only the full tier repeats all of them, to time them.
+            tests.retain(|test| test.scales_with_tier || !self.runs(test, Tier::Quick));
         }
         tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.id().contains(filter)));
         if tests.is_empty() {
@@ -105,14 +105,14 @@ fn list(targets: &str) -> Result<Vec<Test>> {
                 executable: executable.clone(),
                 name: name.to_owned(),
                 ignored_until: None,
-                has_sizes: false,
+                scales_with_tier: false,
             };
             let function = test.function();
             let namesakes: Vec<_> = declared
                 .iter()
                 .filter(|it| it.function == function && it.package == executable.package)
                 .collect();
-            test.has_sizes = namesakes.iter().any(|it| it.has_sizes);
+            test.scales_with_tier = namesakes.iter().any(|it| it.scales_with_tier);
             // The executable says that a test is ignored, but only the source says for which tier.
             if ignored.lines().any(|ignored| ignored == line) {
                 test.ignored_until = namesakes.iter().filter_map(|it| it.ignored_until).min();

@@ -64,7 +64,7 @@ mod tests {
             file: file.into(),
             function: "opens".into(),
             ignored_until: None,
-            has_sizes: false,
+            scales_with_tier: false,
         };
         let running = Running::from([(("kv".into(), "opens".into()), ["store a::opens".into()].into())]);
         assert!(never_run(&[declare("a.rs")], &running).is_empty());

@@ -61,6 +61,7 @@ fn other_modes() {
     sweep("--seeds 241..243 --nodes 9 --store memory");
 }
 
+/// Continues each sweep where it ends with the default of [`seeds`].
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
