@@ -16,6 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc/codes"
 )
 
 var areUsersEnabled bool
@@ -198,7 +199,7 @@ func (l *load) watch(next int64) {
 		if err := response.Err(); areUsersEnabled && errors.Is(err, rpctypes.ErrLeaderChanged) {
 			// Its login has met an election of etcd, after a restart or a kill.
 			l.watch(next)
-		} else if err != nil && !l.hasMoved.Load() && isFromStoppingEtcd(err) {
+		} else if err != nil && !l.hasMoved.Load() && isFromRestartingEtcd(err) {
 			l.watch(next)
 		} else if err != nil {
 			fail("the watch has ended before revision %d: %v", next, err)
@@ -220,11 +221,14 @@ func (l *load) watch(next int64) {
 	}
 }
 
-// isFromStoppingEtcd recognises the two answers that etcd can give to a new call after SIGTERM. A login gets "server stopped".
-// With TLS, etcd also stops its gRPC server before the HTTP server around it, which then sends an empty response.
-// Go's client ends a watch at either one.
-func isFromStoppingEtcd(err error) bool {
-	return errors.Is(err, rpctypes.ErrStopped) || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
+// isFromRestartingEtcd recognises what etcd can answer to a new call while one of its members restarts. Go's client ends a watch at these:
+//
+//   - A login is unavailable: the server has stopped, or the read for it was lost when the leader changed.
+//   - With TLS, etcd stops its gRPC server before the HTTP server around it, which then sends an empty response.
+func isFromRestartingEtcd(err error) bool {
+	var answer rpctypes.EtcdError
+	isUnavailable := errors.As(err, &answer) && answer.Code() == codes.Unavailable
+	return isUnavailable || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
 }
 
 // renewLogins gives the clients new tokens while some member still knows their old ones. etcd forgets its tokens in a restart, and
