@@ -114,7 +114,12 @@ fn a_new_leader_keeps_the_remaining_time_and_every_renewal() {
         client.operate(leased("k", lease)).await.unwrap();
         clock.jump(2 * TTL);
         let checkpoint_ms = |node: &Node| node.reader().leases().stored().get(&lease)?.checkpoint_ms;
-        while !nodes.iter().all(|node| checkpoint_ms(node).is_some_and(|at| at < 3_000_000)) {
+        // The checkpoint can be from before the jump. Only a later entry tells the others that the time has passed.
+        let has_jumped = |node: &Node| node.reader().cluster_time_ms() >= 1_200_000;
+        while !nodes
+            .iter()
+            .all(|node| has_jumped(node) && checkpoint_ms(node).is_some_and(|at| at < 3_000_000))
+        {
             pause().await;
         }
         client.transfer_leader(None).await.unwrap();
