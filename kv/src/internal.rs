@@ -3,7 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
+pub use kv_client::internal::{cluster_health, health};
+
 use crate::auth::Auth;
+pub use crate::server::service::health::{health_reports, own_health};
 use crate::store::MemoryDisk;
 
 /// Gives the users that were imported from etcd the revision that they have there.

@@ -4,7 +4,8 @@ use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
 pub use crate::history::damaged_outlines;
-pub use crate::node::handle::spare_space;
+pub use crate::node::disk_health::DiskHealth;
+pub use crate::node::handle::{disk_health, set_unfit_to_lead, spare_space};
 pub use crate::node::start::owner::is_of_another_cluster;
 pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};
 

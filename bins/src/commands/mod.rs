@@ -6,6 +6,7 @@ pub(crate) mod check;
 pub(crate) mod condition;
 pub(crate) mod conflict;
 pub(crate) mod diagnosis;
+mod health;
 pub(crate) mod keys;
 pub(crate) mod lease;
 pub(crate) mod local;

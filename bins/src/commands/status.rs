@@ -4,9 +4,10 @@ use std::process::ExitCode;
 
 use etcd::proto::raftkvpb::Concern;
 use kv::client::{ClientError, ClientReason};
-use kv::dry_run::QuorumState;
+use kv::internal::cluster_health::{ClusterHealth, Tolerance, blank_reports};
+use kv::internal::health::{Ability, Obstacle};
 use kv::wire::{NodeReport, PeerReport};
-use raft::core::{Configuration, NodeId, RoleName, Space};
+use raft::core::{NodeId, RoleName, Space};
 use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
@@ -17,7 +18,7 @@ use crate::commands::diagnosis::{no_leader, nobody_answers};
 use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
-use crate::commands::{switch, yes_if, zones};
+use crate::commands::{health, switch, yes_if, zones};
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
@@ -32,6 +33,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     }
     let releases = upgrade::releases(answers, global).await?;
     let conditions = condition::conditions(answers, global).await?;
+    let health = cluster_health(answers, &conditions, global).await;
     let cluster = releases.values().map(|release| release.cluster_id).find(|id| *id != 0);
     let names = Names::of_members(members, cluster);
     let answering: Vec<_> =
@@ -39,14 +41,14 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let following = switch::report(&answering, false, global).await.map(|(report, _)| report).ok();
     let following = following.filter(|report| !report.summary.is_empty());
     if global.json {
-        let mut all = json(answers, &releases, &conditions, &names);
+        let mut all = json(answers, &releases, &conditions, &health, &names);
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
         all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
         all["other_clusters"] = others.iter().map(Side::json).collect();
         all["following"] = following.as_ref().map(switch::json).into();
         print_json(&all)?;
     } else {
-        print(table(answers, &releases, &conditions, &names).trim_end().as_bytes())?;
+        print(table(answers, &releases, &conditions, &health, &names).trim_end().as_bytes())?;
         survey.remarks().try_for_each(|line| print(line.as_bytes()))?;
         let mut lines =
             following.iter().flat_map(|report| std::iter::once(&report.summary).chain(&report.problems));
@@ -59,9 +61,32 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
     let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
     let reaches_source = following.is_none_or(|report| report.problems.is_empty());
-    Ok(yes_if(
-        reaches_source && has_leader && all_answer && is_one_cluster && !condition::has_damage(&conditions),
-    ))
+    let has_problem =
+        condition::has_damage(&conditions) || health.members.values().any(|it| !it.can(Ability::Store));
+    Ok(yes_if(reaches_source && has_leader && all_answer && is_one_cluster && !has_problem))
+}
+
+/// The health of the members that answer both the leader and this command. Empty without a leader.
+async fn cluster_health(answers: &[Answer], conditions: &Conditions, global: &GlobalArgs) -> ClusterHealth {
+    let Some(leader) = leader(answers) else { return ClusterHealth::default() };
+    let answer_of =
+        |member: u64| answers.iter().find(|it| it.report.as_ref().is_ok_and(|it| it.id == member));
+    let collected = match answer_of(leader.id) {
+        Some(answer) => health::reports(&answer.endpoint, global).await,
+        None => None,
+    };
+    let mut health = ClusterHealth::of(Some(leader), collected.unwrap_or_else(|| blank_reports(leader)));
+    // The leader still counts a member that has just crashed.
+    let is_missed =
+        |member: u64| answer_of(member).is_none() && answers.iter().any(|it| it.id == Some(member));
+    health.members.retain(|member, _| !is_missed(member.0));
+    // A member of 0.3.0 reports no obstacles, but its status and its condition show these two.
+    for (member, health) in &mut health.members {
+        health.add_if(condition::is_behind(conditions, member.0), Obstacle::StateBehind);
+        let status = answer_of(member.0).and_then(|answer| answer.report.as_ref().ok());
+        health.add_if(status.is_some_and(|status| status.damaged.is_some()), Obstacle::LogDamaged);
+    }
+    health
 }
 
 /// The node's Raft role, or for a follower that does not vote, its role in the configuration.
@@ -80,7 +105,13 @@ fn role(report: &NodeReport) -> &'static str {
     report.role.name()
 }
 
-fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names: &Names) -> Value {
+fn json(
+    answers: &[Answer],
+    releases: &Releases,
+    conditions: &Conditions,
+    health: &ClusterHealth,
+    names: &Names,
+) -> Value {
     let ids = |ids: &[u64]| ids.iter().copied().map(json_id).collect::<Value>();
     let peer = |p: &PeerReport| json!({ "id": json_id(p.id), "matched": p.matched, "next": p.next, "silent_ticks": p.silent_ticks, "answers": p.answers, "space": space(p.space) });
     let concern = |it: &Concern| json!({ "kind": it.kind, "text": it.text });
@@ -132,15 +163,26 @@ fn json(answers: &[Answer], releases: &Releases, conditions: &Conditions, names:
             "peers": r.peers.iter().map(peer).collect::<Value>(),
         }),
     };
+    let with_health = |answer: &Answer| {
+        let mut json = names.add_to(node(answer), id(answer));
+        json["obstacles"] = health.members.get(&id(answer)).map(|it| it.names().collect::<Value>()).into();
+        json
+    };
     json!({
         "leader": leader(answers).map(|r| json_id(r.id)),
-        "may_fail": quorum(answers, conditions).and_then(|quorum| quorum.may_fail()),
-        "zones": quorum(answers, conditions).map(|quorum| zones::json(&quorum, conditions)),
-        "nodes": answers.iter().map(|answer| names.add_to(node(answer), id(answer))).collect::<Value>(),
+        "may_fail": tolerance(answers, health).and_then(|tolerance| tolerance.may_fail()),
+        "zones": tolerance(answers, health).map(|tolerance| zones::json(&tolerance, conditions)),
+        "nodes": answers.iter().map(with_health).collect::<Value>(),
     })
 }
 
-fn table(answers: &[Answer], releases: &Releases, conditions: &Conditions, names: &Names) -> String {
+fn table(
+    answers: &[Answer],
+    releases: &Releases,
+    conditions: &Conditions,
+    health: &ClusterHealth,
+    names: &Names,
+) -> String {
     let header = [
         "node",
         "endpoint",
@@ -191,11 +233,11 @@ fn table(answers: &[Answer], releases: &Releases, conditions: &Conditions, names
         }
         rows.push(row);
     }
-    aligned(&rows) + &notes(answers, releases, conditions)
+    aligned(&rows) + &notes(answers, releases, conditions, health)
 }
 
 /// The lines below the table.
-fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> String {
+fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions, health: &ClusterHealth) -> String {
     let mut text = String::new();
     for report in answers.iter().filter_map(|a| a.report.as_ref().ok()) {
         if let Some(index) = report.diverged {
@@ -221,29 +263,23 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions) -> St
         text.push_str(&line);
         text.push('\n');
     }
-    if let Some(quorum) = quorum(answers, conditions) {
-        text.extend(
-            zones::remarks(&quorum, conditions)
-                .into_iter()
-                .chain([quorum.to_string()])
-                .map(|line| line + "\n"),
-        );
+    let Some(tolerance) = tolerance(answers, health) else { return text };
+    for (member, health) in &health.members {
+        if let Some(why) = health.why_unhealthy() {
+            text.push_str(&format!("node {} is not healthy: it {why}\n", member.0));
+        }
+    }
+    for line in zones::remarks(&tolerance, conditions).into_iter().chain([tolerance.to_string()]) {
+        text.push_str(&line);
+        text.push('\n');
     }
     text
 }
 
-/// The leader's voters. One counts as answering unless the leader or this command misses it, or it serves no clients.
-fn quorum(answers: &[Answer], conditions: &Conditions) -> Option<QuorumState> {
+/// What the leader's voters tolerate.
+fn tolerance(answers: &[Answer], health: &ClusterHealth) -> Option<Tolerance> {
     let leader = leader(answers).filter(|leader| !leader.voters.is_empty())?;
-    let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-    let (voters, voters_outgoing) = (ids(&leader.voters), ids(&leader.voters_outgoing));
-    let heard = leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id).chain([leader.id]);
-    let reports = |id: &u64| answers.iter().any(|it| it.report.as_ref().is_ok_and(|report| report.id == *id));
-    let is_missed = |id: &u64| !reports(id) && answers.iter().any(|answer| answer.id == Some(*id));
-
-    let answering =
-        heard.filter(|id| !is_missed(id) && !condition::is_behind(conditions, *id)).map(NodeId).collect();
-    Some(QuorumState::of(&Configuration { voters, voters_outgoing, ..Configuration::default() }, &answering))
+    Some(health.tolerance_by(leader))
 }
 
 /// The node at an endpoint; 0 if that is not known.
@@ -314,11 +350,23 @@ mod tests {
     use super::*;
 
     fn json(answers: &[Answer]) -> Value {
-        super::json(answers, &Releases::new(), &Conditions::new(), &Names::default())
+        super::json(
+            answers,
+            &Releases::new(),
+            &Conditions::new(),
+            &ClusterHealth::default(),
+            &Names::default(),
+        )
     }
 
     fn table(answers: &[Answer]) -> String {
-        super::table(answers, &Releases::new(), &Conditions::new(), &Names::default())
+        super::table(
+            answers,
+            &Releases::new(),
+            &Conditions::new(),
+            &ClusterHealth::default(),
+            &Names::default(),
+        )
     }
 
     fn report(id: u64, role: RoleName, term: u64) -> Answer {

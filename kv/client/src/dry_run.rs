@@ -67,22 +67,32 @@ impl QuorumState {
     pub fn silent(&self) -> BTreeSet<NodeId> {
         self.voters.union(&self.outgoing).filter(|id| !self.answering.contains(id)).copied().collect()
     }
-}
 
-impl fmt::Display for QuorumState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// `3 voters (1, 2 and 3); 2 needed, 3 answer`.
+    pub(crate) fn write_voters(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let answering = self.voters.intersection(&self.answering).count();
         write!(f, "{} ({})", count(self.voters.len(), "voter"), list(&self.voters))?;
         if !self.outgoing.is_empty() {
             write!(f, " and, until the change under way ends, {}", list(&self.outgoing))?;
         }
         let verb = if answering == 1 { "answers" } else { "answer" };
-        write!(f, "; {} needed, {answering} {verb}: ", self.needed())?;
-        match self.may_fail() {
-            None => write!(f, "no quorum"),
-            Some(0) => write!(f, "none may fail"),
-            Some(n) => write!(f, "{n} may fail"),
-        }
+        write!(f, "; {} needed, {answering} {verb}", self.needed())
+    }
+}
+
+impl fmt::Display for QuorumState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_voters(f)?;
+        write_may_fail(f, self.may_fail())
+    }
+}
+
+/// `: 1 may fail`.
+pub(crate) fn write_may_fail(f: &mut fmt::Formatter<'_>, may_fail: Option<usize>) -> fmt::Result {
+    match may_fail {
+        None => write!(f, ": no quorum"),
+        Some(0) => write!(f, ": none may fail"),
+        Some(n) => write!(f, ": {n} may fail"),
     }
 }
 
@@ -115,7 +125,7 @@ pub enum Danger {
     },
     /// The new voters would have no quorum, so the cluster would stop in the middle of the change.
     NoQuorumAfter {
-        /// The new voters that do not answer.
+        /// The new voters that do not answer, or cannot store writes.
         silent: BTreeSet<NodeId>,
     },
     /// The change would leave no voters.
@@ -132,7 +142,7 @@ impl fmt::Display for Danger {
             ),
             Self::NoQuorumAfter { silent } => write!(
                 f,
-                "the cluster would stop, because too few of its new voters answer: bring back {} first",
+                "the cluster would stop, because too few of its new voters answer and can store writes: bring back {} first",
                 list(silent)
             ),
             Self::NoVoters => write!(f, "no voter would be left: add or promote another member first"),

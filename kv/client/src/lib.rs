@@ -19,6 +19,8 @@
 pub mod client;
 pub mod command;
 pub mod dry_run;
+#[doc(hidden)]
+pub mod internal;
 pub mod limits;
 #[doc(hidden)]
 pub mod quorum_check;

@@ -68,8 +68,8 @@ impl Rule {
             // Without a leader nobody can log in, and this says why there is none.
             ("raftkvpb.Peers", "List") => Self::Anyone,
 
-            // Like the status, it names no key.
-            ("raftkvpb.Condition", "Report") => Self::Anyone,
+            // Like the status, they name no key.
+            ("raftkvpb.Condition", "Report") | ("raftkvpb.HealthReports", "Collect") => Self::Anyone,
 
             ("raftkvpb.Follow", "Report") => Self::Anyone,
             ("raftkvpb.Follow", "Switch" | "Fence") => Self::Root,

@@ -25,7 +25,7 @@ pub mod memory;
 mod native;
 mod node;
 mod options;
-mod service;
+pub(crate) mod service;
 mod tasks;
 pub mod usage;
 mod worker_pool;

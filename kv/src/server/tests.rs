@@ -29,6 +29,7 @@ use testkit::in_memory::{TestNet, net};
 mod backup;
 mod damage;
 mod forwarding;
+mod health;
 mod leases;
 mod membership;
 mod ranges;

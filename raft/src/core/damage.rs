@@ -53,7 +53,7 @@ pub struct Damage {
 
 impl Raft {
     /// Whether the durable log lacks entries that this node may have acknowledged.
-    pub(super) fn is_damaged(&self) -> bool {
+    pub(crate) fn is_damaged(&self) -> bool {
         self.shared.damage.is_some()
     }
 

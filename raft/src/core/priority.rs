@@ -6,7 +6,7 @@
 //! - **Handover.** A leader transfers the leadership to the voter with the highest priority above its own that has been *fit* for ten
 //!   election timeouts: it answers, has caught up, can serve clients and has disk space.
 //! - **Damping.** That time quadruples with each further failure of the voter, as in BGP's route flap damping (RFC 2439). A failure is
-//!   to fall silent, to lose the leadership to a lower priority, or not to take it over.
+//!   to fall silent, to lose the leadership to a lower priority, not to take it over, or to drop to priority 0.
 //! - **Order of elections.** The followers of a silent leader start their pre-votes by priority, between 1 and 1.6 election timeouts.
 //! - **Last resort.** That is a voter with priority 0, or the only one with the lowest. Each other voter refuses its first pre-vote and
 //!   campaigns instead, unless its own log is shorter. The next pre-vote is granted, because the others may be unable to win. If it
@@ -64,6 +64,15 @@ impl Priorities {
         *failures = Failures { count: failures.count.saturating_add(1), ticks_since_last: 0 };
     }
 
+    /// A preferred member that drops to 0 has found itself unfit to lead. If that repeats, it must not get the leadership back each time.
+    fn replace(&mut self, new: BTreeMap<NodeId, u8>) {
+        for (id, old) in std::mem::replace(&mut self.known, new) {
+            if old > DEFAULT_PRIORITY && self.of(id) == 0 && !crate::mutant!("unfit-is-no-failure") {
+                self.note_failure(id);
+            }
+        }
+    }
+
     /// A member that has lost its disk returns with a new id at the same address, while its former self is still a member.
     fn inherit_failures(&mut self, configuration: &Configuration) {
         for (old, failures) in self.failures.clone() {
@@ -99,7 +108,7 @@ impl Raft {
         let leader = self.leader();
         self.input(|raft| {
             let behind = raft.ticks_behind_preferred();
-            raft.shared.priorities.known = priorities;
+            raft.shared.priorities.replace(priorities);
             // At a start, the early election may be set before the priorities are.
             let later = raft.ticks_behind_preferred().saturating_sub(behind);
             if let Role::Follower(follower) = &mut raft.role {

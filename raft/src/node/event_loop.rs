@@ -25,6 +25,7 @@ use crate::wal::WalStats;
 use crate::why::Journal;
 
 use super::conflicts::Conflicts;
+use super::disk_health::{DiskMonitor, SharedDiskHealth};
 use super::divergence::Divergence;
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::options::NodeOptions;
@@ -75,6 +76,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) membership: watch::Sender<Membership>,
     pub(super) options: NodeOptions,
     priorities: Arc<Priorities>,
+    disk: DiskMonitor,
     clock: SharedClock,
 }
 
@@ -84,6 +86,7 @@ pub(crate) struct Watched {
     pub(crate) membership: watch::Sender<Membership>,
     pub(crate) journal: Journal,
     pub(crate) priorities: Arc<Priorities>,
+    pub(crate) disk_health: SharedDiskHealth,
 }
 
 impl<S: StateMachine> EventLoop<S> {
@@ -113,6 +116,7 @@ impl<S: StateMachine> EventLoop<S> {
             leadership: watched.leadership,
             membership: watched.membership,
             priorities: watched.priorities,
+            disk: DiskMonitor::new(watched.disk_health, timeout_ticks),
             options,
             clock,
         }
@@ -227,7 +231,9 @@ impl<S: StateMachine> EventLoop<S> {
 
     fn on_tick(&mut self) {
         self.observe_time();
-        self.recorder.tick(&self.raft, self.unfinished.front().map(|ready| ready.number));
+        let oldest_write = self.unfinished.front().map(|ready| ready.number);
+        self.recorder.tick(&self.raft, oldest_write);
+        self.disk.tick(&self.raft, oldest_write);
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);
         }

@@ -18,6 +18,7 @@ use crate::transport::{self, Caller, PeerOptions, Probe};
 use crate::wal::{LogReader, WalError};
 use crate::why::Journal;
 
+use super::disk_health::{DiskHealth, SharedDiskHealth};
 use super::pending::changes::{ChangeWaiter, Membership};
 use super::pending::transfers::TransferWaiter;
 use super::priorities::Priorities;
@@ -85,6 +86,7 @@ pub(crate) struct HandleContext {
     pub(crate) journal: Journal,
     pub(crate) priorities: Arc<Priorities>,
     pub(crate) spare_space: SpareSpace,
+    pub(crate) disk_health: SharedDiskHealth,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
@@ -105,6 +107,23 @@ pub struct RaftHandle<R> {
 #[must_use]
 pub fn spare_space<R>(node: &RaftHandle<R>) -> &SpareSpace {
     &node.context.spare_space
+}
+
+/// The state of a node's disk at its last tick.
+#[must_use]
+pub fn disk_health<R>(node: &RaftHandle<R>) -> DiskHealth {
+    node.context.disk_health.get()
+}
+
+/// While a node is unfit to lead, it announces the priority 0 in place of its own. So it leads only if no other can.
+pub fn set_unfit_to_lead<R>(node: &RaftHandle<R>, is_unfit: bool) {
+    let priorities = &node.context.priorities;
+    match (priorities.own().is_unfit, is_unfit) {
+        (false, true) => tracing::warn!("this member has leader priority 0 until it is repaired"),
+        (true, false) => tracing::info!("this member has its own leader priority again"),
+        _ => return,
+    }
+    priorities.change_own(node.id, |own| own.is_unfit = is_unfit);
 }
 
 impl<R> Clone for RaftHandle<R> {

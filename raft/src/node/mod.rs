@@ -23,6 +23,7 @@
 
 mod cluster_time;
 mod conflicts;
+pub(crate) mod disk_health;
 mod divergence;
 mod effects;
 mod event_loop;

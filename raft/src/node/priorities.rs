@@ -17,12 +17,38 @@ const MAGIC: &[u8] = b"raftkv/priority\x01";
 pub(crate) struct Priorities {
     /// Without those that are the default.
     known: Mutex<BTreeMap<NodeId, u8>>,
+    own: Mutex<OwnPriority>,
     has_changed: AtomicBool,
     /// Notified when the other members should be asked at once.
     pub(super) news: Notify,
 }
 
+/// What decides the priority that this node announces.
+#[derive(Clone, Copy)]
+pub(super) struct OwnPriority {
+    /// The operator's setting.
+    pub(super) configured: u8,
+    /// Whether it announces 0 instead.
+    pub(super) is_unfit: bool,
+}
+
+impl Default for OwnPriority {
+    fn default() -> Self {
+        Self { configured: DEFAULT_PRIORITY, is_unfit: false }
+    }
+}
+
 impl Priorities {
+    pub(super) fn own(&self) -> OwnPriority {
+        *self.own.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn change_own(&self, id: NodeId, change: impl FnOnce(&mut OwnPriority)) {
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut own);
+        self.set(id, if own.is_unfit { 0 } else { own.configured });
+    }
+
     pub(super) fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, u8>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }

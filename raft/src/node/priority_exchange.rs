@@ -23,13 +23,14 @@ impl<R: Send + 'static> RaftHandle<R> {
     /// The voter with the highest priority gets the leadership once it has been healthy for ten election timeouts, or for longer if it
     /// has failed repeatedly. One with priority 0 leads only if no other can, and then hands over soon.
     pub fn set_priority(&self, priority: u8) {
-        self.context.priorities.set(self.id, priority);
+        self.context.priorities.change_own(self.id, |own| own.configured = priority);
     }
 
-    /// The leader priority of a member, as this node has heard it last.
+    /// The leader priority of a member, as this node has heard it last. For this node, the one that was set.
     #[must_use]
     pub fn priority_of(&self, member: NodeId) -> u8 {
-        self.context.priorities.of(member)
+        let priorities = &self.context.priorities;
+        if member == self.id { priorities.own().configured } else { priorities.of(member) }
     }
 
     /// Exchanges priorities with all members at this interval.

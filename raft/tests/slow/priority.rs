@@ -155,6 +155,20 @@ fn a_preferred_voter_that_reaches_only_the_leader_is_asked_ever_more_rarely() {
 }
 
 #[test]
+fn a_member_that_keeps_dropping_to_priority_0_does_not_make_the_leadership_flap() {
+    let mut cluster = Cluster::with_priorities(1, &[2, 1, 1]);
+    cluster.write_for(15 * TIMEOUT);
+    let before = cluster.led.len();
+    for _ in 0..3 {
+        cluster.set_priorities(&[0, 1, 1]);
+        cluster.write_for(3 * TIMEOUT);
+        cluster.set_priorities(&[2, 1, 1]);
+        cluster.write_for(15 * TIMEOUT);
+    }
+    assert_eq!(cluster.led.len() - before, 3, "away, back once, and away");
+}
+
+#[test]
 fn a_priority_that_is_set_just_after_the_start_counts() {
     for seed in 0..3 * SEEDS {
         let mut cluster = Cluster::new(seed, &[FAST; 3], 1);

@@ -34,7 +34,7 @@ const SLOW_NS: u64 = 1_300 * MILLISECOND;
 const PATIENT_NS: u64 = 6 * SECOND;
 
 /// Makes the quickest job take longer than [`SLOW_NS`].
-const SLOWNESS: u32 = 1_000_000;
+pub(super) const SLOWNESS: u32 = 1_000_000;
 
 /// An answer with this much is too large to be stored in a session.
 const VALUE_BYTES: usize = 1_200;

@@ -7,7 +7,7 @@ mod healing;
 mod invalid_frames;
 mod member_api;
 mod recovery;
-
+mod spare_members;
 mod takeover;
 mod value_files;
 
@@ -66,6 +66,9 @@ impl StoreSteps<'_> {
                 let disaster = self.state.disaster.lock().take();
                 if let Some(disaster) = disaster {
                     Box::pin(self.recovery(disaster)).await?;
+                }
+                if self.context.operator.is_empty() {
+                    Box::pin(self.spare_members(healed)).await?;
                 }
                 self.operator().await?;
             }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use kv::client::{Client, ClientError};
-use kv::dry_run::{Danger, DryRun};
+use kv::dry_run::Danger;
+use kv::internal::cluster_health::Prediction;
 use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
@@ -32,7 +33,7 @@ pub(super) struct Changing {
     force: bool,
     global: GlobalArgs,
     /// The dry run, for the answer in JSON.
-    dry_run: Option<DryRun>,
+    dry_run: Option<Prediction>,
 }
 
 /// Whether to continue after the dry run.
@@ -62,7 +63,7 @@ impl Changing {
         loop {
             let view = View::of(&self.client).await?;
             if view.is_settled() || RealClock.now() >= deadline {
-                return Ok(view);
+                return Ok(view.with_reports(&self.global).await);
             }
             clock::sleep(&RealClock, POLL_INTERVAL).await;
         }
@@ -75,15 +76,17 @@ impl Changing {
         changes: &[Change],
         also_answers: Option<NodeId>,
     ) -> Result<Verdict, Failure> {
-        let mut answering = view.answering();
-        answering.extend(also_answers);
-        let dry_run = DryRun::new(&view.membership.configuration, changes, &answering);
-        let danger = dry_run.danger();
-        if !self.global.json && dry_run.changes_voters() {
-            let text = dry_run_text(&dry_run);
+        let mut health = view.health();
+        if let Some(newcomer) = also_answers {
+            health.members.entry(newcomer).or_default();
+        }
+        let prediction = health.predict(&view.membership.configuration, changes);
+        let danger = prediction.danger.clone();
+        if !self.global.json && prediction.dry_run.changes_voters() {
+            let text = dry_run_text(&prediction);
             print(text.trim_end().as_bytes())?;
         }
-        self.dry_run = Some(dry_run);
+        self.dry_run = Some(prediction);
         if self.dry_run_only {
             if let Some(danger) = &danger {
                 eprintln!("raftkv: this would be refused: {danger}");
@@ -181,7 +184,7 @@ impl Changing {
         let mut rounds = Rounds::default();
         self.wait(id, wait, |view| {
             let quick = rounds.is_quick(view.matched(id), view.leader.last, RealClock.now());
-            quick && view.membership.is_settled() && view.answering().contains(&id)
+            quick && view.membership.is_settled() && view.health().members.contains_key(&id)
         })
         .await
     }
@@ -209,7 +212,7 @@ impl Changing {
             Some(dry_run) if self.global.json => {
                 print_json(&serde_json::json!({ "dry_run": dry_run_json(dry_run) }))
             }
-            Some(dry_run) if !dry_run.changes_voters() => print(b"the voters do not change"),
+            Some(prediction) if !prediction.dry_run.changes_voters() => print(b"the voters do not change"),
             _ => Ok(()),
         }
     }

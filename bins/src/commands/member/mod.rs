@@ -52,7 +52,8 @@ pub(crate) async fn member(args: MemberArgs, global: &GlobalArgs) -> Result<Exit
 }
 
 async fn list(global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let view = View::of(&client(global, process_seed())?).await?.with_etcd_ids(global).await;
+    let view = View::of(&client(global, process_seed())?).await?;
+    let view = view.with_etcd_ids(global).await.with_reports(global).await;
     if global.json {
         print_json(&view.json())?;
     } else {
@@ -281,7 +282,8 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
         client.change_members(changes, Some(view.membership.index)).await?;
     }
     if global.json {
-        print_json(&View::of(&client).await?.with_etcd_ids(global).await.json())?;
+        let view = View::of(&client).await?.with_etcd_ids(global).await;
+        print_json(&view.with_reports(global).await.json())?;
     } else {
         let Addresses { peer, client } = addresses;
         print(format!("member {} serves peers at {peer} and clients at {client}", id.0).as_bytes())?;

@@ -38,6 +38,7 @@ fn view() -> View {
         membership: Membership { index: 5, committed: true, configuration, ..Membership::default() },
         leader,
         etcd_cluster: None,
+        reports: None,
     }
 }
 
@@ -109,9 +110,7 @@ fn the_list_in_json_has_the_same_content() {
 #[test]
 fn a_dry_run_says_if_fewer_failures_are_tolerated() {
     let view = view();
-    let plan = |changes: &[Change]| {
-        kv::dry_run::DryRun::new(&view.membership.configuration, changes, &view.answering())
-    };
+    let plan = |changes: &[Change]| view.health().predict(&view.membership.configuration, changes);
     let remove = plan(&[Change::Remove(NodeId(3))]);
     assert_eq!(
         dry_run_text(&remove),

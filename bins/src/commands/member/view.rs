@@ -1,15 +1,14 @@
 //! The cluster as its leader sees it, as a table and as JSON.
 
-use std::collections::BTreeSet;
-
 use kv::client::{Client, ClientError};
-use kv::dry_run::{DryRun, QuorumState};
+use kv::internal::cluster_health::{ClusterHealth, Prediction, Reports, Tolerance, blank_reports};
 use kv::wire::{Addresses, Contact, MemberRole, Membership, NodeReport};
 use raft::core::{Lease, Member, NodeId};
 use serde_json::{Value, json};
 
 use super::names::{Names, etcd_cluster_id};
 use crate::cli::GlobalArgs;
+use crate::commands::health;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
 
@@ -20,13 +19,21 @@ pub(super) struct View {
     pub(super) leader: NodeReport,
     /// The cluster's id in etcd's API, if it was asked for.
     pub(super) etcd_cluster: Option<u64>,
+    /// What the members report about their health, if it was asked for and the leader collects it.
+    pub(super) reports: Option<Reports>,
 }
 
 impl View {
     pub(super) async fn of(client: &Client) -> Result<Self, ClientError> {
         // In this order, the leader's status covers every member of the configuration.
         let membership = client.membership().await?;
-        Ok(Self { membership, leader: client.leader_status().await?, etcd_cluster: None })
+        Ok(Self { membership, leader: client.leader_status().await?, etcd_cluster: None, reports: None })
+    }
+
+    /// Adds the members' reports of their health.
+    pub(super) async fn with_reports(self, global: &GlobalArgs) -> Self {
+        let endpoint = self.addresses(NodeId(self.leader.id)).client;
+        Self { reports: health::reports(&endpoint, global).await, ..self }
     }
 
     /// Adds what is needed to show the members' ids in etcd's API. The leader has just answered, so it is asked first.
@@ -57,10 +64,10 @@ impl View {
         self.membership.configuration.removed.contains(&id)
     }
 
-    /// The members that answer the leader, including itself.
-    pub(super) fn answering(&self) -> BTreeSet<NodeId> {
-        let peers = self.leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id);
-        peers.chain([self.leader.id]).map(NodeId).collect()
+    /// The members that answer the leader, including itself, with their health.
+    pub(super) fn health(&self) -> ClusterHealth {
+        let reports = self.reports.clone().unwrap_or_else(|| blank_reports(&self.leader));
+        ClusterHealth::of(Some(&self.leader), reports)
     }
 
     /// The last entry that `id` is known to hold. A new leader learns it from the member's first answer.
@@ -78,7 +85,7 @@ impl View {
 
     /// Whether `id` answers the leader. `None` if a new leader has not heard from it yet.
     fn answers(&self, id: NodeId) -> Option<bool> {
-        let answers = self.answering().contains(&id);
+        let answers = self.health().members.contains_key(&id);
         let is_new = self.role(id) == Some(MemberRole::Voter) && self.matched(id).is_none();
         (!answers || !is_new).then_some(answers)
     }
@@ -130,7 +137,7 @@ impl View {
         let mut remarks = Vec::new();
         let configuration = &self.membership.configuration;
         if configuration.is_joint() {
-            remarks.push(format!("the voters are being changed: {}", self.quorum()));
+            remarks.push(format!("the voters are being changed: {}", self.tolerance()));
         } else if !self.membership.committed {
             remarks.push("the newest change is not committed yet".to_owned());
         }
@@ -153,8 +160,8 @@ impl View {
         remarks
     }
 
-    fn quorum(&self) -> QuorumState {
-        QuorumState::of(&self.membership.configuration, &self.answering())
+    fn tolerance(&self) -> Tolerance {
+        self.health().tolerance(&self.membership.configuration)
     }
 
     pub(super) fn json(&self) -> Value {
@@ -184,7 +191,7 @@ impl View {
             "leader": json_id(self.leader.id),
             "transferring": self.leader.transferring.map(json_id),
             "last": self.leader.last,
-            "may_fail": self.quorum().may_fail(),
+            "may_fail": self.tolerance().may_fail(),
         })
     }
 }
@@ -210,26 +217,27 @@ pub(crate) fn lease_json(lease: Option<Lease>) -> Value {
 }
 
 /// The dry run as text.
-pub(super) fn dry_run_text(dry_run: &DryRun) -> String {
-    let mut text = format!("now:        {}\nafterwards: {}\n", dry_run.before, dry_run.after);
-    if dry_run.tolerates_less() {
+pub(super) fn dry_run_text(prediction: &Prediction) -> String {
+    let mut text = format!("now:        {}\nafterwards: {}\n", prediction.before, prediction.after);
+    if prediction.dry_run.tolerates_less() {
         text.push_str("with all voters up, the cluster tolerates fewer failures than before\n");
     }
     text
 }
 
-pub(super) fn dry_run_json(dry_run: &DryRun) -> Value {
-    let quorum = |quorum: &QuorumState| {
+pub(super) fn dry_run_json(prediction: &Prediction) -> Value {
+    let quorum = |tolerance: &Tolerance| {
+        let quorum = &tolerance.quorum;
         json!({
             "voters": quorum.voters.iter().map(|id| json_id(id.0)).collect::<Value>(),
             "needed": quorum.needed(),
             "answering": quorum.answering.iter().map(|id| json_id(id.0)).collect::<Value>(),
-            "may_fail": quorum.may_fail(),
+            "may_fail": tolerance.may_fail(),
         })
     };
     json!({
-        "before": quorum(&dry_run.before),
-        "after": quorum(&dry_run.after),
-        "danger": dry_run.danger().map(|danger| danger.to_string()),
+        "before": quorum(&prediction.before),
+        "after": quorum(&prediction.after),
+        "danger": prediction.danger.as_ref().map(|danger| danger.to_string()),
     })
 }

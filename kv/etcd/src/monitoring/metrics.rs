@@ -13,6 +13,8 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
+use kv::internal::health::{Ability, Health};
+use kv::internal::own_health;
 use kv::server::memory::Memory;
 use kv::server::usage::Totals;
 use kv::server::{Api, Concern, ConcernKind, Counts, ValueDamage};
@@ -206,6 +208,13 @@ fn of_disk() -> MetricFamily {
     let mut all = family(name, help, MetricType::COUNTER, 0.0);
     all.set_metric(written::by_cause().flat_map(one).collect());
     all
+}
+
+fn of_health(health: &Health) -> MetricFamily {
+    let help =
+        "Whether this member can vote, store writes, serve clients and lead: vote, store, serve, lead.";
+    let values = Ability::NAMED.into_iter().map(|(ability, name)| (name, health.can(ability).into()));
+    gauges("raftkv_member_can", help, "ability", values)
 }
 
 fn of_concerns(concerns: &[Concern]) -> MetricFamily {
@@ -415,6 +424,7 @@ impl Metrics {
         families
             .extend(of_totals(&api.monitor().totals().await).chain(of_damage(api.monitor().value_damage())));
         families.push(of_concerns(&api.monitor().concerns()));
+        families.push(of_health(&own_health(api)));
         families.push(of_disk());
         families.extend(of_following(&crate::follow::report(api).await));
         families.extend(of_memory(api.quotas().memory()));

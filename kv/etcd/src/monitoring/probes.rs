@@ -3,6 +3,8 @@
 use http::{Method, Request, Response, StatusCode};
 use kv::client::Consistency;
 use kv::command::{KeyRange, Range};
+use kv::internal::health::{Ability, Obstacle};
+use kv::internal::own_health;
 use kv::server::Api;
 use serde_json::json;
 use tonic::body::Body;
@@ -78,16 +80,11 @@ impl Probes {
         response
     }
 
-    /// Whether this member still opens its data or waits for a cluster. That can take any time, and a restart would not help.
-    fn is_starting(&self) -> bool {
-        self.api.monitor().member_state().cluster == 0
-    }
-
     /// Whether this member can answer a read.
     async fn reads(&self, consistency: Consistency) -> Result<(), String> {
         // The read would wait for the start, and then report only a timeout.
-        if self.is_starting() {
-            return Err("this member opens its data, or waits for a cluster".to_owned());
+        if own_health(&self.api).has(Obstacle::Starting) {
+            return Err(format!("this member {}", Obstacle::Starting));
         }
         let range = Range { count_only: true, ..Range::of(KeyRange::Key("health".into())) };
         self.api.data().range(range, consistency).await.map(|_| ()).map_err(|error| error.to_string())
@@ -112,11 +109,12 @@ impl Probes {
     async fn health(&self, query: &str) -> Response<Body> {
         let serializable = query.contains("serializable=true");
         let consistency = crate::messages::convert::consistency(serializable);
-        let damage = self.api.monitor().value_damage();
-        let reason = if damage.is_blocked {
+        let health = own_health(&self.api);
+        let reason = if health.has(Obstacle::Blocked) {
             // The serializable check is a liveness probe, and a restart would not help.
             self.damage().filter(|_| !serializable)
-        } else if serializable && self.is_starting() {
+        } else if serializable && health.has(Obstacle::Starting) {
+            // That can take any time, and a restart would not help.
             None
         } else if self.api.monitor().member_state().leader.is_none() && !serializable {
             Some("RAFT NO LEADER".to_owned())
@@ -130,8 +128,8 @@ impl Probes {
         let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         // All members may lack the same value. If that failed the check, no client would get the others.
         let (is_healthy, reason) = (reason.is_none(), reason.or_else(|| self.damage()));
-        let health = json!({ "health": is_healthy.to_string(), "reason": reason.unwrap_or_default() });
-        text(status, health.to_string())
+        let page = json!({ "health": is_healthy.to_string(), "reason": reason.unwrap_or_default() });
+        text(status, page.to_string())
     }
 
     async fn probe(&self, path: &str, checks: &[&str], query: &str) -> Response<Body> {
@@ -141,16 +139,12 @@ impl Probes {
         // The page of a single check runs it in any case.
         for check in checks.iter().filter(|check| path.ends_with(*check) || !has(&format!("exclude={check}")))
         {
+            let health = own_health(&self.api);
             let checked = match *check {
                 // A restart would only begin the repair or the catching up again.
-                "serializable_read"
-                    if path.starts_with("/livez")
-                        && (self.is_starting() || self.api.monitor().is_behind()) =>
-                {
-                    Ok(())
-                }
+                "serializable_read" if path.starts_with("/livez") && !health.can(Ability::Serve) => Ok(()),
                 "linearizable_read" | "serializable_read" | "data_corruption"
-                    if self.api.monitor().value_damage().is_blocked =>
+                    if health.has(Obstacle::Blocked) =>
                 {
                     self.damage().map_or(Ok(()), Err)
                 }

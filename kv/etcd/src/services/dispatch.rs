@@ -26,6 +26,7 @@ use super::grpc::traffic::Traffic;
 use super::grpc::unary::{self, Answering, Call};
 use super::grpc::{deadline, stream, txn_size};
 use super::health::{self, Health};
+use super::health_reports::HealthReports;
 use super::history::History;
 use super::journal::Journal;
 use super::kv::Kv;
@@ -46,6 +47,7 @@ use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::condition_server::ConditionServer;
 use crate::proto::raftkvpb::follow_server::FollowServer;
+use crate::proto::raftkvpb::health_reports_server::HealthReportsServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
 use crate::proto::raftkvpb::journal_server::JournalServer;
 use crate::proto::raftkvpb::peers_server::PeersServer;
@@ -233,6 +235,7 @@ async fn dispatch_generated(
         Some("raftkvpb.Follow") => call!(FollowServer::new(Follow(api))),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Journal") => call!(JournalServer::new(Journal(api))),
+        Some("raftkvpb.HealthReports") => call!(HealthReportsServer::new(HealthReports(api))),
         Some("raftkvpb.Peers") => call!(PeersServer::new(Peers(api))),
         Some("raftkvpb.Upgrade") => call!(UpgradeServer::new(Upgrade(api))),
         Some("raftkvpb.Usage") => call!(UsageServer::new(Usage(api))),

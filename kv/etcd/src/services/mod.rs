@@ -19,6 +19,7 @@ mod election;
 mod follow;
 pub(crate) mod grpc;
 pub(crate) mod health;
+mod health_reports;
 mod history;
 mod journal;
 mod kv;

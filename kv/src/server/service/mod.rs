@@ -14,6 +14,7 @@ mod damage;
 mod deletes;
 mod expansion;
 mod follow;
+pub(crate) mod health;
 mod lease;
 mod limits;
 mod members;

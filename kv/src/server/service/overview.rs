@@ -117,7 +117,7 @@ impl Monitor<'_> {
                 Some((_, Ok(answer))) => {
                     MemberHealth::decode(answer).ok_or_else(|| "its answer cannot be decoded".to_owned())
                 }
-                Some((_, Err(reason))) => Err(reason.clone()),
+                Some((_, Err(reason))) => Err(reason.to_string()),
                 None => Err("it was not asked".to_owned()),
             };
             // A leader of 0.1.0 answers no survey, but only it knows the progress of the others.

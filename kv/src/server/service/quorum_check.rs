@@ -1,6 +1,7 @@
 //! Makes a membership change, unless it would stop the cluster.
 
-use kv_client::quorum_check::{self, NO_OP};
+use kv_client::internal::change_check;
+use kv_client::quorum_check::NO_OP;
 use raft::core::Change;
 
 use super::Service;
@@ -16,7 +17,7 @@ const CONFLICTS_MAX: u32 = 3;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberChangeError {
-    /// It was not made, because too few voters answer.
+    /// It was not made, because too few voters answer and can store writes.
     #[error("{0}")]
     Unhealthy(Danger),
     /// It was not made for another reason, or its outcome is unknown.
@@ -33,8 +34,11 @@ impl Service {
         }
         let Membership { index, configuration, .. } = self.ask_about_members(RequestBody::Membership).await?;
         let mark = self.forwarder.call(RequestBody::Propose(NO_OP));
-        let danger =
-            quorum_check::danger(&configuration, changes, &*self.local.clock, mark, || self.leader_status());
+        let observe = || async {
+            let reports = self.health_reports().await;
+            Ok((self.leader_status().await?, Some(reports)))
+        };
+        let danger = change_check::danger(&configuration, changes, &*self.local.clock, mark, observe);
         danger.await?.map_or(Ok(Some(index)), |danger| Err(MemberChangeError::Unhealthy(danger)))
     }
 }

@@ -22,36 +22,50 @@ pub(super) const MAGIC: &[u8] = b"raftkv/survey/";
 /// How long a member may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-const TOO_OLD: &str = "it runs an older release";
-const UNREACHABLE: &str = "it cannot be reached";
+/// Asks a member for the names of its obstacles, as a list in postcard.
+pub(super) const OBSTACLES: &[u8] = b"obstacles\x01";
+
+/// Why a member has not answered a question.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoAnswer {
+    #[error("it runs an older release")]
+    OlderRelease,
+    #[error("it cannot be reached")]
+    Unreachable,
+    #[error("it did not answer within 1 s")]
+    Timeout,
+}
 
 impl Service {
     /// The answer of each member, this one included, or why there is none. Empty until the node is running.
-    pub(crate) async fn survey(&self, question: &'static [u8]) -> Vec<(NodeId, Result<Bytes, String>)> {
+    pub(crate) async fn survey(&self, question: &'static [u8]) -> Vec<(NodeId, Result<Bytes, NoAnswer>)> {
         let Some(node) = self.local.node() else { return Vec::new() };
+        // A pause that the election timeout tolerates does not make a member unhealthy.
+        let timeout = if question == OBSTACLES { TIMEOUT.max(node.election_timeout) } else { TIMEOUT };
         let mut members = node.membership.borrow().configuration.members();
         members.insert(self.local.options.id);
         let ask = |id| async move {
             let answer =
-                clock::timeout(&*self.local.clock, TIMEOUT, self.ask_member(node, id, question)).await;
-            (id, answer.unwrap_or(Err("it did not answer within 1 s")).map_err(str::to_owned))
+                clock::timeout(&*self.local.clock, timeout, self.ask_member(node, id, question)).await;
+            (id, answer.unwrap_or(Err(NoAnswer::Timeout)))
         };
         join_all(members.into_iter().map(ask)).await
     }
 
-    async fn ask_member(&self, node: &Attached, id: NodeId, question: &[u8]) -> Result<Bytes, &'static str> {
+    async fn ask_member(&self, node: &Attached, id: NodeId, question: &[u8]) -> Result<Bytes, NoAnswer> {
         if id == self.local.options.id {
             return Ok(self.answer_question(question).await);
         }
         // 0.1.0 must not get requests that it does not know.
         if node.reader.cluster_version() < ClusterVersion::V3 {
             let supports = node.raft.supports_protocol(id, ClusterVersion::V3.peer_protocol()).await;
-            if !supports.map_err(|_| UNREACHABLE)? {
-                return Err(TOO_OLD);
+            if !supports.map_err(|_| NoAnswer::Unreachable)? {
+                return Err(NoAnswer::OlderRelease);
             }
         }
-        let answer = node.raft.ask(id, [MAGIC, question].concat().into()).await.map_err(|_| UNREACHABLE)?;
-        if answer.is_empty() { Err(TOO_OLD) } else { Ok(answer) }
+        let answer =
+            node.raft.ask(id, [MAGIC, question].concat().into()).await.map_err(|_| NoAnswer::Unreachable)?;
+        if answer.is_empty() { Err(NoAnswer::OlderRelease) } else { Ok(answer) }
     }
 
     /// The answer is empty if this release does not know the question.
@@ -59,7 +73,7 @@ impl Service {
         match question {
             overview::QUESTION => self.encoded_health().await,
             Report::QUESTION => self.usage.report().encode(),
-
+            OBSTACLES => self.encoded_obstacles(),
             _ => Bytes::new(),
         }
     }

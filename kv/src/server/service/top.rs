@@ -18,8 +18,10 @@ impl Monitor<'_> {
         // All members have the same keys.
         let sizes = service.usage.stored.sizes(&node.reader, &local.slow_worker, &local.clock);
         let (answers, sizes) = join(service.survey(Report::QUESTION), sizes).await;
-        let reports =
-            answers.into_iter().map(|(id, answer)| (id.0, answer.and_then(|it| Report::decode(&it))));
+        let reports = answers.into_iter().map(|(id, answer)| match answer {
+            Ok(answer) => (id.0, Report::decode(&answer)),
+            Err(reason) => (id.0, Err(reason.to_string())),
+        });
         Top::merge(reports.collect(), sizes.as_deref(), options)
     }
 

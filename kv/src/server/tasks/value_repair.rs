@@ -3,8 +3,7 @@
 //! The places are tried in this order: other value files, the other members, the log and the snapshots. A value is lost only if no
 //! place here has it, and every other member has said the same of its own. See `docs/adr/0028-lost-values.md`.
 
-use std::collections::BTreeSet;
-
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use raft::clock::{self, Monotonic};
 use raft::core::{Index, NodeId};
 use tokio::sync::Notify;
 
+use super::value_requests::BATCH_VALUES_MAX;
 use super::value_search::{Places, UNREADABLE_PATIENCE, point_of};
 use super::{scrub, snapshot_scrub, value_requests};
 use crate::server::local::{Attached, Local, run_on};
@@ -129,6 +129,7 @@ impl Repairs<'_> {
         let total = damaged_total();
         self.repair_all(local, node).await?;
         let stats = node.reader.value_stats();
+        set_unfit_to_lead(node, stats.damaged_values > 0);
         if stats.damaged_files > 0 {
             return Ok(Some(PAUSE));
         }
@@ -152,6 +153,9 @@ impl Repairs<'_> {
                 let wanted = read(local, node, move |reader| examine(reader, &file)).await?;
                 bytes += wanted.iter().map(|value| value.row.stamp.value_bytes as usize).sum::<usize>();
                 batch.extend(wanted);
+            }
+            if batch.iter().filter(|value| value.search.is_some()).count() > BATCH_VALUES_MAX {
+                set_unfit_to_lead(node, true);
             }
             self.repair(local, node, batch).await?;
             node.reader.announce_repairs();
@@ -239,13 +243,8 @@ impl Repairs<'_> {
         let (due, mut found): (Vec<_>, _) = (wanted.iter().filter(is_due).collect(), BTreeSet::new());
         let mut rest = due.as_slice();
         while !rest.is_empty() {
-            let sizes = rest.iter().scan(0, |bytes, value| {
-                *bytes += value.row.key.len() + value.row.stamp.value_bytes as usize;
-                Some(*bytes)
-            });
-            let count = sizes.take_while(|bytes| *bytes <= value_requests::SEARCH_BYTES_MAX).count();
             let values;
-            (values, rest) = rest.split_at(count.max(1));
+            (values, rest) = rest.split_at(value_requests::count_for_request(rest.iter().copied()));
             let waited =
                 values.iter().map(|value| waited(value, local.clock.now())).min().unwrap_or_default();
             let Some(answers) = value_requests::search(local, node, member, values, waited).await else {
@@ -341,20 +340,38 @@ async fn fetch(
     wanted: &mut Vec<WantedValue>,
     elsewhere: &mut BTreeSet<Position>,
 ) -> BTreeSet<Position> {
-    let (mut unsure, mut answers) = (BTreeSet::new(), true);
-    for value in std::mem::take(wanted) {
-        let answer = if answers { value_requests::read(local, node, member, &value).await } else { None };
-        answers = answer.is_some();
-        match answer {
-            Some(Holding::Value(found)) if value.restore(&found) => continue,
-            Some(Holding::Nothing) => {}
-            Some(Holding::Unknown) => _ = unsure.insert(value.position()),
-            None if raft::mutant!("silent-member-has-nothing") => {}
-            _ => _ = elsewhere.insert(value.position()),
+    let mut unsure = BTreeSet::new();
+    let mut rest = VecDeque::from(std::mem::take(wanted));
+    let mut is_silent = false;
+    // A failed batch is repeated value by value. So one value comes first, or a silent member would cost two timeouts.
+    let mut count_max = 1;
+    while !rest.is_empty() {
+        let count = value_requests::count_for_request(rest.iter().take(count_max));
+        count_max = raft::drawn!(BATCH_VALUES_MAX, 2);
+        let batch: Vec<WantedValue> = rest.drain(..count).collect();
+        let answers =
+            if is_silent { Vec::new() } else { value_requests::read(local, node, member, &batch).await };
+        is_silent = answers.len() < batch.len();
+        let mut answers = answers.into_iter();
+        for value in batch {
+            match answers.next() {
+                Some(Holding::Value(found)) if value.restore(&found) => continue,
+                Some(Holding::Nothing) => {}
+                Some(Holding::Unknown) => _ = unsure.insert(value.position()),
+                None if raft::mutant!("silent-member-has-nothing") => {}
+                _ => _ = elsewhere.insert(value.position()),
+            }
+            wanted.push(value);
         }
-        wanted.push(value);
     }
     unsure
+}
+
+/// Keeps the leadership away from a member with damaged values, because the reads of all clients can end up at the leader.
+///
+/// A few values count only if the first attempt does not repair them, or each bad sector would cost two changes of the leader.
+fn set_unfit_to_lead(node: &Attached, is_unfit: bool) {
+    raft::internal::set_unfit_to_lead(&node.raft, is_unfit && !raft::mutant!("damaged-member-leads"));
 }
 
 /// Records that an attempt has found no copy of a value. Returns whether the value is lost. Blocks.

@@ -372,3 +372,21 @@ fn the_background_check_continues_after_a_restart() {
         members.stop(0).await;
     });
 }
+
+#[test]
+fn a_member_announces_the_lowest_priority_while_its_values_stay_damaged() {
+    run(async {
+        let mut members = Members::new(3).await;
+        let damaged = members.node(0).raft().id();
+        members.node(0).raft().set_priority(3);
+        members.stop(2).await;
+        members.flip(0, &stored(1));
+        members.flip(1, &stored(1));
+        assert!(members.get(0, "k1").await.is_err());
+        eventually("it avoids the leadership", || members.node(1).raft().priority_of(damaged) == 0).await;
+        assert_eq!(members.api(0).monitor().placement().priority, 3);
+
+        members.nodes[2] = members.started(2).await;
+        eventually("it is preferred again", || members.node(1).raft().priority_of(damaged) == 3).await;
+    });
+}

@@ -223,6 +223,7 @@ fn run<S: StateMachine>(
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
         journal: journal.clone(),
         priorities: Arc::default(),
+        disk_health: Default::default(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
@@ -252,6 +253,7 @@ fn run<S: StateMachine>(
         membership: membership_in,
         journal,
         priorities: Arc::clone(&context.priorities),
+        disk_health: context.disk_health.clone(),
     };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
     let handle = RaftHandle {

@@ -6,13 +6,14 @@ use std::error::Error;
 use std::fs;
 use std::path::PathBuf;
 
-const DEFINITIONS: [&str; 11] = [
+const DEFINITIONS: [&str; 12] = [
     "rpc.proto",
     "lock.proto",
     "election.proto",
     "condition.proto",
     "follow.proto",
     "health.proto",
+    "health_reports.proto",
     "history.proto",
     "journal.proto",
     "peers.proto",

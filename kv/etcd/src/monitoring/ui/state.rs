@@ -1,11 +1,13 @@
 //! The JSON of `/ui/state`. `page/state.js` describes its fields. Ids are strings, because JavaScript's numbers have 53 bits.
 
-use kv::dry_run::QuorumState;
+use kv::internal::cluster_health::ClusterHealth;
+use kv::internal::health::Health;
+use kv::internal::health_reports;
 use kv::server::usage::{Load, Top, TopOptions};
 use kv::server::{Api, MemberHealth, with_member_names};
 use kv::version::ClusterVersion;
 use kv::wire::{Member, MemberRole, NodeReport};
-use raft::core::{NodeId, RoleName, Space};
+use raft::core::{RoleName, Space};
 use raft::transport::Reach;
 use raft::why::Explanation;
 use serde_json::{Value, json};
@@ -23,8 +25,9 @@ type Overview = [(Member, Result<MemberHealth, String>)];
 pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
     let mut options = TopOptions::default();
     options.rows_max = ROWS_MAX;
-    let (overview, why, top, follow) = futures_util::future::join4(
+    let (overview, health, why, top, follow) = futures_util::future::join5(
         api.monitor().overview(),
+        health_reports(api),
         api.monitor().why(),
         api.monitor().top(options),
         crate::follow::report(api),
@@ -34,8 +37,12 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
     let term = reports().map(|report| report.term).max().unwrap_or_default();
     // A deposed leader may not know it yet.
     let leader = reports().find(|report| report.role == RoleName::Leader && report.term == term);
-    let members = overview.iter().map(|(member, health)| {
-        let mut json = describe_member(member, health, leader);
+    let health = ClusterHealth::of(leader, health);
+    let members = overview.iter().map(|(member, status)| {
+        let mut json = describe_member(member, status, leader);
+        let health = health.members.get(&member.id);
+        json["answers"] = health.is_some().into();
+        json["unhealthy"] = health.and_then(Health::why_unhealthy).map(|why| why.to_string()).into();
         json["origins"] = origins(&api.cluster().client_urls(member.id), scheme).into();
         json
     });
@@ -52,7 +59,7 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         "has_alarm": !api.monitor().known_alarms().is_empty(),
         "following": printable(&follow.summary),
         "source_problems": follow.problems.iter().map(printable).collect::<Value>(),
-        "quorum": quorum(&overview, leader),
+        "quorum": quorum(&overview, leader, &health),
         "members": members.collect::<Value>(),
         "events": events.collect::<Value>(),
         "usage": usage(&top),
@@ -77,32 +84,23 @@ fn cluster(api: &Api) -> Option<String> {
     Some(api.monitor().member_state().cluster).filter(|id| *id != 0).map(|id| format!("{:x}", cluster_id(id)))
 }
 
-/// Whether a member takes part. Only the leader's view counts, if there is one: the link to this member may be all that failed.
-fn answers(member: &Member, health: &Result<MemberHealth, String>, leader: Option<&NodeReport>) -> bool {
-    let Some(leader) = leader else { return health.is_ok() };
-    leader.id == member.id.0 || leader.peers.iter().any(|peer| peer.id == member.id.0 && peer.answers)
-}
-
-fn quorum(overview: &Overview, leader: Option<&NodeReport>) -> Value {
+fn quorum(overview: &Overview, leader: Option<&NodeReport>, health: &ClusterHealth) -> Value {
     let reports = overview.iter().filter_map(|(_, health)| Some(&health.as_ref().ok()?.report));
-    let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-    let mut quorum = QuorumState::default();
-    if let Some(newest) = leader.or_else(|| reports.max_by_key(|report| report.last)) {
-        (quorum.voters, quorum.outgoing) = (ids(&newest.voters), ids(&newest.voters_outgoing));
-    }
-    let answering = overview.iter().filter(|(member, health)| answers(member, health, leader));
-    quorum.answering = answering.map(|(member, _)| member.id).collect();
+    let newest = leader.or_else(|| reports.max_by_key(|report| report.last));
+    let tolerance = newest.map(|newest| health.tolerance_by(newest)).unwrap_or_default();
+    let quorum = &tolerance.quorum;
     let named = overview
         .iter()
         .filter_map(|(member, health)| Some((member.id, health.as_ref().ok()?.placement.zone.clone()?)));
-    let zones = kv::zones::zones(&quorum, &named.collect()).into_iter();
+    let zones = tolerance.zones(&named.collect()).into_iter();
     let zones =
         zones.map(|zone| json!({ "name": printable(&zone.name), "is_loss_survived": zone.is_loss_survived }));
     json!({
         "voters": quorum.voters.len(),
         "answering": quorum.voters.intersection(&quorum.answering).count(),
         "needed": quorum.needed(),
-        "may_fail": quorum.may_fail(),
+        "may_fail": tolerance.may_fail(),
+        "has_healthy_majority": tolerance.has_healthy_majority(),
         "zones": zones.collect::<Value>(),
     })
 }
@@ -134,7 +132,6 @@ fn describe_member(
         "role": role,
         "zone": health.as_ref().ok().and_then(|health| health.placement.zone.as_ref()).map(printable),
         "leader_priority": health.as_ref().ok().map(|health| health.placement.priority),
-        "answers": answers(member, health, leader),
         "no_report": health.as_ref().err(),
         "release": report.map(|report| printable(&report.version)),
         "lag": leader.zip(position).map(|(leader, position)| leader.commit.saturating_sub(position)),

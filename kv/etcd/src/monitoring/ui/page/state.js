@@ -12,7 +12,7 @@
  * @property {string | null} leader
  * @property {number} term
  * @property {boolean} has_alarm
- * @property {{voters: number, answering: number, needed: number, may_fail: number | null, zones?: Zone[]}} quorum
+ * @property {{voters: number, answering: number, needed: number, may_fail: number | null, has_healthy_majority?: boolean, zones?: Zone[]}} quorum
  * @property {Member[]} members
  * @property {Event[]} events Newest first.
  * @property {{total: Row, has_sizes: boolean, prefixes: Row[], clients: Row[], history: Second[]}} usage
@@ -28,6 +28,7 @@
  * @property {string | null} [zone] Release 0.2.0 sends neither this nor the priority.
  * @property {number | null} [leader_priority]
  * @property {boolean} answers Whether it answers the leader. Without a leader, whether it sent a report.
+ * @property {string | null} [unhealthy] Why it is no spare, to follow its name. Releases before 0.4.0 send none.
  * @property {string | null} no_report Why it sent no report.
  * @property {string | null} release
  * @property {number | null} lag Committed entries that it has not applied.

@@ -33,6 +33,8 @@ function problemsOf(state, member) {
   if (member.value_damage) problems.push(`${name} ${member.value_damage}.`);
   problems.push(...(member.concerns ?? []).map(({ text }) => `${name} ${text}.`));
   if (member.diverged !== null) problems.push(`${name} found that states differ, first at entry ${member.diverged}.`);
+  // Most obstacles have a more detailed line above.
+  if (member.unhealthy && problems.length === 0) problems.push(`${name} ${member.unhealthy}.`);
   return problems;
 }
 
@@ -59,7 +61,9 @@ export function judge(state) {
   if (state.members.some((member) => member.diverged !== null)) return bad("The members' states differ");
   if (state.members.some(({ concerns }) => concerns?.some(({ kind }) => kind === "second_cluster"))) return bad("There is a second cluster");
   if (state.has_alarm) return bad("Writes are refused");
+  if (state.quorum.has_healthy_majority === false) return bad("Too few members are healthy: writes may fail");
   if (details.length === 0) return { tone: "good", headline: voters === 1 ? "Healthy, with a single voter" : "Healthy", details };
-  const headline = mayFail === 0 && answering < voters ? "Serving, but one more failure stops the cluster" : "Serving, with problems";
+  const lacksVoter = answering < voters || state.members.some((member) => member.unhealthy);
+  const headline = mayFail === 0 && lacksVoter ? "Serving, but one more failure stops the cluster" : "Serving, with problems";
   return { tone: "warn", headline, details };
 }

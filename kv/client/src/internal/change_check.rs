@@ -1,0 +1,67 @@
+//! Refuses a membership change that would stop the cluster.
+//!
+//! A majority of the new voters must answer, and be able to store writes. Heartbeats do not
+//! show who answers, because a member that has just crashed still counts for an election timeout. So the check commits an empty entry,
+//! and counts the members that replicate it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raft::clock::{self, Clock};
+use raft::core::{Change, Configuration, NodeId, Reason};
+
+use super::cluster_health::{ClusterHealth, Reports, blank_reports};
+use super::health::Health;
+use crate::client::{ClientError, ClientReason};
+use crate::dry_run::{Danger, DryRun};
+use crate::wire::{NodeReport, ServerReason};
+
+/// How long members may take to replicate the entry, and the pause between two looks.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Returns why `changes` would stop the cluster now, if they would.
+///
+/// `mark` proposes the empty entry. `observe` returns the leader's status, and the members' reports if the caller can collect them.
+///
+/// # Errors
+/// The leader does not answer.
+pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Reports>), ClientError>>>(
+    configuration: &Configuration,
+    changes: &[Change],
+    clock: &dyn Clock,
+    mark: impl Future<Output = Result<T, ClientError>>,
+    observe: impl Fn() -> Observed,
+) -> Result<Option<Danger>, ClientError> {
+    let without_answers = DryRun::new(configuration, changes, &BTreeSet::new());
+    // The core refuses a change that leaves no voter, or promotes a stranger.
+    if !without_answers.changes_voters() || without_answers.after.voters.is_empty() {
+        return Ok(None);
+    }
+    let added = without_answers.after.voters.into_iter().filter(|id| !configuration.contains(*id));
+    let added: Vec<NodeId> = added.collect();
+    match mark.await.map(drop).as_ref().map_err(ClientError::reason) {
+        // Full disks take no command, but their members must be replaceable. Then heartbeats decide.
+        Ok(()) | Err(ClientReason::Server { reason: ServerReason::Raft(Reason::NoSpace { .. }), .. }) => {}
+        // Whatever becomes of this entry, the change is not made yet.
+        Err(reason) => return Err(ClientError::NotDone(reason.clone())),
+    }
+    let deadline = clock.now() + WAIT_MAX;
+    let mut first_commit = None;
+    loop {
+        let (leader, reports) = observe().await?;
+        let barrier = *first_commit.get_or_insert(leader.commit);
+        let replicated = leader.peers.iter().filter(|peer| peer.answers && peer.matched >= barrier);
+        let mut confirmed: BTreeSet<NodeId> = replicated.map(|peer| NodeId(peer.id)).collect();
+        confirmed.insert(NodeId(leader.id));
+        confirmed.extend(&added);
+
+        let mut health = ClusterHealth::of(Some(&leader), reports.unwrap_or_else(|| blank_reports(&leader)));
+        health.members.extend(added.iter().map(|id| (*id, Health::default())));
+        let danger = health.danger(configuration, changes, &confirmed);
+        if danger.is_none() || clock.now() >= deadline {
+            return Ok(danger);
+        }
+        clock::sleep(clock, PAUSE).await;
+    }
+}

@@ -1,0 +1,275 @@
+//! The health of a cluster: how many voters may fail, and whether a membership change would stop it.
+//!
+//! A voter that *answers* keeps a leader in office. That is not enough to replace another voter: one with a full disk answers every
+//! heartbeat, but no write succeeds once the majority needs it. So only *healthy* voters count as spares.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use raft::core::{Change, Configuration, NodeId, Space};
+
+use super::health::{Ability, Health, Obstacle};
+use crate::dry_run::{Danger, DryRun, QuorumState};
+use crate::wire::NodeReport;
+use crate::zones::{Zone, zones};
+
+/// A follower whose log lacks more committed entries is catching up, and not merely busy.
+const LAG_ENTRIES_MAX: u64 = 5_000;
+
+/// The health that members have reported about themselves. Those that have not answered are missing.
+pub type Reports = BTreeMap<NodeId, Health>;
+
+/// Reports without obstacles, for a caller that cannot ask the members. Then only what the leader knows counts.
+#[must_use]
+pub fn blank_reports(leader: &NodeReport) -> Reports {
+    let ids = leader.peers.iter().map(|peer| peer.id).chain([leader.id]);
+    ids.map(|id| (NodeId(id), Health::default())).collect()
+}
+
+/// The members that answer, each with its health.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterHealth {
+    /// Includes the learners.
+    pub members: BTreeMap<NodeId, Health>,
+}
+
+impl ClusterHealth {
+    /// Combines the members' reports with the leader's status.
+    ///
+    /// If there is a leader, a member answers if the leader hears it: the link to whoever has collected the reports may be all that
+    /// failed. The leader also knows how far each log reaches, and the disk space of members whose release sends no report.
+    #[must_use]
+    pub fn of(leader: Option<&NodeReport>, mut reports: Reports) -> Self {
+        let Some(leader) = leader else { return Self { members: reports } };
+        let mut members = BTreeMap::new();
+        let mut report_of = |id: u64| reports.remove(&NodeId(id)).unwrap_or(Obstacle::Unknown.into());
+
+        let mut own = report_of(leader.id);
+        own.add_if(leader.space != Space::Ample, Obstacle::ShortOfSpace);
+        members.insert(NodeId(leader.id), own);
+
+        // A follower that lacks entries of the leader's snapshot may have to load that snapshot first.
+        let matched_min = leader.snapshot.max(leader.commit.saturating_sub(LAG_ENTRIES_MAX));
+        for peer in leader.peers.iter().filter(|peer| peer.answers) {
+            let mut health = report_of(peer.id);
+            health.add_if(peer.space != Space::Ample, Obstacle::ShortOfSpace);
+            health.add_if(peer.matched < matched_min, Obstacle::Lagging);
+            members.insert(NodeId(peer.id), health);
+        }
+        Self { members }
+    }
+
+    /// The ids of the members that answer.
+    #[must_use]
+    pub fn answering(&self) -> BTreeSet<NodeId> {
+        self.members.keys().copied().collect()
+    }
+
+    /// How many failures the voters of `configuration` tolerate.
+    #[must_use]
+    pub fn tolerance(&self, configuration: &Configuration) -> Tolerance {
+        self.tolerance_of(QuorumState::of(configuration, &self.answering()))
+    }
+
+    /// The same for the voters that a node names in its status.
+    #[must_use]
+    pub fn tolerance_by(&self, status: &NodeReport) -> Tolerance {
+        let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+        self.tolerance(&Configuration {
+            voters: ids(&status.voters),
+            voters_outgoing: ids(&status.voters_outgoing),
+            ..Configuration::default()
+        })
+    }
+
+    fn tolerance_of(&self, quorum: QuorumState) -> Tolerance {
+        let healthy = self.restrict(&quorum, |health| health.why_unhealthy().is_none());
+        Tolerance { quorum, healthy }
+    }
+
+    /// The same voters, if only those answered whose health `passes`.
+    fn restrict(&self, quorum: &QuorumState, passes: impl Fn(&Health) -> bool) -> QuorumState {
+        let mut restricted = quorum.clone();
+        restricted.answering.retain(|id| self.members.get(id).is_some_and(&passes));
+        restricted
+    }
+
+    /// Predicts the effect of a membership change.
+    #[must_use]
+    pub fn predict(&self, configuration: &Configuration, changes: &[Change]) -> Prediction {
+        let dry_run = DryRun::new(configuration, changes, &self.answering());
+        Prediction {
+            danger: self.danger(configuration, changes, &self.answering()),
+            before: self.tolerance_of(dry_run.before.clone()),
+            after: self.tolerance_of(dry_run.after.clone()),
+            dry_run,
+        }
+    }
+
+    /// Why a membership change should not be made now, if only the members in `confirmed` count for the new majority.
+    pub(super) fn danger(
+        &self,
+        configuration: &Configuration,
+        changes: &[Change],
+        confirmed: &BTreeSet<NodeId>,
+    ) -> Option<Danger> {
+        let dry_run = DryRun::new(configuration, changes, confirmed);
+        if let Some(danger) = dry_run.danger() {
+            return Some(danger);
+        }
+        let storing = |quorum: &QuorumState| self.restrict(quorum, |health| health.can(Ability::Store));
+        // If writes fail already, the change makes nothing worse, and members with full disks must be replaceable. A member that is
+        // merely slow to confirm must not lead to this exception, so here all count that answer.
+        let writes_fail = storing(&QuorumState::of(configuration, &self.answering())).may_fail().is_none();
+        let after = storing(&dry_run.after);
+        if writes_fail || after.may_fail().is_some() || raft::mutant!("remove-beside-full") {
+            return None;
+        }
+        Some(Danger::NoQuorumAfter { silent: after.silent() })
+    }
+}
+
+/// The failures that a set of voters tolerates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tolerance {
+    /// The voters, and which of them answer.
+    pub quorum: QuorumState,
+    /// The same, if only the healthy ones answered.
+    healthy: QuorumState,
+}
+
+impl Tolerance {
+    /// How many more voters can fail, whichever they are, while writes go on. `None` if no majority answers now.
+    #[must_use]
+    pub fn may_fail(&self) -> Option<usize> {
+        self.quorum.may_fail()?;
+        Some(self.healthy.may_fail().unwrap_or(0))
+    }
+
+    /// Whether a majority is healthy. Otherwise writes may fail already.
+    #[must_use]
+    pub fn has_healthy_majority(&self) -> bool {
+        self.healthy.may_fail().is_some()
+    }
+
+    /// Whether writes would go on without each zone. `named` has the zone of each member that has told it.
+    #[must_use]
+    pub fn zones(&self, named: &BTreeMap<NodeId, String>) -> Vec<Zone> {
+        zones(&self.healthy, named)
+    }
+}
+
+impl fmt::Display for Tolerance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.quorum.write_voters(f)?;
+        if self.healthy != self.quorum {
+            let healthy = self.healthy.voters.intersection(&self.healthy.answering).count();
+            write!(f, ", {healthy} {} healthy", if healthy == 1 { "is" } else { "are" })?;
+        }
+        crate::dry_run::write_may_fail(f, self.may_fail())
+    }
+}
+
+/// The predicted effect of a membership change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prediction {
+    /// The voters before and after the change.
+    pub dry_run: DryRun,
+    /// What the cluster tolerates now.
+    pub before: Tolerance,
+    /// What it would tolerate afterwards.
+    pub after: Tolerance,
+    /// Why the change should not be made now.
+    pub danger: Option<Danger>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::PeerReport;
+
+    /// The status of member 1, which leads three voters that all answer.
+    fn leader() -> NodeReport {
+        let peer = |id| PeerReport {
+            id,
+            matched: 9_000,
+            next: 9_001,
+            silent_ticks: 0,
+            space: Space::Ample,
+            answers: true,
+        };
+        NodeReport {
+            id: 1,
+            commit: 9_000,
+            voters: vec![1, 2, 3],
+            peers: vec![peer(2), peer(3)],
+            ..NodeReport::default()
+        }
+    }
+
+    fn with_obstacle(obstacle: Obstacle, members: &[u64]) -> ClusterHealth {
+        let mut reports = blank_reports(&leader());
+        reports.extend(members.iter().map(|id| (NodeId(*id), obstacle.into())));
+        ClusterHealth::of(Some(&leader()), reports)
+    }
+
+    #[test]
+    fn a_voter_that_cannot_vote_store_or_serve_is_no_spare() {
+        use Obstacle::*;
+        let may_fail = |obstacle| with_obstacle(obstacle, &[3]).tolerance_by(&leader()).may_fail();
+        for obstacle in [Starting, ShortOfSpace, DiskStalled, LogDamaged, Blocked, StateBehind] {
+            assert_eq!(may_fail(obstacle), Some(0), "{obstacle:?}");
+        }
+        assert_eq!(may_fail(ValuesDamaged), Some(1));
+    }
+
+    #[test]
+    fn the_leader_adds_what_it_knows_and_a_missing_report_is_no_good_one() {
+        let why = |change: fn(&mut NodeReport, &mut Reports)| {
+            let mut leader = leader();
+            let mut reports = blank_reports(&leader);
+            change(&mut leader, &mut reports);
+            ClusterHealth::of(Some(&leader), reports).members[&NodeId(2)].why_unhealthy()
+        };
+        assert_eq!(why(|leader, _| leader.peers[0].matched = 8_000), None);
+        assert_eq!(why(|leader, _| leader.peers[0].matched = 3_000), Some(Obstacle::Lagging));
+        assert_eq!(why(|leader, _| leader.snapshot = 9_001), Some(Obstacle::Lagging));
+        assert_eq!(why(|leader, _| leader.peers[0].space = Space::Low), Some(Obstacle::ShortOfSpace));
+        assert_eq!(why(|_, reports| _ = reports.remove(&NodeId(2))), Some(Obstacle::Unknown));
+    }
+
+    #[test]
+    fn full_disks_cost_the_spares_and_the_zones_but_not_the_quorum() {
+        let one_full = with_obstacle(Obstacle::ShortOfSpace, &[3]).tolerance_by(&leader());
+        assert_eq!(
+            one_full.to_string(),
+            "3 voters (1, 2 and 3); 2 needed, 3 answer, 2 are healthy: none may fail"
+        );
+        let named = [1, 2, 3].map(|id| (NodeId(id), id.to_string())).into();
+        let survived = one_full.zones(&named).into_iter().map(|zone| zone.is_loss_survived);
+        assert_eq!(Vec::from_iter(survived), [Some(false), Some(false), Some(true)]);
+
+        let all_full = with_obstacle(Obstacle::ShortOfSpace, &[1, 2, 3]).tolerance_by(&leader());
+        assert_eq!(all_full.may_fail(), Some(0));
+    }
+
+    #[test]
+    fn a_removal_must_not_stop_writes_but_full_members_can_be_removed() {
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let danger = |full: &[u64], removed| {
+            let health = with_obstacle(Obstacle::ShortOfSpace, full);
+            health.predict(&configuration, &[Change::Remove(NodeId(removed))]).danger
+        };
+        assert_eq!(danger(&[3], 2), Some(Danger::NoQuorumAfter { silent: [NodeId(3)].into() }));
+        assert_eq!(danger(&[3], 3), None);
+        assert_eq!(danger(&[1, 2, 3], 3), None);
+    }
+
+    #[test]
+    fn a_removal_must_not_stop_writes_although_the_removed_member_is_slow() {
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let health = with_obstacle(Obstacle::ShortOfSpace, &[3]);
+        let confirmed = [1, 3].map(NodeId).into();
+        assert!(health.danger(&configuration, &[Change::Remove(NodeId(2))], &confirmed).is_some());
+    }
+}

@@ -1,0 +1,174 @@
+//! The health of one member: what it can do, and a reason for everything that it cannot.
+//!
+//! Each member computes its own, without I/O. [`cluster_health`](super::cluster_health) combines them. The probes, the metrics,
+//! `raftkv status` and the page only display the results.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+/// Something that a cluster needs from its members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ability {
+    /// Take part in elections, without restriction.
+    Vote,
+    /// Make new writes durable.
+    Store,
+    /// Answer clients from a current state.
+    Serve,
+    /// Be a good choice as the leader.
+    Lead,
+}
+
+impl Ability {
+    /// All abilities, with their names in the metrics.
+    pub const NAMED: [(Self, &str); 4] =
+        [(Self::Vote, "vote"), (Self::Store, "store"), (Self::Serve, "serve"), (Self::Lead, "lead")];
+}
+
+/// Why a member lacks some abilities.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    /// It opens its data, or waits for a cluster.
+    Starting,
+    /// It is a learner, or no member at all.
+    NotVoter,
+    /// Its free disk space is below the limit for writes.
+    ShortOfSpace,
+    /// A write to its log has taken more than an election timeout.
+    DiskStalled,
+    /// Its log has lost entries that it may have acknowledged.
+    LogDamaged,
+    /// The next entry cannot be applied until a damaged value is repaired.
+    Blocked,
+    /// Its state machine loads a snapshot, waits for one, or is far behind its log.
+    StateBehind,
+    /// Some of its values are being repaired. It serves all others.
+    ValuesDamaged,
+    /// Its log is far behind the leader's. Only the leader can know this.
+    Lagging,
+    /// It has sent no report, or one with an obstacle of a later release. So nothing speaks against it, but it is no spare.
+    Unknown,
+}
+
+impl Obstacle {
+    /// All obstacles, with their names on the wire and in JSON.
+    const NAMED: [(Self, &str); 10] = [
+        (Self::Starting, "starting"),
+        (Self::NotVoter, "not_voter"),
+        (Self::ShortOfSpace, "short_of_space"),
+        (Self::DiskStalled, "disk_stalled"),
+        (Self::LogDamaged, "log_damaged"),
+        (Self::Blocked, "blocked"),
+        (Self::StateBehind, "state_behind"),
+        (Self::ValuesDamaged, "values_damaged"),
+        (Self::Lagging, "lagging"),
+        (Self::Unknown, "unknown"),
+    ];
+
+    fn named(name: &str) -> Self {
+        let known = Self::NAMED.into_iter().find(|(_, known)| *known == name);
+        known.map_or(Self::Unknown, |(obstacle, _)| obstacle)
+    }
+
+    /// The abilities that a member with this obstacle is known to lack.
+    fn prevents(self) -> &'static [Ability] {
+        use Ability::{Lead, Serve, Store, Vote};
+        match self {
+            Self::ShortOfSpace if raft::mutant!("full-voter-is-spare") => &[],
+            Self::DiskStalled if raft::mutant!("stalled-voter-is-spare") => &[],
+            Self::Unknown => &[],
+            Self::Starting => &[Vote, Store, Serve, Lead],
+            Self::NotVoter | Self::LogDamaged => &[Vote, Lead],
+            Self::ShortOfSpace => &[Store, Lead],
+            Self::DiskStalled => &[Vote, Store, Lead],
+            Self::Blocked | Self::StateBehind | Self::Lagging => &[Serve, Lead],
+            Self::ValuesDamaged => &[Lead],
+        }
+    }
+}
+
+/// The text follows the name of the member.
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Starting => "opens its data, or waits for a cluster",
+            Self::NotVoter => "does not vote",
+            Self::ShortOfSpace => "has too little disk space for writes",
+            Self::DiskStalled => "waits for its disk to finish a write",
+            Self::LogDamaged => "has lost entries of its log",
+            Self::Blocked => "waits for the repair of a value",
+            Self::StateBehind => "has a state that is far behind its log",
+            Self::ValuesDamaged => "repairs damaged values",
+            Self::Lagging => "has a log that is far behind the leader's",
+            Self::Unknown => "has not reported its health",
+        })
+    }
+}
+
+/// The obstacles of one member. Without any, it has all abilities.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    obstacles: BTreeSet<Obstacle>,
+}
+
+impl Health {
+    /// The health of a member that has reported these [`names`](Self::names).
+    pub fn from_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        Self { obstacles: names.into_iter().map(|name| Obstacle::named(name.as_ref())).collect() }
+    }
+
+    /// The names of its obstacles.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        Obstacle::NAMED.into_iter().filter(|(obstacle, _)| self.has(*obstacle)).map(|(_, name)| name)
+    }
+
+    /// Adds an obstacle if it `applies`.
+    pub fn add_if(&mut self, applies: bool, obstacle: Obstacle) {
+        if applies {
+            self.obstacles.insert(obstacle);
+        }
+    }
+
+    /// Whether the member has this obstacle.
+    #[must_use]
+    pub fn has(&self, obstacle: Obstacle) -> bool {
+        self.obstacles.contains(&obstacle)
+    }
+
+    /// Whether no obstacle prevents this.
+    #[must_use]
+    pub fn can(&self, ability: Ability) -> bool {
+        !self.obstacles.iter().any(|obstacle| obstacle.prevents().contains(&ability))
+    }
+
+    /// Why the cluster could not rely on this member if another one failed. `None` if it is *healthy*: it can vote, store and serve.
+    ///
+    /// A learner is healthy if it could do all that as a voter. The configuration says who votes.
+    #[must_use]
+    pub fn why_unhealthy(&self) -> Option<Obstacle> {
+        let is_serious = |obstacle: &Obstacle| match obstacle {
+            Obstacle::NotVoter => false,
+            Obstacle::Unknown => true,
+            other => other.prevents().iter().any(|ability| *ability != Ability::Lead),
+        };
+        self.obstacles.iter().copied().find(is_serious)
+    }
+}
+
+impl From<Obstacle> for Health {
+    fn from(obstacle: Obstacle) -> Self {
+        Self { obstacles: BTreeSet::from([obstacle]) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_obstacle_of_a_later_release_is_not_healthy() {
+        let health = Health::from_names(["values_damaged", "overheated"]);
+        assert_eq!(Vec::from_iter(health.names()), ["values_damaged", "unknown"]);
+        assert_eq!(health.why_unhealthy(), Some(Obstacle::Unknown));
+    }
+}

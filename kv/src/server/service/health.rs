@@ -1,0 +1,62 @@
+//! Computes this member's [`Health`], and collects that of the others.
+
+use bytes::Bytes;
+use kv_client::internal::cluster_health::Reports;
+use kv_client::internal::health::{Health, Obstacle};
+use raft::core::Space;
+
+use super::survey::{NoAnswer, OBSTACLES};
+use super::{Api, Service};
+
+/// The health of the member behind `api`. It needs no I/O, and does not wait.
+#[must_use]
+pub fn own_health(api: &Api) -> Health {
+    api.service.health()
+}
+
+/// The health of each member that answers within a second or an election timeout, this one included. It needs no leader, and
+/// checks no rights.
+pub async fn health_reports(api: &Api) -> Reports {
+    api.service.health_reports().await
+}
+
+impl Service {
+    fn health(&self) -> Health {
+        let Some(node) = self.local.node() else { return Obstacle::Starting.into() };
+        let is_voter = node.membership.borrow().configuration.is_voter(self.local.options.id);
+        let disk = raft::internal::disk_health(&node.raft);
+        let values = self.value_damage();
+
+        let mut health = Health::default();
+        health.add_if(!is_voter, Obstacle::NotVoter);
+        health.add_if(disk.space != Space::Ample, Obstacle::ShortOfSpace);
+        health.add_if(disk.is_stalled, Obstacle::DiskStalled);
+        health.add_if(disk.is_log_damaged, Obstacle::LogDamaged);
+        health.add_if(values.is_blocked, Obstacle::Blocked);
+        health.add_if(node.leadership.borrow().state_behind, Obstacle::StateBehind);
+        health.add_if(values.damaged > 0, Obstacle::ValuesDamaged);
+        health
+    }
+
+    pub(super) fn encoded_obstacles(&self) -> Bytes {
+        let names: Vec<&str> = self.health().names().collect();
+        postcard::to_stdvec(&names).unwrap_or_default().into()
+    }
+
+    pub(super) async fn health_reports(&self) -> Reports {
+        let mut reports = Reports::new();
+        for (member, answer) in self.survey(OBSTACLES).await {
+            let health = match answer {
+                Ok(answer) => match postcard::from_bytes::<Vec<&str>>(&answer) {
+                    Ok(names) => Health::from_names(names),
+                    Err(_) => Obstacle::Unknown.into(),
+                },
+                // It runs, and the leader knows its disk space and its log.
+                Err(NoAnswer::OlderRelease) => Health::default(),
+                Err(NoAnswer::Unreachable | NoAnswer::Timeout) => continue,
+            };
+            reports.insert(member, health);
+        }
+        reports
+    }
+}

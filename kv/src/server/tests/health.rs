@@ -1,0 +1,93 @@
+//! A voter that answers, but cannot store writes, is no spare.
+
+use futures_util::future::join_all;
+use raft::clock::{Clock, RealClock};
+use raft::core::Change;
+use testkit::faulty_disk::FaultyDisk;
+
+use super::*;
+use crate::dry_run::Danger;
+use crate::internal::cluster_health::ClusterHealth;
+use crate::internal::health::Obstacle;
+use crate::internal::{health_reports, own_health};
+
+const THIRD: NodeId = NodeId(3);
+
+fn api(node: &Node) -> Api {
+    Api::new(&node.server.service)
+}
+
+/// Starts three members. `change` alters the third.
+async fn start(dir: &Path, change: impl Fn(&mut NodeSetup, &mut Environment)) -> Vec<Node> {
+    let net = net();
+    let starting = (1..=3).map(|id| {
+        let mut setup = setup(dir, id, 3);
+        // Only members with a front end pass requests on to the leader.
+        setup.server.front_end = Some(Arc::new(|_: Api| Arc::new(Page) as Arc<dyn FrontEnd>));
+        let mut environment = environment(&net);
+        if id == THIRD.0 {
+            change(&mut setup, &mut environment);
+        }
+        Node::start(setup, environment)
+    });
+    let nodes: Vec<Node> = join_all(starting).await.into_iter().map(Result::unwrap).collect();
+    formed(&nodes).await;
+    nodes
+}
+
+/// Waits until the cluster says this about its voters, with the reports that `node` collects.
+async fn until_cluster_says(node: &Node, expected: &str) {
+    let deadline = RealClock.now() + Duration::from_secs(15);
+    loop {
+        let reports = health_reports(&api(node)).await;
+        let said = match api(node).monitor().leader_status().await {
+            Ok(leader) => ClusterHealth::of(Some(&leader), reports).tolerance_by(&leader).to_string(),
+            Err(error) => error.to_string(),
+        };
+        if said.ends_with(expected) {
+            return;
+        }
+        assert!(RealClock.now() < deadline, "the cluster says: {said}");
+        clock::sleep(&RealClock, Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn a_voter_with_a_stalled_disk_is_no_spare_until_it_continues() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::default();
+        let nodes = start(dir.path(), |_, environment| environment.disk = Arc::new(disk.clone())).await;
+        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
+
+        disk.stall(true);
+        let client = api(&nodes[0]).client().clone();
+        // If the third member leads, this write has no answer.
+        let write = tokio::spawn(async move { client.put("k", "v").await });
+        until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
+        assert!(own_health(&api(&nodes[2])).has(Obstacle::DiskStalled));
+
+        disk.stall(false);
+        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
+        write.abort();
+    });
+}
+
+#[test]
+fn beside_a_full_voter_only_that_one_can_be_removed() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = start(dir.path(), |setup, _| setup.raft.space.low_bytes = u64::MAX / 2).await;
+        until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
+        // A full leader hands over, and refuses changes meanwhile.
+        while nodes.iter().any(|node| node.raft().leadership().borrow().leader.is_none_or(|id| id == THIRD)) {
+            clock::sleep(&RealClock, Duration::from_millis(20)).await;
+        }
+
+        let api = api(&nodes[0]);
+        let refused = api.cluster().change_members(vec![Change::Remove(NodeId(2))]).await;
+        let danger = Danger::NoQuorumAfter { silent: [THIRD].into() };
+        assert_eq!(refused, Err(MemberChangeError::Unhealthy(danger)));
+        api.cluster().change_members(vec![Change::Remove(THIRD)]).await.unwrap();
+    });
+}
