@@ -288,8 +288,13 @@ fn a_member_without_a_majority_refuses_a_backup_that_lacks_a_compressed_write() 
         let (leader, mut operation) = (nodes.remove(0), Operation::Put(Put::new("k", vec![7; 10_000])));
         let compressed = crate::state_machine::compressed::Compressed::take(&mut operation, 512);
         let payload = compressed.with(crate::command::Command::encode_body(0, &CommandBody::of(operation)));
-        stop(nodes).await;
-        assert!(leader.raft().propose(payload).await.is_err());
+        // All three requests are queued before any node runs. So the leader still leads, and no follower gets the entry.
+        let stopped = futures_util::future::join_all(nodes.iter().map(|node| node.raft().shutdown()));
+        let (_, proposed) = tokio::join!(biased; stopped, leader.raft().propose(payload));
+        assert!(matches!(proposed, Err(RequestError::Unknown(_))), "{proposed:?}");
+        while leader.raft().status().await.is_some_and(|it| it.core.durable < it.core.last.index) {
+            clock::sleep(&clock::RealClock, Duration::from_millis(5)).await;
+        }
         let error =
             Api::new(&leader.server.service).data().save().await.err().expect("a backup without the write");
         assert!(error.to_string().contains("a backup would lack them"), "{error}");
