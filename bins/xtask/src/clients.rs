@@ -39,6 +39,7 @@ pub(crate) fn lint_and_build() -> Result {
     }
     go("go -C bins/tests/clients/go vet ./... go.etcd.io/etcd/server/v3/embed")?.run()?;
     go("go -C bins/tests/robustness vet ./...")?.run()?;
+    go("go -C bins/tests/robustness test -vet off ./takeover")?.run()?;
     // The steps with real timeouts then find everything in Go's cache.
     go("go -C bins/tests/clients/go test -vet off -c -o /dev/null k8s.io/apiserver/pkg/storage/etcd3")?
         .run()?;

@@ -115,7 +115,12 @@ func startLoad(machines []*machine, api *apiServer) *load {
 	l := &load{client: connect("app", all...), acknowledged: map[string]int64{}, watched: map[string]int64{},
 		promised: map[string]time.Time{}, ended: map[string]time.Time{}, lastWrite: time.Now()}
 	l.watcher = connect("root", all...)
-	go l.watch(must(l.watcher.Get(context.Background(), "none")).Header.Revision + 1)
+	next := must(l.watcher.Get(context.Background(), "none")).Header.Revision + 1
+	go func() {
+		if err := l.watch(l.watcher, next); err != nil {
+			fail("%v", err)
+		}
+	}()
 	l.repeat(*writeGap, l.write)
 	for holder := range 4 {
 		l.repeat(100*time.Millisecond, func(number int) { l.holdLease(fmt.Sprint("app/lease/", holder, "/", number), number%4) })
@@ -193,21 +198,19 @@ func (l *load) holdLease(key string, renewals int) {
 	}
 }
 
-// watch follows all keys. Go's client resumes by itself.
-func (l *load) watch(next int64) {
-	for response := range l.watcher.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
-		if err := response.Err(); areUsersEnabled && errors.Is(err, rpctypes.ErrLeaderChanged) {
-			// Its login has met an election of etcd, after a restart or a kill.
-			l.watch(next)
-		} else if err != nil && !l.hasMoved.Load() && isFromRestartingEtcd(err) {
-			l.watch(next)
-		} else if err != nil {
-			fail("the watch has ended before revision %d: %v", next, err)
+// watch follows all keys until the client is closed. Go's client resumes by itself after a lost connection.
+func (l *load) watch(watcher clientv3.Watcher, next int64) error {
+	for response := range watcher.Watch(context.Background(), "", clientv3.WithPrefix(), clientv3.WithRev(next)) {
+		if err := response.Err(); err != nil {
+			if l.mayResumeAfter(err) {
+				return l.watch(watcher, next)
+			}
+			return fmt.Errorf("the watch has ended before revision %d: %w", next, err)
 		}
 		for i, event := range response.Events {
 			revision, key := event.Kv.ModRevision, string(event.Kv.Key)
 			if revision != next && (i == 0 || revision != next-1) {
-				fail("the watch waits for revision %d, but gets %d", next, revision)
+				return fmt.Errorf("the watch waits for revision %d, but gets %d", next, revision)
 			}
 			next = revision + 1
 			l.locked(func() {
@@ -219,16 +222,25 @@ func (l *load) watch(next int64) {
 			})
 		}
 	}
+	return nil
 }
 
-// isFromRestartingEtcd recognises what etcd can answer to a new call while one of its members restarts. Go's client ends a watch at these:
+// mayResumeAfter recognises the answers of etcd itself at which Go's client ends a watch:
 //
-//   - A login is unavailable: the server has stopped, or the read for it was lost when the leader changed.
-//   - With TLS, etcd stops its gRPC server before the HTTP server around it, which then sends an empty response.
-func isFromRestartingEtcd(err error) bool {
+//   - A login has met an election of etcd, after a restart or a kill.
+//   - While the members of etcd restart, a login is unavailable: the server has stopped, or the read for it was lost.
+//   - With TLS, a restarting etcd stops its gRPC server before the HTTP server around it, which then sends an empty response.
+func (l *load) mayResumeAfter(err error) bool {
+	if areUsersEnabled && errors.Is(err, rpctypes.ErrLeaderChanged) {
+		return true
+	}
+	if l.hasMoved.Load() {
+		return false
+	}
 	var answer rpctypes.EtcdError
-	isUnavailable := errors.As(err, &answer) && answer.Code() == codes.Unavailable
-	return isUnavailable || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
+	isLoginUnavailable := areUsersEnabled && errors.As(err, &answer) && answer.Code() == codes.Unavailable
+	isStopped := errors.Is(err, rpctypes.ErrStopped)
+	return isLoginUnavailable || isStopped || strings.Contains(err.Error(), "200 (OK); malformed header: missing HTTP content-type")
 }
 
 // renewLogins gives the clients new tokens while some member still knows their old ones. etcd forgets its tokens in a restart, and
