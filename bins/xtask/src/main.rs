@@ -136,7 +136,11 @@ static TASKS: &[Task] = &[
     task("generated", generated::check, "the checked-in code matches the gRPC definitions"),
     task("scripts", lints::scripts, "lint shell, Python and JavaScript"),
     task("go", clients::lint_and_build, "gofmt and go vet; build the suites in Go, and test their checks"),
-    task("tiers", || tier_check::run(suites_of), "every test is in a tier that runs"),
+    task(
+        "tiers",
+        || tier_check::run(suites_of, |tier| steps(tier).contains(&"test")),
+        "every test is in a tier that runs",
+    ),
     task_with("budget", check_budget, "[write]: the work of the tests is within .ci/budget.txt"),
     task("fix", lints::fix, "format, and apply clippy's suggestions"),
     task("generate", generated::rewrite, "rewrite the code for the gRPC definitions"),

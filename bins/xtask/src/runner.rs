@@ -44,9 +44,11 @@ impl Suite {
         list(self.targets)
     }
 
+    /// Whether a test is run in this tier, by this suite or by the step `test`.
+    ///
     /// CI runs every test except those of the full tier. The full tier also repeats the targets of `cargo test` with more cases,
     /// and the simulations of types with more seeds.
-    pub(crate) fn runs(&self, test: &Test, tier: Tier) -> bool {
+    pub(crate) fn has_in_tier(&self, test: &Test, tier: Tier) -> bool {
         // Without arguments, cargo selects the default targets.
         let is_of_cargo_test = self.targets.is_empty();
         match tier {
@@ -58,17 +60,20 @@ impl Suite {
         }
     }
 
+    /// Whether the step `test` does all that this suite would do with a test. The full tier repeats the quick tests, to time them.
+    pub(crate) fn leaves_to_cargo_test(&self, test: &Test, tier: Tier) -> bool {
+        let has_one_size = self.has_in_tier(test, Tier::Quick) && !test.scales_with_tier;
+        test.is_short_simulation() || (has_one_size && tier == Tier::Ci)
+    }
+
     /// Runs the tests of this task's tier. If there are `filters`, a test's name must contain one of them.
     pub(crate) fn run(&self, filters: &[String]) -> Result {
         let tier = Tier::of_this_task();
         let programs = (self.prepare)()?;
         let mut tests = self.tests()?;
-        tests.retain(|test| self.runs(test, tier));
-        // The step `test` runs these in each tier.
-        tests.retain(|test| !test.is_short_simulation());
-        if tier == Tier::Ci && filters.is_empty() {
-            // The step `test` runs the quick tests. Only the full tier repeats all of them, to time them.
-            tests.retain(|test| test.scales_with_tier || !self.runs(test, Tier::Quick));
+        tests.retain(|test| self.has_in_tier(test, tier) && !test.is_short_simulation());
+        if filters.is_empty() {
+            tests.retain(|test| !self.leaves_to_cargo_test(test, tier));
         }
         tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.id().contains(filter)));
         if tests.is_empty() {
@@ -116,6 +121,9 @@ fn list(targets: &str) -> Result<Vec<Test>> {
             // The executable says that a test is ignored, but only the source says for which tier.
             if ignored.lines().any(|ignored| ignored == line) {
                 test.ignored_until = namesakes.iter().filter_map(|it| it.ignored_until).min();
+                if test.ignored_until.is_none() {
+                    return Err(format!("{} is ignored, but its attribute names no tier", test.id()).into());
+                }
             }
             tests.push(test);
         }

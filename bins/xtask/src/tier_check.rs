@@ -14,11 +14,16 @@ use crate::tier::Tier;
 /// The ids of the tests that run, by their package and function. Several modules can have a function of one name.
 type Running = BTreeMap<(PathBuf, String), BTreeSet<String>>;
 
-pub(crate) fn run(suites_of: fn(Tier) -> Vec<&'static Suite>) -> Result {
+pub(crate) fn run(suites_of: fn(Tier) -> Vec<&'static Suite>, has_cargo_test: fn(Tier) -> bool) -> Result {
     let mut running = Running::new();
     for tier in [Tier::Ci, Tier::Full] {
         for suite in suites_of(tier) {
-            for test in suite.tests()?.iter().filter(|test| suite.runs(test, tier)) {
+            for test in suite.tests()?.iter().filter(|test| suite.has_in_tier(test, tier)) {
+                if suite.leaves_to_cargo_test(test, tier) && !has_cargo_test(tier) {
+                    return Err(
+                        format!("the {tier} tier lacks the step `test`, which runs {}", test.id()).into()
+                    );
+                }
                 let key = (test.executable.package.clone(), test.function().to_owned());
                 running.entry(key).or_default().insert(test.id());
             }

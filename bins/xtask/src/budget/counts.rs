@@ -122,7 +122,7 @@ impl Counts {
 
     /// Those are the integration tests of the program, and the tests of outside crates.
     fn add_process_tests(&mut self, suite: &Suite, tier: Tier) -> Result {
-        for Test { executable, .. } in suite.tests()?.iter().filter(|test| suite.runs(test, tier)) {
+        for Test { executable, .. } in suite.tests()?.iter().filter(|test| suite.has_in_tier(test, tier)) {
             let is_of_program = executable.kind == "test" && executable.package == root().join("bins");
             if is_of_program || ["service", "tutorial"].contains(&executable.target.as_str()) {
                 self.add("tests with processes", &executable.target, 1);
