@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::PathBuf;
 use std::thread::ScopedJoinHandle;
 
 use crate::records::{self, Passed};
@@ -31,6 +31,13 @@ pub(crate) type Stage = Vec<Lane>;
 /// How many of the costliest tests the summary names.
 const COSTLIEST_TESTS: usize = 20;
 
+/// What all steps of one run share.
+struct ThisRun {
+    xtask: PathBuf,
+    tier: Tier,
+    has_cargo_test: bool,
+}
+
 struct Outcome {
     step: &'static str,
     times: Times,
@@ -39,13 +46,14 @@ struct Outcome {
 
 pub(crate) fn run(tier: Tier, stages: &[Stage]) -> Result {
     let began = now();
-    let xtask = std::env::current_exe()?;
+    let has_cargo_test = stages.iter().flatten().any(|lane| lane.steps.contains(&"test"));
+    let this_run = &ThisRun { xtask: std::env::current_exe()?, tier, has_cargo_test };
     command("rustc --version").run()?;
     fs::create_dir_all(records::path(tier, ""))?;
     File::create(records::path(tier, "passed"))?;
     let (earlier, last) = stages.split_at(stages.len() - 1);
-    let mut outcomes = run_stages(&xtask, tier, earlier);
-    outcomes.extend(run_stages(&xtask, tier, last));
+    let mut outcomes = run_stages(this_run, earlier);
+    outcomes.extend(run_stages(this_run, last));
     print_summary(&outcomes, Passed::read_all(records::path(tier, "passed"))?);
     let cpu_seconds: f64 = outcomes.iter().map(|it| it.times.cpu_seconds).sum();
     let total = format!("{} s, and {cpu_seconds:.0} s of CPU time", began.elapsed().as_secs());
@@ -60,7 +68,7 @@ pub(crate) fn run(tier: Tier, stages: &[Stage]) -> Result {
 }
 
 /// Begins each stage when the normal lanes of the one before have ended. Returns when the idle lanes have ended too.
-fn run_stages(xtask: &Path, tier: Tier, stages: &[Stage]) -> Vec<Outcome> {
+fn run_stages(this_run: &ThisRun, stages: &[Stage]) -> Vec<Outcome> {
     let join = |lane: ScopedJoinHandle<'_, Vec<Outcome>>| lane.join().expect("a lane does not panic");
     std::thread::scope(|scope| {
         let mut outcomes = Vec::new();
@@ -70,7 +78,7 @@ fn run_stages(xtask: &Path, tier: Tier, stages: &[Stage]) -> Vec<Outcome> {
             let mut normal = Vec::new();
             for Lane { steps, priority } in stage {
                 let is_shown = *priority == Priority::Normal && normal_lanes == 1;
-                let run = move |step: &&'static str| run_step(xtask, tier, step, *priority, is_shown);
+                let run = move |step: &&'static str| run_step(this_run, step, *priority, is_shown);
                 let thread = scope.spawn(move || steps.iter().map(run).collect());
                 match priority {
                     Priority::Normal => normal.push(thread),
@@ -104,7 +112,8 @@ fn verdict(has_passed: bool) -> &'static str {
 }
 
 /// Unless the output is shown as it comes, it is printed in one piece at the end of the step.
-fn run_step(xtask: &Path, tier: Tier, step: &'static str, priority: Priority, is_shown: bool) -> Outcome {
+fn run_step(this_run: &ThisRun, step: &'static str, priority: Priority, is_shown: bool) -> Outcome {
+    let tier = this_run.tier;
     let log = records::path(tier, &format!("{step}.log"));
     // The counts get their name when the step has passed, so that the budget never judges a part of the work.
     let counts = records::path(tier, &format!("{step}.counts"));
@@ -115,7 +124,10 @@ fn run_step(xtask: &Path, tier: Tier, step: &'static str, priority: Priority, is
     if priority == Priority::Idle {
         process.args(["chrt", "--idle", "0"]);
     }
-    process.arg(xtask).arg(step).env(Tier::VARIABLE, tier.to_string());
+    process.arg(&this_run.xtask).arg(step).env(Tier::VARIABLE, tier.to_string());
+    if this_run.has_cargo_test {
+        process.env(records::HAS_CARGO_TEST, "1");
+    }
     process.env(records::COUNTS, &partial_counts).env(records::PASSED, records::path(tier, "passed"));
     let mut attempt = || -> Result<bool> {
         File::create(&partial_counts)?;

@@ -10,6 +10,7 @@ use crate::runner::{Test, in_parallel};
 use crate::shell::{Result, Run, command};
 use crate::simulator::simulate;
 use crate::suites;
+use crate::tier::Tier;
 
 /// A test that hangs does not show its bug, and must not use up the time of CI.
 const TEST_SECONDS_MAX: u64 = 300;
@@ -54,6 +55,12 @@ fn nondeterminism() -> Result {
 pub(crate) fn tests(only: &[String]) -> Result {
     let page = std::fs::read_to_string("docs/planted-bugs.md")?;
     let mut tests = suites::DEFAULT.tests()?;
+    let mut seen_passing = seen_passing()?;
+    if std::env::var_os(records::HAS_CARGO_TEST).is_some() {
+        // If one of these fails without a bug, the step `test` fails this run.
+        let quick = tests.iter().filter(|test| suites::DEFAULT.leaves_to_cargo_test(test, Tier::Ci));
+        seen_passing.extend(quick.map(Test::id));
+    }
     tests.extend(suites::PROCESSES.tests()?);
     let mut cited: Vec<(&str, Citation<'_>)> = page.lines().flat_map(citations).collect();
     cited.retain(|(bug, _)| only.is_empty() || only.iter().any(|it| it == bug));
@@ -62,7 +69,6 @@ pub(crate) fn tests(only: &[String]) -> Result {
     }
     let mut bugs: BTreeMap<&Citation<'_>, Vec<&str>> = BTreeMap::new();
     cited.iter().for_each(|(bug, citation)| bugs.entry(citation).or_default().push(bug));
-    let seen_passing = seen_passing()?;
     let verdicts = in_parallel(&Vec::from_iter(bugs), 3, |(citation, bugs)| {
         shown(&tests, &seen_passing, citation, bugs)
     });

@@ -17,6 +17,8 @@ use crate::tier::Tier;
 pub(crate) const COUNTS: &str = "RAFTKV_COUNTS";
 /// The variable with the path of `passed`. A task that runs by itself does not have it.
 pub(crate) const PASSED: &str = "RAFTKV_PASSED";
+/// The variable that is set if this run has the step `test`, whose failure would fail the run.
+pub(crate) const HAS_CARGO_TEST: &str = "RAFTKV_HAS_CARGO_TEST";
 
 pub(crate) fn path(tier: Tier, name: &str) -> PathBuf {
     root().join(format!("target/{tier}/{name}"))
