@@ -44,9 +44,11 @@ pub(crate) const SWEEPS: Suite = Suite {
 };
 
 /// Unit tests compile both crates of the simulator once more. Optimising them would take longer than they run.
+///
+/// `--bins` also builds the library of the store's simulator without optimisation, as a first `cargo test` does. The budget counts it.
 pub(crate) const SIMULATOR_UNITS: Suite = Suite {
     targets: simulated!(
-        "-p raftkv-sim-engine --lib \
+        "-p raftkv-sim-engine --lib --bins \
          --config profile.sim.package.raftkv-sim.opt-level=0 --config profile.sim.package.raftkv-sim-engine.opt-level=0"
     ),
     jobs: 1,

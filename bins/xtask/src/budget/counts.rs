@@ -19,7 +19,13 @@ pub(super) fn of_quick() -> Result<Counts> {
     let mut counts = Counts::default();
     counts.add_reports(Tier::Ci, &["test"])?;
     let mut artifacts = BTreeSet::from_iter(cargo::build_tests("")?);
-    artifacts.extend(cargo::build_tests(suites::QUICK_SIMULATOR)?);
+    // In CI, `cargo test` shares the optimised simulator, whose functions cannot be counted. So the unoptimised libraries of the
+    // simulator's own crates take the place of the optimised ones. All its other code is counted in the normal build.
+    let mut unoptimised = cargo::build_tests(suites::SIMULATOR_UNITS.targets)?;
+    unoptimised.retain(|it| it.kind == "lib" && !it.has_tests && !it.is_optimised && !it.is_from_registry);
+    let mut simulator = cargo::build_tests(suites::QUICK_SIMULATOR)?;
+    simulator.retain(|it| !unoptimised.iter().any(|other| other.target == it.target && it.kind == "lib"));
+    artifacts.extend(simulator.into_iter().chain(unoptimised));
     counts.add_builds(&artifacts)?;
     counts.add_c_code()?;
     counts.add_process_tests(&suites::DEFAULT, Tier::Quick)?;
