@@ -170,6 +170,12 @@ fn read(disk: &dyn Disk, path: &Path, incarnation: u64) -> Option<VecDeque<Mark>
     (owner == incarnation && !crate::mutant!("history-forgotten")).then_some(marks)
 }
 
+/// The last entry in either file of this member, or [`LogId::ZERO`].
+pub(crate) fn last_committed(disk: &dyn Disk, dir: &Path, incarnation: u64) -> LogId {
+    let last = |name| Some(read(disk, &dir.join(name), incarnation)?.back()?.id);
+    last(HISTORY_FILE).max(last(HISTORY_COPY_FILE)).unwrap_or_default()
+}
+
 /// The files of the outline that exist, but are damaged.
 #[must_use]
 pub fn damaged_outlines(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {

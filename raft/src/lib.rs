@@ -142,6 +142,8 @@ pub mod net;
 #[cfg(feature = "node")]
 pub mod node;
 #[cfg(feature = "node")]
+mod outdated_log;
+#[cfg(feature = "node")]
 mod preemption;
 #[cfg(feature = "node")]
 #[doc(hidden)]

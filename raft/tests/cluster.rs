@@ -4,6 +4,7 @@ mod divergence;
 mod harness;
 mod leadership;
 mod membership;
+mod outdated_log;
 mod rebuild;
 
 use std::path::Path;

@@ -3,9 +3,9 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use raft::core::Index;
+use raft::core::LogId;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
-use raft::internal::damaged_outlines;
+use raft::internal::{damaged_outlines, find_outdated_log};
 use raft::recovery::Damage;
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
 use raft::wal::{self, WalError};
@@ -142,10 +142,15 @@ impl Check<'_> {
             );
         }
         let seen = wal::inspect(&self.dir.disk, logs)?;
-        if let Some(fault) = seen.fault {
+        if let Some(fault) = &seen.fault {
             self.found(&fault.path, format!("it is damaged at offset {} ({})", fault.offset, fault.reason));
         }
-        if seen.prev.index > self.newest_state()? {
+        let DataDir { disk, path, .. } = self.dir;
+        let store = self.last_in_store()?;
+        let snapshot = self.last_in_snapshots(&path.join("snapshots"))?;
+        // This is no witness of the log: an interrupted recovery may have taken its entries from other members.
+        let staged = self.last_in_snapshots(&restore_dir(path))?;
+        if seen.prev.index > store.index.max(snapshot.index).max(staged.index) {
             self.found(
                 logs,
                 format!("it begins after entry {}, which no store or snapshot has reached", seen.prev.index),
@@ -154,21 +159,26 @@ impl Check<'_> {
         if let Some(lost) = seen.lost {
             self.found(logs, format!("entries up to {} are lost, unless the store has them", lost.index));
         }
+        if let Ok(Some(identity)) = identity::load(&**disk, path)
+            && let Some(outdated) = find_outdated_log(&**disk, path, &identity, &seen, store, snapshot)
+        {
+            self.found(logs, format!("it is older than the other files: {outdated}"));
+        }
         Ok(())
     }
 
-    /// The last entry that the store or a snapshot claims to have.
-    fn newest_state(&self) -> Result<Index, RecoveryError> {
-        let DataDir { disk, path, kv, .. } = self.dir;
-        let store = directory::read(disk, &kv.dir, ClusterVersion::NEWEST)?.and_then(Result::ok);
-        let mut newest = store.map_or(Index::ZERO, |current| current.durable.index);
-        for folder in [path.join("snapshots"), restore_dir(path)] {
-            let labels = snapshot::files(disk, &folder)?
-                .into_iter()
-                .filter_map(|file| open_despite_damaged_links(disk, &file).ok());
-            newest = labels.map(|(label, _)| label.meta.last.index).fold(newest, Index::max);
-        }
-        Ok(newest)
+    /// The last entry that the store claims to have.
+    fn last_in_store(&self) -> Result<LogId, RecoveryError> {
+        let store = directory::read(&self.dir.disk, &self.dir.kv.dir, ClusterVersion::NEWEST)?;
+        Ok(store.and_then(Result::ok).map_or(LogId::ZERO, |current| current.durable))
+    }
+
+    /// The last entry that a snapshot in this folder claims to have.
+    fn last_in_snapshots(&self, folder: &Path) -> Result<LogId, RecoveryError> {
+        let disk = &self.dir.disk;
+        let files = snapshot::files(disk, folder)?;
+        let labels = files.iter().filter_map(|file| open_despite_damaged_links(disk, file).ok());
+        Ok(labels.map(|(label, _)| label.meta.last).max().unwrap_or_default())
     }
 
     fn snapshot(&mut self, path: &Path, progress: Progress<'_>) -> Result<(), RecoveryError> {

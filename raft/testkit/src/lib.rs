@@ -7,6 +7,7 @@
 
 pub mod browser;
 pub mod faulty_disk;
+pub mod files;
 pub mod golden_bytes;
 pub mod in_memory;
 pub mod ports;

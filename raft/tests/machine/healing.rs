@@ -231,3 +231,25 @@ async fn a_command_that_is_damaged_on_every_survivor_is_left_out_only_with_conse
     let node = Node::<Words>::start(options).await.unwrap();
     assert_eq!(node.read(|words| words.0.clone()).await.unwrap(), ["before", "after"]);
 }
+
+#[tokio::test]
+async fn the_only_member_does_not_start_with_a_log_that_ends_before_its_position() {
+    let cluster = Cluster::of::<1>();
+    let mut options = cluster.options(1);
+    options.raft.snapshot_entries = 1_000;
+    let dir = options.raft.data_dir.clone();
+    let node = Node::<Words>::start(options.clone()).await.unwrap();
+    node.call("kept".to_owned()).await.unwrap();
+    node.shutdown().await;
+    testkit::files::copy_folder(&dir.join("logs"), &dir.join("older-logs"));
+    let node = Node::<Words>::start(options.clone()).await.unwrap();
+    node.call("lost".to_owned()).await.unwrap();
+    node.shutdown().await;
+    std::fs::remove_dir_all(dir.join("logs")).unwrap();
+    std::fs::rename(dir.join("older-logs"), dir.join("logs")).unwrap();
+    // They may not be written yet.
+    ["history", "history.copy"].iter().for_each(|name| _ = std::fs::remove_file(dir.join(name)));
+
+    let refused = Node::<Words>::start(options.clone()).await.err().unwrap().to_string();
+    assert!(refused.contains("but the file `applied` shows"), "{refused}");
+}

@@ -188,8 +188,9 @@ fn a_restored_node_can_crash_during_its_first_start() {
             panic!("a log with a vote was discarded")
         };
         assert!(refused.to_string().contains("log"), "{refused}");
-        // Without the log, the files are exactly those of such a crash.
+        // Without the log and the outline, the files are exactly those of such a crash.
         std::fs::remove_dir_all(&log).unwrap();
+        ["history", "history.copy"].iter().for_each(|name| _ = std::fs::remove_file(dir.join(name)));
         let net = testkit::in_memory::net();
         let node = Node::start(setup(new.path(), 1, 1), environment(&net)).await.unwrap();
         let client = client(&net, &["client1"]);

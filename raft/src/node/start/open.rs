@@ -7,7 +7,7 @@ use super::error::StartError;
 use super::lock::DataLock;
 use super::owner::is_of_another_cluster;
 use super::regain::Remains;
-use super::{formats, origin, replay};
+use super::{formats, origin, outdated, replay};
 use crate::clock::Monotonic;
 use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
@@ -19,6 +19,7 @@ use crate::identity::{self, Identity};
 use crate::lifecycle::Hold;
 use crate::node::options::NodeOptions;
 use crate::node::storage::space;
+use crate::outdated_log::is_only_voter;
 use crate::snapshot::{Origin, SnapshotDir, SnapshotFile, verify_backup};
 use crate::state_machine::{Applied, StateMachine, StateMachineError};
 use crate::wal::{Fault, Recovered, Retain, StoredLog, Wal, WalError, WalIdentity};
@@ -122,8 +123,7 @@ pub(super) fn open_storage<S: StateMachine>(
     // cannot be elected, and neither can this node while it lacks entries.
     let remains = Remains { disk, logs: &logs, identity: wal_identity, state: applied.last };
     let may_cut = |lost: Option<LogId>, recovered: Option<&(Index, Configuration)>| {
-        let Configuration { voters, voters_outgoing, .. } = newest(recovered);
-        voters.iter().chain(&voters_outgoing).any(is_other)
+        !is_only_voter(&newest(recovered), identity.member)
             || lost.is_none_or(|lost| {
                 lost <= applied.last || matches!(remains.intact(applied.last, lost), Ok(Some(_)))
             })
@@ -136,21 +136,13 @@ pub(super) fn open_storage<S: StateMachine>(
         })
     };
     let stored = applied.last.index;
-    let ahead = dir.newest().filter(|file| file.meta.last.index > stored);
-    let (wal, mut recovered) = match (open_log(stored, ahead.is_none()), ahead) {
-        (Err(error), _) if formats::needs_upgrade(&error) => {
-            formats::upgrade_log(disk, &options.data_dir, (wal_identity, options.wal), stored)?;
-            open_log(stored, true)?
-        }
-        (Err(WalError::Corrupt { .. }), Some(file)) => {
-            let is_covered = covers_damage(disk, &logs, wal_identity, &file)?;
-            open_log(if is_covered { file.meta.last.index } else { stored }, true)?
-        }
-        (opened, _) => opened?,
-    };
+    let (wal, mut recovered) = open_any_log(disk, options, wal_identity, stored, &dir, &open_log)?;
     formats::recover_configuration(&mut recovered, &dir, &formed);
     log_faults(&recovered);
-    if !newest(recovered.newest_configuration()).members().iter().any(is_other) {
+    let configuration = newest(recovered.newest_configuration());
+    let end = outdated::end_of(&recovered, is_only_voter(&configuration, identity.member));
+    let outdated = outdated::check(&**disk, &options.data_dir, &identity, end, applied.last, &dir)?;
+    if !configuration.members().iter().any(is_other) {
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
     let logged = recovered.entries.last().map_or(recovered.prev, Entry::log_id).index;
@@ -159,16 +151,45 @@ pub(super) fn open_storage<S: StateMachine>(
     restart_after_state(&mut opened)?;
 
     let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);
-    if let Some(damage) = opened.recovered.damage
-        && remains.regain(&mut opened.wal, damage.last, spare_bytes(&**disk, &logs, is_alone))?
-    {
+    let has_regained = match opened.recovered.damage {
+        Some(damage) => {
+            remains.regain(&mut opened.wal, damage.last, spare_bytes(&**disk, &logs, is_alone))?
+        }
+        None => false,
+    };
+    if outdated::record_loss(&mut opened.wal, outdated)? || has_regained {
         (opened.wal, opened.recovered) = open_log(stored, true)?;
         formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
     }
     log_loss(&opened.recovered);
-    replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
+    let position = replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
+    outdated::check_position(&options.data_dir, end, position)?;
     opened.history.jump_to(opened.machine.applied().last);
     Ok(opened)
+}
+
+/// Opens the log with `open_log`, which takes the last entry of the state and whether entries may be lost. Upgrades the log of an earlier
+/// release, and lets a snapshot take the place of damaged segments.
+fn open_any_log(
+    disk: &SharedDisk,
+    options: &NodeOptions,
+    identity: WalIdentity,
+    stored: Index,
+    snapshots: &SnapshotDir,
+    open_log: &dyn Fn(Index, bool) -> Result<(Wal, Recovered), WalError>,
+) -> Result<(Wal, Recovered), StartError> {
+    let ahead = snapshots.newest().filter(|file| file.meta.last.index > stored);
+    Ok(match (open_log(stored, ahead.is_none()), ahead) {
+        (Err(error), _) if formats::needs_upgrade(&error) => {
+            formats::upgrade_log(disk, &options.data_dir, (identity, options.wal), stored)?;
+            open_log(stored, true)?
+        }
+        (Err(WalError::Corrupt { .. }), Some(file)) => {
+            let is_covered = covers_damage(disk, &options.data_dir.join("logs"), identity, &file)?;
+            open_log(if is_covered { file.meta.last.index } else { stored }, true)?
+        }
+        (opened, _) => opened?,
+    })
 }
 
 /// Call this before the log is opened, which would give up its own entries for a state that is ahead.

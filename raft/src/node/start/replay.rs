@@ -13,14 +13,15 @@ use crate::wal::{Recovered, Wal};
 /// How much of the log is read at a time.
 const BATCH_BYTES: u64 = 4 << 20;
 
+/// Returns the last entry that the state machine knows to be committed, or [`LogId::ZERO`].
 pub(super) fn rebuild<S: StateMachine>(
     machine: &mut S,
     snapshots: &SnapshotDir,
     wal: &Wal,
     log: &Recovered,
-) -> Result<(), StartError> {
+) -> Result<LogId, StartError> {
     let end = log.entries.last().map_or(log.prev, Entry::log_id);
-    let Some(through) = machine.replay_through(end) else { return Ok(()) };
+    let Some(through) = machine.replay_through(end) else { return Ok(LogId::ZERO) };
     // By Log Matching (§3.5), a log that holds a committed entry also holds those before it.
     let is_held = |id: LogId| id.index <= end.index && log.terms.at(id.index) == Some(id.term);
     let is_newer = |id: LogId| is_held(id) && id.index > machine.applied().last.index;
@@ -44,5 +45,5 @@ pub(super) fn rebuild<S: StateMachine>(
         applied = machine.applied().last.index;
         tracing::info!(%applied, through = %through.index, "rebuilding the state from the log");
     }
-    Ok(())
+    Ok(through)
 }

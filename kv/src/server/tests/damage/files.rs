@@ -24,6 +24,11 @@ impl Members {
         DataDir::new(self.shared_disk(), self.path(at, ""), self.setups[at].kv.clone())
     }
 
+    fn findings(&self) -> Vec<String> {
+        let findings = recovery::check(&self.data_dir(0), &mut |_| {}, drop).unwrap();
+        findings.into_iter().map(|finding| finding.what).collect()
+    }
+
     fn recovery(&self) -> Recovery {
         Recovery::prepare(&[self.data_dir(0)], &mut |_| {}).unwrap()
     }
@@ -214,5 +219,27 @@ fn a_self_healing_member_without_its_identity_does_not_ask_for_a_new_one() {
         let healing = Healing::new("a".to_owned(), list, &members.setups[0], environment(&members.net));
         let error = Box::pin(healing.start(&members.setups[0])).await.err().unwrap().to_string();
         assert!(error.contains("no identity file") && !members.path(0, "identity").exists(), "{error}");
+    });
+}
+
+/// A stopped member with the key `new`, whose log is from before that write.
+async fn with_older_log() -> Members {
+    let mut members = Members::new(1).await;
+    members.stop(0).await;
+    testkit::files::copy_folder(&members.path(0, "logs"), &members.path(0, "older-logs"));
+    members.nodes[0] = members.started(0).await;
+    client(&members.net, &["client1"]).put("new", "1").await.unwrap();
+    members.stop(0).await;
+    assert_eq!(members.findings(), [""; 0]);
+    std::fs::remove_dir_all(members.path(0, "logs")).unwrap();
+    std::fs::rename(members.path(0, "older-logs"), members.path(0, "logs")).unwrap();
+    members
+}
+
+#[test]
+fn a_check_finds_a_log_that_is_older_than_the_store() {
+    run(async {
+        let findings = with_older_log().await.findings();
+        assert!(matches!(&findings[..], [only] if only.contains("but the store shows")), "{findings:?}");
     });
 }

@@ -1,0 +1,102 @@
+//! Members whose `logs/` is older than their other files.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft::core::{LogId, NodeId};
+use raft::disk::{RealDisk, SharedDisk};
+use raft::lifecycle::Outline;
+use testkit::files::copy_folder;
+
+use super::harness::{Cluster, pause, within};
+
+const FIRST: NodeId = NodeId(1);
+
+/// Runs a cluster twice, and stops it. The first member gets the log of its first run back, and the newer one is `newest-logs`.
+/// Returns its data directory.
+async fn with_older_log(cluster: &mut Cluster, ids: &[u64], items: usize) -> PathBuf {
+    let dir = cluster.dir.path().join(FIRST.to_string());
+    let older = dir.join("older-logs");
+    cluster.start(ids).await;
+    cluster.propose("first").await;
+    stop_all(cluster, ids).await;
+    copy_folder(&dir.join("logs"), &older);
+
+    cluster.start(ids).await;
+    for n in 1..=items {
+        cluster.propose(&format!("item {n}")).await;
+    }
+    cluster.converge().await;
+    within("a newer outline", outline_passes(&dir, &older)).await;
+    if items >= 50 {
+        cluster.status(FIRST, "it has a snapshot", |status| status.snapshot.is_some()).await;
+    }
+    stop_all(cluster, ids).await;
+    std::fs::rename(dir.join("logs"), dir.join("newest-logs")).unwrap();
+    std::fs::rename(older, dir.join("logs")).unwrap();
+    dir
+}
+
+async fn stop_all(cluster: &mut Cluster, ids: &[u64]) {
+    for id in ids {
+        cluster.stop(NodeId(*id)).await;
+    }
+}
+
+/// Waits until the outline in `dir` is beyond a log.
+async fn outline_passes(dir: &Path, logs: &Path) {
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let identity = raft::identity::load(&RealDisk, dir).unwrap().unwrap();
+    let last = raft::wal::inspect(&disk, logs).unwrap().entries.last().map_or(LogId::ZERO, |it| it.log_id());
+    let outline = |committed| Outline::load(&RealDisk, dir, identity.incarnation, committed);
+    // An outline that has the next entry is not extended by it.
+    while outline(LogId::ZERO) != outline(LogId { index: last.index.next(), ..last }) {
+        pause().await;
+    }
+}
+
+async fn assert_refused(cluster: &mut Cluster, witness: &str) {
+    let started = within("the start", cluster.begin(FIRST, |_| {})).await.unwrap();
+    let text = started.err().unwrap_or_else(|| panic!("it starts despite {witness}")).to_string();
+    assert!(text.contains(&format!("but {witness} shows")) && text.contains("raftkv recover"), "{text}");
+}
+
+#[tokio::test]
+async fn the_only_voter_does_not_start_with_an_older_log() {
+    let mut cluster = Cluster::new(1);
+    let dir = with_older_log(&mut cluster, &[1], 55).await;
+    assert_refused(&mut cluster, "the store").await;
+
+    let store = cluster.stores.insert(FIRST, Arc::default()).unwrap();
+    let aside = |name: &str| dir.join(format!("{name}.aside"));
+    let outlines = ["history", "history.copy"];
+    outlines.iter().for_each(|name| std::fs::rename(dir.join(name), aside(name)).unwrap());
+    assert_refused(&mut cluster, "a snapshot").await;
+
+    std::fs::rename(dir.join("snapshots"), aside("snapshots")).unwrap();
+    for name in outlines {
+        std::fs::rename(aside(name), dir.join(name)).unwrap();
+        assert_refused(&mut cluster, "the file `history`").await;
+        std::fs::remove_file(dir.join(name)).unwrap();
+    }
+
+    cluster.stores.insert(FIRST, store);
+    std::fs::remove_dir_all(dir.join("logs")).unwrap();
+    std::fs::rename(dir.join("newest-logs"), dir.join("logs")).unwrap();
+    cluster.start(&[1]).await;
+    assert_eq!(cluster.propose("one more").await, 57);
+}
+
+#[tokio::test]
+async fn a_member_with_an_older_log_counts_as_damaged_until_it_has_caught_up() {
+    let mut cluster = Cluster::new(3);
+    with_older_log(&mut cluster, &[1, 2, 3], 5).await;
+    cluster.stores.insert(FIRST, Arc::default());
+    cluster.start(&[1]).await;
+    let status = cluster.node(FIRST).status().await.unwrap();
+    assert!(status.core.damaged > Some(status.core.last), "{status:?}");
+
+    cluster.start(&[2, 3]).await;
+    cluster.status(FIRST, "it is repaired", |status| status.core.damaged.is_none()).await;
+    cluster.reads(FIRST, 6).await;
+}
