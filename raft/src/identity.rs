@@ -32,6 +32,8 @@ use serde::{Deserialize, Serialize};
 use crate::core::{Configuration, Member, NodeId, SplitMix64};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode, is_damage, read_despite_damage};
+use crate::healing::old_folders::has_set_aside_files;
+use crate::history::{HISTORY_COPY_FILE, HISTORY_FILE};
 use crate::snapshot::Origin;
 use crate::wal::{self, WalIdentity};
 
@@ -133,12 +135,8 @@ pub enum IdentityError {
         /// The version in it.
         found: u32,
     },
-    /// The directory contains data, but no identity.
-    #[error(
-        "{} contains {directory}/ but no identity file: restore {IDENTITY_FILE} from a backup, or use an empty directory \
-         for a new node",
-        dir.display()
-    )]
+    /// The directory contains data, or a file of a member that has run, but no identity.
+    #[error("{} {}", dir.display(), without_identity(directory))]
     Missing {
         /// The data directory.
         dir: PathBuf,
@@ -173,6 +171,17 @@ pub enum IdentityError {
         /// The cluster that was expected.
         expected: u128,
     },
+}
+
+fn without_identity(name: &str) -> String {
+    let advice = "or use an empty directory for a new node";
+    if DATA_DIRECTORIES.contains(&name) {
+        format!("contains {name}/ but no identity file: restore {IDENTITY_FILE} from a backup, {advice}")
+    } else {
+        format!(
+            "contains the file {name} of a member that has run, but no identity file and no data: put its other files back, {advice}"
+        )
+    }
 }
 
 /// Reads the identity in `dir`, or creates a new one, durably. Repairs its two files. Creates the directory if necessary. The caller must lock
@@ -389,13 +398,41 @@ fn sync_dir(disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
     disk.sync_dir(dir).map_err(|source| IdentityError::Io { path: dir.to_owned(), source })
 }
 
-/// Refuses a directory that contains data, after [`load`] has found no identity. A lost file must not turn a member into a new one.
+/// Refuses a directory that a member has used, after [`load`] has found no identity. Lost files must not turn a member into a new one.
 ///
 /// # Errors
 /// [`IdentityError::Missing`], or the disk failed.
 pub fn refuse_orphans(disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
-    first_data(disk, dir)?
-        .map_or(Ok(()), |directory| Err(IdentityError::Missing { dir: dir.to_owned(), directory }))
+    let found = match first_data(disk, dir)? {
+        None if !crate::mutant!("lone-witness-ignored") => first_witness(disk, dir)?,
+        data => data,
+    };
+    found.map_or(Ok(()), |directory| Err(IdentityError::Missing { dir: dir.to_owned(), directory }))
+}
+
+/// The first file in `dir` that has no data, but shows that a member has run there.
+fn first_witness(disk: &dyn Disk, dir: &Path) -> Result<Option<&'static str>, IdentityError> {
+    let io = |source| IdentityError::Io { path: dir.to_owned(), source };
+    let mut found = None;
+    for name in [HISTORY_COPY_FILE, HISTORY_FILE] {
+        if disk.exists(&dir.join(name)).map_err(io)? {
+            found = Some(name);
+        }
+    }
+    if found.is_none() {
+        found = match read(disk, dir.join(COPY_FILE)) {
+            // Before its log exists, a member has promised nothing. A refused first start may leave such a copy.
+            Ok(copy) => copy.is_some_and(|copy| copy.log_created).then_some(COPY_FILE),
+            Err(IdentityError::Damaged { .. }) => Some(COPY_FILE),
+            Err(error) => return Err(error),
+        };
+    }
+    // An earlier release that sets a member's files aside leaves those behind that it does not know.
+    if found.is_some() && has_set_aside_files(disk, dir).map_err(io)? && !crate::mutant!("leftover-a-witness")
+    {
+        return Ok(None);
+    }
+    Ok(found)
 }
 
 /// The first directory in `dir` that has data.

@@ -45,7 +45,15 @@ pub fn check(
     let (mut check, logs) = (Check { dir, findings: Vec::new() }, dir.path.join("logs"));
     let is_restored = check.exists(&restore_dir(&dir.path))?;
     if !check.exists(&dir.path.join(IDENTITY_FILE))? && !check.exists(&logs)? && !is_restored {
-        return Err(RecoveryError::NoMember { path: dir.path.clone() });
+        return match identity::refuse_orphans(&*dir.disk, &dir.path) {
+            Err(IdentityError::Missing { directory, .. }) => {
+                let what = format!("its identity and its log are missing, although it has `{directory}` of a member");
+                check.found(&dir.path, what);
+                Ok(check.findings)
+            }
+            Err(error) => Err(error.into()),
+            Ok(()) => Err(RecoveryError::NoMember { path: dir.path.clone() }),
+        };
     }
     let _lock = match dir.lock() {
         // No node runs on a directory that is read-only.

@@ -21,6 +21,7 @@
 mod error;
 mod guard;
 mod look;
+pub(crate) mod old_folders;
 mod reconcile;
 mod seeker;
 mod set_aside;
@@ -45,9 +46,9 @@ use crate::recovery::Recoverable;
 use crate::transport::Reach;
 pub use error::{HealingError, ListError};
 pub use guard::Guard;
+pub use old_folders::is_set_aside;
 pub use reconcile::{Leader, next_id};
 pub use seeker::StartFailure;
-pub use set_aside::is_set_aside;
 
 /// The time between two rounds of a member that does not run yet.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::old_folders::{BEGUN, PREFIX, is_set_aside};
 use crate::core::NodeId;
 use crate::disk::Disk;
 use crate::disk::remove::{self, Replacement};
@@ -13,12 +14,6 @@ use crate::history::HISTORY_COPY_FILE;
 use crate::identity::{self, COPY_FILE, IDENTITY_FILE};
 use crate::lifecycle::{HISTORY_FILE, HOLD_FILE};
 use crate::node::StartError;
-
-/// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
-const PREFIX: &str = "removed-";
-
-/// Its name while files are moved.
-const BEGUN: &str = "removed.new";
 
 /// What belongs to one identity. Anything else, such as certificates, stays.
 /// A power cut can bring back the backup in `restore`, with which a new member would try to form a cluster.
@@ -83,12 +78,6 @@ fn unused(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<PathBuf> {
         path = dir.join(format!("{name}.{number}"));
     }
     Ok(path)
-}
-
-/// Whether a name in a data directory is that of such a folder.
-#[must_use]
-pub fn is_set_aside(name: &str) -> bool {
-    name.strip_prefix(PREFIX).is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
 }
 
 /// The cluster and the member whose files are in a folder.

@@ -51,8 +51,10 @@ fn a_stale_copy_is_never_used() {
         std::fs::write(&path, &whole).unwrap();
         assert_eq!((open().unwrap(), std::fs::read(dir.join(COPY_FILE)).unwrap()), (formed(), whole));
         // Its files were set aside.
-        std::fs::remove_file(&path).unwrap();
-        std::fs::remove_dir_all(member.logs()).unwrap();
+        let aside = dir.join("removed-1");
+        std::fs::create_dir(&aside).unwrap();
+        std::fs::rename(&path, aside.join(IDENTITY_FILE)).unwrap();
+        std::fs::rename(member.logs(), aside.join("logs")).unwrap();
         assert_eq!(open().unwrap().cluster, None);
     }
 }
@@ -63,4 +65,29 @@ fn the_copy_also_counts_before_the_first_log() {
     identity::store(&RealDisk, dir.path(), &recovered).unwrap();
     flip(&dir.path().join(IDENTITY_FILE), 13);
     assert_eq!(identity::load(&RealDisk, dir.path()).unwrap(), Some(recovered));
+}
+
+#[test]
+fn a_directory_with_only_a_witness_is_no_new_member() {
+    for name in ["history", "history.copy", COPY_FILE] {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
+        if name == COPY_FILE {
+            identity::store(&RealDisk, dir, &formed()).unwrap();
+            std::fs::remove_file(dir.join(IDENTITY_FILE)).unwrap();
+        } else {
+            std::fs::write(dir.join(name), "whatever it has").unwrap();
+        }
+        let error = identity::open(&RealDisk, dir, OWNER.member, 1).unwrap_err().to_string();
+        assert!(error.contains(&format!("the file {name} of a member that has run")), "{error}");
+        assert_eq!(RealDisk.list(dir).unwrap(), [name]);
+    }
+}
+
+#[test]
+fn the_copy_of_a_member_that_never_had_a_log_is_no_witness() {
+    let dir = tempfile::tempdir().unwrap();
+    identity::open(&RealDisk, dir.path(), OWNER.member, 1).unwrap();
+    std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+    identity::open(&RealDisk, dir.path(), OWNER.member, 2).unwrap();
 }

@@ -243,3 +243,13 @@ fn a_check_finds_a_log_that_is_older_than_the_store() {
         assert!(matches!(&findings[..], [only] if only.contains("but the store shows")), "{findings:?}");
     });
 }
+
+#[test]
+fn a_check_finds_that_only_a_witness_is_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = DataDir::new(Arc::new(RealDisk), dir.path().to_owned(), setup(dir.path(), 1, 1).kv);
+    let check = || recovery::check(&member, &mut |_| {}, drop);
+    assert!(matches!(check(), Err(RecoveryError::NoMember { .. })));
+    std::fs::write(dir.path().join("history"), "").unwrap();
+    assert!(check().unwrap()[0].what.contains("`history`"));
+}
