@@ -432,7 +432,7 @@ fn a_store_at_which_sled_panics_is_left_out_of_the_next_attempt() {
     assert!(code(&first) == 2 && stderr(&first).contains("run this again"), "{first:?}");
     let mut after = files(&store);
     assert!(after.remove(&store.join("recovery.failed")).is_some() && after == before, "{after:?}");
-    let second = plan(&cluster, &[1], &["--apply"]).to_string();
+    let second = plan(&cluster, &[1], &["--apply", "--accept-loss"]).to_string();
     assert!(second.contains("its engine cannot read it"), "{second}");
     cluster.start(1);
     expect_keys(&cluster, 1, KEYS);

@@ -233,9 +233,10 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
             "another store takes the writes; the new cluster takes none until `raftkv promote`".to_owned(),
         )
     }));
-    lines.extend(
-        plan.destroyed.map(|entry| ("lost", format!("entries up to {} were in damaged files", entry.index))),
-    );
+    if let Some(entry) = plan.destroyed {
+        let index = entry.index;
+        lines.push(("lost", format!("entries up to {index} were in damaged files, and may be acknowledged writes after revision {last}")));
+    }
     lines.extend(plan.lost.iter().map(|version| ("lost", format!("{version} is damaged on every survivor"))));
     for run in plan.skipped.chunk_by(|a, b| a.next() == *b) {
         let entries = match run {

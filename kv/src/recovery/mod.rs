@@ -115,6 +115,8 @@ pub struct Plan {
     pub skipped: Vec<Index>,
     /// Whether another store takes the writes, so that the new cluster takes none until it is [promoted](crate::follow).
     pub is_copy: bool,
+    /// Whether damage may have taken acknowledged entries after `last`.
+    loses_log_end: bool,
 }
 
 /// An entry of the log, and the revision after it.
@@ -145,10 +147,10 @@ pub struct SurvivorReport {
 }
 
 impl Plan {
-    /// Whether damage costs keys or entries. The operator must then [accept](Recovery::accept_loss) that.
+    /// Whether damage costs keys or entries, or hides where a log ended. The operator must then [accept](Recovery::accept_loss) that.
     #[must_use]
     pub const fn has_loss(&self) -> bool {
-        !self.lost.is_empty() || !self.skipped.is_empty()
+        !self.lost.is_empty() || !self.skipped.is_empty() || self.loses_log_end
     }
 
     /// The first revision of the new cluster. It is above every revision that a client of the old one has seen.
@@ -332,7 +334,7 @@ impl Recovery {
         Ok(Self { plan: plan(&prepared)?, prepared, accepts_loss: false })
     }
 
-    /// Lets [`apply`](Self::apply) go on without what is [lost](Plan::lost) and [skipped](Plan::skipped).
+    /// Lets [`apply`](Self::apply) go on without what is [lost to damage](Plan::has_loss).
     pub const fn accept_loss(&mut self) {
         self.accepts_loss = true;
     }
@@ -374,6 +376,7 @@ fn plan(prepared: &Prepared<StoreDir>) -> Result<Plan, StoreError> {
         damage,
     };
     Ok(Plan {
+        loses_log_end: raft::internal::loses_log_end(&plan),
         is_copy: !state.follow().takes_writes(),
         cluster: plan.cluster,
         configuration: plan.configuration,

@@ -20,6 +20,7 @@ use crate::core::{Entry, Index, LogId, Payload, SplitMix64};
 use crate::disk::SharedDisk;
 use crate::formation::{Inquirer, Presence};
 use crate::node::Environment;
+use crate::recovery::plan::loses_log_end;
 use crate::recovery::{
     self, Base, Contest, Plan, Prepared, Progress, Recoverable, RecoveryError, Source, Survivor,
 };
@@ -51,7 +52,8 @@ impl<M: Machine> Recovery<M> {
         self.raw.kept.read(|state| read(state.as_machine()))
     }
 
-    /// Lets [`apply`](Self::apply) go on without the entries that are [damaged on every survivor](Plan::skipped).
+    /// Lets [`apply`](Self::apply) go on without the entries that are [damaged on every survivor](Plan::skipped), and without
+    /// a [destroyed](Plan::destroyed) or unknown end of the log.
     #[must_use]
     pub fn accepting_loss(mut self) -> Self {
         self.raw.accepts_loss = true;
@@ -142,7 +144,7 @@ impl RawRecovery {
         let Self { kept, shown, accepts_loss, presence, inquirer, addresses, clock, worker, seed } = self;
         let apply = async {
             let Plan { cluster, survivors, last, configuration, skipped, .. } = kept.plan();
-            if !skipped.is_empty() && !accepts_loss {
+            if (!skipped.is_empty() || loses_log_end(kept.plan())) && !accepts_loss {
                 return Err(RecoveryError::Loss { skipped: shown.skipped });
             }
             tracing::info!(

@@ -18,8 +18,8 @@ const BATCH_BYTES: u64 = 1 << 20;
 pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Error> {
     let member = Survivor::read(dir)?;
     let Some(log) = member.log.as_ref().filter(|log| log.fault().is_none()) else { return Ok(false) };
-    if log.lost().is_some_and(|lost| lost > kept) {
-        // The segments that were cut off its log may have the only copy of these entries.
+    if member.lost().is_some_and(|lost| lost > kept) {
+        // The segments that were cut off its log, or its other files, may have the only copy of these entries.
         return Ok(false);
     }
     if member.applied().any(|entry| entry > log.last()) {

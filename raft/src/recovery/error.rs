@@ -86,9 +86,11 @@ pub enum RecoveryError {
     },
 
     /// Entries are damaged on every survivor, and their loss was not accepted.
-    #[error("{} entries are damaged on every survivor, and their loss was not accepted; nothing was changed", .skipped.len())]
+    #[error(
+        "entries are damaged on every survivor, and their loss was not accepted; the plan names them, and nothing was changed"
+    )]
     Loss {
-        /// Those entries.
+        /// The entries that would be left out. Those after the last kept one are not listed.
         skipped: Vec<Index>,
     },
     /// Other members answer, and a recovery would do harm.

@@ -24,7 +24,7 @@ mod containment;
 mod contest;
 mod error;
 mod log;
-mod plan;
+pub(crate) mod plan;
 mod rebuild;
 mod survivor;
 mod switch;

@@ -33,6 +33,14 @@ pub struct Plan {
     pub is_complete: bool,
     /// The entries that are left out, because they are damaged on every survivor.
     pub skipped: Vec<Index>,
+    /// Whether a survivor may have acknowledged entries after `last` that its files no longer show.
+    is_end_unknown: bool,
+}
+
+/// Whether damage may have taken acknowledged entries after the last kept one. That loss needs the operator's consent.
+#[must_use]
+pub fn loses_log_end(plan: &Plan) -> bool {
+    (plan.destroyed.is_some() || plan.is_end_unknown) && !crate::mutant!("log-end-dropped-unasked")
 }
 
 /// What one survivor has.
@@ -61,25 +69,29 @@ impl Plan {
         let Rebuilt { safe, last, ref configurations, .. } = *rebuilt;
         let log = chosen.log_of_kind(rebuilt.is_mended);
         let kept = |index| log?.term_at(index).filter(|_| index <= last.index);
-        let report = |survivor: &&Survivor<D>| SurvivorReport {
-            member: survivor.identity.member,
-            path: survivor.dir.path().to_owned(),
-            last: survivor.last(),
-            dropped: survivor.entries_after(safe.index).filter(|id| kept(id.index) != Some(id.term)).count()
-                as u64,
-            damage: survivor.damage.clone(),
-        };
         let newest = survivors.iter().map(|survivor| survivor.newest_ever(safe)).max();
         let destroyed = newest.filter(|newest| *newest > last);
         // A damaged log knows how far it had come, which counts for `destroyed`.
         let witnesses: BTreeSet<NodeId> =
-            survivors.iter().filter(|it| it.log.is_some()).map(|it| it.identity.member).collect();
+            survivors.iter().filter(|it| it.knows_log_end()).map(|it| it.identity.member).collect();
         // Whatever was committed next needed a majority of one of these sets of voters: the configuration after a known one
         // is joint with it, or is its new half (§4.3).
         let mut halves = configurations.iter().flat_map(|it| [&it.voters, &it.voters_outgoing]);
         let needs_witness =
             |voters: &BTreeSet<NodeId>| voters.difference(&witnesses).count() <= voters.len() / 2;
-
+        let has_all_ends = halves.all(needs_witness) || crate::mutant!("recover-overclaims");
+        let hides_end = |survivor: &Survivor<D>| !has_all_ends && !survivor.knows_log_end();
+        let report = |survivor: &&Survivor<D>| {
+            let path = survivor.dir.path().to_owned();
+            let mut damage = survivor.damage.clone();
+            if hides_end(survivor) {
+                let (path, last) = (path.display(), last.index);
+                damage.push(format!("the end of the log in {path} is unknown: acknowledged writes after entry {last} may be lost"));
+            }
+            let dropped = survivor.entries_after(safe.index).filter(|id| kept(id.index) != Some(id.term));
+            let dropped = dropped.count() as u64;
+            SurvivorReport { member: survivor.identity.member, path, last: survivor.last(), dropped, damage }
+        };
         Self {
             cluster: chosen.record.cluster,
             configuration: configurations.last().cloned().unwrap_or_default(),
@@ -88,9 +100,9 @@ impl Plan {
             safe,
             last,
             destroyed,
-            is_complete: destroyed.is_none()
-                && (halves.all(needs_witness) || crate::mutant!("recover-overclaims")),
+            is_complete: destroyed.is_none() && has_all_ends,
             skipped: rebuilt.skipped.clone(),
+            is_end_unknown: survivors.iter().any(|survivor| hides_end(survivor)),
         }
     }
 }

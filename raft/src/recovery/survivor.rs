@@ -7,6 +7,7 @@ use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
 use crate::core::{Index, LogId, Term};
 use crate::disk::DirLock;
 use crate::identity::{self, ClusterRecord, Identity, IdentityError};
+use crate::outdated_log::{LogEnd, OutdatedLog, Witness, Witnesses, is_only_voter};
 use crate::snapshot::{self, SnapshotError, open_backup};
 use crate::wal::{self, MendedLog, Salvage, StoredLog, WalError, WalIdentity};
 
@@ -42,6 +43,8 @@ pub struct Survivor<D> {
     noted: Option<LogId>,
     /// `None` if it cannot be read.
     pub(super) log: Option<StoredLog>,
+    /// Set if another of its files shows that its log had more.
+    outdated: Option<OutdatedLog>,
     /// Its log with the intact entries of all survivors, if any of their logs is damaged.
     mended: Option<MendedLog>,
     pub(super) damage: Vec<String>,
@@ -128,6 +131,7 @@ impl<D: Recoverable> Survivor<D> {
             bases,
             noted: dir.committed(),
             log: None,
+            outdated: None,
             mended: None,
             damage: Vec::new(),
             _lock,
@@ -145,7 +149,38 @@ impl<D: Recoverable> Survivor<D> {
         if let Some(fault) = survivor.log.as_ref().and_then(StoredLog::fault).cloned() {
             survivor.damage.extend(WalError::from(fault).damage());
         }
+        survivor.outdated = survivor.compare_log();
+        if let Some(outdated) = survivor.outdated {
+            survivor
+                .note(format!("{} is older than the other files: {outdated}", survivor.logs_dir().display()));
+        }
         Ok(survivor)
+    }
+
+    /// Compares the end of its log with its other files.
+    fn compare_log(&self) -> Option<OutdatedLog> {
+        let log = self.log.as_ref()?;
+        let formed = self.record.configuration();
+        let is_only_voter =
+            is_only_voter(log.newest_configuration().unwrap_or(&formed), self.identity.member);
+        let end = LogEnd { last: log.last(), lost: log.lost(), is_only_voter };
+        let last_in = |is_store: bool| {
+            let bases = self.bases.iter().filter(|base| (base.source == Source::Store) == is_store);
+            bases.map(|base| base.last).max().unwrap_or_default()
+        };
+        let (disk, dir) = (&**self.dir.disk(), self.dir.path());
+        let witnesses = Witnesses::read(disk, dir, &self.identity, last_in(true), last_in(false));
+        witnesses.contradict(end).or_else(|| end.before(self.noted?, Witness::Position))
+    }
+
+    /// Whether it knows how far its log had come. A damaged log usually does.
+    pub(super) const fn knows_log_end(&self) -> bool {
+        self.log.is_some() && self.outdated.is_none()
+    }
+
+    /// The last entry that its log is known to have had, if it lacks that now.
+    pub(super) fn lost(&self) -> Option<LogId> {
+        self.log.as_ref().and_then(StoredLog::lost).max(self.outdated.map(|outdated| outdated.reached))
     }
 
     fn snapshot(&self, path: PathBuf) -> Result<Base, RecoveryError> {
@@ -241,9 +276,8 @@ impl<D: Recoverable> Survivor<D> {
 
     /// The newest entry that it is known to have had, and that may follow the committed entry `safe`.
     pub(super) fn newest_ever(&self, safe: LogId) -> LogId {
-        let lost = self.log.as_ref().and_then(StoredLog::lost);
         let follows = self.log.as_ref().is_some_and(|log| log.start().index > safe.index) || self.holds(safe);
-        self.committed().chain(self.last().filter(|_| follows)).chain(lost).max().unwrap_or_default()
+        self.committed().chain(self.last().filter(|_| follows)).chain(self.lost()).max().unwrap_or_default()
     }
 
     /// Whether its files may have entries that its log lacks.

@@ -27,6 +27,8 @@ pub struct StoredLog {
     terms: Terms,
     /// The configuration in force at the start of the log, if the log knows it.
     first_configuration: Option<(Index, Configuration)>,
+    /// The same at its end.
+    newest_configuration: Option<Configuration>,
     state: LogState,
     fault: Option<Fault>,
     has_damage: bool,
@@ -52,6 +54,7 @@ impl StoredLog {
         live.set(scanned.live.iter(), scanned.live.last().map_or(0, |newest| newest.bytes));
         let terms = scanned.history.terms().clone();
         let first = scanned.history.configurations().next().filter(|(at, _)| *at <= terms.prev().index);
+        let newest_configuration = scanned.history.newest_configuration().map(|(_, newest)| newest.clone());
         let fault = match scanned.end {
             End::Open(_) => None,
             End::Damaged { fault, .. } => Some(fault),
@@ -65,6 +68,7 @@ impl StoredLog {
             live,
             terms,
             first_configuration,
+            newest_configuration,
             state,
             fault,
             has_damage,
@@ -87,6 +91,11 @@ impl StoredLog {
     #[must_use]
     pub fn last(&self) -> LogId {
         self.state.last
+    }
+
+    /// The configuration in force at the end of the log; `None` for the one that the cluster was formed with.
+    pub(crate) const fn newest_configuration(&self) -> Option<&Configuration> {
+        self.newest_configuration.as_ref()
     }
 
     /// The last entry that the log may have held, if it lost entries to damage.

@@ -252,4 +252,6 @@ async fn the_only_member_does_not_start_with_a_log_that_ends_before_its_position
 
     let refused = Node::<Words>::start(options.clone()).await.err().unwrap().to_string();
     assert!(refused.contains("but the file `applied` shows"), "{refused}");
+    let refused = Node::<Words>::recover(&options).await.unwrap().apply().await;
+    assert!(matches!(&refused, Err(RecoveryError::Loss { .. })), "{refused:?}");
 }

@@ -201,10 +201,7 @@ impl StartRecovery {
         let recovery = self.on_disk(worker, prepare).await?;
         let (plan, dir) = (recovery.plan(), self.dir.place().1.display());
         presence.claim(plan.last.entry);
-        let refusal = if plan.destroyed.is_some()
-            || plan.has_loss()
-            || plan.survivors.iter().any(|it| it.last.is_none())
-        {
+        let refusal = if plan.has_loss() {
             Some((
                 format!(
                     "values or entries are lost to damage; `raftkv recover {dir}` shows what can be kept"

@@ -253,3 +253,50 @@ fn a_check_finds_that_only_a_witness_is_left() {
     std::fs::write(dir.path().join("history"), "").unwrap();
     assert!(check().unwrap()[0].what.contains("`history`"));
 }
+
+fn assert_needs_consent(members: &Members) {
+    let recovery = members.recovery();
+    assert!(recovery.plan().has_loss() && !recovery.plan().is_complete, "{:?}", recovery.plan());
+    assert!(matches!(recovery.apply(1, &mut |_| {}), Err(RecoveryError::Loss)));
+}
+
+#[test]
+fn a_recovery_gives_up_the_end_of_a_log_only_with_consent() {
+    run(async {
+        let mut members = Members::new(1).await;
+        let client = client(&members.net, &["client1"]);
+        for n in 10..20 {
+            client.put("new", value(n, 400)).await.unwrap();
+        }
+        let last = members.node(0).reader().applied();
+        members.stop(0).await;
+        // Only the log has these writes, as after a crash.
+        std::fs::remove_dir_all(members.path(0, "store")).unwrap();
+        assert!(!members.recovery().plan().has_loss());
+
+        let (path, offset) = members.copies(0, "logs", &value(16, 400)).remove(0);
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, &[0; 4096], offset as u64).unwrap();
+        assert!(members.recovery().plan().destroyed >= Some(last));
+        assert_needs_consent(&members);
+
+        // Without the log, nothing says how far it had come.
+        std::fs::remove_dir_all(members.path(0, "logs")).unwrap();
+        ["history", "history.copy"].iter().for_each(|name| _ = std::fs::remove_file(members.path(0, name)));
+        let damage = members.recovery().plan().survivors[0].damage.join("\n");
+        assert!(damage.contains("acknowledged writes after entry 9 may be lost"), "{damage}");
+        assert_needs_consent(&members);
+    });
+}
+
+#[test]
+fn a_recovery_from_an_older_log_keeps_the_store_and_needs_consent() {
+    run(async {
+        let members = with_older_log().await;
+        assert_needs_consent(&members);
+        let mut recovery = members.recovery();
+        assert_eq!(recovery.plan().last.revision, 5);
+        recovery.accept_loss();
+        recovery.apply(1, &mut |_| {}).unwrap();
+    });
+}
