@@ -47,7 +47,9 @@ pub fn check(
     if !check.exists(&dir.path.join(IDENTITY_FILE))? && !check.exists(&logs)? && !is_restored {
         return match identity::refuse_orphans(&*dir.disk, &dir.path) {
             Err(IdentityError::Missing { directory, .. }) => {
-                let what = format!("its identity and its log are missing, although it has `{directory}` of a member");
+                let what = format!(
+                    "its identity and its log are missing, although it has `{directory}` of a member"
+                );
                 check.found(&dir.path, what);
                 Ok(check.findings)
             }
@@ -220,7 +222,7 @@ impl Check<'_> {
         let files = versions.blocks.files();
         for (done, file) in files.iter().enumerate() {
             progress(format_args!("verifying the values: file {} of {}", done + 1, files.len()));
-            file.verify();
+            file.verify(&mut versions.blocks.rows());
             let damaged = file.wanted().len();
             let wanted = wanted_values(versions, versions.saved_floor, file)?;
             if file.wanted().len() < damaged {

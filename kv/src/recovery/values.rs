@@ -41,7 +41,7 @@ pub(super) fn repair<D: raft::recovery::Recoverable<Error = RecoveryError> + AsR
     let files = reader.value_files().1;
     for (done, file) in files.iter().enumerate() {
         progress(format_args!("verifying the values: file {} of {}", done + 1, files.len()));
-        file.verify();
+        reader.verify_file(file);
     }
     // The entries in the log may read any version that is not compacted.
     let mut wanted = lacking(reader, reader.compacted())?;

@@ -307,7 +307,7 @@ impl StoreCleanup {
         }
         let files = versions.blocks.files();
         if let Some(file) = files.reaching(progress.verified) {
-            file.verify();
+            file.verify(&mut versions.blocks.rows());
             let Position { revision, order } = file.table.last();
             progress.verified = Position { revision, order: order.saturating_add(1) };
             return Ok(Some(file.table.bytes()));

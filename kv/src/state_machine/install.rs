@@ -182,7 +182,7 @@ impl Filling {
     /// Completes the store and makes it durable.
     fn seal(self) -> Result<Loaded, StoreError> {
         if self.input.has_damaged_files {
-            self.writer.files.iter().for_each(|file| file.verify());
+            self.writer.files.iter().for_each(|file| file.verify(&mut self.blocks.rows()));
         }
         let Self { head: Head { meta, sessions, leases, auth }, blocks, index, writer, .. } = self;
         let (index, dropped) = index.finish(meta.compacted);

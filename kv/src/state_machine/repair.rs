@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::reader::KvReader;
 use crate::command::Revision;
 use crate::store::StoreError;
+use crate::store::blocks::Blocks;
 use crate::store::row::{Position, Row, RowRef};
 use crate::store::values::{FileList, Place, Repair, Search, ValueDir, ValueFile, record};
 use crate::store::versions::Versions;
@@ -138,8 +139,16 @@ impl KvReader {
     /// # Errors
     /// None at present: a value that cannot be read counts as damaged.
     pub fn verify_values(&self) -> Result<(), StoreError> {
-        self.value_files().1.iter().for_each(|file| file.verify());
+        self.value_files().1.iter().for_each(|file| self.verify_file(file));
         Ok(())
+    }
+
+    pub(crate) fn verify_file(&self, file: &ValueFile) {
+        file.verify(&mut self.blocks().rows());
+    }
+
+    pub(crate) fn blocks(&self) -> Arc<Blocks> {
+        self.shared.lock().versions.blocks.clone()
     }
 
     /// Whether the next entry waits for a damaged value.
@@ -148,7 +157,7 @@ impl KvReader {
     }
 
     pub(crate) fn value_files(&self) -> (Arc<ValueDir>, FileList) {
-        let blocks = self.shared.lock().versions.blocks.clone();
+        let blocks = self.blocks();
         (blocks.value_dir().clone(), blocks.files())
     }
 
@@ -186,7 +195,8 @@ impl KvReader {
         let Some(row) = blocks.row(position)?.filter(|row| row.key == key) else {
             return Ok(Holding::Unknown);
         };
-        Ok(match (file.value(slot, row.stamp.value_bytes, &mut None), file.state(slot)) {
+        let value = file.value(slot, row.stamp.value_bytes, &mut None, &mut blocks.rows());
+        Ok(match (value, file.state(slot)) {
             (Ok(value), _) => Holding::Value(value),
             (_, Some(Repair::Lost | Repair::Wanted(Search { is_exhausted_here: true, .. }))) => {
                 Holding::Nothing

@@ -113,12 +113,13 @@ impl SnapshotJob for SnapshotOfState {
         if self.begun.is_none() {
             expect_no_damage(&files)?;
         }
+        let blocks = Arc::clone(&self.pinned.versions.blocks);
         let next = self.write(out, &files, |out, file| {
             let Err(error) = out.link(&file.path(), file.table.bytes(), file.table.crc()) else {
                 return Ok(());
             };
             if error.is_damage() {
-                file.verify();
+                file.verify(&mut blocks.rows());
                 file.suspect_others();
             }
             Err(StoreError::io("write a snapshot", error.into()))
@@ -474,7 +475,10 @@ impl StateReader {
         if !row.is_separated() {
             return Some(block.bytes.slice_ref(row.value));
         }
-        self.file.value(row.stamp.position(), row.stamp.value_bytes)
+        let value = self.file.value(row.stamp.position(), row.stamp.value_bytes)?;
+        // A file that does not have its checksum may be another one, with intact records.
+        (!self.has_damaged_files || row.is_like(&value) || raft::mutant!("foreign-link-read"))
+            .then_some(value)
     }
 
     fn file(&mut self, from: &mut dyn Read) -> Result<&Content, StoreError> {

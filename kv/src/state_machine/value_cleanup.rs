@@ -208,6 +208,7 @@ impl ValueCleanup {
     ) -> Result<Option<u64>, StoreError> {
         let Rewrite { group, next: (at, slot), content, frees_links } = &mut rewrite;
         let (mut bytes, mut open) = (0, None);
+        let mut rows = blocks.rows();
         while let Some(file) = group.get(*at) {
             if bytes >= step_bytes {
                 self.rewrite = Some(rewrite);
@@ -215,7 +216,7 @@ impl ValueCleanup {
             }
             let is_dead =
                 self.marks.get(&file.number).is_some_and(|dead| dead.slots.get(*slot) == Some(&true));
-            if !is_dead && let Some(record) = file.record(*slot, &mut open)? {
+            if !is_dead && let Some(record) = file.record(*slot, &mut open, &mut rows)? {
                 content.push(file.table.position(*slot), &record);
                 bytes += record.len();
             }

@@ -58,8 +58,8 @@ impl Block {
         Some(rows)
     }
 
-    /// The value of the row at a position, if there is one.
-    pub(crate) fn value(&self, position: Position) -> Option<Bytes> {
+    /// The row at a position, if there is one.
+    pub(crate) fn row(&self, position: Position) -> Option<RowRef<'_>> {
         if position < self.first || position > self.last {
             return None;
         }
@@ -67,15 +67,17 @@ impl Block {
         loop {
             let row = RowRef::decode(self.first.revision, &mut rest)?;
             if row.stamp.position() == position {
-                // A small value is copied, so that it does not keep the whole block in memory.
-                let is_only = self.first == self.last;
-                return Some(if is_only {
-                    self.bytes.slice_ref(row.value)
-                } else {
-                    Bytes::copy_from_slice(row.value)
-                });
+                return Some(row);
             }
         }
+    }
+
+    /// The value of that row.
+    pub(crate) fn value(&self, position: Position) -> Option<Bytes> {
+        let value = self.row(position)?.value;
+        // A small value is copied, so that it does not keep the whole block in memory.
+        let is_only = self.first == self.last;
+        Some(if is_only { self.bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) })
     }
 }
 

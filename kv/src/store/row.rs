@@ -111,8 +111,7 @@ pub(crate) struct Row {
 impl Row {
     /// Whether a value has the length and the checksum of this row's, which may be separated.
     pub(crate) fn is_like(&self, value: &[u8]) -> bool {
-        value.len() == self.stamp.value_bytes as usize
-            && value_checksum(value) == RowRef::from(self).checksum()
+        RowRef::from(self).is_like(value)
     }
 }
 
@@ -147,6 +146,11 @@ impl<'a> RowRef<'a> {
     pub(crate) fn checksum(&self) -> [u8; CHECKSUM_BYTES] {
         let stored = self.value.try_into().ok().filter(|_| self.is_separated());
         stored.unwrap_or_else(|| value_checksum(self.value))
+    }
+
+    /// See [`Row::is_like`].
+    pub(crate) fn is_like(&self, value: &[u8]) -> bool {
+        value.len() == self.stamp.value_bytes as usize && value_checksum(value) == self.checksum()
     }
 
     pub(crate) fn encode(&self, base: Revision, out: &mut Vec<u8>) {

@@ -298,6 +298,33 @@ fn a_start_reads_no_value_and_a_damaged_one_is_never_returned() {
     assert_eq!(node.reader.value_stats().files, 0);
 }
 
+/// A node with one value file, whose records have the same lengths for any `seed`.
+fn with_one_file(seed: u8) -> TestNode {
+    let mut node = raised(Kind::Memory);
+    node.put("same", &"s".repeat(300));
+    node.put("other", &char::from(b'a' + seed).to_string().repeat(300));
+    node.checkpoint();
+    node
+}
+
+#[test]
+fn a_value_of_another_cluster_is_never_returned() {
+    let other_node = with_one_file(1);
+    let foreign = std::fs::read(files(&other_node).keys().next().unwrap()).unwrap();
+    for restarts in [false, true] {
+        let mut node = with_one_file(0);
+        let (path, own) = files(&node).pop_first().unwrap();
+        assert_eq!(own.len(), foreign.len() as u64);
+        std::fs::write(path, &foreign).unwrap();
+        if restarts {
+            node.crash();
+        }
+        let error = node.range(&range(KeyRange::Key("other".into()))).unwrap_err();
+        assert!(error.to_string().contains("the value of revision 3 is damaged"), "{error}");
+        assert_eq!(node.get("same"), Some("s".repeat(300)));
+    }
+}
+
 #[test]
 fn a_snapshot_is_given_up_if_a_file_is_damaged_after_it_was_linked() {
     let mut node = half_dead(Kind::Memory);

@@ -26,16 +26,34 @@ const LENGTH: usize = 4 * 8 + 4;
 /// The shortest time from one step to the next.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Verifies `bytes_per_second`, which must not be 0, until the member stops.
+/// [Samples](ValueFile::sample) each file at once. A pass may take hours to reach one that was replaced while the member was stopped.
+async fn sample_files(local: &Weak<Local>) -> Option<()> {
+    let files = local.upgrade()?.ready().ok()?.reader.value_files().1;
+    for file in files.iter() {
+        let file = Arc::clone(file);
+        let local = local.upgrade()?;
+        let reader = local.ready().ok()?.reader.clone();
+        run_on(&local.slow_worker, move || file.sample(&mut reader.blocks().rows())).await.ok()?;
+    }
+    Some(())
+}
+
+/// Samples the files, and then verifies `bytes_per_second` until the member stops.
 pub(super) async fn run(local: &Weak<Local>, dir: &Arc<ValueDir>, bytes_per_second: u64) -> Option<()> {
+    sample_files(local).await?;
+    if bytes_per_second == 0 {
+        return std::future::pending().await;
+    }
     let mut pass = None;
     loop {
         let (local, dir) = (local.upgrade()?, Arc::clone(dir));
-        let (files, clock) = (local.ready().ok()?.reader.value_files().1, Arc::clone(&local.clock));
+        let reader = local.ready().ok()?.reader.clone();
+        let clock = Arc::clone(&local.clock);
         let step = move || {
             let mut pass = pass.unwrap_or_else(|| Pass::load(&dir).unwrap_or_default());
             let before = pass;
-            let bytes = pass.verify_next(&files, bytes_per_second);
+            let bytes = pass
+                .verify_next(&reader.value_files().1, bytes_per_second, &mut |file| reader.verify_file(file));
             if pass != before && !raft::mutant!("scrub-forgets") {
                 // The next step tries again.
                 let _ = pass.save(&dir);
@@ -78,10 +96,10 @@ impl Pass {
     }
 
     /// Verifies files until they have `bytes_min`, or the pass ends. Returns their size.
-    fn verify_next(&mut self, files: &FileList, bytes_min: u64) -> u64 {
+    fn verify_next(&mut self, files: &FileList, bytes_min: u64, verify: &mut dyn FnMut(&ValueFile)) -> u64 {
         let mut bytes = 0;
         while let Some(file) = self.next(files) {
-            file.verify();
+            verify(file);
             bytes += file.table.bytes();
             if bytes >= bytes_min || self.peek(files).is_none() {
                 break;
@@ -122,7 +140,7 @@ mod tests {
     use super::*;
     use crate::store::values::Content;
 
-    /// Files of 6 bytes, of one revision. They are not on disk, so one counts as damaged once it is verified.
+    /// Files of 6 bytes, of one revision.
     fn files(dir: &Arc<ValueDir>) -> Vec<Arc<ValueFile>> {
         let file = |order| {
             let mut content = Content::default();
@@ -149,11 +167,12 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = ValueDir::open(Arc::new(RealDisk), root.path(), 1_000).unwrap();
         let (files, mut pass) = (FileList::of(files(&dir)).unwrap(), Pass::default());
-        assert_eq!(pass.verify_next(&files, 70), 72);
-        assert_eq!(files.iter().filter(|file| file.is_damaged()).count(), 12);
+        let mut verified = Vec::new();
+        assert_eq!(pass.verify_next(&files, 70, &mut |file| verified.push(file.number)), 72);
+        assert_eq!(verified, Vec::from_iter(1..=12));
         pass.save(&dir).unwrap();
         assert_eq!(Pass::load(&dir), Some(pass));
-        assert_eq!(pass.verify_next(&files, 70), 48, "the pass ends");
+        assert_eq!(pass.verify_next(&files, 70, &mut |_| {}), 48, "the pass ends");
         std::fs::write(Pass::path(&dir), [1; LENGTH]).unwrap();
         assert_eq!(Pass::load(&dir), None);
     }

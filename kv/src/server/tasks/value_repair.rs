@@ -54,7 +54,7 @@ pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second
         tokio::select! {
             biased;
             _ = repairs.run(&local, &alarm) => {}
-            _ = async { scrub::run(&local, &dir, bytes_per_second).await }, if scrubs => {}
+            _ = scrub::run(&local, &dir, bytes_per_second) => {}
         }
     };
     // A snapshot may have to wait for a repair, so the repairs must not wait for a snapshot.
@@ -118,7 +118,8 @@ impl Repairs<'_> {
         if dir.is_suspected.swap(false, Ordering::Relaxed) {
             for file in files.iter() {
                 let (file, total) = (Arc::clone(file), damaged_total());
-                run_on(&local.slow_worker, move || file.verify()).await?;
+                let reader = node.reader.clone();
+                run_on(&local.slow_worker, move || reader.verify_file(&file)).await?;
                 // What has been found does not wait for the rest.
                 if damaged_total() != total {
                     self.repair_all(local, node).await?;
@@ -306,7 +307,7 @@ fn release_remains(reader: &KvReader) -> Result<(), StoreError> {
 /// The values that a file lacks. Verifies the rest of a file with new damage, and logs it.
 fn examine(reader: &KvReader, file: &Arc<ValueFile>) -> Result<Vec<WantedValue>, StoreError> {
     if file.lacking().iter().any(|(_, repair)| matches!(repair, Repair::Wanted(Search { since: None, .. }))) {
-        file.verify();
+        reader.verify_file(file);
     }
     let (versions, floor) = reader.versions();
     let wanted = wanted_values(&versions, floor, file)?;

@@ -187,7 +187,7 @@ fn a_value_is_found_in_a_link_whose_snapshot_and_other_name_are_gone() {
     let links = dir.store_dir().join("links");
     std::fs::create_dir(&links).unwrap();
     std::fs::rename(files[0].path(), links.join("7")).unwrap();
-    files[0].verify();
+    member.reader.verify_file(&files[0]);
     let mut wanted = wanted_values(&member.reader.versions().0, 0, &files[0]).unwrap();
     assert_eq!(wanted.len(), 1);
     salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir(), &links);

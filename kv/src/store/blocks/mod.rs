@@ -15,7 +15,7 @@ use super::block::Block;
 use super::engine::{ClosedStore, Engine};
 use super::index::{Dropped, Index, IndexBuilder};
 use super::row::{Position, Row, RowRef, Stamp};
-use super::values::{FileList, OpenFile, ValueDir};
+use super::values::{FileList, OpenFile, Rows, ValueDir};
 use super::{RowChange, Store, StoreError, rows, varint};
 use crate::command::Revision;
 
@@ -313,6 +313,10 @@ impl Blocks {
         Ok(rows.into_iter().find(|row| row.stamp.position() == position).map(Row::from))
     }
 
+    pub(crate) const fn rows(&self) -> RowReader<'_> {
+        RowReader { blocks: self, last: None }
+    }
+
     /// Reads the block that has the next row after `position`, in order. It may also have earlier rows.
     pub(crate) fn after(&self, position: Position) -> Result<Option<Block>, StoreError> {
         let place = {
@@ -369,30 +373,48 @@ impl Opening {
     }
 }
 
+/// Reads rows, and keeps the last block for the next one.
+pub(crate) struct RowReader<'a> {
+    blocks: &'a Blocks,
+    last: Option<Block>,
+}
+
+impl RowReader<'_> {
+    /// The only block that may have a row at this position.
+    fn block(&mut self, position: Position) -> Result<Option<&Block>, StoreError> {
+        if !self.last.as_ref().is_some_and(|block| (block.first..=block.last).contains(&position)) {
+            self.last = self.blocks.covering(position)?;
+        }
+        Ok(self.last.as_ref())
+    }
+}
+
+impl Rows for RowReader<'_> {
+    fn row(&mut self, position: Position) -> Result<Option<RowRef<'_>>, StoreError> {
+        Ok(self.block(position)?.and_then(|block| block.row(position)))
+    }
+}
+
 /// Reads values, and keeps the last block and the last file for the next one.
 pub(crate) struct ValueReader<'a> {
     blocks: &'a Blocks,
-    last: Option<Block>,
+    rows: RowReader<'a>,
     files: Option<FileList>,
     open: OpenFile,
 }
 
 impl<'a> ValueReader<'a> {
     pub(crate) const fn new(blocks: &'a Blocks) -> Self {
-        Self { blocks, last: None, files: None, open: None }
+        Self { blocks, rows: blocks.rows(), files: None, open: None }
     }
 
     /// The value of a version, which must be readable.
     pub(crate) fn read(&mut self, stamp: &Stamp) -> Result<Bytes, StoreError> {
         let position = stamp.position();
         if let Some((file, slot)) = self.files.get_or_insert_with(|| self.blocks.files()).find(position) {
-            return file.value(slot, stamp.value_bytes, &mut self.open);
+            return file.value(slot, stamp.value_bytes, &mut self.open, &mut self.rows);
         }
-        let mut value = self.last.as_ref().and_then(|block| block.value(position));
-        if value.is_none() {
-            self.last = self.blocks.covering(position)?;
-            value = self.last.as_ref().and_then(|block| block.value(position));
-        }
+        let value = self.rows.block(position)?.and_then(|block| block.value(position));
         // Otherwise it is only the checksum of a value whose file is gone.
         value
             .filter(|value| value.len() == stamp.value_bytes as usize)

@@ -1,10 +1,14 @@
 //! One value file: its records are verified when they are read, and it remembers those that are damaged.
+//!
+//! A record's own checksum does not show whose value it has. A file of another cluster may have intact records with the same positions
+//! and lengths. So a record is *confirmed* before it is first used: its value has the checksum in its row, or the whole file has the
+//! one in its table. Later reads only compare the record's checksum with the confirmed one, and need no row.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -13,9 +17,16 @@ use raft::disk::{File, OpenMode};
 use super::record::{self, HOLE};
 use super::{DamagedValue, Outlook, Repair, Search, Table, ValueDir};
 use crate::store::StoreError;
+use crate::store::row::{Position, RowRef};
 
 /// The last file that a reader has opened, with its number.
 pub(crate) type OpenFile = Option<(u64, Box<dyn File>)>;
+
+/// The rows of the store that has a file.
+pub(crate) trait Rows {
+    /// The row at a position, if it is still there.
+    fn row(&mut self, position: Position) -> Result<Option<RowRef<'_>>, StoreError>;
+}
 
 /// A value file. It stays on disk as long as this exists.
 pub(crate) struct ValueFile {
@@ -26,12 +37,25 @@ pub(crate) struct ValueFile {
     holes: Vec<usize>,
     /// The slots for which the file must be rewritten.
     damage: Mutex<BTreeMap<usize, Repair>>,
+    /// The checksum of each slot's confirmed record, or 0.
+    confirmed: Box<[AtomicU32]>,
+}
+
+/// What the bytes in a slot are.
+enum Verdict {
+    /// The record of the slot's row. It comes with its value if that had to be decoded.
+    Confirmed(Option<Bytes>),
+    /// An intact record of a version whose row is gone. No client can read it.
+    WithoutRow,
+    /// A damaged record, a hole, or the record of another value.
+    Invalid,
 }
 
 impl ValueFile {
     pub(super) fn new(dir: Arc<ValueDir>, number: u64, table: Table) -> Self {
         let holes = table.holes();
-        Self { dir, number, table, holes, damage: Mutex::default() }
+        let confirmed = (0..table.len()).map(|_| AtomicU32::new(0)).collect();
+        Self { dir, number, table, holes, damage: Mutex::default(), confirmed }
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -62,21 +86,25 @@ impl ValueFile {
         Ok(bytes)
     }
 
-    /// The record to copy: an intact one, a [`HOLE`], or `None` for a damaged one that is not needed. One that cannot be read counts
-    /// as damaged.
-    pub(crate) fn record(&self, slot: usize, open: &mut OpenFile) -> Result<Option<Bytes>, StoreError> {
-        let record = match self.read(self.table.place(slot), open) {
-            Err(error) if raft::mutant!("unreadable-value-fatal") => return Err(self.failed(error)),
-            record => record.unwrap_or_default(),
-        };
-        if record::is_intact(self.table.position(slot), &record) || raft::mutant!("value-unchecked") {
-            return Ok(Some(record.into()));
+    /// Reads the bytes in a slot. Those that cannot be read count as damaged.
+    fn read_slot(&self, slot: usize, open: &mut OpenFile) -> Result<Bytes, StoreError> {
+        match self.read(self.table.place(slot), open) {
+            Err(error) if raft::mutant!("unreadable-value-fatal") => Err(self.failed(error)),
+            record => Ok(record.unwrap_or_default().into()),
         }
-        match self.found_invalid(slot, &record) {
-            Repair::Wanted(_) => Err(self.damaged(slot)),
-            Repair::Lost => Ok(Some(Bytes::from_static(HOLE))),
-            Repair::Unneeded => Ok(None),
-            Repair::Done(record) => Ok(Some(record)),
+    }
+
+    /// The record to copy: an intact one, a [`HOLE`], or `None` for a damaged one that is not needed.
+    pub(crate) fn record(
+        &self,
+        slot: usize,
+        open: &mut OpenFile,
+        rows: &mut dyn Rows,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let record = self.read_slot(slot, open)?;
+        match self.judge(slot, &record, rows)? {
+            Verdict::Invalid if !raft::mutant!("value-unchecked") => self.replacement(slot, &record),
+            _ => Ok(Some(record)),
         }
     }
 
@@ -85,9 +113,67 @@ impl ValueFile {
         slot: usize,
         value_bytes: u32,
         open: &mut OpenFile,
+        rows: &mut dyn Rows,
     ) -> Result<Bytes, StoreError> {
-        let value = self.record(slot, open)?.and_then(|record| record::decode(record, value_bytes));
-        value.ok_or_else(|| self.damaged(slot))
+        let record = self.read_slot(slot, open)?;
+        let record = match self.judge(slot, &record, rows)? {
+            Verdict::Confirmed(Some(value)) => return Ok(value),
+            Verdict::Invalid if !raft::mutant!("value-unchecked") => self.replacement(slot, &record)?,
+            _ => Some(record),
+        };
+        record.and_then(|record| record::decode(record, value_bytes)).ok_or_else(|| self.damaged(slot))
+    }
+
+    /// What takes the place of an invalid record.
+    fn replacement(&self, slot: usize, invalid: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        match self.found_invalid(slot, invalid) {
+            Repair::Wanted(_) => Err(self.damaged(slot)),
+            Repair::Lost => Ok(Some(Bytes::from_static(HOLE))),
+            Repair::Unneeded => Ok(None),
+            Repair::Done(record) => Ok(Some(record)),
+        }
+    }
+
+    fn judge(&self, slot: usize, record: &Bytes, rows: &mut dyn Rows) -> Result<Verdict, StoreError> {
+        let position = self.table.position(slot);
+        if !record::is_intact(position, record) {
+            return Ok(Verdict::Invalid);
+        }
+        if self.confirmed(slot) == Some(record::stored_checksum(record))
+            || raft::mutant!("foreign-value-served")
+        {
+            return Ok(Verdict::Confirmed(None));
+        }
+        let Some(row) = rows.row(position)? else { return Ok(Verdict::WithoutRow) };
+        match record::decode(record.clone(), row.stamp.value_bytes) {
+            Some(value) if row.is_like(&value) => {
+                self.confirm(slot, record);
+                Ok(Verdict::Confirmed(Some(value)))
+            }
+            _ => Ok(Verdict::Invalid),
+        }
+    }
+
+    fn confirmed(&self, slot: usize) -> Option<u32> {
+        let checksum = self.confirmed.get(slot)?.load(Ordering::Relaxed);
+        (checksum != 0).then_some(checksum)
+    }
+
+    fn confirm(&self, slot: usize, record: &[u8]) {
+        if let Some(confirmed) = self.confirmed.get(slot) {
+            confirmed.store(record::stored_checksum(record), Ordering::Relaxed);
+        }
+    }
+
+    /// Confirms all records, if they have the checksum in the table. Returns whether they do.
+    pub(super) fn confirm_all(&self, records: &[u8]) -> bool {
+        if crc32c::crc32c(records) != self.table.crc() {
+            return false;
+        }
+        for slot in 0..self.table.len() {
+            self.confirm(slot, records.get(self.table.place(slot)).unwrap_or_default());
+        }
+        true
     }
 
     fn damaged(&self, slot: usize) -> StoreError {
@@ -117,23 +203,37 @@ impl ValueFile {
     }
 
     /// Reads the whole file, and notes all damaged records.
-    pub(crate) fn verify(&self) {
+    pub(crate) fn verify(&self, rows: &mut dyn Rows) {
         let mut open = None;
-        let whole = self.read(0..self.table.bytes() as usize, &mut open);
+        let whole = self.read(0..self.table.bytes() as usize, &mut open).map(Bytes::from);
+        let has_changed = whole.as_ref().is_ok_and(|records| !self.confirm_all(records));
+        let mut without_row = Vec::new();
         for slot in 0..self.table.len() {
             let place = self.table.place(slot);
-            let single;
             let record = match &whole {
-                Ok(records) => records.get(place).unwrap_or_default(),
+                Ok(records) => records.slice_ref(records.get(place).unwrap_or_default()),
                 // Usually only a few sectors cannot be read.
-                Err(_) => {
-                    single = self.read(place, &mut open).unwrap_or_default();
-                    &single
-                }
+                Err(_) => self.read(place, &mut open).unwrap_or_default().into(),
             };
-            if !record::is_intact(self.table.position(slot), record) {
-                self.found_invalid(slot, record);
+            match self.judge(slot, &record, rows) {
+                Ok(Verdict::Invalid) => _ = self.found_invalid(slot, &record),
+                Ok(Verdict::WithoutRow) => without_row.push(slot),
+                // A row that cannot be read has marked its store as failed.
+                Ok(Verdict::Confirmed(_)) | Err(_) => {}
             }
+        }
+        // Only compacted values differ. The file must still be rewritten, because no snapshot can link it.
+        if has_changed && !self.is_damaged() {
+            without_row.into_iter().for_each(|slot| _ = self.found_invalid(slot, &[]));
+        }
+    }
+
+    /// Reads the last record, unless it is confirmed. That usually shows whether the file is missing, truncated or another one.
+    pub(crate) fn sample(&self, rows: &mut dyn Rows) {
+        let slot = self.table.len().saturating_sub(1);
+        if self.confirmed(slot).is_none() && !raft::mutant!("value-files-unsampled") {
+            // The file notes any damage.
+            let _ = self.record(slot, &mut None, rows);
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! - A file is durable before its table is written.
 //! - A file is removed when nothing in memory refers to it: no store, reader or snapshot that is being written.
-//! - A record is verified whenever it is read. A damaged one is never returned, and is [repaired](Repair) from another member.
+//! - A record is verified whenever it is read. A damaged one, or one of another store, is never returned, and is [repaired](Repair) from another member.
 //!
 //! There are value files from cluster version 3 on. The reasons are in `docs/adr/0025-value-files.md`.
 
@@ -30,7 +30,7 @@ use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
 pub(crate) use damage::{DamagedValue, Outlook, Repair, Search};
-pub(crate) use file::{OpenFile, ValueFile};
+pub(crate) use file::{OpenFile, Rows, ValueFile};
 pub(crate) use list::FileList;
 pub(crate) use remains::{Place, Remains};
 pub(crate) use table::{Content, Table};
@@ -243,7 +243,9 @@ impl ValueDir {
 
     /// Writes a new file, durably.
     pub(crate) fn write(self: &Arc<Self>, content: &Content) -> Result<Arc<ValueFile>, StoreError> {
-        self.add(&content.table, |path| self.write_records(path, &content.records))
+        let file = self.add(&content.table, |path| self.write_records(path, &content.records))?;
+        file.confirm_all(&content.records);
+        Ok(file)
     }
 
     /// Links a durable file of a snapshot as a new file, durably.

@@ -58,6 +58,11 @@ pub(crate) fn is_intact(position: Position, record: &[u8]) -> bool {
     record.split_first_chunk().is_some_and(|(crc, payload)| *crc == checksum(position, payload))
 }
 
+/// The checksum with which a record begins, or 0.
+pub(crate) fn stored_checksum(record: &[u8]) -> u32 {
+    record.first_chunk().copied().map_or(0, u32::from_le_bytes)
+}
+
 /// The value in an intact record. `None` if it does not have this length.
 pub(crate) fn decode(record: Bytes, value_bytes: u32) -> Option<Bytes> {
     let (payload, value_bytes) = (record.get(CRC_BYTES..)?, value_bytes as usize);

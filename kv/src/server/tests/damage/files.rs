@@ -6,6 +6,8 @@ use raft::snapshot::{self, restore_dir};
 use super::*;
 use crate::recovery::values::from_snapshots;
 use crate::recovery::{self, DataDir, Recovery, RecoveryError};
+use crate::store::row::Position;
+use crate::store::values::record;
 
 impl Members {
     fn path(&self, at: usize, name: &str) -> PathBuf {
@@ -298,5 +300,39 @@ fn a_recovery_from_an_older_log_keeps_the_store_and_needs_consent() {
         assert_eq!(recovery.plan().last.revision, 5);
         recovery.accept_loss();
         recovery.apply(1, &mut |_| {}).unwrap();
+    });
+}
+
+/// Gives the value files of a member, and their links, intact records of other values, as the same files of another cluster have.
+fn put_foreign_files(members: &Members, at: usize) {
+    let record = |n: u64| record::encode(Position { revision: n + 2, order: 0 }, &stored(n + 10));
+    let foreign: Vec<u8> = (0..3).flat_map(record).collect();
+    for folder in ["store/values", "snapshots/links"] {
+        for (path, _) in members.copies(at, folder, &stored(0)) {
+            assert_eq!(path.metadata().unwrap().len(), foreign.len() as u64);
+            std::fs::write(path, &foreign).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_value_file_of_another_cluster_is_found_by_a_check_a_recovery_and_a_start() {
+    run(async {
+        let mut members = Members::new(1).await;
+        members.stop(0).await;
+        put_foreign_files(&members, 0);
+        let findings = members.findings();
+        for state in ["is damaged", "is missing"] {
+            let finding = format!("the value of \"k1\" (revision 3) {state}");
+            assert!(findings.contains(&finding), "{findings:?}");
+        }
+        assert_eq!(members.recovery().plan().lost.len(), 3);
+
+        members.nodes[0] = members.started(0).await;
+        members.are_ready().await;
+        eventually("the values count as lost", || members.node(0).reader().value_stats().lost_values == 3)
+            .await;
+        assert!(!is_temporary(&members.get(0, "k1").await.unwrap_err()));
+        members.stop(0).await;
     });
 }
