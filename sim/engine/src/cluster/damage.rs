@@ -10,6 +10,7 @@ use std::sync::Arc;
 use raft::core::Index;
 use raft::disk::SharedDisk;
 
+use crate::check::conservation;
 use crate::env::disk::SimDisk;
 use crate::plan::DamagedFile;
 use crate::random::Random;
@@ -19,6 +20,7 @@ const BYTES_MAX: u64 = 512;
 /// The first sector of the newest segment is never damaged. It can hold the only copy of the node's vote, and without
 /// that the node never starts again.
 const HEADER_BYTES: u64 = 512;
+const PAGE_BYTES: u64 = 4096;
 
 /// What a fault has written to a file.
 #[derive(Clone)]
@@ -124,6 +126,45 @@ pub(super) fn lose_tail(disk: &SimDisk, dir: &Path) -> Option<Mark> {
     let content = newest.content.ok().filter(|content| content.synced >= HEADER_BYTES)?;
     let length = content.end.checked_sub(content.synced).filter(|length| *length > 0)?;
     Mark::write(disk, &newest.path, content.synced, vec![0; length as usize])
+}
+
+/// Clears the end of the records in the log in `logs`, with their markers. That begins before the last write, so the segment's trailer
+/// shows the loss. Small segments have no trailer, and are spared.
+pub(super) fn clear_log_end(disk: &SimDisk, logs: &Path, random: &mut Random) -> Option<Mark> {
+    let newest = |disk: &SimDisk| {
+        let shared: SharedDisk = Arc::new(disk.clone());
+        let segment = raft::wal::inspect(&shared, logs).ok()?.segments.pop()?;
+        Some((segment.path, segment.content.ok()?))
+    };
+    let (path, content) = newest(disk)?;
+    let zeros_from = |from: u64| Some(vec![0; content.end.checked_sub(from)? as usize]);
+    // In a copy without these markers, only the trailer says how far the segment was synced.
+    let copy = disk.durable_image();
+    copy.damage(&path, HEADER_BYTES, &zeros_from(HEADER_BYTES)?).ok()?;
+    let synced = newest(&copy)?.1.synced.min(content.end);
+    if synced <= HEADER_BYTES {
+        return None;
+    }
+    let from = random.between(synced.saturating_sub(PAGE_BYTES).max(HEADER_BYTES), synced - 1);
+    Mark::write(disk, &path, from, zeros_from(from)?)
+}
+
+/// Changes the value in this region of a value file, and gives its record the matching checksum.
+pub(super) fn swap_value(disk: &SimDisk, value: &Region) -> Option<Mark> {
+    /// Flipping the highest bit of the last byte flips these bits of a CRC32C.
+    const POLYNOMIAL: u32 = 0x82F6_3B78;
+    let folder = value.path.parent()?;
+    if !folder.ends_with("values") && !folder.ends_with("links") {
+        return None;
+    }
+    let from = value.from.checked_sub(4)?;
+    let mut record = disk.content(&value.path).ok()?.get(from as usize..value.to as usize)?.to_vec();
+    let (checksum, payload) = record.split_first_chunk_mut()?;
+    // The file may have two names, and must not be changed back.
+    conservation::id_of(payload)?;
+    *payload.last_mut()? ^= 0x80;
+    *checksum = (u32::from_le_bytes(*checksum) ^ POLYNOMIAL).to_le_bytes();
+    Mark::write(disk, &value.path, from, record)
 }
 
 /// The parts of the log that were known to be synced, oldest first.

@@ -1,6 +1,6 @@
 //! The damage of harsh runs: to any file, also of a running node, and whatever it loses.
 //!
-//! Only the last writes to the log are spared. A node cannot tell damage there from a crash, and then forgets what it has promised.
+//! Only the very last write to the log is never damaged alone. A node cannot tell damage there from a crash, and then forgets what it has promised.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -77,6 +77,9 @@ impl Cluster {
         let is_open = part == Part::Log
             && self.machine(node).is_up()
             && segments().last().is_some_and(|last| last.path == region.path);
+        if harm == Harm::ClearEnd && (part != Part::Log || self.machine(node).is_up()) {
+            return;
+        }
         let harm =
             if is_open && matches!(harm, Harm::Truncate | Harm::Remove) { Harm::Overwrite } else { harm };
         let Some(damaged) = do_harm(&disk, region, harm, is_open, random) else { return };
@@ -126,5 +129,8 @@ fn do_harm(
             .map(|()| format!("byte {at} of {shown} cannot be read")),
         Harm::Truncate => disk.lose_end(path, at).ok().map(|()| format!("{shown} ends at {at}")),
         Harm::Remove => disk.lose_name(path).ok().map(|()| format!("{shown} is gone")),
+        Harm::Swap => damage::swap_value(disk, region).map(|mark| format!("another value in {mark}")),
+        Harm::ClearEnd => damage::clear_log_end(disk, path.parent()?, random)
+            .map(|mark| format!("the end of the log in {mark}")),
     }
 }

@@ -77,6 +77,10 @@ pub fn faults(seed: u64, scenario: &Scenario) -> Vec<ScheduledFault> {
     if draw.random.chance(750) {
         draw.at_steps();
     }
+    draw.random = Random::stream(seed, "hidden damage");
+    if scenario.harsh {
+        draw.hidden_damage();
+    }
     draw.faults.sort_by_key(|scheduled| scheduled.at_ns);
     draw.faults.iter_mut().zip(0..).for_each(|(scheduled, number)| scheduled.number = number);
     draw.faults

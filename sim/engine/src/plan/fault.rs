@@ -153,6 +153,12 @@ pub enum Harm {
     Truncate,
     /// One of its names is lost.
     Remove,
+    /// Only for a [`Part::Record`]: it becomes the intact record of another value, as in a file of another cluster.
+    #[value(skip)]
+    Swap,
+    /// Only for the [`Part::Log`] of a node that is down: up to a page of synced writes is cleared, and everything after them.
+    #[value(skip)]
+    ClearEnd,
 }
 
 /// What [`Fault::AtStep`] does to the node.

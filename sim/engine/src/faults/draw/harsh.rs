@@ -44,6 +44,32 @@ impl Draw<'_> {
         }
     }
 
+    /// Damage after which a file is intact in itself, so that only a witness shows it.
+    pub(super) fn hidden_damage(&mut self) {
+        let chaos_ns = self.scenario.chaos_ns;
+        for _ in 0..*self.random.pick(&[0, 0, 0, 4]) {
+            let at_ns = self.random.below(chaos_ns);
+            let nodes = self.hit_nodes();
+            self.add(at_ns, Fault::Decay { nodes, part: Part::Record, harm: Harm::Swap });
+        }
+        for _ in 0..*self.random.pick(&[0, 0, 0, 2]) {
+            let at_ns = self.random.below(chaos_ns);
+            let node = self.random.between(1, self.scenario.nodes.into()) as u8;
+            let crash = Fault::Crash {
+                node: Target::Node(node),
+                down_ns: self.downtime() + MILLISECOND,
+                silent: false,
+                keeps_unsynced: false,
+                again_after_calls: 0,
+            };
+            self.add(at_ns, crash);
+            self.add(
+                at_ns + MILLISECOND,
+                Fault::Decay { nodes: [node].into(), part: Part::Log, harm: Harm::ClearEnd },
+            );
+        }
+    }
+
     /// At least one of the values.
     fn some_of<T: ValueEnum + Copy>(&mut self, per_mille: u32) -> Vec<T> {
         let some: Vec<T> =
