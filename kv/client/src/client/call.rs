@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft::clock::{self, Monotonic};
 use raft::core::{Reason, RequestError, SplitMix64};
 
@@ -458,8 +459,18 @@ impl Inner {
             }
         };
         let (token, reads) = (self.options.token.clone(), connection.reads());
+        let is_watch = matches!(*body, RequestBody::Watch { .. });
         let request = connection.request(body, millis(deadline.since(self.clock.now())), token);
-        match clock::timeout_at(&*self.clock, deadline, request).await {
+        let answer = if is_watch {
+            tokio::select! {
+                biased;
+                answer = request => Ok(answer),
+                () = Box::pin(self.until_silent(slot, &connection, deadline)) => Err(clock::Elapsed),
+            }
+        } else {
+            clock::timeout_at(&*self.clock, deadline, request).await
+        };
+        match answer {
             Ok(Ok(answer)) => Attempt::Answered(answer),
             Ok(Err(Lost { sent: false, reason })) => not_sent(reason),
             Ok(Err(Lost { sent: true, reason })) => Attempt::NoAnswer(reason),
@@ -473,6 +484,29 @@ impl Inner {
                 }
                 Attempt::NoAnswer("no answer in time".into())
             }
+        }
+    }
+
+    /// Completes at `deadline`, or later if the node is still sending.
+    ///
+    /// A large revision can take any time to read and to send, and another attempt would begin again. So when a watch is overdue,
+    /// this asks the node for something that it can answer at once, and waits for as long as any bytes arrive.
+    async fn until_silent(&self, slot: &Slot, connection: &Connection, deadline: Monotonic) {
+        let mut patience = self.options.attempt_timeout / 2;
+        clock::sleep(&*self.clock, deadline.since(self.clock.now()).saturating_sub(patience)).await;
+        loop {
+            let reads = connection.reads();
+            let until = self.clock.now() + patience;
+            let probe = connection.request(Arc::new(RequestBody::Members), millis(patience), Bytes::new());
+            let _ = clock::timeout_at(&*self.clock, until, probe).await;
+            self.clock.sleep_until(until).await;
+            // The count includes the reads of a connection that has replaced this one.
+            let is_current = self.open_connection(slot).is_some_and(|open| open.is_same(connection));
+            if connection.reads() == reads || !is_current {
+                return;
+            }
+            // Nothing is read while a frame is decoded, which takes longer the more has arrived.
+            patience = patience.saturating_mul(2);
         }
     }
 

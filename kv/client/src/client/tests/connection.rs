@@ -123,3 +123,25 @@ fn a_slow_command_does_not_break_the_connection_of_the_others() {
         assert!(sent <= 40, "20 commands were sent {sent} times");
     });
 }
+
+#[test]
+fn a_watch_waits_for_a_node_that_still_answers_and_leaves_a_silent_one() {
+    run(async {
+        let net = net();
+        let log = Log::default();
+        // It falls silent after the watch and four probes, which span 7.5 s.
+        let busy = |n, body: &RequestBody| match body {
+            RequestBody::Members if n <= 4 => Act::Answer(Ok(Reply::Members(Vec::new()))),
+            _ => Act::Ignore,
+        };
+        server(&net, "a", &log, busy).await;
+        let range = crate::command::KeyRange::Key("k".into());
+        let request = crate::watch::WatchRequest { from: Some(1), ..crate::watch::WatchRequest::new(range) };
+        let mut watch = client(&net, &["a"]).watch(request).await.unwrap();
+        let mut next = std::pin::pin!(watch.next());
+        assert!(clock::timeout(&TestClock, Duration::from_secs(15), &mut next).await.is_err());
+        let watches = log.lock().unwrap().iter().filter(|(_, body)| *body != RequestBody::Members).count();
+        assert_eq!(watches, 1, "another request would begin the work again");
+        assert!(matches!(next.await, Err(ClientError::NotDone(ClientReason::TimedOut { .. }))));
+    });
+}
