@@ -7,7 +7,25 @@ pub use kv_client::internal::{cluster_health, health};
 
 use crate::auth::Auth;
 pub use crate::server::service::health::{health_reports, own_health};
+use crate::server::{Watch, WatchEnd};
 use crate::store::MemoryDisk;
+pub use crate::watch::large::{Encode, LargeRevision, PartError, Report, RevisionParts};
+
+/// Like [`Watch::next`], but it does not read a large revision.
+pub fn next_report(watch: &mut Watch) -> impl Future<Output = Result<Report, WatchEnd>> {
+    watch.next_report()
+}
+
+/// Runs the first pass over the large revision that `watch` has just reported. Its events then count as returned. No part of the
+/// second pass is larger than `part_bytes_max`, unless it has a single event.
+pub fn measure(
+    watch: &mut Watch,
+    large: LargeRevision,
+    encode: Encode,
+    part_bytes_max: usize,
+) -> impl Future<Output = Result<RevisionParts, WatchEnd>> {
+    watch.measure(large, encode, part_bytes_max)
+}
 
 /// Gives the users that were imported from etcd the revision that they have there.
 pub fn set_reported_revision(auth: &mut Arc<Auth>, revision: u64) {

@@ -5,6 +5,7 @@
 use std::pin::pin;
 use std::sync::LazyLock;
 
+use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 use kv::server::memory::Account;
 use prost::Message;
@@ -12,8 +13,16 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 pub use crate::database::fuzz::etcd_backups;
-use crate::gateway::{descriptors, from_json, next_message, to_json};
+use crate::gateway::{descriptors, from_json, message_bytes, to_json};
 use crate::http::h2_repair::{PREFACE, repaired};
+use crate::services::grpc::unary::PREFIX_BYTES;
+
+/// Takes the next message from gRPC's framing.
+fn next_message(framed: &mut Bytes) -> Option<Bytes> {
+    let bytes = message_bytes(framed)?;
+    framed.advance(PREFIX_BYTES);
+    Some(framed.split_to(bytes))
+}
 
 /// Translates JSON as each of several requests. The result must be a small, valid message that survives the way to JSON
 /// and back.
@@ -26,14 +35,13 @@ pub fn json(bytes: &[u8]) -> bool {
         })
     });
     let translated = KINDS.iter().filter_map(|kind| Some((kind, from_json(kind, bytes).ok()?)));
-    let checked = translated.map(|(kind, framed)| {
+    let checked = translated.map(|(kind, mut framed)| {
         assert!(framed.len() <= 4 * bytes.len() + 5, "{} bytes", framed.len());
         let canonical =
             |message| DynamicMessage::decode(kind.clone(), message).expect("a message").encode_to_vec();
-        let mut framed = framed.into();
         while let Some(message) = next_message(&mut framed) {
-            let json = to_json(kind, &message, ["", ""]).expect("a message has JSON");
-            let mut again = from_json(kind, &json).expect("the JSON of a message is valid").into();
+            let json = to_json(kind, &message).expect("a message has JSON");
+            let mut again = from_json(kind, &json).expect("the JSON of a message is valid");
             assert_eq!(canonical(next_message(&mut again).expect("a whole message")), canonical(message));
         }
         assert!(framed.is_empty());

@@ -10,7 +10,8 @@ use super::reader::KvReader;
 use super::view::Pinned;
 use crate::command::{KeyValue, Refusal, Revision};
 use crate::store::StoreError;
-use crate::store::row::{Position, RowRef};
+use crate::store::row::{Position, RowRef, Stamp};
+use crate::watch::WatchEvent;
 
 /// The changes of a state, from some revision on. They stay readable as long as this exists.
 pub(crate) struct History {
@@ -68,22 +69,37 @@ impl History {
         Some((rows.into_iter().map(|row| pair(row.key, &row.stamp, row.value)).collect(), through))
     }
 
-    /// Passes the changes after a revision to `visit`, in order, until it breaks. [`pair`](Self::pair) reads their values.
+    /// Passes the changes after a position and up to a revision to `visit`, in order, until it breaks. [`event`](Self::event)
+    /// reads their values.
     pub(crate) fn visit(
         &self,
-        after: Revision,
+        mut after: Position,
+        through: Revision,
         visit: impl FnMut(RowRef<'_>) -> Result<ControlFlow<()>, StoreError>,
-    ) -> Result<(), StoreError> {
-        if !self.is_in_memory(after) {
-            tracing::trace!(target: STORAGE, after, revision = self.view.versions.saved, "read history from disk");
+    ) -> Result<ControlFlow<()>, StoreError> {
+        if !self.is_in_memory(after.revision) {
+            let revision = self.view.versions.saved;
+            tracing::trace!(target: STORAGE, after = after.revision, revision, "read history from disk");
         }
-        let mut at = Position::end_of(after);
-        let visited = self.view.versions.visit_rows(&mut at, self.newest(), visit);
-        visited.map(|_| ())
+        self.view.versions.visit_rows(&mut after, through, visit)
+    }
+
+    /// The event of a change, with the previous pair if `prev_kv` is set.
+    pub(crate) fn event(&self, row: RowRef<'_>, prev_kv: bool) -> Result<WatchEvent, StoreError> {
+        let kv = self.pair(row)?;
+        let prev_kv = if prev_kv { self.before(&kv.key, kv.mod_revision)? } else { None };
+        Ok(WatchEvent { kv, prev_kv })
+    }
+
+    /// The size of that event in memory. This reads no value.
+    pub(crate) fn event_bytes(&self, row: &RowRef<'_>, prev_kv: bool) -> usize {
+        let pair_bytes = |stamp: Stamp| row.key.len() + stamp.value_bytes as usize + size_of::<KeyValue>();
+        let before = if prev_kv { self.stamp_before(row.key, row.stamp.revision) } else { None };
+        pair_bytes(row.stamp) + before.map_or(0, pair_bytes)
     }
 
     /// The pair that a change has written.
-    pub(crate) fn pair(&self, row: RowRef<'_>) -> Result<KeyValue, StoreError> {
+    fn pair(&self, row: RowRef<'_>) -> Result<KeyValue, StoreError> {
         let value = if row.is_separated() {
             self.view.versions.value(&row.stamp)?
         } else {
@@ -95,15 +111,18 @@ impl History {
     /// The pair that a key had before a revision. `None` if there was none, if it has been compacted, or if its value is
     /// damaged and not expected back.
     pub(crate) fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, StoreError> {
-        let before = revision.saturating_sub(1);
-        if before < self.view.floor {
-            return Ok(None);
-        }
-        let stamp = self.view.versions.index.get(key, before).filter(|stamp| !stamp.is_deletion());
-        let Some(stamp) = stamp else { return Ok(None) };
+        let Some(stamp) = self.stamp_before(key, revision) else { return Ok(None) };
         match self.view.versions.value(&stamp) {
             Err(error) if error.is_absent_value() => Ok(None),
             value => Ok(Some(pair(Bytes::copy_from_slice(key), &stamp, value?))),
         }
+    }
+
+    fn stamp_before(&self, key: &[u8], revision: Revision) -> Option<Stamp> {
+        let before = revision.saturating_sub(1);
+        if before < self.view.floor {
+            return None;
+        }
+        self.view.versions.index.get(key, before).filter(|stamp| !stamp.is_deletion())
     }
 }

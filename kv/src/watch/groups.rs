@@ -7,7 +7,7 @@
 //! Most watchers are *idle*: they have taken every event that was found. Finding the next event wakes them, and costs
 //! as much as there are idle watchers; further events cost nothing until a watcher has taken them and is idle again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
@@ -214,6 +214,16 @@ impl Groups {
         }
     }
 
+    /// The size that all logs may have together.
+    pub(super) const fn kept_bytes_max(&self) -> usize {
+        self.kept_bytes_max
+    }
+
+    /// The groups that want a change of a key, and whether each one wants the previous pair.
+    pub(super) fn wanting(&self, key: &[u8], is_deletion: bool) -> impl Iterator<Item = (GroupId, bool)> {
+        self.interests.find(key, is_deletion).into_iter().map(|id| (id, self.wants_previous(id)))
+    }
+
     fn wants_previous(&self, id: GroupId) -> bool {
         self.groups.get(&id).is_some_and(|group| group.interest.prev_kv)
     }
@@ -223,10 +233,7 @@ impl Groups {
         if self.wanting_previous == 0 {
             return Vec::new();
         }
-        let is_wanted = |kv: &&KeyValue| {
-            let groups = self.interests.find(&kv.key, kv.version == 0);
-            groups.into_iter().any(|id| self.wants_previous(id))
-        };
+        let is_wanted = |kv: &&KeyValue| self.wanting(&kv.key, kv.version == 0).any(|(_, prev_kv)| prev_kv);
         let wanted = changes.iter().filter(is_wanted).map(|kv| (kv.key.clone(), kv.mod_revision));
         wanted.filter(|change| !known.contains_key(change)).collect()
     }
@@ -245,10 +252,10 @@ impl Groups {
     }
 
     /// Finds the events that some changes are for the watchers. `previous` must lack nothing.
-    pub(super) fn find(&self, changes: &[KeyValue], previous: &Previous, found: &mut Found) {
+    fn find(&self, changes: &[KeyValue], previous: &Previous, found: &mut Found) {
         for kv in changes {
-            for id in self.interests.find(&kv.key, kv.version == 0) {
-                let prev_kv = if self.wants_previous(id) {
+            for (id, wants_previous) in self.wanting(&kv.key, kv.version == 0) {
+                let prev_kv = if wants_previous {
                     previous.get(&(kv.key.clone(), kv.mod_revision)).cloned().flatten()
                 } else {
                     None
@@ -258,21 +265,25 @@ impl Groups {
         }
     }
 
-    /// Adds the events of the next revision to the logs. They were found in steps, when `last_id` was the last group.
-    /// Returns the watchers to wake.
+    /// Adds the events of the next revision to the logs. They were found in steps, when `last_id` was the last group. Those
+    /// of the groups in `overflowed` did not fit. Returns the watchers to wake.
     pub(super) fn add_found(
         &mut self,
         revision: Revision,
         found: Vec<(GroupId, Arc<SharedEvents>)>,
+        overflowed: &BTreeSet<GroupId>,
         last_id: GroupId,
     ) -> Wakers {
         let mut wakers = Vec::new();
-        for (id, events) in found.into_iter().filter(|(id, _)| *id <= last_id) {
-            self.push(id, events, &mut wakers);
-        }
-        // Newer groups may lack some events, so their watchers read them from the history.
-        for (id, group) in self.groups.range_mut(last_id + 1..) {
+        // Newer groups may lack some events too. The watchers of all these read the revision from the history.
+        let is_complete = |id: &GroupId| *id <= last_id && !overflowed.contains(id);
+        for (id, group) in self.groups.iter_mut().filter(|(id, _)| !is_complete(id)) {
             group.skip(*id, self.through, revision, &mut wakers);
+        }
+        self.kept.retain(|(id, _)| is_complete(id));
+        self.kept_bytes = self.kept.iter().map(|(_, bytes)| bytes).sum();
+        for (id, events) in found.into_iter().filter(|(id, _)| is_complete(id)) {
+            self.push(id, events, &mut wakers);
         }
         self.through = revision;
         self.trim();

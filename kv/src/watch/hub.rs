@@ -1,35 +1,36 @@
 //! The hub of one member, and the watchers that wait for it.
 
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft::blocking::{self, Worker};
-use raft::clock::{self, BoxFuture, SharedClock};
+use raft::clock::{BoxFuture, SharedClock};
 use tokio::sync::{Notify, oneshot};
 
-use super::WatchRequest;
-use super::event::{WatchBatch, WatchError};
+use super::event::{SharedEvents, WatchBatch, WatchError};
 use super::groups::{Found, Groups, Previous, Taken, WatcherId, shared};
 use super::interests::Interest;
-use super::past::{Loan, Pages, PastReads};
+use super::large::{Encode, LargeRevision, Report, RevisionParts};
+use super::past::{Pages, Past, PastReads};
 use super::turns::Turns;
+use super::{WatchEvent, WatchRequest};
 use crate::command::{Refusal, Revision};
 use crate::state_machine::history::History;
 use crate::state_machine::{KvReader, STORAGE};
 use crate::store::StoreError;
+use crate::store::row::Position;
 use crate::store::values::{DamagedValue, Outlook};
 
 /// The number of changes that the hub looks at before it lets other tasks run. The worker looks at revisions with more.
 const CHANGES: usize = 1024;
 /// Up to this many past changes are read at once, without waiting for the worker, if they are in memory.
 const FEW: usize = 256;
-/// The hub reads previous pairs of about this size before it passes them on. It never divides a revision.
+/// The hub reads previous pairs of about this size before it passes them on. The worker looks at revisions with more.
 const PREVIOUS_BYTES_MAX: usize = 4 << 20;
-/// How long a page with a very large revision stays in memory, for other watchers that need it.
-const OVERSIZED_KEPT: Duration = Duration::from_secs(2);
 
 /// Called when the store cannot be read.
 type Fail = Box<dyn Fn(&StoreError) + Send + Sync>;
@@ -40,8 +41,9 @@ pub struct WatchHub {
     inner: Arc<Inner>,
 }
 
-struct Inner {
+pub(super) struct Inner {
     reader: KvReader,
+    pub(super) clock: SharedClock,
     turns: Arc<Turns>,
     worker: Arc<dyn Worker>,
     fail: Fail,
@@ -65,8 +67,6 @@ struct Alarm {
     /// For those that wait for changes of users and roles or for the closing of the cluster, and a number that changes with these.
     users_changed: Notify,
     users_revision: AtomicU64,
-    /// An oversized page was read.
-    oversized: Notify,
 }
 
 impl Drop for Inner {
@@ -99,6 +99,7 @@ impl WatchHub {
         let state = State { groups: Groups::new(kept_bytes_max), is_stopped: false };
         let inner = Arc::new(Inner {
             reader,
+            clock,
             turns: Arc::default(),
             worker,
             fail: Box::new(fail),
@@ -110,7 +111,7 @@ impl WatchHub {
         let task = async move {
             tokio::select! {
                 biased;
-                () = run(hub, alarm, clock) => {}
+                () = run(hub, alarm) => {}
                 never = turns.run() => match never {},
             }
         };
@@ -156,16 +157,9 @@ impl WatchHub {
 }
 
 /// Finds events for the watchers until the hub is dropped.
-async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>, clock: SharedClock) {
+async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>) {
     loop {
-        tokio::select! {
-            biased;
-            () = alarm.oversized.notified() => {
-                raft::internal::spawn(forget_oversized(hub.clone(), Arc::clone(&clock)));
-                continue;
-            }
-            () = alarm.changed.notified() => {}
-        }
+        alarm.changed.notified().await;
         loop {
             let Some(hub) = hub.upgrade() else { return };
             if !hub.find_events().await {
@@ -177,39 +171,42 @@ async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>, clock: SharedClock) {
     }
 }
 
-/// Frees the oversized page after a while, unless another one has replaced it.
-async fn forget_oversized(hub: Weak<Inner>, clock: SharedClock) {
-    let Some(page) = hub.upgrade().map(|hub| hub.pages.oversized()) else { return };
-    clock::sleep(&*clock, raft::drawn!(OVERSIZED_KEPT)).await;
-    if let Some(hub) = hub.upgrade() {
-        hub.pages.forget_oversized(&page);
-    }
-}
-
 impl Inner {
-    /// Finds or reads the page of the history after a revision.
-    fn page(&self, history: &History, interest: &Interest, after: Revision) -> Result<Loan, WatchError> {
-        let loan = self.pages.get(history, interest, after, || self.alarm.oversized.notify_one());
-        loan.map_err(|error| self.failed(&error))
+    /// Finds or reads what comes after a revision.
+    fn past(&self, history: &History, interest: &Interest, after: Revision) -> Result<Past, WatchError> {
+        self.pages.get(history, interest, after).map_err(|error| self.failed(&error))
     }
 
-    /// Does the same on the worker.
-    async fn page_from_worker(
-        self: Arc<Self>,
-        history: History,
-        interest: Interest,
-        after: Revision,
-    ) -> Result<Loan, WatchError> {
+    /// Runs a read of the history on the worker, in its turn among the `reads` of its client.
+    pub(super) async fn on_worker<T: Send + 'static>(
+        self: &Arc<Self>,
+        reads: Option<&PastReads>,
+        job: impl FnOnce(&Self) -> Result<T, WatchError> + Send + 'static,
+    ) -> Result<T, WatchError> {
+        let hub = Arc::clone(self);
         let worker = Arc::clone(&self.worker);
-        let read = blocking::run_on(&*worker, move || self.page(&history, &interest, after));
-        read.await.ok_or(WatchError::Stopped)?
+        let read = async move {
+            blocking::run_on(&*worker, move || job(&hub)).await.unwrap_or(Err(WatchError::Stopped))
+        };
+        let Some(reads) = reads else { return read.await };
+        let _of_stream = reads.stream.acquire().await;
+        let connection = Arc::clone(&reads.connection);
+        let (sender, receiver) = oneshot::channel();
+        // A stream whose client does not read is not polled. So it must not hold what other streams wait for.
+        raft::internal::spawn(async move {
+            let _of_connection = connection.acquire().await;
+            if !sender.is_closed() {
+                let _ = sender.send(read.await);
+            }
+        });
+        receiver.await.unwrap_or(Err(WatchError::Stopped))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failed(&self, error: &StoreError) -> WatchError {
+    pub(super) fn failed(&self, error: &StoreError) -> WatchError {
         (self.fail)(error);
         match error.damaged_value() {
             // No member can send the event, so the client must read the keys again.
@@ -221,7 +218,7 @@ impl Inner {
     }
 
     /// The history after a revision.
-    fn history(&self, after: Revision) -> Result<History, WatchError> {
+    pub(super) fn history(&self, after: Revision) -> Result<History, WatchError> {
         self.reader.history(after).map_err(|refusal| match refusal {
             Refusal::RevisionCompacted { oldest, .. } => WatchError::Compacted { compacted: oldest },
             other => unreachable!("history is refused only if it is compacted: {other}"),
@@ -231,27 +228,22 @@ impl Inner {
     /// Looks at the next changes. Returns whether there may be more.
     async fn find_events(self: &Arc<Self>) -> bool {
         let (mut previous, mut through_max) = (Previous::new(), Revision::MAX);
-        loop {
-            let (lacking, history) = match self.add_events(&previous, through_max) {
+        let (history, after) = loop {
+            let (lacking, history, after) = match self.add_events(&previous, through_max) {
                 Next::Added { is_all } => return !is_all,
-                Next::Many { history, after } => {
-                    let hub = Arc::clone(self);
-                    return match blocking::run_on(&*self.worker, move || hub.add_many(&history, after)).await
-                    {
-                        Some(added) => added.map_err(|error| self.failed(&error)).is_ok(),
-                        None => false,
-                    };
-                }
-                Next::Lacks { lacking, history, through } => {
+                Next::Many { history, after } => break (history, after),
+                Next::Lacks { lacking, history, after, through } => {
                     through_max = through;
-                    (lacking, history)
+                    (lacking, history, after)
                 }
             };
             // Previous values may be on disk.
-            match blocking::run_on(&*self.worker, move || read_previous(&history, lacking)).await {
-                Some(Ok((found, stopped_after))) => {
+            let read = move || Ok((read_previous(&history, lacking)?, history));
+            match blocking::run_on(&*self.worker, read).await {
+                Some(Ok(((_, Some(unread)), history))) if unread == after + 1 => break (history, after),
+                Some(Ok(((found, unread), _))) => {
                     previous.extend(found);
-                    through_max = stopped_after.unwrap_or(through_max);
+                    through_max = unread.map_or(through_max, |unread| unread - 1);
                 }
                 Some(Err(error)) => {
                     self.failed(&error);
@@ -259,25 +251,44 @@ impl Inner {
                 }
                 None => return false,
             }
-        }
+        };
+        let add = move |hub: &Self| hub.add_many(&history, after).map_err(|error| hub.failed(&error));
+        self.on_worker(None, add).await.is_ok()
     }
 
-    /// Passes the changes of the next revision to the watchers. It has very many, so this runs on the worker, and holds
-    /// the lock only for short steps.
+    /// Passes the changes of the next revision to the watchers. It has very many, or large previous pairs. So this runs on the
+    /// worker, holds the lock only for short steps, and collects no more than the logs can keep.
     fn add_many(&self, history: &History, after: Revision) -> Result<(), StoreError> {
+        let revision = after + 1;
         let last_id = self.lock().groups.last_id();
-        let Some((changes, revision)) = history.recent(after, 1) else { return Ok(()) };
+        let bytes_max = self.lock().groups.kept_bytes_max();
         let mut found = Found::new();
-        for changes in changes.chunks(raft::drawn!(CHANGES)) {
-            let lacking = self.lock().groups.lacking(changes, &Previous::new());
-            let (previous, _) = read_previous(history, lacking)?;
-            self.lock().groups.find(changes, &previous, &mut found);
-        }
+        let mut bytes = 0;
+        let mut overflowed = BTreeSet::new();
+        let _ = history.visit(Position::end_of(after), revision, |row| {
+            let mut groups: Vec<_> = self.lock().groups.wanting(row.key, row.stamp.is_deletion()).collect();
+            groups.retain(|(id, _)| !overflowed.contains(id));
+            if groups.is_empty() {
+                return Ok(ControlFlow::Continue(()));
+            }
+            let WatchEvent { kv, prev_kv } = history.event(row, groups.iter().any(|(_, wants)| *wants))?;
+            for (id, wants_previous) in groups {
+                let prev_kv = if wants_previous { prev_kv.clone() } else { None };
+                let event = WatchEvent { kv: kv.clone(), prev_kv };
+                bytes += event.bytes();
+                found.entry(id).or_default().push(event);
+                if bytes > bytes_max {
+                    bytes -= found.remove(&id).iter().flatten().map(WatchEvent::bytes).sum::<usize>();
+                    overflowed.insert(id);
+                }
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
         let found = shared(found).collect();
         let mut state = self.lock();
         // All watchers may have been replaced by newer ones meanwhile.
         if state.groups.through() == after {
-            let wakers = state.groups.add_found(revision, found, last_id);
+            let wakers = state.groups.add_found(revision, found, &overflowed, last_id);
             drop(state);
             self.turns.wake(wakers);
         }
@@ -312,7 +323,7 @@ impl Inner {
                 }
                 let lacking = state.groups.lacking(&changes, previous);
                 if !lacking.is_empty() {
-                    return Next::Lacks { lacking, history, through };
+                    return Next::Lacks { lacking, history, after, through };
                 }
                 (state.groups.add(&changes, through, previous), through)
             }
@@ -332,24 +343,25 @@ impl Inner {
 enum Next {
     /// The watchers have got some changes.
     Added { is_all: bool },
-    /// The previous pairs of these changes must be read first. All changes up to `through` are next.
-    Lacks { lacking: Vec<(Bytes, Revision)>, history: History, through: Revision },
+    /// The previous pairs of these changes must be read first. All changes after `after` and up to `through` are next.
+    Lacks { lacking: Vec<(Bytes, Revision)>, history: History, after: Revision, through: Revision },
     /// The revision after `after` has very many changes.
     Many { history: History, after: Revision },
 }
 
-/// Reads the previous pairs of some changes. If they are too large together, also returns the last revision that has them.
+/// Reads the previous pairs of some changes. If they are too large together, also returns the first revision that lacks one.
 fn read_previous(
     history: &History,
     changes: Vec<(Bytes, Revision)>,
 ) -> Result<(Previous, Option<Revision>), StoreError> {
-    let (mut previous, mut bytes, mut last) = (Previous::new(), 0, 0);
+    let mut previous = Previous::new();
+    let mut bytes = 0;
     for (key, revision) in changes {
-        if revision > last && bytes >= raft::drawn!(PREVIOUS_BYTES_MAX) {
-            return Ok((previous, Some(last)));
+        if bytes >= raft::drawn!(PREVIOUS_BYTES_MAX) {
+            return Ok((previous, Some(revision)));
         }
         let before = history.before(&key, revision)?;
-        (bytes, last) = (bytes + before.as_ref().map_or(0, |pair| pair.value.len()), revision);
+        bytes += before.as_ref().map_or(0, |pair| pair.value.len());
         previous.insert((key, revision), before);
     }
     Ok((previous, None))
@@ -374,12 +386,44 @@ impl Watcher {
         self
     }
 
-    /// Waits for the next events. A batch has about 1 MiB at most, but never only a part of a revision. If the future
-    /// is dropped early, the next call returns the same events.
+    /// Waits for the next events. A batch has about 1 MiB at most, but never only a part of a revision, however large
+    /// that is. If the future is dropped early, the next call returns the same events.
     ///
     /// # Errors
     /// See [`WatchError`]. The watch has then ended.
     pub async fn next(&mut self) -> Result<WatchBatch, WatchError> {
+        match self.next_report().await? {
+            Report::Batch(batch) => Ok(batch),
+            Report::Large(large) => Box::pin(self.read_whole(large)).await,
+        }
+    }
+
+    async fn read_whole(&self, large: LargeRevision) -> Result<WatchBatch, WatchError> {
+        let mut events = Vec::new();
+        let mut next = Some(large.start());
+        while let Some(after) = next {
+            let (part, end) = large.read(after, usize::MAX, self.reads.as_ref(), |part| part).await?;
+            events.extend(part);
+            next = end;
+        }
+        self.hub.lock().groups.caught_up(self.id, large.revision);
+        Ok(WatchBatch { parts: SharedEvents::divide(events), through: large.revision })
+    }
+
+    /// Runs the first pass over the revision that this watcher has just reported. Its events then count as returned.
+    pub(crate) async fn measure(
+        &self,
+        large: LargeRevision,
+        encode: Encode,
+        part_bytes_max: usize,
+    ) -> Result<RevisionParts, WatchError> {
+        let parts = large.measure(encode, part_bytes_max, self.reads.as_ref()).await?;
+        self.hub.lock().groups.caught_up(self.id, parts.revision());
+        Ok(parts)
+    }
+
+    /// Like [`next`](Self::next), but it does not read a large revision.
+    pub(crate) async fn next_report(&mut self) -> Result<Report, WatchError> {
         if let Some((error, _)) = self.refused {
             return Err(error);
         }
@@ -409,7 +453,14 @@ impl Watcher {
                 Taken::Nothing => continue,
                 Taken::Events(batch) => batch,
                 Taken::Past(after) => {
-                    let Some(page) = self.past(after).await?.take(after) else { continue };
+                    let loan = match self.past(after).await? {
+                        Past::Page(loan) => loan,
+                        Past::Large(revision) => {
+                            let large = LargeRevision::pin(&self.hub, self.interest.clone(), revision)?;
+                            return Ok(Report::Large(large));
+                        }
+                    };
+                    let Some(page) = loan.take(after) else { continue };
                     self.hub.lock().groups.caught_up(self.id, page.through);
                     if page.parts.is_empty() {
                         continue;
@@ -419,34 +470,24 @@ impl Watcher {
             };
             let bytes: usize = batch.parts.iter().map(|events| events.bytes()).sum();
             self.hub.turns.taken(bytes);
-            return Ok(batch);
+            return Ok(Report::Batch(batch));
         }
     }
 
     /// Reads a part of the history after a revision. It may have no events.
-    async fn past(&self, after: Revision) -> Result<Loan, WatchError> {
+    async fn past(&self, after: Revision) -> Result<Past, WatchError> {
         let history = self.hub.history(after)?;
         let is_quick = !self.interest.prev_kv
             && history.is_in_memory(after)
             && history.count(after, history.newest()) <= raft::drawn!(FEW);
         if is_quick {
-            return self.hub.page(&history, &self.interest, after);
+            return self.hub.past(&history, &self.interest, after);
         }
-        let (hub, interest) = (Arc::clone(&self.hub), self.interest.clone());
-        let Some(reads) = &self.reads else { return hub.page_from_worker(history, interest, after).await };
         // The wait must not keep compacted history.
         drop(history);
-        let _of_stream = reads.stream.acquire().await;
-        let (connection, (sender, receiver)) = (Arc::clone(&reads.connection), oneshot::channel());
-        // A stream whose client does not read is not polled. So it must not hold what other streams wait for.
-        raft::internal::spawn(async move {
-            let _of_connection = connection.acquire().await;
-            if !sender.is_closed() {
-                let history = hub.history(after);
-                let _ = sender.send(async { hub.page_from_worker(history?, interest, after).await }.await);
-            }
-        });
-        receiver.await.unwrap_or(Err(WatchError::Stopped))
+        let interest = self.interest.clone();
+        let read = move |hub: &Inner| hub.past(&hub.history(after)?, &interest, after);
+        self.hub.on_worker(self.reads.as_ref(), read).await
     }
 
     /// The newest revision when the watch began. A watch without a first revision reports what comes after it.

@@ -14,6 +14,7 @@
 //!   log of recent events. A watcher that was too slow for that log reads the history of the store.
 //! - When versions are not in memory any more, above all after a snapshot was installed, all logs start again
 //!   after them, and the watchers catch up from the history.
+//! - A revision can be larger than the memory. No log or page holds such a one: each watcher reads it in parts, as its client reads.
 //! - A watcher that needs compacted history ends with an error.
 //!
 //! Many watchers can cost more than the changes that they report. So they take turns with all other tasks, and each one then
@@ -25,6 +26,7 @@
 //! | `interests` | finds the groups that want a key |
 //! | `groups` | groups, their logs, and the positions of watchers |
 //! | `past` | reads the history |
+//! | `large` | reads one revision in parts |
 //! | `turns` | lets other requests run between batches |
 //! | `hub` | the task, and the watchers' side |
 
@@ -34,6 +36,7 @@ mod event;
 mod groups;
 mod hub;
 mod interests;
+pub(crate) mod large;
 mod past;
 #[cfg(test)]
 mod tests;

@@ -16,20 +16,20 @@ use super::WatchEvent;
 use super::event::{SharedEvents, WatchBatch};
 use super::groups::BATCH_BYTES_MAX;
 use super::interests::Interest;
-use crate::command::{KeyValue, Revision};
+use super::large::is_large;
+use crate::command::Revision;
 use crate::state_machine::history::History;
 use crate::store::StoreError;
+use crate::store::row::Position;
 
-/// The number of pages that are kept, besides one that is oversized.
+/// The number of pages that are kept.
 const PAGES_MAX: usize = 16;
-/// Only a single revision with many changes makes a page larger than this. It is then *oversized*.
-const PAGE_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
 /// A watcher may hold a page up to this size before it takes it.
 const HELD_BYTES_MAX: usize = 16 << 10;
 /// How many pages are read at the same time for one stream, and for one connection.
 const READS_MAX: usize = 2;
 /// A page ends after this many changes of any key, so that the next watcher gets its turn.
-const CHANGES_MAX: usize = 50_000;
+pub(super) const CHANGES_MAX: usize = 50_000;
 
 /// Limits how many watchers of a client read the history at the same time, so that other reads of the store get their turn.
 #[derive(Clone, Debug)]
@@ -93,98 +93,94 @@ impl Loan {
     }
 }
 
+/// What comes after a revision in the history.
+pub(super) enum Past {
+    Page(Loan),
+    /// The next events are those of this revision, which is too large for a page.
+    Large(Revision),
+}
+
 /// The last pages.
 #[derive(Default)]
 pub(super) struct Pages {
-    kept: Mutex<Kept>,
-}
-
-#[derive(Default)]
-struct Kept {
-    newest_first: VecDeque<Arc<Page>>,
-    oversized: Option<Arc<Page>>,
+    newest_first: Mutex<VecDeque<Arc<Page>>>,
 }
 
 impl Pages {
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Page>>> {
+        self.newest_first.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The page that continues after a revision. Calls `on_oversized` if it has read an oversized one.
+    /// Finds or reads what comes after a revision.
     pub(super) fn get(
         &self,
         history: &History,
         interest: &Interest,
         after: Revision,
-        on_oversized: impl FnOnce(),
-    ) -> Result<Loan, StoreError> {
+    ) -> Result<Past, StoreError> {
         let continues =
             |page: &&Arc<Page>| (page.after..page.through).contains(&after) && page.interest == *interest;
-        let kept = self.lock();
-        if let Some(page) = kept.newest_first.iter().chain(&kept.oversized).find(continues) {
-            return Ok(Loan::of(page));
+        if let Some(page) = self.lock().iter().find(continues) {
+            return Ok(Past::Page(Loan::of(page)));
         }
-        drop(kept);
-        let page = Arc::new(read(history, interest, after)?);
-        let (loan, mut kept) = (Loan::of(&page), self.lock());
-        if page.bytes > raft::drawn!(PAGE_BYTES_MAX) {
-            kept.oversized = Some(page);
-            on_oversized();
-        } else {
-            kept.newest_first.truncate(raft::drawn!(PAGES_MAX) - 1);
-            kept.newest_first.push_front(page);
-        }
-        Ok(loan)
-    }
-
-    /// The oversized page that is kept now.
-    pub(super) fn oversized(&self) -> Weak<Page> {
-        self.lock().oversized.as_ref().map(Arc::downgrade).unwrap_or_default()
-    }
-
-    /// Frees the oversized page, if it is still this one.
-    pub(super) fn forget_oversized(&self, page: &Weak<Page>) {
-        let forgotten = self.lock().oversized.take_if(|kept| Arc::as_ptr(kept) == page.as_ptr());
-        drop(forgotten);
+        let (events, end) = read(history, interest, after)?;
+        let through = match end {
+            End::Through(revision) => revision,
+            End::BeforeLarge(revision) if events.is_empty() => return Ok(Past::Large(revision)),
+            End::BeforeLarge(revision) => revision - 1,
+        };
+        let bytes = events.iter().map(WatchEvent::bytes).sum();
+        let parts = SharedEvents::divide(events);
+        let page = Arc::new(Page { interest: interest.clone(), after, through, parts, bytes });
+        let loan = Loan::of(&page);
+        let mut kept = self.lock();
+        kept.truncate(raft::drawn!(PAGES_MAX) - 1);
+        kept.push_front(page);
+        Ok(Past::Page(loan))
     }
 }
 
-fn read(history: &History, interest: &Interest, after: Revision) -> Result<Page, StoreError> {
-    let mut found = Vec::new();
-    let (mut last, mut through, mut changes, mut bytes) = (after, after.max(history.newest()), 0, 0);
-    history.visit(after, |row| {
+/// Where a page ends.
+enum End {
+    Through(Revision),
+    BeforeLarge(Revision),
+}
+
+fn read(
+    history: &History,
+    interest: &Interest,
+    after: Revision,
+) -> Result<(Vec<WatchEvent>, End), StoreError> {
+    let mut events: Vec<WatchEvent> = Vec::new();
+    let mut end = End::Through(after.max(history.newest()));
+    let mut last = after;
+    let mut changes = 0;
+    let mut bytes = 0;
+    // The size of the events before the revision `last`.
+    let mut earlier_bytes = 0;
+    let _ = history.visit(Position::end_of(after), history.newest(), |row| {
         let revision = row.stamp.revision;
-        if revision > last && (changes >= raft::drawn!(CHANGES_MAX) || bytes >= raft::drawn!(BATCH_BYTES_MAX))
-        {
-            through = if raft::mutant!("watch-page-overruns") { revision } else { last };
+        if revision > last {
+            if changes >= raft::drawn!(CHANGES_MAX) || bytes >= raft::drawn!(BATCH_BYTES_MAX) {
+                end = End::Through(if raft::mutant!("watch-page-overruns") { revision } else { last });
+                return Ok(ControlFlow::Break(()));
+            }
+            last = revision;
+            earlier_bytes = bytes;
+        }
+        changes += 1;
+        if !interest.includes(row.key, row.stamp.is_deletion()) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        if is_large(bytes - earlier_bytes) {
+            events.truncate(events.partition_point(|event| event.kv.mod_revision < revision));
+            end = End::BeforeLarge(revision);
             return Ok(ControlFlow::Break(()));
         }
-        (last, changes) = (revision, changes + 1);
-        if interest.includes(row.key, row.stamp.is_deletion()) {
-            bytes += row.key.len() + row.stamp.value_bytes as usize + size_of::<KeyValue>();
-            found.push(WatchEvent { kv: history.pair(row)?, prev_kv: None });
-        }
+        let event = history.event(row, interest.prev_kv)?;
+        bytes += event.bytes();
+        events.push(event);
         Ok(ControlFlow::Continue(()))
     })?;
-    if interest.prev_kv {
-        through = add_previous(history, &mut found)?.unwrap_or(through);
-    }
-    let bytes = found.iter().map(WatchEvent::bytes).sum();
-    Ok(Page { interest: interest.clone(), after, through, parts: SharedEvents::divide(found), bytes })
-}
-
-/// Adds the previous pairs to events. Those can be much larger than the events, above all for deletions. If they fill the page,
-/// this drops the events of later revisions, and returns the last revision that is left.
-fn add_previous(history: &History, events: &mut Vec<WatchEvent>) -> Result<Option<Revision>, StoreError> {
-    let (mut last, mut bytes) = (0, 0);
-    for (count, event) in events.iter_mut().enumerate() {
-        let revision = event.kv.mod_revision;
-        if revision > last && bytes >= raft::drawn!(BATCH_BYTES_MAX) {
-            events.truncate(count);
-            return Ok(Some(last));
-        }
-        event.prev_kv = history.before(&event.kv.key, revision)?;
-        (last, bytes) = (revision, bytes + event.bytes());
-    }
-    Ok(None)
+    Ok((events, end))
 }

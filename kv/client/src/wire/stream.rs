@@ -55,7 +55,7 @@ impl WireError {
 pub struct FrameStream {
     stream: BoxStream,
     input: BytesMut,
-    output: BytesMut,
+    pub(crate) output: BytesMut,
     /// The number of bytes received so far.
     received: u64,
     /// The number of bytes written to the stream so far.

@@ -5,6 +5,7 @@
 //! are in base64, and fields with their default value are left out.
 
 mod from_json;
+mod lines;
 #[cfg(test)]
 mod tests;
 mod to_json;
@@ -13,13 +14,13 @@ pub(crate) mod websocket;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use bytes::{Buf, Bytes, BytesMut};
-use futures_util::{StreamExt, stream};
+use bytes::{Buf, Bytes};
+use futures_util::StreamExt;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
-use hyper::body::{Frame, Incoming};
-use kv::server::memory::{Account, Pool as MemoryPool};
+use hyper::body::Incoming;
+use kv::server::memory::Pool as MemoryPool;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use raft::blocking::RealBlocking;
 use serde_json::json;
@@ -29,7 +30,7 @@ use tonic::{Code, Status};
 
 use crate::monitoring::metrics::Metrics;
 use crate::services::dispatch::Router;
-use crate::services::grpc::deadline::{self, Deadline};
+use crate::services::grpc::deadline;
 use crate::services::grpc::requests::{self, RequestBody};
 use crate::services::grpc::responses;
 use crate::services::grpc::unary::PREFIX_BYTES;
@@ -37,6 +38,7 @@ use crate::services::pool::Pool;
 use crate::services::range::Whole;
 use etcd_proto::DESCRIPTORS;
 pub(crate) use from_json::from_json;
+use lines::Lines;
 pub(crate) use to_json::to_json;
 
 /// The maximum size of a request's JSON. Base64 takes a third more than the bytes.
@@ -231,8 +233,8 @@ impl CountedServices {
             let requests = StreamBody::new(BodyStream::new(requests).take(requests_max));
             let response = deadline::before(&mut deadline, self.call(call.map(|()| requests))).await;
             match response.and_then(checked) {
-                Ok(response) => lines(output, response, deadline, account),
-                Err(status) => Response::new(Body::new(Full::from(last_line(&status)))),
+                Ok(response) => Lines::of(output, response, deadline, account),
+                Err(status) => Lines::refused(status),
             }
         };
         Ok(upgrade.accept(move |json| encode(input.clone(), json), call))
@@ -247,7 +249,7 @@ impl CountedServices {
         let response = deadline::before(&mut deadline, self.forward(method, request)).await??;
         let account = self.router.api().account();
         if method.is_server_streaming() {
-            return Ok(lines(method.output(), response, deadline, account.clone()));
+            return Ok(Lines::of(method.output(), response, deadline, account.clone()).into_response());
         }
         let (parts, body) = response.into_parts();
         let body = body.collect().await?;
@@ -259,7 +261,8 @@ impl CountedServices {
         // Large answers wait for their translation.
         let pool = parts.extensions.get().copied().unwrap_or(MemoryPool::of_encoded(message.len()));
         let _held = account.charge(pool, message.len());
-        let json = decode(method.output(), message, ["", ""]).await?;
+        let kind = method.output();
+        let json = translate(message.len(), move || to_json(&kind, &message)).await?;
         let mut response = answer(StatusCode::OK, Body::new(Full::new(json.into())));
         response.extensions_mut().insert(pool);
         Ok(response)
@@ -315,23 +318,9 @@ async fn encode(kind: MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
     translate(json.len(), move || from_json(&kind, &json)).await
 }
 
-/// Takes the next message from gRPC's framing, if it is complete.
-pub(crate) fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
-    let length = bytes.get(1..PREFIX_BYTES)?.try_into().ok().map(u32::from_be_bytes)? as usize;
-    if bytes.len() < PREFIX_BYTES + length {
-        return None;
-    }
-    bytes.advance(PREFIX_BYTES);
-    Some(bytes.split_to(length).freeze())
-}
-
-/// A message as JSON, between the two texts of `around`.
-async fn decode(
-    kind: MessageDescriptor,
-    message: Bytes,
-    around: [&'static str; 2],
-) -> Result<Vec<u8>, Status> {
-    translate(message.len(), move || to_json(&kind, &message, around)).await
+/// The size of the next message in gRPC's framing, if its prefix is complete.
+pub(crate) fn message_bytes(framed: &[u8]) -> Option<usize> {
+    Some(framed.get(1..PREFIX_BYTES)?.try_into().ok().map(u32::from_be_bytes)? as usize)
 }
 
 /// A gRPC response, unless its headers hold an error.
@@ -345,70 +334,6 @@ fn check(headers: &HeaderMap) -> Result<(), Status> {
         Some(status) if status.code() != Code::Ok => Err(status),
         _ => Ok(()),
     }
-}
-
-/// Streams messages, each as a line `{"result": …}`. An error is the last line.
-fn lines(
-    kind: MessageDescriptor,
-    response: Response<Body>,
-    deadline: Deadline,
-    account: Account,
-) -> Response<Body> {
-    let pool = response.extensions().get().copied().unwrap_or(MemoryPool::Events);
-    let body = response.into_body();
-    let state = Some((body, BytesMut::new(), deadline));
-    let lines = stream::unfold(state, move |state| {
-        let (kind, account) = (kind.clone(), account.clone());
-        async move {
-            let (mut body, mut received, mut deadline) = state?;
-            loop {
-                if let Some(message) = next_message(&mut received) {
-                    let _held = account.charge(pool, message.len());
-                    // The rest would keep the whole buffer.
-                    if message.len() > LARGE_BYTES {
-                        received = BytesMut::from(&received[..]);
-                    }
-                    let line = match decode(kind.clone(), message, ["{\"result\":", "}\n"]).await {
-                        Ok(line) => line,
-                        Err(status) => return Some((last_line(&status), None)),
-                    };
-                    return Some((line, Some((body, received, deadline))));
-                }
-                let frame = tokio::select! {
-                    biased;
-                    status = &mut deadline => Err(status),
-                    frame = body.frame() => frame?,
-                };
-                let frame = match frame {
-                    Ok(frame) => frame,
-                    Err(status) => return Some((last_line(&status), None)),
-                };
-                match frame.into_data() {
-                    Ok(data) => received.extend_from_slice(&data),
-                    Err(frame) => {
-                        let trailers = frame.into_trailers().unwrap_or_default();
-                        return check(&trailers).err().map(|status| (last_line(&status), None));
-                    }
-                }
-            }
-        }
-    });
-    let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
-    let mut response = answer(StatusCode::OK, Body::new(StreamBody::new(frames)));
-    response.extensions_mut().insert(pool);
-    response
-}
-
-fn last_line(status: &Status) -> Vec<u8> {
-    let http = http_status(status.code());
-    let error = json!({ "error": {
-        "code": status.code() as i32,
-        "grpc_code": status.code() as i32,
-        "http_code": http.as_u16(),
-        "message": status.message(),
-        "http_status": http.canonical_reason(),
-    } });
-    format!("{error}\n").into_bytes()
 }
 
 fn answer(status: StatusCode, body: Body) -> Response<Body> {

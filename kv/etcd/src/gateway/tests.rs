@@ -54,7 +54,7 @@ fn every_message_is_translated_as_the_reflection_library_does_it() {
             assert_eq!(DynamicMessage::decode(kind.clone(), message).unwrap(), expected);
             let options = SerializeOptions::new().use_proto_field_name(true);
             let expected = expected.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
-            let back = to_json(&kind, message, ["", ""]).unwrap();
+            let back = to_json(&kind, message).unwrap();
             assert_eq!(serde_json::from_slice::<Value>(&back).unwrap(), expected, "{}", kind.name());
         }
     }

@@ -13,22 +13,19 @@ use tonic::Status;
 /// The JSON of larger messages is measured first. A buffer that grows would take twice the memory while it moves.
 const MEASURED_BYTES: usize = 1 << 20;
 
-/// Returns a message as JSON, between the two texts of `around`.
-pub(crate) fn to_json(
-    kind: &MessageDescriptor,
-    message: &[u8],
-    around: [&str; 2],
-) -> Result<Vec<u8>, Status> {
-    let failed = |error: io::Error| Status::internal(format!("cannot translate the response: {error}"));
-    let mut measured = ByteCount(around[0].len() + around[1].len());
+/// Returns a message as JSON.
+pub(crate) fn to_json(kind: &MessageDescriptor, message: &[u8]) -> Result<Vec<u8>, Status> {
+    let mut measured = ByteCount(0);
     if message.len() > MEASURED_BYTES {
-        write_message(kind, message, &mut measured).map_err(failed)?;
+        write_message(kind, message, &mut measured).map_err(untranslatable)?;
     }
     let mut json = Vec::with_capacity(measured.0);
-    json.extend_from_slice(around[0].as_bytes());
-    write_message(kind, message, &mut json).map_err(failed)?;
-    json.extend_from_slice(around[1].as_bytes());
+    write_message(kind, message, &mut json).map_err(untranslatable)?;
     Ok(json)
+}
+
+pub(super) fn untranslatable(error: io::Error) -> Status {
+    Status::internal(format!("cannot translate the response: {error}"))
 }
 
 struct ByteCount(usize);
@@ -66,30 +63,73 @@ fn next_field<'a>(message: &mut &'a [u8]) -> io::Result<(u32, WireValue<'a>)> {
     Ok((number, value.ok_or(io::ErrorKind::InvalidData)?))
 }
 
-fn write_message(kind: &MessageDescriptor, mut message: &[u8], out: &mut impl Write) -> io::Result<()> {
-    out.write_all(b"{")?;
-    let (mut separator, mut open_list) = ("", None);
-    while !message.is_empty() {
-        let (number, value) = next_field(&mut message)?;
-        let field = kind.get_field(number).ok_or(io::ErrorKind::InvalidData)?;
-        let is_default = matches!(value, WireValue::Varint(0) | WireValue::Delimited([]));
-        if is_default && !field.is_list() && !field.supports_presence() {
-            continue;
-        }
-        if open_list == Some(number) {
-            out.write_all(b",")?;
-        } else {
-            let close = if open_list.is_some() { "]" } else { "" };
-            open_list = field.is_list().then_some(number);
-            let open = if open_list.is_some() { "[" } else { "" };
-            for text in [close, separator, "\"", field.name(), "\":", open] {
-                out.write_all(text.as_bytes())?;
-            }
-        }
-        write_value(&field.kind(), value, out)?;
-        separator = ",";
+/// The size of the fields at the beginning of a message that have arrived completely.
+pub(super) fn whole_fields(message: &[u8]) -> usize {
+    let mut rest = message;
+    let mut bytes = 0;
+    while next_field(&mut rest).is_ok() {
+        bytes = message.len() - rest.len();
     }
-    out.write_all(if open_list.is_some() { b"]}" } else { b"}" })
+    bytes
+}
+
+fn write_message(kind: &MessageDescriptor, message: &[u8], out: &mut impl Write) -> io::Result<()> {
+    let mut object = Object::default();
+    object.write_fields(kind, message, out)?;
+    object.end(out)
+}
+
+/// A JSON object that is being written.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Object {
+    /// What comes before the next field. `None` before the opening brace.
+    separator: Option<&'static str>,
+    /// The number of the last field, if it is a list.
+    open_list: Option<u32>,
+}
+
+impl Object {
+    pub(super) const fn has_begun(&self) -> bool {
+        self.separator.is_some()
+    }
+
+    /// Writes the next fields of its message.
+    pub(super) fn write_fields(
+        &mut self,
+        kind: &MessageDescriptor,
+        mut fields: &[u8],
+        out: &mut impl Write,
+    ) -> io::Result<()> {
+        if !self.has_begun() {
+            out.write_all(b"{")?;
+        }
+        let separator = self.separator.get_or_insert("");
+        while !fields.is_empty() {
+            let (number, value) = next_field(&mut fields)?;
+            let field = kind.get_field(number).ok_or(io::ErrorKind::InvalidData)?;
+            let is_default = matches!(value, WireValue::Varint(0) | WireValue::Delimited([]));
+            if is_default && !field.is_list() && !field.supports_presence() {
+                continue;
+            }
+            if self.open_list == Some(number) {
+                out.write_all(b",")?;
+            } else {
+                let close = if self.open_list.is_some() { "]" } else { "" };
+                self.open_list = field.is_list().then_some(number);
+                let open = if self.open_list.is_some() { "[" } else { "" };
+                for text in [close, *separator, "\"", field.name(), "\":", open] {
+                    out.write_all(text.as_bytes())?;
+                }
+            }
+            write_value(&field.kind(), value, out)?;
+            *separator = ",";
+        }
+        Ok(())
+    }
+
+    pub(super) fn end(self, out: &mut impl Write) -> io::Result<()> {
+        out.write_all(if self.open_list.is_some() { b"]}" } else { b"}" })
+    }
 }
 
 fn write_value(kind: &Kind, value: WireValue<'_>, out: &mut impl Write) -> io::Result<()> {

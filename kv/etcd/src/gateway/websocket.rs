@@ -7,23 +7,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, SinkExt, StreamExt, stream};
+use futures_util::{FutureExt, Sink, SinkExt, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use kv::server::memory::{Account, Pool};
+use kv::server::memory::Account;
 use raft::clock::{self, RealClock};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig, frame};
 use tonic::Status;
 use tonic::body::Body;
+
+use super::lines::{Lines, Piece, last_line};
 
 /// The maximum size of a client's message. The largest valid one holds two keys.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -100,7 +102,7 @@ impl Upgrade {
     }
 
     /// Returns the response, after which the connection continues with WebSocket. `encode` translates a message of the
-    /// client, and `call` returns the answers, one in each frame.
+    /// client, and `call` returns the answers, one in each line.
     pub(crate) fn accept<E, F>(
         self,
         encode: impl Fn(Bytes) -> E + Send + Sync + 'static,
@@ -108,7 +110,7 @@ impl Upgrade {
     ) -> Response<Body>
     where
         E: Future<Output = Result<Bytes, Status>> + Send,
-        F: Future<Output = Response<Body>> + Send,
+        F: Future<Output = Lines> + Send,
     {
         let Self { after, upgraded, response } = self;
         let account = after.account.clone();
@@ -140,29 +142,17 @@ impl Upgrade {
                     };
                     match request {
                         Ok(request) => sender.send(Ok(Frame::data(request))).await.ok()?,
-                        Err(status) => return Some(refusal(&status)),
+                        Err(status) => return Some(closing(CloseCode::Policy, &status)),
                     }
                 }
             };
             let requests = stream::poll_fn(move |cx| requests.poll_recv(cx)).boxed();
-            let writing = async {
-                let (parts, mut lines) = call(StreamBody::new(requests)).await.into_parts();
-                let pool = parts.extensions.get().copied().unwrap_or(Pool::Tiny);
-                while let Some(Ok(line)) = lines.frame().await {
-                    let mut line = line.into_data().unwrap_or_default();
-                    line.truncate(line.trim_ascii_end().len());
-                    let _unsent = account.charge_unsent(pool, line.len());
-                    let Ok(text) = line.try_into() else { return };
-                    if answers.lock().await.send(Message::Text(text)).await.is_err() {
-                        return;
-                    }
-                }
-            };
+            let writing = async { write(call(StreamBody::new(requests)).await, &answers, &account).await };
             // If the client has left, its watches end.
             let refused = tokio::select! {
                 biased;
                 refused = reading => refused,
-                () = writing => None,
+                broken_off = writing => broken_off,
             };
             let mut answers = answers.into_inner();
             let _ = answers.send(Message::Close(refused)).await;
@@ -176,6 +166,28 @@ impl Upgrade {
     }
 }
 
+/// Sends each line as a message, with a frame for each piece. Returns the reason if the last message is broken off.
+async fn write(
+    Lines { pool, mut pieces }: Lines,
+    answers: &tokio::sync::Mutex<impl Sink<Message> + Unpin>,
+    account: &Account,
+) -> Option<CloseFrame> {
+    let mut kind = Data::Text;
+    loop {
+        let Piece { mut json, ends_line } = match pieces.next().await? {
+            Ok(piece) => piece,
+            // No other message can begin before this one ends (RFC 6455, section 5.4).
+            Err(status) if kind == Data::Continue => return Some(closing(CloseCode::Again, &status)),
+            Err(status) => Piece { json: last_line(&status), ends_line: true },
+        };
+        json.pop_if(|byte| *byte == b'\n');
+        let _unsent = account.charge_unsent(pool, json.len());
+        let frame = frame::Frame::message(json, OpCode::Data(kind), ends_line);
+        answers.lock().await.send(Message::Frame(frame)).await.ok()?;
+        kind = if ends_line { Data::Text } else { Data::Continue };
+    }
+}
+
 /// Discards what the client still sends. To close a connection with unread input would reset it, and the client would lose the
 /// last messages.
 async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
@@ -186,12 +198,33 @@ async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     let _ = clock::timeout(&RealClock, LINGER_MAX, discarded).await;
 }
 
-/// Tells the client why its message was refused.
-fn refusal(status: &Status) -> CloseFrame {
+/// Tells the client why the connection ends.
+fn closing(code: CloseCode, status: &Status) -> CloseFrame {
     const REASON_BYTES_MAX: usize = 123;
     let reason = status.message();
-    CloseFrame {
-        code: CloseCode::Policy,
-        reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into(),
+    CloseFrame { code, reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv::server::memory::Pool;
+
+    use super::*;
+
+    #[test]
+    fn a_response_that_is_broken_off_is_never_completed() {
+        let lines = || {
+            let piece = Piece { json: b"{\"result\":{".to_vec(), ends_line: false };
+            let pieces = stream::iter([Ok(piece), Err(Status::unavailable("gone"))]).boxed();
+            Lines { pool: Pool::Events, pieces }
+        };
+        let answers = tokio::sync::Mutex::new(Vec::new());
+        let closing = write(lines(), &answers, &Account::default()).now_or_never().unwrap();
+        assert_eq!(closing.unwrap().reason, "gone");
+        assert!(matches!(&answers.into_inner()[..], [Message::Frame(frame)] if !frame.header().is_final));
+
+        let body = http_body_util::BodyExt::collect(lines().into_response().into_body());
+        let text = body.now_or_never().unwrap().unwrap().to_bytes();
+        assert!(text.starts_with(b"{\"result\":{\n{\"error\":"), "{text:?}");
     }
 }

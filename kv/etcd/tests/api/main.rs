@@ -8,6 +8,7 @@ mod health;
 mod identities;
 mod kv;
 mod large_ranges;
+mod large_revisions;
 mod lease;
 mod limits;
 mod lock;

@@ -25,8 +25,8 @@ use raft::net::BoxStream;
 use tokio::sync::watch;
 
 use crate::wire::{
-    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, REQUEST_OVERHEAD_BYTES, Request,
-    RequestBody, ServerHello, ServerReason, WireError,
+    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, HELLO_BYTES_MAX, Outcome, REQUEST_OVERHEAD_BYTES,
+    Request, RequestBody, ServerHello, ServerReason, WireError,
 };
 
 use crate::server::Phase;
@@ -34,7 +34,8 @@ use crate::server::memory::{Charge, Gate, Pool, TINY_BYTES};
 use crate::server::service::{Service, WATCHES_PER_REQUEST};
 
 use super::Origin;
-use super::dispatch::{Answered, Dispatcher, Pending};
+use super::dispatch::{Answered, Dispatcher, Pending, PendingWatch};
+use super::watch::{self as watches, Events, FrameParts, Watched};
 
 /// While this many bytes wait to be sent, no answers are added and no requests are read.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
@@ -79,6 +80,7 @@ pub(crate) async fn serve(
         frames,
         pending: FuturesUnordered::new(),
         watches: FuturesUnordered::new(),
+        large: None,
         answered: VecDeque::new(),
         events: Gate::new(dispatcher.account().clone(), Pool::Events),
         input: None,
@@ -122,7 +124,7 @@ fn idle(service: &Service) -> BoxFuture<'static, ()> {
 }
 
 /// Continues requests until one of them has its answer.
-fn next_answer(requests: &mut FuturesUnordered<Pending>, cx: &mut Context<'_>) -> Option<Answered> {
+fn next_answer<F: Future>(requests: &mut FuturesUnordered<F>, cx: &mut Context<'_>) -> Option<F::Output> {
     // Polling an empty set reads memory that is seldom in the processor's cache.
     if requests.is_empty() {
         return None;
@@ -138,7 +140,9 @@ struct Connection {
     frames: FrameStream,
     pending: FuturesUnordered<Pending>,
     /// The requests that wait for events. They take no permit of other requests, because they may wait for long.
-    watches: FuturesUnordered<Pending>,
+    watches: FuturesUnordered<PendingWatch>,
+    /// The rest of a frame with a large revision. All other answers wait for it.
+    large: Option<FrameParts>,
     /// Answers that wait for space in the output.
     answered: VecDeque<(Answered, Charge)>,
     events: Gate,
@@ -183,7 +187,7 @@ impl Connection {
             if self.phase == Phase::Draining && sent && self.running() == 0 {
                 return Poll::Ready(Ok(()));
             }
-            if !sent && self.frames.unsent_bytes() >= raft::drawn!(OUTPUT_BYTES_MAX) {
+            if !sent && self.is_output_full() {
                 return Poll::Pending;
             }
             if has_more || self.begin_requests()? {
@@ -253,7 +257,7 @@ impl Connection {
 
     /// The number of requests whose answers are not in the output yet.
     fn running(&self) -> usize {
-        self.pending.len() + self.watches.len() + self.answered.len()
+        self.pending.len() + self.watches.len() + self.answered.len() + usize::from(self.large.is_some())
     }
 
     fn is_full(&self) -> bool {
@@ -264,15 +268,27 @@ impl Connection {
 
     /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
     fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
-        let has_space = |frames: &FrameStream| frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX);
-        while has_space(&self.frames)
+        while !self.is_output_full()
+            && let Some(large) = &mut self.large
+            && let Poll::Ready(part) = large.poll_next_unpin(cx)
+        {
+            match part {
+                Some(Ok(part)) => kv_client::internal::push_part(&mut self.frames, &part),
+                Some(Err(error)) => {
+                    return Err(WireError::Protocol(format!("a watch was broken off: {error}")));
+                }
+                None => self.large = None,
+            }
+            self.has_events = true;
+        }
+        while self.takes_answers()
             && let Some((answered, _charge)) = self.answered.pop_front()
         {
-            self.answer(answered)?;
+            self.answer(answered.id, answered.outcome)?;
         }
         while let Some(answered) = next_answer(&mut self.pending, cx) {
-            if has_space(&self.frames) {
-                self.answer(answered)?;
+            if self.takes_answers() {
+                self.answer(answered.id, answered.outcome)?;
             } else {
                 let bytes = postcard::experimental::serialized_size(&answered.outcome).unwrap_or_default();
                 let charge = self.dispatcher.account().charge_unsent(Pool::of_encoded(bytes), bytes);
@@ -280,22 +296,47 @@ impl Connection {
             }
         }
         // Events stay in the history until there is space for them.
-        while has_space(&self.frames) {
+        while self.takes_answers() {
             let may_take = !self.watches.is_empty() && self.events.poll(cx).is_ready();
-            let Some(answered) = may_take.then(|| next_answer(&mut self.watches, cx)).flatten() else {
+            let Some((id, watched)) = may_take.then(|| next_answer(&mut self.watches, cx)).flatten() else {
                 return Ok(false);
             };
-            self.answer(answered)?;
-            self.has_events = true;
+            self.answer_watch(id, watched)?;
+            if self.large.is_some() {
+                return Ok(true);
+            }
         }
         self.events.leave();
-        Ok(true)
+        Ok(self.is_output_full())
+    }
+
+    fn is_output_full(&self) -> bool {
+        self.frames.unsent_bytes() >= raft::drawn!(OUTPUT_BYTES_MAX)
+    }
+
+    fn takes_answers(&self) -> bool {
+        self.large.is_none() && !self.is_output_full()
+    }
+
+    fn answer_watch(&mut self, id: u64, watched: Watched) -> Result<(), WireError> {
+        self.has_events = true;
+        match watched {
+            Ok(Events::Whole(reply)) => self.answer(id, Ok(reply)),
+            Ok(Events::Large(parts)) => match watches::frame(self.dispatcher.account(), id, *parts) {
+                Ok(frame) => {
+                    self.large = Some(frame);
+                    Ok(())
+                }
+                Err(reason) => self.answer(id, Err(reason.into())),
+            },
+            Err(error) => self.answer(id, Err(error)),
+        }
     }
 
     /// Starts the requests that are in the input, up to the limit. Returns whether there were any.
     fn begin_requests(&mut self) -> Result<bool, WireError> {
         let mut any = false;
-        while self.frames.unsent_bytes() < raft::drawn!(OUTPUT_BYTES_MAX) && !self.is_full() {
+        while !self.is_output_full() && !self.is_full() {
             let before = self.frames.untaken_bytes();
             let taken = match self.dispatcher.is_for_member() {
                 true => self.frames.take_forwarded()?,
@@ -303,18 +344,17 @@ impl Connection {
             };
             let Some((request, compressed)) = taken else { break };
             (any, self.input) = (true, None);
-            let is_watch = matches!(request.body, RequestBody::Watch { .. });
-            let requests = if is_watch { &self.watches } else { &self.pending };
-            requests.push(self.dispatcher.start(
-                request,
-                compressed.into(),
-                before - self.frames.untaken_bytes(),
-            ));
+            let bytes = before - self.frames.untaken_bytes();
+            if matches!(request.body, RequestBody::Watch { .. }) {
+                self.watches.push(self.dispatcher.start_watch(request, bytes));
+            } else {
+                self.pending.push(self.dispatcher.start(request, compressed.into(), bytes));
+            }
         }
         Ok(any)
     }
 
-    fn answer(&mut self, Answered { id, outcome, .. }: Answered) -> Result<(), WireError> {
+    fn answer(&mut self, id: u64, outcome: Outcome) -> Result<(), WireError> {
         let leader = self.dispatcher.leader_hint(&outcome);
         match self.frames.push(&Answer { id, outcome, leader }) {
             Err(WireError::Frame(FrameError::TooLarge { .. })) => {

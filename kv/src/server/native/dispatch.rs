@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 
+use raft::clock::BoxFuture;
 use raft::core::RequestError;
 
 use crate::client::Consistency;
@@ -20,7 +21,8 @@ use crate::state_machine::Page;
 use crate::state_machine::compressed::Compressed;
 use crate::wire::{LeaseRequest, Outcome, ReadMode, Reply, Request, RequestBody, ServerReason};
 
-use super::{Origin, watch};
+use super::Origin;
+use super::watch::{self, Watched};
 
 /// The memory that a running request takes, besides its own bytes.
 const REQUEST_BYTES: usize = 1024;
@@ -77,6 +79,9 @@ impl Future for Pending {
     }
 }
 
+/// A running request for events. Its result has the id of the request.
+pub(super) type PendingWatch = BoxFuture<'static, (u64, Watched)>;
+
 /// Starts the requests of one connection.
 pub(super) struct Dispatcher {
     /// Only senders who may do everything are admitted.
@@ -128,17 +133,16 @@ impl Dispatcher {
         let service = &self.api.service;
         let mut meter = Meter::default();
         let mut memory = None;
-        let pool = if matches!(body, RequestBody::Watch { .. }) { Pool::Watches } else { Pool::Requests };
         let is_renewal = matches!(body, RequestBody::Lease(LeaseRequest::KeepAlive { .. }));
         let take = if is_renewal { Account::take_vital } else { Account::take };
-        let taken = take(self.account(), pool, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
+        let taken = take(self.account(), Pool::Requests, REQUEST_BYTES + bytes).map(|it| memory = Some(it));
         let (work, reader) = match taken.and_then(|()| service.admit(&self.origin, &token, &mut body)) {
             Ok(reader) => {
                 meter = self.meter(&body, reader.as_ref().unwrap_or(&Caller::Anonymous));
                 let timeout = Duration::from_millis(timeout_ms.into());
                 let work = match body {
                     RequestBody::Propose(_) => self.propose(body, compressed, timeout, &mut meter),
-                    _ => self.dispatch(body, timeout, reader.as_ref(), &mut meter).map(Work::from),
+                    _ => self.dispatch(body, timeout, &mut meter).map(Work::from),
                 };
                 (work, reader)
             }
@@ -146,6 +150,29 @@ impl Dispatcher {
         };
         let work = work.unwrap_or_else(|reason| Running::refused(reason).into());
         Pending { id, work, reader: reader.map(|sender| (Arc::clone(service), sender)), meter, memory }
+    }
+
+    /// Like [`start`](Self::start), for a [`RequestBody::Watch`].
+    pub(super) fn start_watch(
+        &self,
+        Request { id, token, mut body, .. }: Request,
+        bytes: usize,
+    ) -> PendingWatch {
+        let service = Arc::clone(&self.api.service);
+        let started = self.account().take(Pool::Watches, REQUEST_BYTES + bytes).and_then(|memory| {
+            let reader = service.admit(&self.origin, &token, &mut body)?;
+            let api = reader.clone().map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader));
+            let RequestBody::Watch { request, wait_ms } = &body else { panic!("{body:?} is not a watch") };
+            let events = watch::start(&api, request, Duration::from_millis((*wait_ms).into()))?;
+            Ok((Box::pin(events), reader, memory))
+        });
+        let watched = async move {
+            let (events, reader, _memory) = started?;
+            let watched = events.await;
+            reader.map_or(Ok(()), |sender| service.admit_again(&sender)).map_err(ServerReason::Auth)?;
+            watched
+        };
+        Box::pin(watched.map(move |watched| (id, watched)))
     }
 
     /// Where the client should send a request that this member refused. Members know their leader themselves, except those of
@@ -163,7 +190,6 @@ impl Dispatcher {
         &self,
         body: RequestBody,
         timeout: Duration,
-        reader: Option<&Caller>,
         meter: &mut Meter,
     ) -> Result<Running, ServerReason> {
         let service = &self.api.service;
@@ -173,12 +199,6 @@ impl Dispatcher {
                 let mode = if is_in_process && mode == ReadMode::Leader { ReadMode::Any } else { mode };
                 self.range(range, after, mode, timeout, std::mem::take(meter))?
             }
-            RequestBody::Watch { request, wait_ms } => {
-                let api =
-                    reader.map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader.clone()));
-                watch::start(&api, &request, Duration::from_millis(wait_ms.into()))?
-            }
-
             RequestBody::Lease(LeaseRequest::KeepAlive { .. }) => {
                 lead(service, is_in_process, body, timeout)?
             }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use super::Api;
 use super::parts::Data;
 use crate::command::{AuthError, Caller, KeyRange};
+use crate::watch::large::{Encode, LargeRevision, Report, RevisionParts};
 use crate::watch::{PastReads, WatchBatch, WatchError, WatchRequest, Watcher};
 
 /// Why a watch has ended, or has not begun.
@@ -53,6 +54,32 @@ impl Api {
             self.access().check_here(|rights| rights.read(range))
         }
     }
+
+    /// Waits for the next step of a watch. The users at `users_revision` have allowed it.
+    async fn while_allowed<T>(
+        &self,
+        range: &KeyRange,
+        users_revision: &mut u64,
+        mut step: impl Future<Output = Result<T, WatchError>> + Unpin,
+    ) -> Result<T, WatchEnd> {
+        loop {
+            let result = tokio::select! {
+                biased;
+                result = &mut step => Some(result),
+                () = self.access().users_change(*users_revision) => None,
+                () = self.follow().stays_closed() => Some(Err(WatchError::Stopped)),
+            };
+            // The users that this member knows now are at least as new as the events.
+            let known = self.access().users_revision();
+            if known != *users_revision && !raft::mutant!("watch-revoked") {
+                self.may_watch(range)?;
+            }
+            *users_revision = known;
+            if let Some(result) = result {
+                return Ok(result?);
+            }
+        }
+    }
 }
 
 impl Watch {
@@ -74,24 +101,22 @@ impl Watch {
     /// # Errors
     /// See [`WatchEnd`].
     pub async fn next(&mut self) -> Result<WatchBatch, WatchEnd> {
-        let Self { api, range, watcher, users_revision } = self;
-        let mut next = pin!(watcher.next());
-        loop {
-            let batch = tokio::select! {
-                biased;
-                batch = &mut next => Some(batch),
-                () = api.access().users_change(*users_revision) => None,
-                () = api.follow().stays_closed() => Some(Err(WatchError::Stopped)),
-            };
-            // The users that this member knows now are at least as new as the events.
-            let known = api.access().users_revision();
-            if known != *users_revision && !raft::mutant!("watch-revoked") {
-                api.may_watch(range)?;
-            }
-            *users_revision = known;
-            if let Some(batch) = batch {
-                return Ok(batch?);
-            }
-        }
+        self.api.while_allowed(&self.range, &mut self.users_revision, pin!(self.watcher.next())).await
+    }
+
+    /// Like [`next`](Self::next), but it does not read a large revision.
+    pub(crate) async fn next_report(&mut self) -> Result<Report, WatchEnd> {
+        self.api.while_allowed(&self.range, &mut self.users_revision, pin!(self.watcher.next_report())).await
+    }
+
+    /// See [`Watcher::measure`]. The caller may read the whole revision if it still has its right afterwards.
+    pub(crate) async fn measure(
+        &mut self,
+        large: LargeRevision,
+        encode: Encode,
+        part_bytes_max: usize,
+    ) -> Result<RevisionParts, WatchEnd> {
+        let measure = Box::pin(self.watcher.measure(large, encode, part_bytes_max));
+        self.api.while_allowed(&self.range, &mut self.users_revision, measure).await
     }
 }

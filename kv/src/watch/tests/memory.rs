@@ -3,12 +3,16 @@
 use super::*;
 use crate::command::{Range, Update};
 use crate::state_machine::cost::Cost;
+use crate::watch::large::{PartError, Report, RevisionParts};
 
 const VALUE_BYTES: usize = 256 << 10;
 
 /// A member with so many large values.
 fn filled(keys: usize) -> Member {
-    let mut member = Member::new(32 << 20);
+    fill(Member::new(32 << 20), keys)
+}
+
+fn fill(mut member: Member, keys: usize) -> Member {
     (0..keys).for_each(|key| _ = member.put(&format!("k{key:02}"), &"v".repeat(VALUE_BYTES)));
     member
 }
@@ -48,18 +52,100 @@ fn previous_pairs_count_toward_the_size_of_a_batch() {
     });
 }
 
+/// A member whose logs are too small for the deletion of its 20 values.
+fn too_full() -> Member {
+    fill(Member::new(1 << 20), 20)
+}
+
+fn delete_all(member: &mut Member) -> Revision {
+    member.apply(Operation::DeleteRange(DeleteRange { range: all(), prev_kv: false }))
+}
+
+/// A line for each event, with the size of its previous value.
+fn lines(events: &[WatchEvent]) -> Bytes {
+    let previous = |event: &WatchEvent| event.prev_kv.as_ref().map_or(0, |pair| pair.value.len());
+    events.iter().map(|event| format!("{} {}\n", text(event), previous(event))).collect::<String>().into()
+}
+
+fn deletions(revision: Revision) -> String {
+    (0..20).map(|key| format!("{revision} k{key:02} {VALUE_BYTES}\n")).collect()
+}
+
+async fn measured(watcher: &mut Watcher) -> RevisionParts {
+    let Report::Large(large) = watcher.next_report().await.unwrap() else { panic!("it is in memory") };
+    assert!(watcher.position() < large.revision && watcher.progress().is_none());
+    watcher.measure(large, lines, usize::MAX).await.unwrap()
+}
+
 #[test]
-fn a_very_large_revision_is_reported_whole_and_then_freed() {
+fn a_large_revision_comes_in_parts_also_through_a_compaction() {
     run(async {
-        let mut member = filled(20);
-        let revision = member.apply(Operation::DeleteRange(DeleteRange { range: all(), prev_kv: false }));
-        let batch = with_previous(&member, Some(revision)).next().await.unwrap();
-        assert_eq!(batch.events().count(), 20);
-        let events = std::sync::Arc::downgrade(&batch.parts[0]);
-        drop(batch);
-        assert!(events.upgrade().is_some(), "other watchers may need it soon");
-        clock::sleep(&TestClock, Duration::from_secs(3)).await;
-        assert!(events.upgrade().is_none());
+        let mut member = too_full();
+        let mut live = with_previous(&member, None);
+        let mut small = member.watch(KeyRange::Key("k07".into()), None);
+        let before = member.put("other", "");
+        member.apply(Operation::DeleteRange(delete("other")));
+        assert_eq!(events(&mut live).await.unwrap().len(), 2);
+        let revision = delete_all(&mut member);
+        let of_live = measured(&mut live).await;
+        let after = member.put("a", "1");
+        // The hub passes that on before it leaves the memory.
+        clock::sleep(&TestClock, Duration::from_secs(1)).await;
+        member.checkpoint();
+        let mut past = with_previous(&member, Some(before));
+        assert_eq!(past.next().await.unwrap().through, revision - 1);
+        let of_past = measured(&mut past).await;
+
+        member.apply(Operation::Compact { revision: after });
+        member.checkpoint();
+        for (mut parts, mut watcher) in [(of_live, live), (of_past, past)] {
+            let expected = deletions(revision);
+            assert_eq!((parts.events_left(), parts.bytes_left()), (20, expected.len()));
+            for line in expected.split_inclusive('\n') {
+                assert_eq!(parts.next().await.unwrap().unwrap(), line);
+            }
+            assert_eq!(parts.next().await, Ok(None));
+            assert_eq!(events(&mut watcher).await.unwrap(), [format!("{after} a=1")]);
+        }
+        assert_eq!(
+            events(&mut small).await.unwrap(),
+            [format!("{revision} k07")],
+            "its event fits into its log"
+        );
+    });
+}
+
+#[test]
+fn a_large_revision_that_is_read_for_too_long_is_never_completed_wrongly() {
+    run(async {
+        for (later, error) in [(0, None), (1, Some(PartError::Changed))] {
+            let mut member = too_full();
+            let revision = delete_all(&mut member);
+            let mut parts = measured(&mut with_previous(&member, Some(revision))).await;
+            parts.next().await.unwrap();
+            clock::sleep(&TestClock, Duration::from_secs(301)).await;
+            // A compaction at the revision itself takes the previous pairs.
+            member.apply(Operation::Compact { revision: revision - 1 + later });
+            let ended = loop {
+                match parts.next().await {
+                    Ok(Some(_)) => {}
+                    ended => break ended.err(),
+                }
+            };
+            assert_eq!((ended, parts.bytes_left() > 0), (error, error.is_some()));
+        }
+    });
+}
+
+#[test]
+fn a_watcher_in_the_same_process_gets_a_large_revision_whole() {
+    run(async {
+        let mut member = too_full();
+        let mut watcher = with_previous(&member, None);
+        let revision = delete_all(&mut member);
+        let batch = watcher.next().await.unwrap();
+        assert_eq!(lines(&batch.events().cloned().collect::<Vec<_>>()), deletions(revision));
+        assert_eq!((batch.through, watcher.position()), (revision, revision));
     });
 }
 

@@ -3,14 +3,15 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, future};
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
-use kv::server::memory::Account;
+use kv::internal::RevisionParts;
+use kv::server::memory::{Account, Pool};
 use kv::watch::{SharedEvents, WatchEvent};
 use prost::Message;
 use tonic::Status;
@@ -26,18 +27,77 @@ const FRAME_BYTES_MAX: usize = 16 << 10;
 /// The number of the field `events` in a response.
 const EVENTS: u32 = 11;
 
+/// Responses in gRPC's framing, in pieces that are read when they are asked for.
+type Parts = BoxStream<'static, Result<Bytes, Status>>;
+
 /// A response to send.
-#[derive(Debug, Default)]
-pub(crate) struct Outgoing {
-    pub(super) response: pb::WatchResponse,
-    /// Events in addition to those in `response`. All watches that report them share their encoding.
-    pub(super) shared: Vec<Arc<SharedEvents>>,
+pub(crate) enum Outgoing {
+    Whole {
+        response: pb::WatchResponse,
+        /// Events in addition to those in `response`. All watches that report them share their encoding.
+        shared: Vec<Arc<SharedEvents>>,
+    },
+    InParts(Parts),
 }
 
 impl From<pb::WatchResponse> for Outgoing {
     fn from(response: pb::WatchResponse) -> Self {
-        Self { response, shared: Vec::new() }
+        Self::Whole { response, shared: Vec::new() }
     }
+}
+
+impl Outgoing {
+    /// One response with all events of a large revision. Fails if they are too large for a message.
+    pub(super) fn message(
+        account: &Account,
+        response: &pb::WatchResponse,
+        parts: RevisionParts,
+    ) -> Result<Self, Status> {
+        let head = head(response, parts.bytes_left())?;
+        let parts = read_parts(account, parts, |part, _| Ok(part));
+        Ok(Self::InParts(stream::once(future::ok(head.into())).chain(parts).boxed()))
+    }
+
+    /// One fragment for each part of a large revision.
+    pub(super) fn fragments(account: &Account, response: pb::WatchResponse, parts: RevisionParts) -> Self {
+        Self::InParts(read_parts(account, parts, move |part, is_last| {
+            let mut fragment =
+                head(&pb::WatchResponse { fragment: !is_last, ..response.clone() }, part.len())?;
+            fragment.extend_from_slice(&part);
+            Ok(fragment.into())
+        }))
+    }
+}
+
+/// `frame` gets each part, and whether it is the last.
+fn read_parts(
+    account: &Account,
+    parts: RevisionParts,
+    frame: impl Fn(Bytes, bool) -> Result<Bytes, Status> + Send + 'static,
+) -> Parts {
+    let state = (parts, account.clone(), frame);
+    let framed = stream::try_unfold(state, |(mut parts, account, frame)| async move {
+        // The stream has found room for this part. Other streams must not find the same.
+        let _room = account.charge(Pool::Events, RevisionParts::ROOM_BYTES);
+        let revision = parts.revision();
+        // Clients watch again after this code. They then get the whole revision, or learn that it is compacted.
+        let part = parts.next().await.map_err(|error| {
+            Status::unavailable(format!("the events of revision {revision} are incomplete: {error}"))
+        })?;
+        let Some(part) = part else { return Ok(None) };
+        let framed = frame(part, parts.events_left() == 0)?;
+        Ok(Some((framed, (parts, account, frame))))
+    });
+    framed.boxed()
+}
+
+/// The beginning of a message, which encoded events of this size complete.
+fn head(response: &pb::WatchResponse, events_bytes: usize) -> Result<Vec<u8>, Status> {
+    let own_bytes = response.encoded_len();
+    let mut head = Vec::with_capacity(unary::PREFIX_BYTES + own_bytes);
+    head.extend_from_slice(&unary::prefix(own_bytes + events_bytes)?);
+    response.encode_raw(&mut head);
+    Ok(head)
 }
 
 pub(super) fn event(event: &WatchEvent) -> mvccpb::Event {
@@ -51,7 +111,7 @@ pub(super) fn event(event: &WatchEvent) -> mvccpb::Event {
 
 /// Encodes events as elements of a repeated field. Appended to an encoded message, they become the content of that
 /// field.
-fn encode(events: &[WatchEvent]) -> Bytes {
+pub(super) fn encode(events: &[WatchEvent]) -> Bytes {
     let events: Vec<mvccpb::Event> = events.iter().map(event).collect();
     // A buffer that grows would copy large values several times.
     let mut encoded =
@@ -64,6 +124,10 @@ fn encode(events: &[WatchEvent]) -> Bytes {
 pub(super) struct Responses {
     /// `None` after the last one.
     responses: Option<BoxStream<'static, Result<Outgoing, Status>>>,
+    /// The rest of a large revision. It comes before all other responses.
+    parts: Option<Parts>,
+    /// Whether one of those parts is being read.
+    is_reading: bool,
     /// What is to be sent next, and its size.
     pieces: VecDeque<Bytes>,
     bytes: usize,
@@ -74,20 +138,43 @@ pub(super) struct Responses {
 
 impl Responses {
     pub(super) fn new(responses: BoxStream<'static, Result<Outgoing, Status>>, account: Account) -> Self {
-        Self { responses: Some(responses), pieces: VecDeque::new(), bytes: 0, status: None, account }
+        Self {
+            responses: Some(responses),
+            parts: None,
+            is_reading: false,
+            pieces: VecDeque::new(),
+            bytes: 0,
+            status: None,
+            account,
+        }
     }
 
-    fn add(&mut self, Outgoing { response, shared }: Outgoing) -> Result<(), Status> {
-        let (own_bytes, shared_bytes) = (response.encoded_len(), encoded_bytes(&shared));
-        let mut head = Vec::with_capacity(unary::PREFIX_BYTES + own_bytes);
-        head.extend_from_slice(&unary::prefix(own_bytes + shared_bytes)?);
-        response.encode_raw(&mut head);
-        self.bytes += head.len() + shared_bytes;
-        // The events of a fragment are in the head.
-        self.pieces.push_back(responses::share(&self.account, &head.into()));
-        let pieces = shared.iter().map(|events| responses::share(&self.account, events.encoded(encode)));
-        self.pieces.extend(pieces);
-        Ok(())
+    fn push(&mut self, piece: &Bytes) {
+        self.bytes += piece.len();
+        self.pieces.push_back(responses::share(&self.account, piece));
+    }
+
+    /// Takes the next part or response. The error is how the stream ends.
+    fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        if let Some(parts) = &mut self.parts {
+            let part = parts.poll_next_unpin(cx);
+            self.is_reading = part.is_pending();
+            match ready!(part) {
+                Some(part) => self.push(&part?),
+                None => self.parts = None,
+            }
+            return Poll::Ready(Ok(()));
+        }
+        let Some(responses) = &mut self.responses else { return Poll::Pending };
+        match ready!(responses.poll_next_unpin(cx)).unwrap_or_else(|| Err(Status::ok("")))? {
+            Outgoing::Whole { response, shared } => {
+                // The events of a fragment are in the head.
+                self.push(&head(&response, encoded_bytes(&shared))?.into());
+                shared.iter().for_each(|events| self.push(events.encoded(encode)));
+            }
+            Outgoing::InParts(parts) => self.parts = Some(parts),
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Takes the next pieces that fit into a frame. A larger piece is a frame by itself.
@@ -123,11 +210,12 @@ impl http_body::Body for Responses {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         while self.bytes < raft::drawn!(FRAME_BYTES_MAX, 40)
-            && let Some(responses) = &mut self.responses
-            && let Poll::Ready(next) = responses.poll_next_unpin(cx)
+            && let Poll::Ready(taken) = self.poll_more(cx)
         {
-            if let Err(status) = next.unwrap_or_else(|| Err(Status::ok(""))).and_then(|next| self.add(next)) {
-                (self.responses, self.status) = (None, Some(status));
+            if let Err(status) = taken {
+                self.responses = None;
+                self.parts = None;
+                self.status = Some(status);
             }
         }
         if let Some(frame) = self.next_frame() {
@@ -147,7 +235,8 @@ impl http_body::Body for Responses {
         // A large piece has its own charge. It counts as a byte, to show that a message has begun.
         let bytes =
             self.pieces.iter().map(|piece| if responses::is_shared(piece) { 1 } else { piece.len() as u64 });
-        hint.set_lower(bytes.sum());
+        // So does a part that is being read. The stream must not wait for the room that it holds itself.
+        hint.set_lower(bytes.sum::<u64>() + u64::from(self.is_reading));
         hint
     }
 }

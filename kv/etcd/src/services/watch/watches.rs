@@ -12,12 +12,13 @@ use futures_util::Stream;
 use futures_util::future::{AbortHandle, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use kv::command::{AuthError, KeyRange, Revision};
+use kv::internal::{self, Report, RevisionParts};
 use kv::server::usage::WatchMeter;
 use kv::server::{Api, WatchEnd, WatchPermit};
 use kv::watch::{PastReads, SharedEvents, WatchBatch, WatchError, WatchProgress, WatchRequest};
 use tonic::Status;
 
-use super::message::{Outgoing, encoded_bytes, event};
+use super::message::{Outgoing, encode, encoded_bytes, event};
 use crate::messages::error::{Error, known, over_limit};
 use crate::messages::header::{self, signed};
 use crate::proto::etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion};
@@ -32,7 +33,13 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A watch, and what it has reported.
-type Reported = (i64, kv::server::Watch, Result<WatchBatch, WatchEnd>);
+type Reported = (i64, kv::server::Watch, Result<Events, WatchEnd>);
+
+/// Events that are ready to be sent.
+enum Events {
+    Batch(WatchBatch),
+    Large(Box<RevisionParts>),
+}
 
 /// The client's options for a watch.
 struct Watch {
@@ -252,15 +259,24 @@ impl Watches {
         let is_encoding = Arc::new(AtomicBool::new(false));
         let (encoding, resources) = (Arc::clone(&is_encoding), Arc::clone(&self.resources));
         let next = async move {
-            let reported = watcher.next().await;
-            if let Ok(WatchBatch { parts, .. }) = &reported
-                && parts.iter().any(|part| part.events().len() > resources.sizes.inline_events_max)
-            {
-                encoding.store(true, Ordering::Relaxed);
-                let parts = parts.clone();
-                // If this fails, they are encoded when they are sent.
-                let _ = resources.events.run(move || encoded_bytes(&parts)).await;
-            }
+            let reported = match internal::next_report(&mut watcher).await {
+                Ok(Report::Batch(batch)) => {
+                    if batch.parts.iter().any(|part| part.events().len() > resources.sizes.inline_events_max)
+                    {
+                        encoding.store(true, Ordering::Relaxed);
+                        let parts = batch.parts.clone();
+                        // If this fails, they are encoded when they are sent.
+                        let _ = resources.events.run(move || encoded_bytes(&parts)).await;
+                    }
+                    Ok(Events::Batch(batch))
+                }
+                Ok(Report::Large(large)) => {
+                    let parts =
+                        internal::measure(&mut watcher, large, encode, resources.sizes.fragment_bytes);
+                    Box::pin(parts).await.map(|parts| Events::Large(Box::new(parts)))
+                }
+                Err(end) => Err(end),
+            };
             (id, watcher, reported)
         };
         let (next, cancel) = abortable(next);
@@ -271,25 +287,14 @@ impl Watches {
     fn report(&mut self, (id, watcher, reported): Reported) -> Result<(), Status> {
         match reported {
             _ if !self.watches.contains_key(&id) => {}
-            Ok(WatchBatch { parts, through }) => {
+            Ok(events) => {
                 let next = self.wait(id, watcher);
                 let Some(watch) = self.watches.get_mut(&id) else {
                     next.cancel.abort();
                     return Ok(());
                 };
                 (watch.next, watch.has_sent) = (next, true);
-                self.reported = self.reported.max(through);
-                let fragment_bytes = self.resources.sizes.fragment_bytes;
-                let bytes = encoded_bytes(&parts);
-                watch.meter.sent(parts.iter().map(|part| part.events().len()).sum(), bytes);
-                let divide = watch.allows_fragments && bytes >= fragment_bytes;
-                let header = Some(header::at(&self.api, through));
-                let response = pb::WatchResponse { header, watch_id: id, ..Default::default() };
-                if divide {
-                    self.ready.extend(fragments(&response, &parts, fragment_bytes));
-                } else {
-                    self.ready.push_back(Outgoing { response, shared: parts });
-                }
+                self.send(id, events);
             }
             Err(WatchEnd::Refused(error)) => self.refuse(id, error),
             Err(WatchEnd::Failed(WatchError::Compacted { compacted })) => {
@@ -307,6 +312,46 @@ impl Watches {
             Err(WatchEnd::Failed(WatchError::Stopped)) => return Err(Error::STOPPED.into()),
         }
         Ok(())
+    }
+
+    fn send(&mut self, id: i64, events: Events) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        let through = match &events {
+            Events::Batch(batch) => batch.through,
+            Events::Large(parts) => parts.revision(),
+        };
+        self.reported = self.reported.max(through);
+        let header = Some(header::at(&self.api, through));
+        let response = pb::WatchResponse { header, watch_id: id, ..Default::default() };
+        match events {
+            Events::Batch(WatchBatch { parts, .. }) => {
+                let fragment_bytes = self.resources.sizes.fragment_bytes;
+                let bytes = encoded_bytes(&parts);
+                watch.meter.sent(parts.iter().map(|part| part.events().len()).sum(), bytes);
+                if watch.allows_fragments && bytes >= fragment_bytes {
+                    self.ready.extend(fragments(&response, &parts, fragment_bytes));
+                } else {
+                    self.ready.push_back(Outgoing::Whole { response, shared: parts });
+                }
+            }
+            Events::Large(parts) => {
+                let count = parts.events_left();
+                let bytes = parts.bytes_left();
+                let outgoing = if watch.allows_fragments {
+                    Ok(Outgoing::fragments(self.api.account(), response, *parts))
+                } else {
+                    Outgoing::message(self.api.account(), &response, *parts)
+                };
+                let Ok(outgoing) = outgoing else {
+                    let why = format!(
+                        "the events of revision {through} have more than 4 GiB; watch with `fragment`"
+                    );
+                    return self.cancel(id, why);
+                };
+                watch.meter.sent(count, bytes);
+                self.ready.push_back(outgoing);
+            }
+        }
     }
 
     /// Answers the client's request for progress, once all watches have reported the changes before it.
