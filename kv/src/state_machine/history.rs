@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use kv_client::watch::WatchEvent;
 
 use super::STORAGE;
 use super::range::pair;
@@ -11,7 +12,6 @@ use super::view::Pinned;
 use crate::command::{KeyValue, Refusal, Revision};
 use crate::store::StoreError;
 use crate::store::row::{Position, RowRef, Stamp};
-use crate::watch::WatchEvent;
 
 /// The changes of a state, from some revision on. They stay readable as long as this exists.
 pub(crate) struct History {

@@ -9,21 +9,20 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use raft::blocking::{self, Worker};
 use raft::clock::{BoxFuture, SharedClock};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::event::{SharedEvents, WatchBatch, WatchError};
 use super::groups::{Found, Groups, Previous, Taken, WatcherId, shared};
 use super::interests::Interest;
 use super::large::{Encode, LargeRevision, Report, RevisionParts};
-use super::past::{Pages, Past, PastReads};
+use super::past::{Pages, Past, PastReads, Store};
 use super::turns::Turns;
 use super::{WatchEvent, WatchRequest};
-use crate::command::{Refusal, Revision};
+use crate::command::Revision;
 use crate::state_machine::history::History;
 use crate::state_machine::{KvReader, STORAGE};
 use crate::store::StoreError;
 use crate::store::row::Position;
-use crate::store::values::{DamagedValue, Outlook};
 
 /// The number of changes that the hub looks at before it lets other tasks run. The worker looks at revisions with more.
 const CHANGES: usize = 1024;
@@ -32,23 +31,16 @@ const FEW: usize = 256;
 /// The hub reads previous pairs of about this size before it passes them on. The worker looks at revisions with more.
 const PREVIOUS_BYTES_MAX: usize = 4 << 20;
 
-/// Called when the store cannot be read.
-type Fail = Box<dyn Fn(&StoreError) + Send + Sync>;
-
 /// Serves all watchers of a member. Cheap to clone.
 #[derive(Clone)]
 pub struct WatchHub {
     inner: Arc<Inner>,
 }
 
-pub(super) struct Inner {
-    reader: KvReader,
-    pub(super) clock: SharedClock,
+struct Inner {
+    store: Arc<Store>,
     turns: Arc<Turns>,
-    worker: Arc<dyn Worker>,
-    fail: Fail,
     state: Mutex<State>,
-    pages: Pages,
     alarm: Arc<Alarm>,
 }
 
@@ -98,13 +90,9 @@ impl WatchHub {
         });
         let state = State { groups: Groups::new(kept_bytes_max), is_stopped: false };
         let inner = Arc::new(Inner {
-            reader,
-            clock,
+            store: Arc::new(Store { reader, clock, worker, fail: Box::new(fail), pages: Pages::default() }),
             turns: Arc::default(),
-            worker,
-            fail: Box::new(fail),
             state: Mutex::new(state),
-            pages: Pages::default(),
             alarm: Arc::clone(&alarm),
         });
         let (hub, turns) = (Arc::downgrade(&inner), Arc::clone(&inner.turns));
@@ -125,12 +113,12 @@ impl WatchHub {
         let mut state = self.inner.lock();
         // The alarm must be on before the newest revision is read, or the next change could be missed.
         self.inner.alarm.is_on.store(true, Ordering::Relaxed);
-        let newest = self.inner.reader.revision();
+        let newest = self.inner.store.reader.revision();
         let after = request.from.map_or(newest, |from| from.saturating_sub(1));
         let id = state.groups.join(interest.clone(), after, newest);
         drop(state);
         // The log of recent events may go back further than the history.
-        let refused = self.inner.history(after).err().map(|error| (error, after));
+        let refused = self.inner.store.history(after).err().map(|error| (error, after));
         Watcher { hub: Arc::clone(&self.inner), id, interest, started_at: newest, refused, reads: None }
     }
 
@@ -172,57 +160,8 @@ async fn run(hub: Weak<Inner>, alarm: Arc<Alarm>) {
 }
 
 impl Inner {
-    /// Finds or reads what comes after a revision.
-    fn past(&self, history: &History, interest: &Interest, after: Revision) -> Result<Past, WatchError> {
-        self.pages.get(history, interest, after).map_err(|error| self.failed(&error))
-    }
-
-    /// Runs a read of the history on the worker, in its turn among the `reads` of its client.
-    pub(super) async fn on_worker<T: Send + 'static>(
-        self: &Arc<Self>,
-        reads: Option<&PastReads>,
-        job: impl FnOnce(&Self) -> Result<T, WatchError> + Send + 'static,
-    ) -> Result<T, WatchError> {
-        let hub = Arc::clone(self);
-        let worker = Arc::clone(&self.worker);
-        let read = async move {
-            blocking::run_on(&*worker, move || job(&hub)).await.unwrap_or(Err(WatchError::Stopped))
-        };
-        let Some(reads) = reads else { return read.await };
-        let _of_stream = reads.stream.acquire().await;
-        let connection = Arc::clone(&reads.connection);
-        let (sender, receiver) = oneshot::channel();
-        // A stream whose client does not read is not polled. So it must not hold what other streams wait for.
-        raft::internal::spawn(async move {
-            let _of_connection = connection.acquire().await;
-            if !sender.is_closed() {
-                let _ = sender.send(read.await);
-            }
-        });
-        receiver.await.unwrap_or(Err(WatchError::Stopped))
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn failed(&self, error: &StoreError) -> WatchError {
-        (self.fail)(error);
-        match error.damaged_value() {
-            // No member can send the event, so the client must read the keys again.
-            Some(DamagedValue { revision, outlook: Outlook::Lost }) => {
-                WatchError::Compacted { compacted: revision + 1 }
-            }
-            _ => WatchError::Stopped,
-        }
-    }
-
-    /// The history after a revision.
-    pub(super) fn history(&self, after: Revision) -> Result<History, WatchError> {
-        self.reader.history(after).map_err(|refusal| match refusal {
-            Refusal::RevisionCompacted { oldest, .. } => WatchError::Compacted { compacted: oldest },
-            other => unreachable!("history is refused only if it is compacted: {other}"),
-        })
     }
 
     /// Looks at the next changes. Returns whether there may be more.
@@ -239,21 +178,22 @@ impl Inner {
             };
             // Previous values may be on disk.
             let read = move || Ok((read_previous(&history, lacking)?, history));
-            match blocking::run_on(&*self.worker, read).await {
+            match blocking::run_on(&*self.store.worker, read).await {
                 Some(Ok(((_, Some(unread)), history))) if unread == after + 1 => break (history, after),
                 Some(Ok(((found, unread), _))) => {
                     previous.extend(found);
                     through_max = unread.map_or(through_max, |unread| unread - 1);
                 }
                 Some(Err(error)) => {
-                    self.failed(&error);
+                    self.store.failed(&error);
                     return false;
                 }
                 None => return false,
             }
         };
-        let add = move |hub: &Self| hub.add_many(&history, after).map_err(|error| hub.failed(&error));
-        self.on_worker(None, add).await.is_ok()
+        let hub = Arc::clone(self);
+        let add = move |store: &Store| hub.add_many(&history, after).map_err(|error| store.failed(&error));
+        self.store.on_worker(None, add).await.is_ok()
     }
 
     /// Passes the changes of the next revision to the watchers. It has very many, or large previous pairs. So this runs on the
@@ -304,9 +244,9 @@ impl Inner {
             return NOTHING;
         }
         let after = state.groups.through();
-        let newest = self.reader.revision();
+        let newest = self.store.reader.revision();
         // The newest revisions are never compacted, so the history is not refused.
-        let Ok(history) = self.reader.history(newest) else { return NOTHING };
+        let Ok(history) = self.store.reader.history(newest) else { return NOTHING };
         let newest = history.newest();
         if newest <= after {
             return NOTHING;
@@ -456,7 +396,7 @@ impl Watcher {
                     let loan = match self.past(after).await? {
                         Past::Page(loan) => loan,
                         Past::Large(revision) => {
-                            let large = LargeRevision::pin(&self.hub, self.interest.clone(), revision)?;
+                            let large = LargeRevision::pin(&self.hub.store, self.interest.clone(), revision)?;
                             return Ok(Report::Large(large));
                         }
                     };
@@ -476,18 +416,18 @@ impl Watcher {
 
     /// Reads a part of the history after a revision. It may have no events.
     async fn past(&self, after: Revision) -> Result<Past, WatchError> {
-        let history = self.hub.history(after)?;
+        let history = self.hub.store.history(after)?;
         let is_quick = !self.interest.prev_kv
             && history.is_in_memory(after)
             && history.count(after, history.newest()) <= raft::drawn!(FEW);
         if is_quick {
-            return self.hub.past(&history, &self.interest, after);
+            return self.hub.store.past(&history, &self.interest, after);
         }
         // The wait must not keep compacted history.
         drop(history);
         let interest = self.interest.clone();
-        let read = move |hub: &Inner| hub.past(&hub.history(after)?, &interest, after);
-        self.hub.on_worker(self.reads.as_ref(), read).await
+        let read = move |store: &Store| store.past(&store.history(after)?, &interest, after);
+        self.hub.store.on_worker(self.reads.as_ref(), read).await
     }
 
     /// The newest revision when the watch began. A watch without a first revision reports what comes after it.
@@ -537,7 +477,7 @@ impl WatchProgress {
 
     fn read(&self) -> Option<(Revision, bool)> {
         let (position, has_caught_up) = self.hub.lock().groups.position(self.id);
-        (!self.is_refused).then(|| (position.min(self.hub.reader.revision()), has_caught_up))
+        (!self.is_refused).then(|| (position.min(self.hub.store.reader.revision()), has_caught_up))
     }
 }
 

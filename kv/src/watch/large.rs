@@ -16,25 +16,15 @@ use tokio::sync::oneshot;
 
 use super::WatchEvent;
 use super::event::{WatchBatch, WatchError};
-use super::hub::Inner;
 use super::interests::Interest;
-use super::past::{CHANGES_MAX, PastReads};
+use super::past::{CHANGES_MAX, EVENTS_PART_BYTES, PastReads, Store};
 use crate::command::Revision;
 use crate::state_machine::history::History;
 use crate::store::StoreError;
 use crate::store::row::Position;
 
-/// The maximum size of a part. Only one with a single event can be larger.
-const EVENTS_PART_BYTES: usize = 256 << 10;
-/// A revision is large if its events have the size of this many parts.
-const PARTS_MIN: usize = 16;
 /// How long a revision may keep compacted history from being freed, as a large range may.
 const REVISION_PIN_MAX: Duration = Duration::from_secs(300);
-
-/// Whether the events of one revision are read in parts, if they have this size.
-pub(super) fn is_large(bytes: usize) -> bool {
-    bytes >= PARTS_MIN * raft::drawn!(EVENTS_PART_BYTES)
-}
 
 /// Encodes events so that the results for consecutive events can be concatenated.
 pub type Encode = fn(&[WatchEvent]) -> Bytes;
@@ -49,7 +39,7 @@ pub enum Report {
 
 /// The events of one watcher in a large revision.
 pub struct LargeRevision {
-    hub: Arc<Inner>,
+    store: Arc<Store>,
     interest: Interest,
     pub(super) revision: Revision,
     /// A task owns the history, so that it is freed in time also if the client does not read.
@@ -58,16 +48,20 @@ pub struct LargeRevision {
 }
 
 impl LargeRevision {
-    pub(super) fn pin(hub: &Arc<Inner>, interest: Interest, revision: Revision) -> Result<Self, WatchError> {
-        let history = Arc::new(hub.history(revision - 1)?);
+    pub(super) fn pin(
+        store: &Arc<Store>,
+        interest: Interest,
+        revision: Revision,
+    ) -> Result<Self, WatchError> {
+        let history = Arc::new(store.history(revision - 1)?);
         let pinned = Arc::downgrade(&history);
         let (_ends_task, ended) = oneshot::channel();
-        let clock = Arc::clone(&hub.clock);
+        let clock = Arc::clone(&store.clock);
         raft::internal::spawn(async move {
             let _ = clock::timeout(&*clock, raft::drawn!(REVISION_PIN_MAX, 8), ended).await;
             drop(history);
         });
-        Ok(Self { hub: Arc::clone(hub), interest, revision, pinned, _ends_task })
+        Ok(Self { store: Arc::clone(store), interest, revision, pinned, _ends_task })
     }
 
     /// The position before the first part.
@@ -88,16 +82,16 @@ impl LargeRevision {
         let interest = self.interest.clone();
         let revision = self.revision;
         let bytes_max = bytes_max.min(raft::drawn!(EVENTS_PART_BYTES));
-        let job = move |hub: &Inner| {
+        let job = move |store: &Store| {
             let history = match pinned.upgrade() {
                 Some(history) => history,
-                None => Arc::new(hub.history(revision - 1)?),
+                None => Arc::new(store.history(revision - 1)?),
             };
             let part = read_part(&history, &interest, after, revision, bytes_max);
-            let (events, end) = part.map_err(|error| hub.failed(&error))?;
+            let (events, end) = part.map_err(|error| store.failed(&error))?;
             Ok((finish(events), end))
         };
-        self.hub.on_worker(reads, job).await
+        self.store.on_worker(reads, job).await
     }
 
     /// Runs the first pass.

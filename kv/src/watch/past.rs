@@ -10,17 +10,20 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use tokio::sync::Semaphore;
+use raft::blocking::{self, Worker};
+use raft::clock::SharedClock;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::WatchEvent;
-use super::event::{SharedEvents, WatchBatch};
+use super::event::{SharedEvents, WatchBatch, WatchError};
 use super::groups::BATCH_BYTES_MAX;
 use super::interests::Interest;
-use super::large::is_large;
-use crate::command::Revision;
+use crate::command::{Refusal, Revision};
+use crate::state_machine::KvReader;
 use crate::state_machine::history::History;
 use crate::store::StoreError;
 use crate::store::row::Position;
+use crate::store::values::{DamagedValue, Outlook};
 
 /// The number of pages that are kept.
 const PAGES_MAX: usize = 16;
@@ -30,12 +33,16 @@ const HELD_BYTES_MAX: usize = 16 << 10;
 const READS_MAX: usize = 2;
 /// A page ends after this many changes of any key, so that the next watcher gets its turn.
 pub(super) const CHANGES_MAX: usize = 50_000;
+/// The maximum size of a part of a large revision. Only one with a single event can be larger.
+pub(super) const EVENTS_PART_BYTES: usize = 256 << 10;
+/// A revision is *large* if its events have the size of this many parts. No page holds it.
+const PARTS_MIN: usize = 16;
 
 /// Limits how many watchers of a client read the history at the same time, so that other reads of the store get their turn.
 #[derive(Clone, Debug)]
 pub struct PastReads {
-    pub(super) stream: Arc<Semaphore>,
-    pub(super) connection: Arc<Semaphore>,
+    stream: Arc<Semaphore>,
+    connection: Arc<Semaphore>,
 }
 
 impl Default for PastReads {
@@ -93,6 +100,74 @@ impl Loan {
     }
 }
 
+/// Called when the store cannot be read.
+pub(super) type Fail = Box<dyn Fn(&StoreError) + Send + Sync>;
+
+/// The store, as the hub and its watchers read it.
+pub(super) struct Store {
+    pub(super) reader: KvReader,
+    pub(super) clock: SharedClock,
+    pub(super) worker: Arc<dyn Worker>,
+    pub(super) fail: Fail,
+    pub(super) pages: Pages,
+}
+
+impl Store {
+    /// Finds or reads what comes after a revision.
+    pub(super) fn past(
+        &self,
+        history: &History,
+        interest: &Interest,
+        after: Revision,
+    ) -> Result<Past, WatchError> {
+        self.pages.get(history, interest, after).map_err(|error| self.failed(&error))
+    }
+
+    /// Runs a read of the history on the worker, in its turn among the `reads` of its client.
+    pub(super) async fn on_worker<T: Send + 'static>(
+        self: &Arc<Self>,
+        reads: Option<&PastReads>,
+        job: impl FnOnce(&Self) -> Result<T, WatchError> + Send + 'static,
+    ) -> Result<T, WatchError> {
+        let store = Arc::clone(self);
+        let worker = Arc::clone(&self.worker);
+        let read = async move {
+            blocking::run_on(&*worker, move || job(&store)).await.unwrap_or(Err(WatchError::Stopped))
+        };
+        let Some(reads) = reads else { return read.await };
+        let _of_stream = reads.stream.acquire().await;
+        let connection = Arc::clone(&reads.connection);
+        let (sender, receiver) = oneshot::channel();
+        // A stream whose client does not read is not polled. So it must not hold what other streams wait for.
+        raft::internal::spawn(async move {
+            let _of_connection = connection.acquire().await;
+            if !sender.is_closed() {
+                let _ = sender.send(read.await);
+            }
+        });
+        receiver.await.unwrap_or(Err(WatchError::Stopped))
+    }
+
+    pub(super) fn failed(&self, error: &StoreError) -> WatchError {
+        (self.fail)(error);
+        match error.damaged_value() {
+            // No member can send the event, so the client must read the keys again.
+            Some(DamagedValue { revision, outlook: Outlook::Lost }) => {
+                WatchError::Compacted { compacted: revision + 1 }
+            }
+            _ => WatchError::Stopped,
+        }
+    }
+
+    /// The history after a revision.
+    pub(super) fn history(&self, after: Revision) -> Result<History, WatchError> {
+        self.reader.history(after).map_err(|refusal| match refusal {
+            Refusal::RevisionCompacted { oldest, .. } => WatchError::Compacted { compacted: oldest },
+            other => unreachable!("history is refused only if it is compacted: {other}"),
+        })
+    }
+}
+
 /// What comes after a revision in the history.
 pub(super) enum Past {
     Page(Loan),
@@ -112,12 +187,7 @@ impl Pages {
     }
 
     /// Finds or reads what comes after a revision.
-    pub(super) fn get(
-        &self,
-        history: &History,
-        interest: &Interest,
-        after: Revision,
-    ) -> Result<Past, StoreError> {
+    fn get(&self, history: &History, interest: &Interest, after: Revision) -> Result<Past, StoreError> {
         let continues =
             |page: &&Arc<Page>| (page.after..page.through).contains(&after) && page.interest == *interest;
         if let Some(page) = self.lock().iter().find(continues) {
@@ -172,7 +242,7 @@ fn read(
         if !interest.includes(row.key, row.stamp.is_deletion()) {
             return Ok(ControlFlow::Continue(()));
         }
-        if is_large(bytes - earlier_bytes) {
+        if bytes - earlier_bytes >= PARTS_MIN * raft::drawn!(EVENTS_PART_BYTES) {
             events.truncate(events.partition_point(|event| event.kv.mod_revision < revision));
             end = End::BeforeLarge(revision);
             return Ok(ControlFlow::Break(()));
