@@ -9,7 +9,8 @@ use crate::auth::Auth;
 pub use crate::server::service::health::{health_reports, own_health};
 use crate::server::{Watch, WatchEnd};
 use crate::store::MemoryDisk;
-pub use crate::watch::large::{Encode, LargeRevision, PartError, Report, RevisionParts};
+pub use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};
+pub use crate::watch::parts::Encode;
 
 /// Like [`Watch::next`], but it does not read a large revision.
 pub fn next_report(watch: &mut Watch) -> impl Future<Output = Result<Report, WatchEnd>> {

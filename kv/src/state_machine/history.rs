@@ -118,11 +118,15 @@ impl History {
         }
     }
 
+    /// Whether the state before a revision is readable.
+    pub(crate) const fn has_state_before(&self, revision: Revision) -> bool {
+        revision.saturating_sub(1) >= self.view.floor
+    }
+
     fn stamp_before(&self, key: &[u8], revision: Revision) -> Option<Stamp> {
-        let before = revision.saturating_sub(1);
-        if before < self.view.floor {
+        if !self.has_state_before(revision) {
             return None;
         }
-        self.view.versions.index.get(key, before).filter(|stamp| !stamp.is_deletion())
+        self.view.versions.index.get(key, revision.saturating_sub(1)).filter(|stamp| !stamp.is_deletion())
     }
 }

@@ -14,7 +14,8 @@ use tokio::sync::Notify;
 use super::event::{SharedEvents, WatchBatch, WatchError};
 use super::groups::{Found, Groups, Previous, Taken, WatcherId, shared};
 use super::interests::Interest;
-use super::large::{Encode, LargeRevision, Report, RevisionParts};
+use super::large::{LargeRevision, Report, RevisionParts};
+use super::parts::{Encode, Parts};
 use super::past::{Pages, Past, PastReads, Store};
 use super::turns::Turns;
 use super::{WatchEvent, WatchRequest};
@@ -90,7 +91,14 @@ impl WatchHub {
         });
         let state = State { groups: Groups::new(kept_bytes_max), is_stopped: false };
         let inner = Arc::new(Inner {
-            store: Arc::new(Store { reader, clock, worker, fail: Box::new(fail), pages: Pages::default() }),
+            store: Arc::new(Store {
+                reader,
+                clock,
+                worker,
+                fail: Box::new(fail),
+                pages: Pages::default(),
+                parts: Parts::default(),
+            }),
             turns: Arc::default(),
             state: Mutex::new(state),
             alarm: Arc::clone(&alarm),
@@ -339,13 +347,7 @@ impl Watcher {
     }
 
     async fn read_whole(&self, large: LargeRevision) -> Result<WatchBatch, WatchError> {
-        let mut events = Vec::new();
-        let mut next = Some(large.start());
-        while let Some(after) = next {
-            let (part, end) = large.read(after, usize::MAX, self.reads.as_ref(), |part| part).await?;
-            events.extend(part);
-            next = end;
-        }
+        let events = large.events(self.reads.as_ref()).await?;
         self.hub.lock().groups.caught_up(self.id, large.revision);
         Ok(WatchBatch { parts: SharedEvents::divide(events), through: large.revision })
     }

@@ -6,7 +6,6 @@
 //! The revision stays readable meanwhile, also through a compaction. If the second pass fails all the same, the front end must break
 //! off its message and its stream. The client then discards the parts, and watches from the same revision again.
 
-use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,7 +16,8 @@ use tokio::sync::oneshot;
 use super::WatchEvent;
 use super::event::{WatchBatch, WatchError};
 use super::interests::Interest;
-use super::past::{CHANGES_MAX, EVENTS_PART_BYTES, PastReads, Store};
+use super::parts::{EVENTS_PART_BYTES, Encode, Part, PartId};
+use super::past::{PastReads, Store};
 use crate::command::Revision;
 use crate::state_machine::history::History;
 use crate::store::StoreError;
@@ -25,9 +25,6 @@ use crate::store::row::Position;
 
 /// How long a revision may keep compacted history from being freed, as a large range may.
 const REVISION_PIN_MAX: Duration = Duration::from_secs(300);
-
-/// Encodes events so that the results for consecutive events can be concatenated.
-pub type Encode = fn(&[WatchEvent]) -> Bytes;
 
 /// What a watch reports next.
 pub enum Report {
@@ -65,33 +62,43 @@ impl LargeRevision {
     }
 
     /// The position before the first part.
-    pub(super) const fn start(&self) -> Position {
+    const fn start(&self) -> Position {
         Position::end_of(self.revision - 1)
     }
 
-    /// Reads the part after a position, and passes it to `finish` on the worker. It may have no events. Also returns the
-    /// position at which it ends, unless it is the last.
-    pub(super) async fn read<T: Send + 'static>(
+    fn part(&self, after: Position, bytes_max: usize) -> PartId {
+        PartId { interest: self.interest.clone(), revision: self.revision, after, bytes_max }
+    }
+
+    /// Runs `read` on the worker. After the time of the pin, it gets the present history, if that still has the revision.
+    async fn on_worker<T: Send + 'static>(
         &self,
-        after: Position,
-        bytes_max: usize,
         reads: Option<&PastReads>,
-        finish: impl FnOnce(Vec<WatchEvent>) -> T + Send + 'static,
-    ) -> Result<(T, Option<Position>), WatchError> {
+        read: impl FnOnce(&Store, &History) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, WatchError> {
         let pinned = self.pinned.clone();
-        let interest = self.interest.clone();
-        let revision = self.revision;
-        let bytes_max = bytes_max.min(raft::drawn!(EVENTS_PART_BYTES));
+        let after = self.revision - 1;
         let job = move |store: &Store| {
             let history = match pinned.upgrade() {
                 Some(history) => history,
-                None => Arc::new(store.history(revision - 1)?),
+                None => Arc::new(store.history(after)?),
             };
-            let part = read_part(&history, &interest, after, revision, bytes_max);
-            let (events, end) = part.map_err(|error| store.failed(&error))?;
-            Ok((finish(events), end))
+            read(store, &history).map_err(|error| store.failed(&error))
         };
         self.store.on_worker(reads, job).await
+    }
+
+    /// Reads all events, for a watcher in this process.
+    pub(super) async fn events(&self, reads: Option<&PastReads>) -> Result<Vec<WatchEvent>, WatchError> {
+        let mut events = Vec::new();
+        let mut next = Some(self.start());
+        while let Some(after) = next {
+            let id = self.part(after, usize::MAX);
+            let (part, end) = self.on_worker(reads, move |_, history| id.read(history)).await?;
+            events.extend(part);
+            next = end;
+        }
+        Ok(events)
     }
 
     /// Runs the first pass.
@@ -105,49 +112,21 @@ impl LargeRevision {
         let mut checksum = 0;
         let mut next = Some(self.start());
         while let Some(after) = next {
-            let measure = move |events: Vec<WatchEvent>| {
-                let encoded = encode(&events);
-                (events.len(), encoded.len(), crc32c::crc32c_append(checksum, &encoded))
+            let id = self.part(after, part_bytes_max);
+            // The bytes stay on the worker, because a stream whose client does not read would keep them.
+            let measure = move |store: &Store, history: &History| {
+                let Part { events, encoded, end } = store.parts.get(history, id, encode)?;
+                Ok((Size { events, bytes: encoded.len() }, crc32c::crc32c_append(checksum, &encoded), end))
             };
-            let ((events, bytes, so_far), end) = self.read(after, usize::MAX, reads, measure).await?;
-            all.events += events;
-            all.bytes += bytes;
+            let (size, so_far, end) = self.on_worker(reads, measure).await?;
+            all.events += size.events;
+            all.bytes += size.bytes;
             checksum = so_far;
             next = end.filter(|_| !raft::mutant!("watch-part-for-whole"));
         }
         let next = Some(self.start());
         Ok(RevisionParts { large: self, encode, part_bytes_max, left: all, checksum, next })
     }
-}
-
-fn read_part(
-    history: &History,
-    interest: &Interest,
-    after: Position,
-    revision: Revision,
-    bytes_max: usize,
-) -> Result<(Vec<WatchEvent>, Option<Position>), StoreError> {
-    let mut events = Vec::new();
-    let mut end = after;
-    let mut changes = 0;
-    let mut bytes = 0;
-    let flow = history.visit(after, revision, |row| {
-        if changes >= raft::drawn!(CHANGES_MAX) {
-            return Ok(ControlFlow::Break(()));
-        }
-        let position = row.stamp.position();
-        if interest.includes(row.key, row.stamp.is_deletion()) {
-            bytes += history.event_bytes(&row, interest.prev_kv);
-            if bytes > bytes_max && !events.is_empty() {
-                return Ok(ControlFlow::Break(()));
-            }
-            events.push(history.event(row, interest.prev_kv)?);
-        }
-        end = position;
-        changes += 1;
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok((events, flow.is_break().then_some(end)))
 }
 
 #[derive(Clone, Copy, Default)]
@@ -211,11 +190,11 @@ impl RevisionParts {
     /// See [`PartError`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, PartError> {
         while self.left.events > 0 {
-            let after = self.next.ok_or(PartError::Changed)?;
+            let id = self.large.part(self.next.ok_or(PartError::Changed)?, self.part_bytes_max);
             let encode = self.encode;
-            let finish = move |events: Vec<WatchEvent>| (events.len(), encode(&events));
+            let read = move |store: &Store, history: &History| store.parts.get(history, id, encode);
             // A stream sends one part at a time. It must not wait for a turn that its other watchers hold, which are not polled now.
-            let ((events, encoded), end) = self.large.read(after, self.part_bytes_max, None, finish).await?;
+            let Part { events, encoded, end } = self.large.on_worker(None, read).await?;
             let left = Size {
                 events: self.left.events.checked_sub(events).ok_or(PartError::Changed)?,
                 bytes: self.left.bytes.checked_sub(encoded.len()).ok_or(PartError::Changed)?,

@@ -26,7 +26,8 @@
 //! | `interests` | finds the groups that want a key |
 //! | `groups` | groups, their logs, and the positions of watchers |
 //! | `past` | reads the history |
-//! | `large` | reads one revision in parts |
+//! | `large` | the two passes over a large revision |
+//! | `parts` | reads and shares its parts |
 //! | `turns` | lets other requests run between batches |
 //! | `hub` | the task, and the watchers' side |
 
@@ -37,6 +38,7 @@ mod groups;
 mod hub;
 mod interests;
 pub(crate) mod large;
+pub(crate) mod parts;
 mod past;
 #[cfg(test)]
 mod tests;

@@ -18,6 +18,7 @@ use super::WatchEvent;
 use super::event::{SharedEvents, WatchBatch, WatchError};
 use super::groups::BATCH_BYTES_MAX;
 use super::interests::Interest;
+use super::parts::{CHANGES_MAX, EVENTS_PART_BYTES, Parts};
 use crate::command::{Refusal, Revision};
 use crate::state_machine::KvReader;
 use crate::state_machine::history::History;
@@ -31,10 +32,6 @@ const PAGES_MAX: usize = 16;
 const HELD_BYTES_MAX: usize = 16 << 10;
 /// How many pages are read at the same time for one stream, and for one connection.
 const READS_MAX: usize = 2;
-/// A page ends after this many changes of any key, so that the next watcher gets its turn.
-pub(super) const CHANGES_MAX: usize = 50_000;
-/// The maximum size of a part of a large revision. Only one with a single event can be larger.
-pub(super) const EVENTS_PART_BYTES: usize = 256 << 10;
 /// A revision is *large* if its events have the size of this many parts. No page holds it.
 const PARTS_MIN: usize = 16;
 
@@ -70,8 +67,20 @@ pub(super) struct Page {
     /// The page has all events after this revision, up to `through`.
     after: Revision,
     through: Revision,
+    /// Whether the revision after `through` is large.
+    ends_before_large: bool,
     parts: Vec<Arc<SharedEvents>>,
     bytes: usize,
+}
+
+impl Page {
+    /// What comes after a revision, if this page tells.
+    fn past(self: &Arc<Self>, after: Revision) -> Option<Past> {
+        if self.ends_before_large && after == self.through {
+            return Some(Past::Large(after + 1));
+        }
+        (self.after..self.through).contains(&after).then(|| Past::Page(Loan::of(self)))
+    }
 }
 
 /// A page for a watcher.
@@ -110,6 +119,7 @@ pub(super) struct Store {
     pub(super) worker: Arc<dyn Worker>,
     pub(super) fail: Fail,
     pub(super) pages: Pages,
+    pub(super) parts: Parts,
 }
 
 impl Store {
@@ -188,25 +198,25 @@ impl Pages {
 
     /// Finds or reads what comes after a revision.
     fn get(&self, history: &History, interest: &Interest, after: Revision) -> Result<Past, StoreError> {
-        let continues =
-            |page: &&Arc<Page>| (page.after..page.through).contains(&after) && page.interest == *interest;
-        if let Some(page) = self.lock().iter().find(continues) {
-            return Ok(Past::Page(Loan::of(page)));
+        let kept =
+            self.lock().iter().filter(|page| page.interest == *interest).find_map(|page| page.past(after));
+        if let Some(past) = kept {
+            return Ok(past);
         }
         let (events, end) = read(history, interest, after)?;
-        let through = match end {
-            End::Through(revision) => revision,
-            End::BeforeLarge(revision) if events.is_empty() => return Ok(Past::Large(revision)),
-            End::BeforeLarge(revision) => revision - 1,
+        let (through, ends_before_large) = match end {
+            End::Through(revision) => (revision, false),
+            End::BeforeLarge(revision) => (revision - 1, true),
         };
         let bytes = events.iter().map(WatchEvent::bytes).sum();
         let parts = SharedEvents::divide(events);
-        let page = Arc::new(Page { interest: interest.clone(), after, through, parts, bytes });
-        let loan = Loan::of(&page);
+        let page =
+            Arc::new(Page { interest: interest.clone(), after, through, ends_before_large, parts, bytes });
+        let past = page.past(after).unwrap_or_else(|| Past::Page(Loan::of(&page)));
         let mut kept = self.lock();
         kept.truncate(raft::drawn!(PAGES_MAX) - 1);
         kept.push_front(page);
-        Ok(Past::Page(loan))
+        Ok(past)
     }
 }
 

@@ -19,8 +19,8 @@ use super::{LARGE_BYTES, answer, check, http_status, message_bytes, translate};
 use crate::services::grpc::deadline::Deadline;
 use crate::services::grpc::unary::PREFIX_BYTES;
 
-/// A response is translated in pieces of about this size.
-const PIECE_BYTES: usize = 256 << 10;
+/// A larger response is translated as its fields arrive. Those that waited here would count against no pool.
+const WHOLE_BYTES_MAX: usize = 256 << 10;
 
 /// A line, or a part of one.
 pub(crate) struct Piece {
@@ -106,7 +106,7 @@ impl Reader {
         }
     }
 
-    /// Translates the rest of a response if that has arrived, or else enough of its fields.
+    /// Translates the rest of a response if that has arrived, or else the fields of a large one that have.
     async fn translate_received(&mut self) -> Result<Option<Piece>, Status> {
         if self.open.is_none()
             && let Some(bytes) = message_bytes(&self.received)
@@ -115,10 +115,12 @@ impl Reader {
             self.open = Some((Object::default(), bytes));
         }
         let Some((mut object, left)) = self.open else { return Ok(None) };
-        let bytes = match self.received.len() {
-            received if received >= left => left,
-            PIECE_BYTES.. => whole_fields(&self.received),
-            _ => 0,
+        let bytes = if self.received.len() >= left {
+            left
+        } else if object.has_begun() || left > WHOLE_BYTES_MAX {
+            whole_fields(&self.received)
+        } else {
+            0
         };
         let ends_line = bytes == left;
         if bytes == 0 && !ends_line {

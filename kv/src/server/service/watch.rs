@@ -5,7 +5,8 @@ use std::pin::pin;
 use super::Api;
 use super::parts::Data;
 use crate::command::{AuthError, Caller, KeyRange};
-use crate::watch::large::{Encode, LargeRevision, Report, RevisionParts};
+use crate::watch::large::{LargeRevision, Report, RevisionParts};
+use crate::watch::parts::Encode;
 use crate::watch::{PastReads, WatchBatch, WatchError, WatchRequest, Watcher};
 
 /// Why a watch has ended, or has not begun.

@@ -138,6 +138,19 @@ fn a_large_revision_that_is_read_for_too_long_is_never_completed_wrongly() {
 }
 
 #[test]
+fn equal_watchers_share_the_parts_of_a_large_revision() {
+    run(async {
+        let mut member = too_full();
+        let revision = delete_all(&mut member);
+        let mut first = measured(&mut with_previous(&member, Some(revision))).await;
+        let mut second = measured(&mut with_previous(&member, Some(revision))).await;
+        while let Some(part) = first.next().await.unwrap() {
+            assert_eq!(part.as_ptr(), second.next().await.unwrap().unwrap().as_ptr());
+        }
+    });
+}
+
+#[test]
 fn a_watcher_in_the_same_process_gets_a_large_revision_whole() {
     run(async {
         let mut member = too_full();
