@@ -187,6 +187,8 @@ fn connection_builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     // Programs keep idle connections open.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
+    // Otherwise the library copies up to 400 KiB of a response into a buffer of each connection, and drops the bytes that are charged.
+    builder.http1().writev(true);
     builder
         .http2()
         .timer(TokioTimer::new())
