@@ -395,7 +395,7 @@ impl Watcher {
                 Taken::Nothing => continue,
                 Taken::Events(batch) => batch,
                 Taken::Past(after) => {
-                    let loan = match self.past(after).await? {
+                    let loan = match Box::pin(self.past(after)).await? {
                         Past::Page(loan) => loan,
                         Past::Large(revision) => {
                             let large = LargeRevision::pin(&self.hub.store, self.interest.clone(), revision)?;

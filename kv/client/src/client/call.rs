@@ -1,6 +1,7 @@
 //! One request: where to send it, when to retry, and how it ended.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -460,16 +461,18 @@ impl Inner {
         };
         let (token, reads) = (self.options.token.clone(), connection.reads());
         let is_watch = matches!(*body, RequestBody::Watch { .. });
-        let request = connection.request(body, millis(deadline.since(self.clock.now())), token);
-        let answer = if is_watch {
+        let now = self.clock.now();
+        let mut request = pin!(connection.request(body, millis(deadline.since(now)), token));
+        let probe_ahead = if is_watch { self.options.attempt_timeout / 2 } else { Duration::ZERO };
+        let overdue = now + deadline.since(now).saturating_sub(probe_ahead);
+        let mut answer = clock::timeout_at(&*self.clock, overdue, &mut request).await;
+        if is_watch && answer.is_err() {
             tokio::select! {
                 biased;
-                answer = request => Ok(answer),
-                () = Box::pin(self.until_silent(slot, &connection, deadline)) => Err(clock::Elapsed),
+                late = request => answer = Ok(late),
+                () = Box::pin(self.until_silent(slot, &connection, probe_ahead)) => {}
             }
-        } else {
-            clock::timeout_at(&*self.clock, deadline, request).await
-        };
+        }
         match answer {
             Ok(Ok(answer)) => Attempt::Answered(answer),
             Ok(Err(Lost { sent: false, reason })) => not_sent(reason),
@@ -487,13 +490,11 @@ impl Inner {
         }
     }
 
-    /// Completes at `deadline`, or later if the node is still sending.
+    /// Completes after `patience`, or later if the node is still sending.
     ///
     /// A large revision can take any time to read and to send, and another attempt would begin again. So when a watch is overdue,
     /// this asks the node for something that it can answer at once, and waits for as long as any bytes arrive.
-    async fn until_silent(&self, slot: &Slot, connection: &Connection, deadline: Monotonic) {
-        let mut patience = self.options.attempt_timeout / 2;
-        clock::sleep(&*self.clock, deadline.since(self.clock.now()).saturating_sub(patience)).await;
+    async fn until_silent(&self, slot: &Slot, connection: &Connection, mut patience: Duration) {
         loop {
             let reads = connection.reads();
             let until = self.clock.now() + patience;

@@ -158,21 +158,23 @@ impl Dispatcher {
         Request { id, token, mut body, .. }: Request,
         bytes: usize,
     ) -> PendingWatch {
-        let service = Arc::clone(&self.api.service);
+        let service = &self.api.service;
         let started = self.account().take(Pool::Watches, REQUEST_BYTES + bytes).and_then(|memory| {
             let reader = service.admit(&self.origin, &token, &mut body)?;
-            let api = reader.clone().map_or_else(|| self.api.clone(), |reader| self.api.for_caller(reader));
+            let for_reader = reader.clone().map(|reader| self.api.for_caller(reader));
+            let api = for_reader.as_ref().unwrap_or(&self.api);
             let RequestBody::Watch { request, wait_ms } = &body else { panic!("{body:?} is not a watch") };
-            let events = watch::start(&api, request, Duration::from_millis((*wait_ms).into()))?;
-            Ok((Box::pin(events), reader, memory))
+            let reader = reader.map(|sender| (Arc::clone(service), sender));
+            let finish = move |watched| {
+                drop(memory);
+                match reader.map(|(service, sender)| service.admit_again(&sender)) {
+                    Some(Err(error)) => (id, Err(ServerReason::Auth(error).into())),
+                    _ => (id, watched),
+                }
+            };
+            watch::start(api, request, Duration::from_millis((*wait_ms).into()), finish)
         });
-        let watched = async move {
-            let (events, reader, _memory) = started?;
-            let watched = events.await;
-            reader.map_or(Ok(()), |sender| service.admit_again(&sender)).map_err(ServerReason::Auth)?;
-            watched
-        };
-        Box::pin(watched.map(move |watched| (id, watched)))
+        started.unwrap_or_else(|reason| Box::pin(std::future::ready((id, Err(reason.into())))))
     }
 
     /// Where the client should send a request that this member refused. Members know their leader themselves, except those of

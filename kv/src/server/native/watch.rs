@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, future};
-use raft::clock;
+use raft::clock::{self, BoxFuture};
 use raft::core::{Reason, RequestError};
 
 use crate::command::{Refusal, Revision};
@@ -37,18 +37,19 @@ pub(super) type Watched = Result<Events, RequestError<ServerReason>>;
 /// The pieces of one frame. After an error, the connection must be closed.
 pub(super) type FrameParts = BoxStream<'static, Result<Bytes, PartError>>;
 
-/// Starts to wait for the next events of a watch, but for at most `wait`.
-pub(super) fn start(
+/// Starts to wait for the next events of a watch, but for at most `wait`. `finish` gets the answer.
+pub(super) fn start<T>(
     api: &Api,
     request: &WatchRequest,
     wait: Duration,
-) -> Result<impl Future<Output = Watched> + use<>, ServerReason> {
+    finish: impl FnOnce(Watched) -> T + Send + 'static,
+) -> Result<BoxFuture<'static, T>, ServerReason> {
     let permit = api.quotas().watch_permit(&request.range, 0)?;
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
     let watch = api.data().watch(request).map_err(reason)?;
     let meter = api.monitor().watch_meter(&request.range);
-    Ok(async move {
+    Ok(Box::pin(async move {
         let _permit = permit;
         let watched = next_events(&local, watch, wait).await;
         match &watched {
@@ -59,8 +60,8 @@ pub(super) fn start(
             Ok(Events::Large(parts)) => meter.sent(parts.events_left(), parts.bytes_left()),
             _ => {}
         }
-        watched
-    })
+        finish(watched)
+    }))
 }
 
 /// Refuses watches on a member that does not hear of new changes, so that clients go to another one.
