@@ -128,6 +128,12 @@ impl Raft {
         });
     }
 
+    /// The first committed entry that is not applied, if there is one.
+    #[cfg(feature = "node")]
+    pub(crate) fn next_to_apply(&self) -> Option<Index> {
+        (self.shared.applied < self.shared.commit).then(|| self.shared.applied.next())
+    }
+
     /// Sets whether the next entry waits for a repair of the store.
     #[cfg(feature = "node")]
     pub(crate) fn set_blocked(&mut self, is_blocked: bool) {

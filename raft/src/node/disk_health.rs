@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::core::{Raft, ReadyNumber, Space};
+use crate::core::{Index, Raft, ReadyNumber, Space};
 
 /// The state of a node's disk at its last tick.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -11,6 +11,8 @@ pub struct DiskHealth {
     pub space: Space,
     /// Whether the oldest write to the log has taken an election timeout.
     pub is_stalled: bool,
+    /// Whether the state machine has had committed entries for that long, and has applied none of them.
+    pub is_apply_stalled: bool,
     /// Whether the log lacks entries that the node may have acknowledged.
     pub is_log_damaged: bool,
 }
@@ -25,30 +27,44 @@ impl SharedDiskHealth {
     }
 }
 
+/// Counts for how long the same thing is awaited. Ticks do not pass while the process is paused, so a pause is no stall.
+struct Wait<T> {
+    awaited: Option<T>,
+    ticks: u32,
+}
+
+impl<T: PartialEq> Wait<T> {
+    const NONE: Self = Self { awaited: None, ticks: 0 };
+
+    /// Returns the length of the wait in ticks.
+    fn tick(&mut self, awaited: Option<T>) -> u32 {
+        if awaited.is_some() && awaited == self.awaited {
+            self.ticks = self.ticks.saturating_add(1);
+        } else {
+            *self = Self { awaited, ticks: 0 };
+        }
+        self.ticks
+    }
+}
+
 /// The event loop's side.
 pub(super) struct DiskMonitor {
     published: SharedDiskHealth,
     stall_ticks: u32,
-    oldest_write: Option<ReadyNumber>,
-    /// For how long that write has been the oldest. Ticks do not pass while the process is paused, so a pause is no stall.
-    oldest_write_ticks: u32,
+    write: Wait<ReadyNumber>,
+    apply: Wait<Index>,
 }
 
 impl DiskMonitor {
     pub(super) fn new(published: SharedDiskHealth, stall_ticks: u32) -> Self {
-        Self { published, stall_ticks, oldest_write: None, oldest_write_ticks: 0 }
+        Self { published, stall_ticks, write: Wait::NONE, apply: Wait::NONE }
     }
 
     pub(super) fn tick(&mut self, raft: &Raft, oldest_write: Option<ReadyNumber>) {
-        if oldest_write.is_some() && oldest_write == self.oldest_write {
-            self.oldest_write_ticks = self.oldest_write_ticks.saturating_add(1);
-        } else {
-            self.oldest_write = oldest_write;
-            self.oldest_write_ticks = 0;
-        }
         *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) = DiskHealth {
             space: raft.space(),
-            is_stalled: self.oldest_write_ticks >= self.stall_ticks,
+            is_stalled: self.write.tick(oldest_write) >= self.stall_ticks,
+            is_apply_stalled: self.apply.tick(raft.next_to_apply()) >= self.stall_ticks,
             is_log_damaged: raft.is_damaged(),
         };
     }

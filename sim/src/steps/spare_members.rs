@@ -86,8 +86,10 @@ impl StoreSteps<'_> {
             }
             Handicap::StalledDisk => {
                 self.cluster.machine(node).slow_disk(SLOWNESS);
-                // Only a write shows that a disk has stalled.
-                self.answer(ASK_NS_MAX, self.workload.grow(node)).await;
+                // Only a write shows that a disk has stalled. A job that began before the stall may still take the first one.
+                for _ in 0..2 {
+                    self.answer(ASK_NS_MAX, self.workload.grow(node)).await;
+                }
             }
         }
         let notice_ns = NOTICE_TIMEOUTS * scenario.raft.election_timeout_ns();

@@ -40,7 +40,7 @@ pub enum Obstacle {
     LogDamaged,
     /// The next entry cannot be applied until a damaged value is repaired.
     Blocked,
-    /// Its state machine loads a snapshot, waits for one, or is far behind its log.
+    /// Its state machine loads a snapshot, waits for one, is far behind its log, or has applied nothing for an election timeout.
     StateBehind,
     /// Some of its values are being repaired. It serves all others.
     ValuesDamaged,
@@ -97,7 +97,7 @@ impl fmt::Display for Obstacle {
             Self::DiskStalled => "waits for its disk to finish a write",
             Self::LogDamaged => "has lost entries of its log",
             Self::Blocked => "waits for the repair of a value",
-            Self::StateBehind => "has a state that is far behind its log",
+            Self::StateBehind => "has a state that is behind its log",
             Self::ValuesDamaged => "repairs damaged values",
             Self::Lagging => "has a log that is far behind the leader's",
             Self::Unknown => "has not reported its health",
