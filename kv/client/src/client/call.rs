@@ -24,6 +24,12 @@ const LEARNT_MAX: usize = 8;
 /// How long spread reads avoid a node that failed, unless all have.
 const AVOIDED_FOR: Duration = Duration::from_secs(1);
 
+/// How long an overdue watch waits for a node that answers only other requests, in multiples of `attempt_timeout`.
+const OVERDUE_TIMEOUTS_MAX: u32 = 30;
+
+/// The longest time between two probes of an overdue watch, in multiples of `attempt_timeout`.
+const PROBE_INTERVAL_TIMEOUTS_MAX: u32 = 8;
+
 /// Where a request may be sent, and whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -132,7 +138,7 @@ impl Directory {
         }
     }
 
-    fn slot(&mut self, address: &Arc<str>) -> Arc<Slot> {
+    pub(super) fn slot(&mut self, address: &Arc<str>) -> Arc<Slot> {
         if let Some(slot) = self.slots.get(address) {
             return Arc::clone(slot);
         }
@@ -271,6 +277,10 @@ impl Inner {
             if self.clock.now() >= timeout {
                 // The cluster may just be slow, and each repetition of a command gives it more to do.
                 request.patience *= 2;
+                if kind == Kind::Watch {
+                    // A watch can be overdue for longer than the whole request may take. The next node still gets its turn.
+                    request.deadline = self.clock.now() + request.deadline.since(timeout);
+                }
             }
             match self.decide(&mut request, &address, attempt) {
                 Next::Return(result) => {
@@ -470,7 +480,7 @@ impl Inner {
             tokio::select! {
                 biased;
                 late = request => answer = Ok(late),
-                () = Box::pin(self.until_silent(slot, &connection, probe_ahead)) => {}
+                () = Box::pin(self.until_stalled(&connection, probe_ahead)) => {}
             }
         }
         match answer {
@@ -490,24 +500,29 @@ impl Inner {
         }
     }
 
-    /// Completes after `patience`, or later if the node is still sending.
+    /// Completes when an overdue watch should leave its node, which is after `interval` if the node is silent.
     ///
-    /// A large revision can take any time to read and to send, and another attempt would begin again. So when a watch is overdue,
-    /// this asks the node for something that it can answer at once, and waits for as long as any bytes arrive.
-    async fn until_silent(&self, slot: &Slot, connection: &Connection, mut patience: Duration) {
-        loop {
-            let reads = connection.reads();
-            let until = self.clock.now() + patience;
-            let probe = connection.request(Arc::new(RequestBody::Members), millis(patience), Bytes::new());
+    /// A large revision takes long to read and to send, and another attempt would begin again. So this probes the node with a
+    /// request that it can answer at once. While one frame keeps arriving, the watch waits. A node that only answers other
+    /// requests may be reading the revision, but it may also have no memory for events. It gets a limited time.
+    async fn until_stalled(&self, connection: &Connection, mut interval: Duration) {
+        let interval_max = self.options.attempt_timeout.saturating_mul(PROBE_INTERVAL_TIMEOUTS_MAX);
+        let mut time_left = self.options.attempt_timeout.saturating_mul(OVERDUE_TIMEOUTS_MAX);
+        while !time_left.is_zero() {
+            let before = connection.received();
+            let until = self.clock.now() + interval;
+            let probe = connection.request(Arc::new(RequestBody::Members), millis(interval), Bytes::new());
             let _ = clock::timeout_at(&*self.clock, until, probe).await;
             self.clock.sleep_until(until).await;
-            // The count includes the reads of a connection that has replaced this one.
-            let is_current = self.open_connection(slot).is_some_and(|open| open.is_same(connection));
-            if connection.reads() == reads || !is_current {
+            let after = connection.received();
+            if after.reads == before.reads {
                 return;
             }
+            if after.answers != before.answers {
+                time_left = time_left.saturating_sub(interval);
+            }
             // Nothing is read while a frame is decoded, which takes longer the more has arrived.
-            patience = patience.saturating_mul(2);
+            interval = interval.saturating_mul(2).min(interval_max);
         }
     }
 

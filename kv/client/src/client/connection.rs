@@ -66,8 +66,25 @@ struct Outgoing {
 #[derive(Clone)]
 pub struct Connection {
     queue: mpsc::Sender<Outgoing>,
-    /// Grows whenever bytes arrive.
+    arrivals: Arc<Arrivals>,
+}
+
+/// Counts what arrives on a connection.
+#[derive(Default)]
+struct Arrivals {
+    /// Grows whenever bytes arrive, also on other connections to the same address.
     reads: Arc<AtomicU64>,
+    own_reads: AtomicU64,
+    answers: AtomicU64,
+}
+
+/// What one connection has received so far.
+#[derive(Clone, Copy)]
+pub(super) struct Received {
+    /// Grows whenever bytes arrive.
+    pub(super) reads: u64,
+    /// The number of complete answers.
+    pub(super) answers: u64,
 }
 
 impl Connection {
@@ -85,22 +102,24 @@ impl Connection {
             return Err(NotOpened { refused: false, reason });
         };
         let (queue, requests) = mpsc::channel(raft::drawn!(QUEUE_MAX));
-        raft::internal::spawn(Running::new(opened?, Unsent(requests), Arc::clone(&reads)));
-        Ok(Self { queue, reads })
+        let arrivals = Arc::new(Arrivals { reads, ..Arrivals::default() });
+        raft::internal::spawn(Running::new(opened?, Unsent(requests), Arc::clone(&arrivals)));
+        Ok(Self { queue, arrivals })
     }
 
     /// Returns a connection at once, and the future that opens and runs it. Requests wait until it is open. Dropping the future
     /// closes the connection.
     pub fn start(stream: impl Future<Output = io::Result<BoxStream>>) -> (Self, impl Future<Output = ()>) {
         let (queue, requests) = mpsc::channel(raft::drawn!(QUEUE_MAX));
-        let (connection, mut requests) = (Self { queue, reads: Arc::default() }, Unsent(requests));
-        let reads = Arc::clone(&connection.reads);
+        let connection = Self { queue, arrivals: Arc::default() };
+        let mut requests = Unsent(requests);
+        let arrivals = Arc::clone(&connection.arrivals);
         let run = async move {
             match establish(stream).await {
                 Ok(opened) => {
                     // The server's hello has arrived.
-                    reads.fetch_add(1, Ordering::Relaxed);
-                    Running::new(opened, requests, reads).await;
+                    arrivals.reads.fetch_add(1, Ordering::Relaxed);
+                    Running::new(opened, requests, arrivals).await;
                 }
                 Err(error) => requests.fail_all(&error.reason),
             }
@@ -111,7 +130,14 @@ impl Connection {
     /// A number that grows whenever bytes arrive.
     #[must_use]
     pub fn reads(&self) -> u64 {
-        self.reads.load(Ordering::Relaxed)
+        self.arrivals.reads.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn received(&self) -> Received {
+        Received {
+            reads: self.arrivals.own_reads.load(Ordering::Relaxed),
+            answers: self.arrivals.answers.load(Ordering::Relaxed),
+        }
     }
 
     /// Whether it is known to be closed.
@@ -227,7 +253,7 @@ struct Running {
     request_bytes_max: u32,
     waiting: BTreeMap<u64, Waiting>,
     next_id: u64,
-    reads: Arc<AtomicU64>,
+    arrivals: Arc<Arrivals>,
 }
 
 impl Future for Running {
@@ -246,8 +272,12 @@ impl Future for Running {
 }
 
 impl Running {
-    fn new((frames, request_bytes_max): (FrameStream, u32), requests: Unsent, reads: Arc<AtomicU64>) -> Self {
-        Self { frames, requests, request_bytes_max, waiting: BTreeMap::new(), next_id: 1, reads }
+    fn new(
+        (frames, request_bytes_max): (FrameStream, u32),
+        requests: Unsent,
+        arrivals: Arc<Arrivals>,
+    ) -> Self {
+        Self { frames, requests, request_bytes_max, waiting: BTreeMap::new(), next_id: 1, arrivals }
     }
 
     /// Reads and writes as much as possible. `Ready` when the connection has ended.
@@ -279,6 +309,7 @@ impl Running {
                         answer.id
                     ))));
                 };
+                self.arrivals.answers.fetch_add(1, Ordering::Relaxed);
                 // The caller may have given up.
                 let _ = waiting.waiter.send(Ok(answer));
             }
@@ -287,7 +318,10 @@ impl Running {
                 return Poll::Ready(Ok(()));
             }
             match self.frames.poll_receive(cx)? {
-                Poll::Ready(true) => _ = self.reads.fetch_add(1, Ordering::Relaxed),
+                Poll::Ready(true) => {
+                    self.arrivals.reads.fetch_add(1, Ordering::Relaxed);
+                    self.arrivals.own_reads.fetch_add(1, Ordering::Relaxed);
+                }
                 Poll::Ready(false) => return Poll::Ready(Ok(())),
                 Poll::Pending => return Poll::Pending,
             }

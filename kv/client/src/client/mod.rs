@@ -89,7 +89,8 @@ pub struct ClientOptions {
     /// leader, but followers must first ask it for the commit index.
     pub spread_reads: bool,
     /// How long a member may wait for the next event of a watch before it answers. A member that was cut off is noticed
-    /// after this time and `attempt_timeout`. One that still sends or answers may take any time, as a large revision needs.
+    /// after this time and `attempt_timeout`. A large revision needs longer. So a member that answers other requests
+    /// gets about 30 times `attempt_timeout` to begin its answer, and then any time while that keeps arriving.
     pub watch_wait: Duration,
     /// Seed for the jitter of the pauses.
     pub seed: u64,

@@ -124,6 +124,12 @@ fn a_slow_command_does_not_break_the_connection_of_the_others() {
     });
 }
 
+async fn watch_key(client: &Client) -> Watch {
+    let range = crate::command::KeyRange::Key("k".into());
+    let request = crate::watch::WatchRequest { from: Some(1), ..crate::watch::WatchRequest::new(range) };
+    client.watch(request).await.unwrap()
+}
+
 #[test]
 fn a_watch_waits_for_a_node_that_still_answers_and_leaves_a_silent_one() {
     run(async {
@@ -135,13 +141,63 @@ fn a_watch_waits_for_a_node_that_still_answers_and_leaves_a_silent_one() {
             _ => Act::Ignore,
         };
         server(&net, "a", &log, busy).await;
-        let range = crate::command::KeyRange::Key("k".into());
-        let request = crate::watch::WatchRequest { from: Some(1), ..crate::watch::WatchRequest::new(range) };
-        let mut watch = client(&net, &["a"]).watch(request).await.unwrap();
+        let mut watch = watch_key(&client(&net, &["a"])).await;
         let mut next = std::pin::pin!(watch.next());
         assert!(clock::timeout(&TestClock, Duration::from_secs(15), &mut next).await.is_err());
         let watches = log.lock().unwrap().iter().filter(|(_, body)| *body != RequestBody::Members).count();
         assert_eq!(watches, 1, "another request would begin the work again");
         assert!(matches!(next.await, Err(ClientError::NotDone(ClientReason::TimedOut { .. }))));
+    });
+}
+
+#[test]
+fn a_watch_leaves_a_node_that_answers_everything_but_the_watch() {
+    run(async {
+        let net = net();
+        let log = Log::default();
+        let without_watches = |_, body: &RequestBody| match body {
+            RequestBody::Members => Act::Answer(Ok(Reply::Members(Vec::new()))),
+            _ => Act::Ignore,
+        };
+        server(&net, "a", &log, without_watches).await;
+        let compacted = Refusal::RevisionCompacted { requested: 1, oldest: 2 };
+        server(&net, "b", &log, move |_, _| Act::Answer(Ok(Reply::RangeRefused(compacted.clone())))).await;
+        let mut watch = watch_key(&client(&net, &["a", "b"])).await;
+        let answer = clock::timeout(&TestClock, Duration::from_secs(40), watch.next()).await;
+        assert!(matches!(answer, Ok(Err(ClientError::NotDone(ClientReason::Refused(_))))), "{answer:?}");
+    });
+}
+
+/// Takes more than a minute to send its refusal of the first request.
+async fn answer_byte_by_byte(stream: BoxStream) {
+    let mut frames = FrameStream::new(stream, FRAME_BYTES_MAX);
+    let hello: ClientHello = frames.receive().await.unwrap().unwrap();
+    frames.push(&ServerHello::answer(&hello, NodeId(1), 10_000)).unwrap();
+    frames.send().await.unwrap();
+    let Request { id, .. } = frames.receive().await.unwrap().unwrap();
+    let outcome = Err(ServerReason::Invalid("slow".repeat(50)).into());
+    frames.push(&Answer { id, outcome, leader: None }).unwrap();
+    for byte in frames.output.split() {
+        clock::sleep(&TestClock, Duration::from_millis(400)).await;
+        crate::internal::push_part(&mut frames, &[byte]);
+        frames.send().await.unwrap();
+    }
+}
+
+#[test]
+fn a_watch_waits_for_as_long_as_its_answer_keeps_arriving() {
+    run(async {
+        let (ours, theirs) = tokio::io::duplex(1 << 20);
+        let net = Arc::new(OneStream(Mutex::new(Some(Box::new(ours)))));
+        let client = Client::new(Arc::new(TestClock), net, ["a"], ClientOptions::default()).unwrap();
+        tokio::spawn(answer_byte_by_byte(Box::new(theirs)));
+        let mut watch = watch_key(&client).await;
+        let mut next = std::pin::pin!(watch.next());
+        assert!(clock::timeout(&TestClock, Duration::from_secs(1), &mut next).await.is_err());
+        // Other requests may hold the lock of the connection at any time.
+        let slot = client.inner.directory().slot(&Arc::from("a"));
+        let _busy = slot.state.lock().await;
+        let answer = next.await;
+        assert!(matches!(answer, Err(ClientError::NotDone(ClientReason::Server { .. }))), "{answer:?}");
     });
 }
