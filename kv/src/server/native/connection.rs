@@ -32,6 +32,7 @@ use crate::wire::{
 use crate::server::Phase;
 use crate::server::memory::{Charge, Gate, Pool, TINY_BYTES};
 use crate::server::service::{Service, WATCHES_PER_REQUEST};
+use crate::watch::large::RevisionParts;
 
 use super::Origin;
 use super::dispatch::{Answered, Dispatcher, Pending, PendingWatch};
@@ -80,6 +81,7 @@ pub(crate) async fn serve(
         frames,
         pending: FuturesUnordered::new(),
         watches: FuturesUnordered::new(),
+        next_large: None,
         large: None,
         answered: VecDeque::new(),
         events: Gate::new(dispatcher.account().clone(), Pool::Events),
@@ -135,14 +137,23 @@ fn next_answer<F: Future>(requests: &mut FuturesUnordered<F>, cx: &mut Context<'
     }
 }
 
+/// The answer with a large revision.
+struct LargeFrame {
+    parts: FrameParts,
+    /// Covers the part that is being read and those in the output. So a frame that has begun waits for no other connection.
+    _room: Charge,
+}
+
 struct Connection {
     service: Arc<Service>,
     frames: FrameStream,
     pending: FuturesUnordered<Pending>,
     /// The requests that wait for events. They take no permit of other requests, because they may wait for long.
     watches: FuturesUnordered<PendingWatch>,
-    /// The rest of a frame with a large revision. All other answers wait for it.
-    large: Option<FrameParts>,
+    /// A frame with a large revision that waits for room before it begins. Only other watches wait for it.
+    next_large: Option<BoxFuture<'static, LargeFrame>>,
+    /// The rest of such a frame. All other answers wait for it.
+    large: Option<LargeFrame>,
     /// Answers that wait for space in the output.
     answered: VecDeque<(Answered, Charge)>,
     events: Gate,
@@ -257,7 +268,8 @@ impl Connection {
 
     /// The number of requests whose answers are not in the output yet.
     fn running(&self) -> usize {
-        self.pending.len() + self.watches.len() + self.answered.len() + usize::from(self.large.is_some())
+        let has_large = self.next_large.is_some() || self.large.is_some();
+        self.pending.len() + self.watches.len() + self.answered.len() + usize::from(has_large)
     }
 
     fn is_full(&self) -> bool {
@@ -266,21 +278,36 @@ impl Connection {
             || self.watches.len() >= max.saturating_mul(WATCHES_PER_REQUEST)
     }
 
-    /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
-    fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+    /// Adds the parts of a large revision to the output as long as it has space.
+    fn collect_parts(&mut self, cx: &mut Context<'_>) -> Result<(), WireError> {
+        if let Some(next_large) = &mut self.next_large
+            && let Poll::Ready(large) = next_large.as_mut().poll(cx)
+        {
+            self.next_large = None;
+            self.large = Some(large);
+        }
         while !self.is_output_full()
             && let Some(large) = &mut self.large
-            && let Poll::Ready(part) = large.poll_next_unpin(cx)
+            && let Poll::Ready(part) = large.parts.poll_next_unpin(cx)
         {
             match part {
                 Some(Ok(part)) => kv_client::internal::push_part(&mut self.frames, &part),
                 Some(Err(error)) => {
                     return Err(WireError::Protocol(format!("a watch was broken off: {error}")));
                 }
-                None => self.large = None,
+                None => {
+                    // The frame's room is freed, so what is left in the output needs a charge of its own.
+                    self.large = None;
+                    self.has_events = true;
+                }
             }
-            self.has_events = true;
         }
+        Ok(())
+    }
+
+    /// Continues all requests, and adds answers to the output as long as it has space. Returns whether there may be more.
+    fn collect_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, WireError> {
+        self.collect_parts(cx)?;
         while self.takes_answers()
             && let Some((answered, _charge)) = self.answered.pop_front()
         {
@@ -296,13 +323,13 @@ impl Connection {
             }
         }
         // Events stay in the history until there is space for them.
-        while self.takes_answers() {
+        while self.takes_answers() && self.next_large.is_none() {
             let may_take = !self.watches.is_empty() && self.events.poll(cx).is_ready();
             let Some((id, watched)) = may_take.then(|| next_answer(&mut self.watches, cx)).flatten() else {
                 return Ok(false);
             };
             self.answer_watch(id, watched)?;
-            if self.large.is_some() {
+            if self.next_large.is_some() {
                 return Ok(true);
             }
         }
@@ -319,12 +346,16 @@ impl Connection {
     }
 
     fn answer_watch(&mut self, id: u64, watched: Watched) -> Result<(), WireError> {
-        self.has_events = true;
+        self.has_events |= !matches!(watched, Ok(Events::Large(_)));
         match watched {
             Ok(Events::Whole(reply)) => self.answer(id, Ok(reply)),
-            Ok(Events::Large(parts)) => match watches::frame(self.dispatcher.account(), id, *parts) {
-                Ok(frame) => {
-                    self.large = Some(frame);
+            Ok(Events::Large(parts)) => match watches::frame(id, *parts) {
+                Ok(parts) => {
+                    let account = self.dispatcher.account().clone();
+                    let bytes = RevisionParts::ROOM_BYTES + raft::drawn!(OUTPUT_BYTES_MAX);
+                    self.next_large = Some(Box::pin(async move {
+                        LargeFrame { parts, _room: account.reserve(Pool::Events, bytes).await }
+                    }));
                     Ok(())
                 }
                 Err(reason) => self.answer(id, Err(reason.into())),

@@ -17,7 +17,6 @@ use raft::core::{Reason, RequestError};
 
 use crate::command::{Refusal, Revision};
 use crate::server::local::Local;
-use crate::server::memory::{Account, Pool};
 use crate::server::service::{Api, Watch, WatchEnd};
 use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};
 use crate::watch::{WatchError, WatchEvent, WatchRequest};
@@ -125,7 +124,7 @@ fn encode(events: &[WatchEvent]) -> Bytes {
 }
 
 /// The frame that answers request `id` with a large revision, byte for byte as if it had been encoded at once.
-pub(super) fn frame(account: &Account, id: u64, parts: RevisionParts) -> Result<FrameParts, ServerReason> {
+pub(super) fn frame(id: u64, parts: RevisionParts) -> Result<FrameParts, ServerReason> {
     // postcard writes a list as its length and its elements. So the events take the place of the 0 in an answer without any.
     let through = parts.revision();
     let empty = Answer { id, outcome: Ok(Reply::Events { events: Vec::new(), through }), leader: None };
@@ -145,10 +144,11 @@ pub(super) fn frame(account: &Account, id: u64, parts: RevisionParts) -> Result<
     let checksum = crc32c::crc32c_append(with_events, &tail).to_le_bytes();
     let head = [&length[..], &checksum, &head].concat();
 
-    let events = stream::try_unfold((parts, account.clone()), |(mut parts, account)| async move {
-        let _room = account.reserve(Pool::Events, RevisionParts::ROOM_BYTES).await;
-        Ok(parts.next().await?.map(|part| (part, (parts, account))))
-    });
+    let events =
+        stream::try_unfold(
+            parts,
+            |mut parts| async move { Ok(parts.next().await?.map(|part| (part, parts))) },
+        );
     let once = |bytes: Vec<u8>| stream::once(future::ok(Bytes::from(bytes)));
     Ok(once(head).chain(events).chain(once(tail)).boxed())
 }
