@@ -20,6 +20,7 @@ use raft::net::{BoxStream, Listener, Net, RealNet, Remote};
 use raft::node::{Environment, NodeOptions};
 use raft::wal::WalOptions;
 use tempfile::TempDir;
+use testkit::in_memory::TestClock;
 use tonic::transport::{Channel, Endpoint};
 
 /// How often watches without events report their progress.
@@ -157,6 +158,18 @@ impl Cluster {
         let (net, dir) = (NamedNet::default(), tempfile::tempdir().unwrap());
         let environment = Environment { net: Arc::new(net.clone()), blocking, ..Environment::real() };
         let node = Node::start(setup(&dir, 1, 1, client), environment).await.unwrap();
+        Self { net, nodes: vec![node], dir }
+    }
+
+    /// Starts one member whose time runs ahead after `tokio::time::pause`.
+    pub(crate) async fn start_pausable(change: impl FnOnce(&mut NodeSetup)) -> Self {
+        let net = NamedNet::default();
+        let dir = tempfile::tempdir().unwrap();
+        let mut setup = setup(&dir, 1, 1, client);
+        change(&mut setup);
+        let environment =
+            Environment { net: Arc::new(net.clone()), clock: Arc::new(TestClock), ..Environment::real() };
+        let node = Node::start(setup, environment).await.unwrap();
         Self { net, nodes: vec![node], dir }
     }
 

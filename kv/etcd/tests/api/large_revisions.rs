@@ -1,17 +1,30 @@
 //! Watches of a revision that the server reads in parts.
 
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
 use bytes::Bytes;
 use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
-use futures_util::{SinkExt, StreamExt, stream};
+use etcd::services::{ServiceOptions, Services};
+use futures_util::{FutureExt, SinkExt, StreamExt, stream};
+use http_body_util::{BodyExt, Full};
+use kv::client::Writer;
 use kv::command::KeyRange;
+use kv::server::memory::Pool;
 use kv::watch::WatchRequest;
+use prost::Message;
+use raft::clock::{RealClock, sleep, timeout};
+use testkit::in_memory::TestClock;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::cluster::{Cluster, run};
+use super::limits::{keep_api, with_api};
+use super::messages::framed;
 use super::watch::{prefix, put_many};
 
 const KEYS: usize = 500;
@@ -20,12 +33,17 @@ const VALUE_BYTES: usize = 9_000;
 /// A member that has deleted 4.5 MB at the returned revision, and then put a key.
 async fn after_large_delete() -> (Cluster, i64) {
     let cluster = Cluster::start(1).await;
-    put_many(&cluster, KEYS, VALUE_BYTES).await;
+    let revision = delete_many(&cluster).await;
+    (cluster, revision)
+}
+
+async fn delete_many(cluster: &Cluster) -> i64 {
+    put_many(cluster, KEYS, VALUE_BYTES).await;
     let mut client = KvClient::new(cluster.channel(1));
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
     client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
-    (cluster, revision)
+    revision
 }
 
 /// Takes the key and the previous value of each event.
@@ -123,5 +141,56 @@ fn a_large_revision_is_one_line_of_json_or_one_message_over_websocket() {
             let response: serde_json::Value = serde_json::from_str(&line).unwrap();
             assert_eq!(response["result"]["events"].as_array().unwrap().len(), count);
         }
+    });
+}
+
+#[test]
+fn a_client_that_stops_reading_while_a_part_is_read_is_disconnected_when_others_wait() {
+    run(async {
+        let found = Arc::new(OnceLock::new());
+        let cluster = Cluster::start_pausable(|setup| keep_api(setup, Arc::clone(&found))).await;
+        let api = found.get().unwrap();
+        let start_revision = delete_many(&cluster).await;
+        let create = pb::WatchCreateRequest { prev_kv: true, start_revision, ..prefix("k", "l") };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let body = Full::new(Bytes::from(framed(0, &create.encode_to_vec())));
+        let request = http::Request::post("/etcdserverpb.Watch/Watch").body(body).unwrap();
+        let connection = Services::new(api, ServiceOptions::default()).connect();
+        let mut responses = connection.call(request).await.into_body();
+        // The client's window ends with the head of the large message, so the stream is not polled again.
+        while api.quotas().memory().pools().all(|(pool, used, _)| pool != Pool::Events || used < 64 << 10) {
+            responses.frame().await.unwrap().unwrap();
+        }
+
+        let _full = api.account().charge(Pool::Events, 1 << 30);
+        let mut other = pin!(api.account().reserve(Pool::Events, 0));
+        assert!(other.as_mut().now_or_never().is_none());
+        tokio::time::pause();
+        let stuck = timeout(&TestClock, Duration::from_secs(20), connection.until_stuck()).await;
+        assert!(stuck.is_ok(), "it keeps its room for ever");
+    });
+}
+
+#[test]
+fn the_own_client_can_write_while_its_large_revision_waits_for_room() {
+    run(async {
+        let (cluster, api) = with_api().await;
+        let from = Some(delete_many(&cluster).await.cast_unsigned());
+        // The pool has 16 MiB. Its last quarter is only for small messages.
+        let memory = api.quotas().memory();
+        memory.set_bytes(256 << 20);
+        let of_others = api.account().charge(Pool::Events, 13 << 20);
+        let client = cluster.private_client(1, "");
+        let request = WatchRequest { from, prev_kv: true, ..WatchRequest::new(KeyRange::Prefix("k".into())) };
+        let mut watch = client.watch(request).await.unwrap();
+        let write = async {
+            while memory.waiting() == 0 {
+                sleep(&RealClock, Duration::from_millis(5)).await;
+            }
+            client.put("other", "v").await.unwrap();
+            drop(of_others);
+        };
+        let (events, ()) = futures_util::future::join(watch.next(), write).await;
+        assert_eq!(events.unwrap().len(), KEYS);
     });
 }

@@ -17,7 +17,7 @@ use futures_util::future::{join_all, poll_fn};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
 use kv::server::memory::Pool;
-use kv::server::{Api, ServerLimits};
+use kv::server::{Api, NodeSetup, ServerLimits};
 use kv::version::ClusterVersion;
 use raft::blocking::{Blocking, Job, RealBlocking, Worker};
 use raft::clock::{RealClock, sleep, timeout};
@@ -44,10 +44,15 @@ async fn with_api_and(change: impl Fn(&mut ServerLimits)) -> (Cluster, Api) {
     let found = Arc::new(OnceLock::new());
     let cluster = Cluster::start_with(1, |setup| {
         change(&mut setup.server.limits);
-        let (make, found) = (setup.server.front_end.take().unwrap(), Arc::clone(&found));
-        setup.server.front_end = Some(Arc::new(move |api| make(found.get_or_init(|| api).clone())));
+        keep_api(setup, Arc::clone(&found));
     });
     (cluster.await, found.get().unwrap().clone())
+}
+
+/// Makes a member put its API into `found` when it starts.
+pub(super) fn keep_api(setup: &mut NodeSetup, found: Arc<OnceLock<Api>>) {
+    let make = setup.server.front_end.take().unwrap();
+    setup.server.front_end = Some(Arc::new(move |api| make(found.get_or_init(|| api).clone())));
 }
 
 #[test]

@@ -78,7 +78,9 @@ fn read_parts(
     let state = (parts, account.clone(), frame);
     let framed = stream::try_unfold(state, |(mut parts, account, frame)| async move {
         // The stream has found room for this part. Other streams must not find the same.
-        let _room = account.charge(Pool::Events, RevisionParts::ROOM_BYTES);
+        // If the client's window ends meanwhile, the stream is not polled and keeps the room. So it counts as unsent, and a client
+        // that keeps it from others is disconnected.
+        let _room = account.charge_unsent(Pool::Events, RevisionParts::ROOM_BYTES);
         let revision = parts.revision();
         // Clients watch again after this code. They then get the whole revision, or learn that it is compacted.
         let part = parts.next().await.map_err(|error| {
