@@ -112,7 +112,7 @@ pub(crate) struct RecoverArgs {
     /// Carry out the plan: the survivor that has most becomes the only member of a new cluster
     #[arg(long)]
     pub(crate) apply: bool,
-    /// Go on without the values and entries that are damaged on every survivor
+    /// Go on without what is damaged on every survivor, or may be missing at the end of a log
     #[arg(long)]
     pub(crate) accept_loss: bool,
     /// Where to put the temporary copy of a store, without its large values [default: beside the store]

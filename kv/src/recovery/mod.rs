@@ -232,7 +232,7 @@ pub enum RecoveryError {
     Restore(#[from] BackupError),
     /// The plan [has a loss](Plan::has_loss) that was not accepted.
     #[error(
-        "values or entries are damaged on every survivor, and their loss was not accepted; nothing was changed"
+        "values or entries are damaged on every survivor or may be missing at the end of a log, and their loss was not accepted; nothing was changed"
     )]
     Loss,
     /// The cluster was [following](crate::follow) a source, and has only a part of its snapshot.

@@ -85,9 +85,9 @@ pub enum RecoveryError {
         path: PathBuf,
     },
 
-    /// Entries are damaged on every survivor, and their loss was not accepted.
+    /// Entries are damaged on every survivor or may be missing at the end of a log, and their loss was not accepted.
     #[error(
-        "entries are damaged on every survivor, and their loss was not accepted; the plan names them, and nothing was changed"
+        "entries are damaged on every survivor or may be missing at the end of a log, and their loss was not accepted; see the plan; nothing was changed"
     )]
     Loss {
         /// The entries that would be left out. Those after the last kept one are not listed.
