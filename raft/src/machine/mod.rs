@@ -89,7 +89,7 @@ mod metrics;
 mod node;
 mod observer;
 mod options;
-mod position;
+pub(crate) mod position;
 #[doc(hidden)]
 pub mod raw;
 mod recovery;

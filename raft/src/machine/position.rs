@@ -18,7 +18,7 @@ use crate::identity;
 const NAME: &str = "applied";
 const MAGIC: &[u8] = b"raftkvA\x01";
 
-pub(super) struct PositionFile {
+pub(crate) struct PositionFile {
     file: Box<dyn File>,
     incarnation: u64,
 }
@@ -31,7 +31,7 @@ impl PositionFile {
     }
 
     /// The entry in the file of a member that does not run, if it has a valid one.
-    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Option<LogId> {
+    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Option<LogId> {
         Self::open_as(disk, dir, OpenMode::Read).ok()?.1
     }
 

@@ -33,7 +33,7 @@ use super::{WalError, WalIdentity, WalOptions};
 const SEGMENT_SUFFIX: &str = ".wal";
 const SPARE_SUFFIX: &str = ".spare";
 const NEXT_NAME: &str = "next.tmp";
-const CLOSED_NAME: &str = "CLOSED";
+pub(super) const CLOSED_NAME: &str = "CLOSED";
 /// `next.tmp` grows by this fraction of a segment at a time, within these limits. Each step delays a write to the log by
 /// an fsync that changes metadata, so steps must be rare, but also short.
 const STRIDES: u64 = 16;
@@ -256,6 +256,8 @@ impl Folder {
                 folder.next = Some(Next { file, bytes });
             } else if name == CLOSED_NAME {
                 folder.remove(&path, Replacement::NoData)?;
+                // It must not come back after a crash: it also says that no start has cut the log since (`closed`).
+                folder.sync_dir()?;
                 found.was_closed = true;
             } else if Extent::named(&name).is_some_and(|older| Some(older) != extent) {
                 folder.remove(&path, Replacement::NoData)?;

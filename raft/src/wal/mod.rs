@@ -47,6 +47,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod closed;
 mod content;
 mod cut;
 mod error;
@@ -77,6 +78,7 @@ use crate::disk::SharedDisk;
 use crate::disk::remove::Replacement;
 use crate::mutant;
 
+pub(crate) use closed::intact_end_before;
 pub use cut::cut_segments;
 pub use error::WalError;
 pub use inspect::{Inspection, SegmentContent, SegmentInspection, inspect};

@@ -17,6 +17,8 @@
 
 use crc32c::crc32c_append;
 
+use crate::disk::{File, read_despite_damage};
+
 use super::format::{LogState, Reader, Salt, find_markers, put_log_id, put_log_state};
 
 const FORMAT: u32 = 1;
@@ -63,7 +65,18 @@ impl Trailer {
     /// The trailer among the bytes of a whole segment, if it is valid.
     pub(super) fn find(segment: &[u8], salt: Salt) -> Option<Self> {
         let offset = usize::try_from(Self::offset(segment.len() as u64)?).ok()?;
-        let (body, rest) = segment.get(offset..)?.split_at_checked(BODY_BYTES)?;
+        Self::decode(segment.get(offset..)?, salt)
+    }
+
+    /// The trailer in the file of a segment, if it is readable and valid.
+    pub(super) fn read(file: &dyn File, salt: Salt) -> Option<Self> {
+        let mut bytes = [0; BODY_BYTES + 4];
+        read_despite_damage(file, &mut bytes, Self::offset(file.len().ok()?)?).ok()?;
+        Self::decode(&bytes, salt)
+    }
+
+    fn decode(bytes: &[u8], salt: Salt) -> Option<Self> {
+        let (body, rest) = bytes.split_at_checked(BODY_BYTES)?;
         let mut reader = Reader(body);
         if Reader(rest).u32()? != crc32c_append(salt.chain(), body) || reader.u32()? != FORMAT {
             return None;

@@ -1,11 +1,13 @@
 //! Members whose `logs/` is older than their other files.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::core::{LogId, NodeId};
 use raft::disk::{RealDisk, SharedDisk};
 use raft::lifecycle::Outline;
+use raft::wal::{Wal, WalIdentity, WalOptions};
 use testkit::files::copy_folder;
 
 use super::harness::{Cluster, pause, within};
@@ -66,6 +68,8 @@ async fn the_only_voter_does_not_start_with_an_older_log() {
     let mut cluster = Cluster::new(1);
     let dir = with_older_log(&mut cluster, &[1], 55).await;
     assert_refused(&mut cluster, "the store").await;
+    std::fs::remove_file(dir.join("logs/CLOSED")).unwrap();
+    assert_refused(&mut cluster, "the store").await;
 
     let store = cluster.stores.insert(FIRST, Arc::default()).unwrap();
     let aside = |name: &str| dir.join(format!("{name}.aside"));
@@ -99,4 +103,54 @@ async fn a_member_with_an_older_log_counts_as_damaged_until_it_has_caught_up() {
     cluster.start(&[2, 3]).await;
     cluster.status(FIRST, "it is repaired", |status| status.core.damaged.is_none()).await;
     cluster.reads(FIRST, 6).await;
+}
+
+#[tokio::test]
+async fn no_member_starts_with_a_closed_log_that_ends_before_its_store() {
+    let mut cluster = Cluster::new(3);
+    let logs = with_older_log(&mut cluster, &[1, 2, 3], 5).await.join("logs");
+    let files = || {
+        let paths = std::fs::read_dir(&logs).unwrap().map(|file| file.unwrap().path());
+        paths.map(|path| (path.clone(), std::fs::read(path).unwrap())).collect::<BTreeMap<_, _>>()
+    };
+    let before = files();
+    assert_refused(&mut cluster, "the store").await;
+    assert!(files() == before, "the refused start has changed the log");
+
+    // A start that cuts off a damaged last write and then crashes leaves the same files, without this one.
+    std::fs::remove_file(logs.join("CLOSED")).unwrap();
+    cluster.start(&[1, 2, 3]).await;
+    cluster.reads(FIRST, 6).await;
+}
+
+#[tokio::test]
+async fn a_member_starts_if_its_last_write_is_applied_and_reads_as_zeros() {
+    let mut cluster = Cluster::new(3);
+    let logs = cluster.dir.path().join(FIRST.to_string()).join("logs");
+    cluster.start(&[1, 2, 3]).await;
+    cluster.propose("first").await;
+    cluster.converge().await;
+    stop_all(&mut cluster, &[1, 2, 3]).await;
+
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let found = raft::wal::inspect(&disk, &logs).unwrap();
+    let last = found.entries.last().unwrap().clone();
+    let own = raft::identity::load(&RealDisk, logs.parent().unwrap()).unwrap().unwrap();
+    let identity =
+        WalIdentity { cluster: own.cluster.unwrap().cluster, member: FIRST, incarnation: own.incarnation };
+    // Writes the last entry again, in a segment of its own and without a marker after it.
+    let options = WalOptions { segment_bytes: 64 << 10, recycled_max: 0 };
+    let (mut wal, _) = Wal::open(Arc::clone(&disk), &logs, identity, options).unwrap();
+    wal.append(None, &[last]).unwrap();
+    wal.sync().unwrap();
+    drop(wal);
+    std::fs::write(logs.join("CLOSED"), []).unwrap();
+    let newest = raft::wal::inspect(&disk, &logs).unwrap().segments.pop().unwrap();
+    let content = newest.content.unwrap();
+    let mut bytes = std::fs::read(&newest.path).unwrap();
+    bytes[content.synced as usize..content.end as usize].fill(0);
+    std::fs::write(&newest.path, bytes).unwrap();
+
+    cluster.start(&[1, 2, 3]).await;
+    cluster.reads(FIRST, 1).await;
 }

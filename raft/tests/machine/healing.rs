@@ -255,3 +255,29 @@ async fn the_only_member_does_not_start_with_a_log_that_ends_before_its_position
     let refused = Node::<Words>::recover(&options).await.unwrap().apply().await;
     assert!(matches!(&refused, Err(RecoveryError::Loss { .. })), "{refused:?}");
 }
+
+#[tokio::test]
+async fn a_member_of_three_does_not_vote_with_a_log_that_ends_before_its_position() {
+    let cluster = Cluster::new();
+    let dir = cluster.options(1).raft.data_dir;
+    for word in ["older", "newer"] {
+        let nodes = cluster.start_all().await;
+        nodes[0].call(word.to_owned()).await.unwrap();
+        for node in &nodes {
+            node.shutdown().await;
+        }
+        testkit::files::copy_folder(&dir.join("logs"), &dir.join(word));
+    }
+    std::fs::remove_dir_all(dir.join("logs")).unwrap();
+    std::fs::rename(dir.join("older"), dir.join("logs")).unwrap();
+    ["history", "history.copy"].iter().for_each(|name| _ = std::fs::remove_file(dir.join(name)));
+
+    let refused = Node::<Words>::start(cluster.options(1)).await.err().expect("it starts").to_string();
+    assert!(refused.contains("but the file `applied` shows"), "{refused}");
+
+    // Now its last write may have been damaged and cut off.
+    std::fs::remove_file(dir.join("logs/CLOSED")).unwrap();
+    let node = Node::<Words>::start(cluster.options(1)).await.unwrap();
+    let status = node.raft().status().await.unwrap();
+    assert!(status.core.damaged > Some(status.core.last), "{status:?}");
+}

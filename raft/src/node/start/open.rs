@@ -35,6 +35,20 @@ pub(crate) struct Opened<S> {
     pub(super) history: History,
 }
 
+impl<S> Opened<S> {
+    /// Takes back the intact entries after damage. Returns whether the log may have changed.
+    fn regain(&mut self, remains: &Remains<'_>, is_alone: bool) -> Result<bool, WalError> {
+        let Some(damage) = self.recovered.damage else { return Ok(false) };
+        remains.regain(&mut self.wal, damage.last, spare_bytes(&**remains.disk, remains.logs, is_alone))
+    }
+
+    /// Continues with a log that was opened again.
+    fn replace_log(&mut self, log: (Wal, Recovered), formed: &Configuration) {
+        (self.wal, self.recovered) = log;
+        formats::recover_configuration(&mut self.recovered, &self.snapshots, formed);
+    }
+}
+
 /// A locked data directory.
 pub(super) struct Claimed {
     pub(super) lock: DataLock,
@@ -96,6 +110,14 @@ pub(super) fn forget_identity(disk: &SharedDisk, options: &NodeOptions) {
 }
 
 /// Opens log, snapshots and state machine. Runs on a worker.
+///
+/// Later steps remove what earlier ones look at, so the order matters:
+///
+/// 1. Refuse a store of another cluster and an older copy of the log. Opening the log removes the proof that it is intact.
+/// 2. Open the log, and compare it with its witnesses. Restarting it after the state hides the difference.
+/// 3. Restart the log after the state, then take back the intact entries that follow.
+/// 4. Record what is still missing as lost, and read the log again if it has changed.
+/// 5. Rebuild a state that has no store. Only that shows its position, which is a witness too.
 pub(super) fn open_storage<S: StateMachine>(
     disk: &SharedDisk,
     options: &NodeOptions,
@@ -104,16 +126,10 @@ pub(super) fn open_storage<S: StateMachine>(
 ) -> Result<Opened<S>, StartError> {
     let Some(record) = &identity.cluster else { panic!("storage is opened after the cluster is formed") };
     let cluster = record.cluster;
-    let (logs, snapshots) = (options.data_dir.join("logs"), options.data_dir.join("snapshots"));
+    let logs = options.data_dir.join("logs");
     let wal_identity = WalIdentity { cluster, member: identity.member, incarnation: identity.incarnation };
-    let dir = SnapshotDir::open_despite_damage(Arc::clone(disk), &snapshots, cluster)?
-        .with_chunk_bytes(options.snapshot_chunk_bytes);
     let formed = record.configuration();
-    if !identity.log_created {
-        create_log(disk, options, identity.clone(), wal_identity, &dir)?;
-    }
-    let machine = refuse_foreign_store(open()?, &identity, &options.data_dir)?;
-    let dir = dir.with_importer(machine.importer());
+    let (machine, dir) = open_state(disk, options, &identity, wal_identity, open)?;
     let applied = machine.applied();
     let newest = |recovered: Option<&(Index, Configuration)>| {
         newest_configuration(recovered, &applied).unwrap_or_else(|| formed.clone())
@@ -129,6 +145,7 @@ pub(super) fn open_storage<S: StateMachine>(
             })
     };
     formats::finish_upgrade(disk, &options.data_dir)?;
+    outdated::refuse_older_copy(&**disk, &options.data_dir, wal_identity, applied.last)?;
     let open_log = |stored, may_lose: bool| {
         let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored };
         Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, |lost, newest| {
@@ -151,21 +168,36 @@ pub(super) fn open_storage<S: StateMachine>(
     restart_after_state(&mut opened)?;
 
     let is_alone = !newest(opened.recovered.newest_configuration()).members().iter().any(is_other);
-    let has_regained = match opened.recovered.damage {
-        Some(damage) => {
-            remains.regain(&mut opened.wal, damage.last, spare_bytes(&**disk, &logs, is_alone))?
-        }
-        None => false,
-    };
+    let has_regained = opened.regain(&remains, is_alone)?;
     if outdated::record_loss(&mut opened.wal, outdated)? || has_regained {
-        (opened.wal, opened.recovered) = open_log(stored, true)?;
-        formats::recover_configuration(&mut opened.recovered, &opened.snapshots, &formed);
+        opened.replace_log(open_log(stored, true)?, &formed);
+    }
+    let position = replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
+    if outdated::record_loss(&mut opened.wal, outdated::check_position(&options.data_dir, end, position)?)? {
+        opened.replace_log(open_log(stored, true)?, &formed);
     }
     log_loss(&opened.recovered);
-    let position = replay::rebuild(&mut opened.machine, &opened.snapshots, &opened.wal, &opened.recovered)?;
-    outdated::check_position(&options.data_dir, end, position)?;
     opened.history.jump_to(opened.machine.applied().last);
     Ok(opened)
+}
+
+/// Opens the snapshots and the state machine. At the first start, creates the log before the state machine.
+fn open_state<S: StateMachine>(
+    disk: &SharedDisk,
+    options: &NodeOptions,
+    identity: &Identity,
+    owner: WalIdentity,
+    open: impl FnOnce() -> Result<S, StateMachineError>,
+) -> Result<(S, SnapshotDir), StartError> {
+    let snapshots = options.data_dir.join("snapshots");
+    let dir = SnapshotDir::open_despite_damage(Arc::clone(disk), &snapshots, owner.cluster)?
+        .with_chunk_bytes(options.snapshot_chunk_bytes);
+    if !identity.log_created {
+        create_log(disk, options, identity.clone(), owner, &dir)?;
+    }
+    let machine = refuse_foreign_store(open()?, identity, &options.data_dir)?;
+    let dir = dir.with_importer(machine.importer());
+    Ok((machine, dir))
 }
 
 /// Opens the log with `open_log`, which takes the last entry of the state and whether entries may be lost. Upgrades the log of an earlier
