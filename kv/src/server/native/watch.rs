@@ -47,10 +47,12 @@ pub(super) fn start<T>(
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
     let watch = api.data().watch(request).map_err(reason)?;
+    // Not its later position, which the hub moves past revisions without events.
+    let from = request.from.unwrap_or_else(|| watch.watcher().position().saturating_add(1)).max(1);
     let meter = api.monitor().watch_meter(&request.range);
     Ok(Box::pin(async move {
         let _permit = permit;
-        let watched = next_events(&local, watch, wait).await;
+        let watched = next_events(&local, watch, from, wait).await;
         match &watched {
             Ok(Events::Whole(Reply::Events { events, .. })) => {
                 let pairs = events.iter().flat_map(|event| event.prev_kv.iter().chain([&event.kv]));
@@ -73,8 +75,7 @@ fn check_connected(local: &Local) -> Result<(), ServerReason> {
     node.check_stale_reads()
 }
 
-async fn next_events(local: &Local, mut watch: Watch, wait: Duration) -> Watched {
-    let from = watch.watcher().position().saturating_add(1);
+async fn next_events(local: &Local, mut watch: Watch, from: Revision, wait: Duration) -> Watched {
     match clock::timeout(&*local.clock, wait, watch.next_report()).await {
         Ok(Ok(Report::Batch(batch))) => {
             let events = batch.events().cloned().collect();
