@@ -40,7 +40,9 @@ impl Service {
         health.add_if(disk.is_stalled, Obstacle::DiskStalled);
         health.add_if(disk.is_log_damaged, Obstacle::LogDamaged);
         health.add_if(values.is_blocked, Obstacle::Blocked);
-        health.add_if(node.leadership.borrow().state_behind || disk.is_apply_stalled, Obstacle::StateBehind);
+        health.add_if(node.leadership.borrow().state_behind, Obstacle::StateBehind);
+        health
+            .add_if(disk.is_apply_stalled && !raft::mutant!("stalled-voter-is-spare"), Obstacle::StateBehind);
         health.add_if(values.damaged > 0, Obstacle::ValuesDamaged);
         health
     }
