@@ -104,6 +104,7 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Upgrade.Release", None, "{}", Nobody),
     ("Upgrade.Finish", None, "{}", Root),
     ("Condition.Report", None, "{}", Nobody),
+    ("HealthReports.Collect", None, "{}", Nobody),
     ("Follow.Report", None, "{}", Nobody),
     ("Follow.Switch", None, "{}", Root),
     ("Follow.Fence", None, "{}", Root),
