@@ -55,6 +55,8 @@ fn corrupt_state(cluster: &Cluster, id: usize) -> Index {
     let entry = Entry { term: last.term, index: last.index.next(), payload };
     machine.apply(std::slice::from_ref(&entry)).unwrap();
     machine.begin_checkpoint().run().unwrap();
+    // Now the store is ahead of the log. After a clean shutdown, that would prove an older copy of the log, and the node would not start.
+    std::fs::remove_file(cluster.data_dir(id).join("logs/CLOSED")).unwrap();
     entry.index
 }
 
