@@ -10,8 +10,9 @@ use kv::command::{Command, CommandBody, KeyRange, Operation, Put, Range};
 use kv::state_machine::{KvOptions, KvStateMachine};
 use kv::store::{SledOptions, StoreKind};
 use raft::core::{Entry, Index, Payload};
-use raft::disk::RealDisk;
+use raft::disk::{RealDisk, SharedDisk};
 use raft::state_machine::StateMachine;
+use raft::wal::{self, Wal, WalOptions};
 
 /// The value of every key.
 const VALUE: &str = "correct";
@@ -42,7 +43,7 @@ fn cluster_with_data() -> Cluster {
     cluster
 }
 
-/// Applies an entry that is not in the log to the store of the stopped node `id`. Returns the entry's index.
+/// Applies an entry that no other node has to the store of the stopped node `id`. Returns the entry's index.
 fn corrupt_state(cluster: &Cluster, id: usize) -> Index {
     let dir = cluster.data_dir(id).join("store");
     let store = StoreKind::Sled(SledOptions::new(&dir));
@@ -55,8 +56,16 @@ fn corrupt_state(cluster: &Cluster, id: usize) -> Index {
     let entry = Entry { term: last.term, index: last.index.next(), payload };
     machine.apply(std::slice::from_ref(&entry)).unwrap();
     machine.begin_checkpoint().run().unwrap();
-    // Now the store is ahead of the log. After a clean shutdown, that would prove an older copy of the log, and the node would not start.
-    std::fs::remove_file(cluster.data_dir(id).join("logs/CLOSED")).unwrap();
+    // No node starts with a store that is ahead of its log.
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let logs = cluster.data_dir(id).join("logs");
+    let identity = wal::inspect(&disk, &logs).unwrap().identity;
+    let (mut log, _) =
+        Wal::open(disk, &logs, identity, WalOptions { segment_bytes: 1 << 20, recycled_max: 0 }).unwrap();
+    if log.stats().last.index < entry.index {
+        log.append(None, std::slice::from_ref(&entry)).unwrap();
+    }
+    log.close().unwrap();
     entry.index
 }
 

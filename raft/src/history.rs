@@ -176,6 +176,13 @@ pub(crate) fn last_committed(disk: &dyn Disk, dir: &Path, incarnation: u64) -> L
     last(HISTORY_FILE).max(last(HISTORY_COPY_FILE)).unwrap_or_default()
 }
 
+/// The last sample in either file of this member, or [`LogId::ZERO`]. Unlike other marks, a sample never comes from a snapshot.
+pub(crate) fn last_sample(disk: &dyn Disk, dir: &Path, incarnation: u64) -> LogId {
+    let last =
+        |name| Some(read(disk, &dir.join(name), incarnation)?.iter().rfind(|it| it.checksum.is_some())?.id);
+    last(HISTORY_FILE).max(last(HISTORY_COPY_FILE)).unwrap_or_default()
+}
+
 /// The files of the outline that exist, but are damaged.
 #[must_use]
 pub fn damaged_outlines(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {

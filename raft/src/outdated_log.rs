@@ -52,6 +52,8 @@ pub(crate) struct Witnesses {
     store: LogId,
     snapshot: LogId,
     outline: LogId,
+    /// The last entry of the outline that cannot be from a snapshot.
+    sample: LogId,
 }
 
 impl Witnesses {
@@ -63,14 +65,15 @@ impl Witnesses {
         store: LogId,
         snapshot: LogId,
     ) -> Self {
-        Self { store, snapshot, outline: history::last_committed(disk, dir, identity.incarnation) }
+        let outline = history::last_committed(disk, dir, identity.incarnation);
+        Self { store, snapshot, outline, sample: history::last_sample(disk, dir, identity.incarnation) }
     }
 
     /// The witness that is furthest beyond the end of the log, if any.
     pub(crate) fn contradict(self, log: LogEnd) -> Option<OutdatedLog> {
         // Damage may have taken the configuration that added other voters.
         let may_be_received = !log.is_only_voter || log.lost.is_some();
-        let mut witnesses = Vec::new();
+        let mut witnesses = vec![(self.sample, Witness::Outline)];
         if self.outline > self.snapshot && !crate::mutant!("outline-no-witness") {
             witnesses.push((self.outline, Witness::Outline));
         }
@@ -133,7 +136,12 @@ mod tests {
 
     fn witness(log: LogEnd, [store, snapshot, outline]: [u64; 3]) -> Option<Witness> {
         let entry = |index| LogId::new(1, index);
-        let witnesses = Witnesses { store: entry(store), snapshot: entry(snapshot), outline: entry(outline) };
+        let witnesses = Witnesses {
+            store: entry(store),
+            snapshot: entry(snapshot),
+            outline: entry(outline),
+            sample: LogId::ZERO,
+        };
         witnesses.contradict(log).map(|outdated| outdated.witness)
     }
 

@@ -15,7 +15,7 @@ const SUFFIX: &str = ".extent";
 pub(super) struct Extent {
     /// The sequence number of the newest segment.
     pub(super) newest: u64,
-    /// The least length of its file.
+    /// The least length of its file. Once the segment has a durable [trailer](super::trailer), this is where that ends.
     pub(super) bytes: u64,
     /// Only entries up to this one were compacted.
     pub(super) start: Index,

@@ -155,6 +155,8 @@ pub(super) struct Files {
     /// Whether segments without a configuration are accepted where there should be one.
     pub(super) may_lack_configurations: bool,
     pub(super) extent: Option<Extent>,
+    /// The last entry that other files show to have been applied.
+    pub(super) applied: LogId,
 }
 
 impl Files {
@@ -256,7 +258,7 @@ impl Folder {
                 folder.next = Some(Next { file, bytes });
             } else if name == CLOSED_NAME {
                 folder.remove(&path, Replacement::NoData)?;
-                // It must not come back after a crash: it also says that no start has cut the log since (`closed`).
+                // It must not come back after a crash, because this start may find damage.
                 folder.sync_dir()?;
                 found.was_closed = true;
             } else if Extent::named(&name).is_some_and(|older| Some(older) != extent) {
@@ -313,6 +315,15 @@ impl Folder {
     /// Records that the entries up to `start` may be removed, unless that is known.
     pub(super) fn record_start(&mut self, start: Index) -> Result<(), WalError> {
         self.extent.filter(|old| old.start < start).map_or(Ok(()), |old| self.record(Extent { start, ..old }))
+    }
+
+    /// Records that the newest segment has a durable trailer at this offset, unless that is known.
+    pub(super) fn record_trailer(&mut self, offset: Option<u64>) -> Result<(), WalError> {
+        let (Some(offset), Some(extent)) = (offset, self.extent) else { return Ok(()) };
+        if extent.newest + 1 != self.next_sequence {
+            return Ok(());
+        }
+        self.record(Extent { bytes: Trailer::extent_bytes(offset), ..extent })
     }
 
     /// Starts a segment with space for at least `record_bytes` of records. Durable when it returns.

@@ -116,6 +116,11 @@ pub(super) struct LogState {
 }
 
 impl LogState {
+    /// The last entry that the log has, or knows to have lost.
+    pub(super) fn reach(self) -> LogId {
+        self.last.max(self.damage.unwrap_or_default())
+    }
+
     /// Adds the next entry.
     pub(super) fn push(&mut self, entry: &Entry) {
         self.last = entry.log_id();

@@ -108,8 +108,11 @@ pub fn inspect(disk: &SharedDisk, dir: &Path) -> Result<Inspection, WalError> {
         {
             continue;
         }
-        let fault = seen.as_ref().ok().and_then(|seen| seen.fault.as_ref());
-        let fault = fault.map(|fault| (fault.path.clone(), fault.offset));
+        let fault = match &seen {
+            Ok(seen) => seen.fault.as_ref().map(|fault| (fault.path.clone(), fault.offset)),
+            Err(WalError::Corrupt { path, offset, .. }) => Some((path.clone(), *offset)),
+            Err(_) => None,
+        };
         // A part may have been read just before it was written, and the next part just after. Real damage stays.
         if fault.is_none() || fault == suspect {
             return seen;

@@ -42,12 +42,11 @@
 //! while the log is written.
 //!
 //! # Not supported
-//! The log itself does not use valid records after damage. Only a [`Salvage`] does. An old copy of the whole
-//! log that was restored is not detected.
+//! The log itself does not use valid records after damage. Only a [`Salvage`] does. Only the other files of a data
+//! directory can show that an old copy of the whole log was restored (`older_copy`).
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
-mod closed;
 mod content;
 mod cut;
 mod error;
@@ -56,6 +55,7 @@ mod folder;
 mod format;
 mod history;
 mod inspect;
+mod older_copy;
 mod reader;
 mod recovery;
 mod replay;
@@ -78,10 +78,10 @@ use crate::disk::SharedDisk;
 use crate::disk::remove::Replacement;
 use crate::mutant;
 
-pub(crate) use closed::intact_end_before;
 pub use cut::cut_segments;
 pub use error::WalError;
 pub use inspect::{Inspection, SegmentContent, SegmentInspection, inspect};
+pub(crate) use older_copy::end_of_older_copy;
 pub use reader::LogReader;
 pub use salvage::{MendedLog, Salvage};
 pub use stored::{StoredLog, first_entries};
@@ -219,11 +219,25 @@ impl Wal {
         retain: Retain,
         may_cut: impl FnOnce(Option<LogId>, Option<&(Index, Configuration)>) -> bool,
     ) -> Result<(Self, Recovered), WalError> {
+        Self::open_witnessed(disk, dir, identity, options, retain, LogId::ZERO, may_cut)
+    }
+
+    /// The same for a log whose entry `applied` is known to have been durable. If its last write had that entry, it is no torn write.
+    pub(crate) fn open_witnessed(
+        disk: SharedDisk,
+        dir: &Path,
+        identity: WalIdentity,
+        options: WalOptions,
+        retain: Retain,
+        applied: LogId,
+        may_cut: impl FnOnce(Option<LogId>, Option<&(Index, Configuration)>) -> bool,
+    ) -> Result<(Self, Recovered), WalError> {
         let missing = || WalError::Missing { dir: dir.to_owned() };
         if !disk.exists(dir).during("access", dir)? {
             return Err(missing());
         }
         let (folder, found) = Folder::open(disk, dir, identity, options)?;
+        let found = folder::Files { applied, ..found };
         let scanned = recovery::scan_log(folder.identity, found, retain)?.ok_or_else(missing)?;
         if let End::Damaged { fault, configuration, .. } = &scanned.end
             && !may_cut(
@@ -259,8 +273,11 @@ impl Wal {
         let (segments, tail) = match end {
             End::Open(end) => {
                 recovered.torn_bytes = end.torn_bytes;
-                let bytes = live.last().map_or(0, |newest| newest.bytes);
-                folder.record(Extent { newest: end.newest.header.sequence, bytes, start })?;
+                folder.record(Extent {
+                    newest: end.newest.header.sequence,
+                    bytes: end.extent_bytes,
+                    start,
+                })?;
                 Self::continue_newest(&mut folder, live, dead, end, log_state)?
             }
             End::Damaged { fault, discards_from, .. } => {
@@ -272,6 +289,7 @@ impl Wal {
             }
         };
         let mut wal = Self::new(folder, segments, tail, history);
+        wal.folder.record_trailer(wal.tail.durable_trailer())?;
         wal.release_regained()?;
         Ok((wal, recovered))
     }
@@ -460,6 +478,7 @@ impl Wal {
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.guarded(|wal| {
             wal.tail.sync()?;
+            wal.folder.record_trailer(wal.tail.durable_trailer())?;
             wal.live.set_synced(wal.tail.synced());
             wal.release_regained()?;
             wal.folder.keep_pace(wal.tail.position())
@@ -474,6 +493,7 @@ impl Wal {
     pub fn mark_synced(&mut self) -> Result<(), WalError> {
         self.guarded(|wal| {
             wal.tail.mark_synced()?;
+            wal.folder.record_trailer(wal.tail.durable_trailer())?;
             wal.live.set_synced(wal.tail.synced());
             Ok(())
         })

@@ -31,13 +31,14 @@
 //!
 //! A bad sector reads as zeros, so it is damage like any other. But it is never a torn write: if the records after the newest marker
 //! end at one, or at the end of a truncated file, more may have been acknowledged. The vote is then unknown, and the log does not
-//! open. The same is true if the newest segment is missing (`extent`), or if its header is damaged and none of its markers can be
-//! verified.
+//! open. The same is true if the newest segment is missing (`extent`), if its header is damaged and none of its markers can be
+//! verified, or if its trailer is destroyed together with the end of its records (`trailer`).
 //!
 //! If the configuration at the start of a segment is damaged, nothing in the segment counts, and the log ends with the
 //! segment before it. The records are still read, for the last entry and the vote.
 //!
-//! Damage to the last synced group before a crash looks like a torn write if no later marker covers the group.
+//! Damage to the last synced group before a crash looks like a torn write if no later marker covers the group, unless another
+//! file shows that one of its entries was applied.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -57,7 +58,7 @@ use super::format::{
 };
 use super::history::History;
 use super::replay::{Replay, Scan, corrupt};
-use super::trailer::Trailer;
+use super::trailer::{Trailer, is_terminated};
 use super::{Fault, Retain, WalError, WalIdentity};
 
 /// The content of the segments.
@@ -100,6 +101,8 @@ pub(super) struct OpenEnd {
     pub(super) scan: Scan,
     /// At least this many bytes after the end were written, and are cut off.
     pub(super) torn_bytes: u64,
+    /// The length to record in the extent. If that required a trailer, it still does.
+    pub(super) extent_bytes: u64,
 }
 
 /// A segment that counts.
@@ -135,7 +138,7 @@ pub(super) fn scan_log(
     retain: Retain,
 ) -> Result<Option<ScannedLog>, WalError> {
     let unread_through = if files.was_closed { retain.stored.min(retain.applied) } else { Index::ZERO };
-    let Files { may_lack_configurations, extent, .. } = files;
+    let Files { may_lack_configurations, extent, applied, .. } = files;
     let (mut parts, mut dead) = separate_live(files);
     for part in &parts {
         if let Part::Whole(found) = part
@@ -173,7 +176,8 @@ pub(super) fn scan_log(
         reading.take_older(part)?;
     }
     reading.final_through = Index(u64::MAX);
-    let mut scanned = reading.take_newest(newest, identity, extent.map_or(0, |extent| extent.bytes))?;
+    let witnesses = EndWitnesses { extent_bytes: extent.map_or(0, |extent| extent.bytes), applied };
+    let mut scanned = reading.take_newest(newest, identity, witnesses)?;
     dead.append(&mut scanned.dead);
     dead.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(Some(ScannedLog { dead, ..scanned }))
@@ -401,37 +405,61 @@ impl Reading {
         Ok(())
     }
 
-    /// `len` is the length that its file is known to have had.
-    fn take_newest(mut self, newest: Part, identity: WalIdentity, len: u64) -> Result<ScannedLog, WalError> {
+    fn take_newest(
+        mut self,
+        newest: Part,
+        identity: WalIdentity,
+        witnesses: EndWitnesses,
+    ) -> Result<ScannedLog, WalError> {
         let newest = match newest {
             Part::Whole(newest) => newest,
             Part::DamagedHeader(segment) => {
-                let known = state_without_header(&segment, identity, len)?;
+                let known = state_without_header(&segment, identity, witnesses)?;
                 self.drop_damaged_header(&segment);
                 return Ok(self.damaged(known));
             }
         };
         // The end of the log may be written again, so it is kept exactly as it was verified.
-        let content = Content::read(&*newest.file, &newest.path)?.expecting(len);
+        let content = Content::read(&*newest.file, &newest.path)?.expecting(witnesses.extent_bytes);
         if Trailer::seals(&content.bytes, newest.salt) {
             return Err(missing_end(&newest.path, newest.header.sequence + 1));
         }
         let room = room_in(&newest, &content)?;
         let bytes = content.bytes;
+        let reach = || match state_at_end(newest.salt, Some(&newest.header), &bytes) {
+            Some(reach) => reach,
+            None => panic!("a valid header contains the state of the log"),
+        };
+        let trailer = Trailer::find(&bytes, newest.salt);
+        if trailer.is_none() && witnesses.trailer_at(&bytes).is_some() {
+            witnesses.judge(&reach(), &bytes, &newest.path)?;
+            tracing::error!(file = %newest.path.display(), "the trailer of the log is damaged, but no entry is lost; check the disk");
+        }
         let scan = self.take_whole(&newest, room, |log| log.read_segment(&newest, &bytes))?;
         if let Some(mut scan) = scan
             && let Some(log) = &self.log
         {
-            match judge_tail(&newest, &bytes, &mut scan, log.last())? {
-                Rest::Torn(torn_bytes) => return Ok(self.whole(OpenEnd { newest, bytes, scan, torn_bytes })),
-                Rest::Damaged(fault) => self.damage = Some((fault, newest.header.sequence + 1)),
-            }
+            let fault = match judge_tail(&newest, &bytes, &mut scan, log.last())? {
+                Rest::Torn(_)
+                    if trailer.is_some_and(|it| it.shows_lost_write(log.log_state, witnesses.applied)) =>
+                {
+                    let reason = format!(
+                        "the last write is damaged, although entry {} was applied",
+                        witnesses.applied
+                    );
+                    Fault { path: newest.path.clone(), offset: scan.end, reason }
+                }
+                Rest::Torn(torn_bytes) => {
+                    let extent_bytes = witnesses.trailer_at(&bytes).map_or(room, Trailer::extent_bytes);
+                    return Ok(self.whole(OpenEnd { newest, bytes, scan, torn_bytes, extent_bytes }));
+                }
+                Rest::Damaged(fault) => fault,
+            };
+            self.damage = Some((fault, newest.header.sequence + 1));
         }
         let later = last_configuration(newest.salt, &newest.header, &bytes);
         self.later_configuration = later.or(self.later_configuration);
-        let known = state_at_end(newest.salt, Some(&newest.header), &bytes);
-        let Some(known) = known else { panic!("a valid header contains the state of the log") };
-        Ok(self.damaged(known.log_state))
+        Ok(self.damaged(witnesses.judge(&reach(), &bytes, &newest.path)?))
     }
 
     fn whole(mut self, end: OpenEnd) -> ScannedLog {
@@ -489,8 +517,41 @@ impl Reading {
     }
 }
 
+/// What other files say about the end of the log.
+#[derive(Clone, Copy)]
+struct EndWitnesses {
+    /// The length that the newest segment is known to have had.
+    extent_bytes: u64,
+    /// This entry was durable.
+    applied: LogId,
+}
+
+impl EndWitnesses {
+    /// Where the newest segment must have a trailer.
+    fn trailer_at(self, segment: &[u8]) -> Option<u64> {
+        Trailer::required_at(self.extent_bytes, segment.len() as u64)
+    }
+
+    /// The state that the log had reached at the end of its newest segment. Fails if that is unknown.
+    fn judge(self, reach: &Reach, segment: &[u8], path: &Path) -> Result<LogState, WalError> {
+        let Reach { log_state, salt, end, .. } = *reach;
+        match (Trailer::find(segment, salt), self.trailer_at(segment)) {
+            (Some(trailer), _) if trailer.shows_lost_write(log_state, self.applied) => {
+                Ok(trailer.merged_with(log_state))
+            }
+            (None, Some(at)) if !is_terminated(segment, salt, end, at) && !mutant!("trailer-optional") => {
+                let reason = "the end of the log is unknown, because the data here and the trailer are both \
+                              destroyed, so term and vote are lost";
+                Err(WalError::Corrupt { path: path.to_owned(), offset: end, reason: reason.to_owned() })
+            }
+            _ => Ok(log_state),
+        }
+    }
+}
+
 /// Where the records of a segment end.
 struct Reach {
+    salt: Salt,
     log_state: LogState,
     /// The offset after the last valid record.
     end: u64,
@@ -548,7 +609,7 @@ fn state_at_end(salt: Salt, header: Option<&Header>, bytes: &[u8]) -> Option<Rea
     if let Some(trailer) = Trailer::beyond(bytes, salt, at) {
         log_state = trailer.merged_with(log_state);
     }
-    Some(Reach { log_state, end: at, proof: from..at + next_bytes })
+    Some(Reach { salt, log_state, end: at, proof: from..at + next_bytes })
 }
 
 /// The length that the invalid record at the start of `bytes` claims, if it looks like the one after the entry `last`.
@@ -584,15 +645,16 @@ fn last_configuration(salt: Salt, header: &Header, bytes: &[u8]) -> InForce {
 fn state_without_header(
     segment: &DamagedHeader,
     identity: WalIdentity,
-    len: u64,
+    witnesses: EndWitnesses,
 ) -> Result<LogState, WalError> {
     let DamagedHeader { path, file, reason, .. } = segment;
-    let content = Content::read(&**file, path)?.expecting(len);
+    let content = Content::read(&**file, path)?.expecting(witnesses.extent_bytes);
     let Some(reach) = reach_without_header(segment, identity, &content.bytes) else {
         let reason = format!("{reason}, so term and vote are lost");
         return Err(WalError::Corrupt { path: path.clone(), offset: 0, reason });
     };
-    reach.expect_known(&content, path).map(|()| reach.log_state)
+    reach.expect_known(&content, path)?;
+    witnesses.judge(&reach, &content.bytes, path)
 }
 
 fn reach_without_header(segment: &DamagedHeader, identity: WalIdentity, bytes: &[u8]) -> Option<Reach> {

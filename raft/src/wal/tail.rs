@@ -14,7 +14,7 @@ use super::error::Context;
 use super::folder::{Begun, Found, Segment};
 use super::format::{self, HEADER_BYTES, LogState, MARKER_BYTES, Salt, SyncMarker};
 use super::replay::Scan;
-use super::trailer::Trailer;
+use super::trailer::{Trailer, terminator};
 
 /// A buffer of this size is written to the file, without a sync.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
@@ -27,6 +27,8 @@ pub(super) struct Tail {
     capacity: u64,
     /// Where the trailer is written, if the file has room for one.
     trailer_at: Option<u64>,
+    /// Whether this process has synced the file, and so its trailer.
+    has_synced: bool,
     /// The checksum of the last record, from which the checksum of the next one continues.
     chain: u32,
     /// Records that are not written yet. They belong at `written`. Invariant: `written + buffer.len() <= capacity`.
@@ -55,6 +57,7 @@ impl Tail {
             salt,
             capacity: trailer_at.unwrap_or(segment.bytes),
             trailer_at,
+            has_synced: false,
             chain: salt.chain(),
             buffer,
             written: records_at,
@@ -78,12 +81,16 @@ impl Tail {
         // An earlier release may have written records in its place.
         let trailer_at =
             Trailer::offset(file_bytes).filter(|at| scan.end <= *at && usable_bytes == file_bytes);
+        // Records without a trailer could be lost unnoticed, so the next one begins a new segment. Only a small file never has one.
+        let is_small = Trailer::offset(file_bytes).is_none() && usable_bytes == file_bytes;
+        let capacity = trailer_at.unwrap_or(if is_small { file_bytes } else { scan.end });
         Self {
             file: found.file,
             path: found.path,
             salt: found.salt,
-            capacity: trailer_at.unwrap_or(usable_bytes),
+            capacity,
             trailer_at,
+            has_synced: false,
             chain: scan.chain,
             buffer: Vec::new(),
             written: scan.end,
@@ -140,6 +147,11 @@ impl Tail {
         self.synced
     }
 
+    /// Where the trailer is, if it is known to be durable.
+    pub(super) fn durable_trailer(&self) -> Option<u64> {
+        if self.has_synced { self.trailer_at } else { None }
+    }
+
     /// The offset of the next record.
     pub(super) fn position(&self) -> u64 {
         self.written + self.buffer.len() as u64
@@ -192,8 +204,15 @@ impl Tail {
     /// Writes the buffer to the file, without a sync.
     fn write(&mut self) -> Result<(), WalError> {
         assert!(self.position() <= self.capacity, "{} beyond {}", self.position(), self.capacity);
+        let end = self.position();
+        if let Some(trailer_at) = self.trailer_at
+            && let Some(terminator) = terminator(self.salt, end, trailer_at)
+            && !mutant!("log-unterminated")
+        {
+            self.buffer.extend_from_slice(&terminator);
+        }
         self.file.write_at(&self.buffer, self.written).during("write", &self.path)?;
-        self.written += self.buffer.len() as u64;
+        self.written = end;
         self.buffer.clear();
         // A single huge entry must not keep its memory allocated.
         self.buffer.shrink_to(2 * BUFFER_BYTES_MAX);
@@ -209,6 +228,7 @@ impl Tail {
             self.write_trailer(false)?;
             self.file.sync_data().during("sync", &self.path)?;
             self.synced = self.written;
+            self.has_synced = true;
         }
         Ok(())
     }

@@ -8,22 +8,55 @@
 //! [extent](super::extent) is gone too, as after an interrupted copy.
 //!
 //! ```text
-//! trailer  format 4 | sealed 1 | synced 8 | last term 8, index 8 | log state 38 | crc 4
+//! trailer     format 4 | sealed 1 | synced 8 | last term 8, index 8 | log state 38 | crc 4
+//! terminator  crc of its offset 4 | magic 8
 //! ```
 //!
-//! The checksum continues from that of the header, so the trailer of a file's earlier use is invalid. A segment without a valid trailer
-//! is judged by its markers alone. Releases before 0.4.0 take the trailer for old data, and may write records over it, or leave it
-//! out of date.
+//! Both checksums continue from that of the header, so data from a file's earlier use is invalid.
+//!
+//! # An invalid trailer
+//! After the first sync of a segment, and before anything in it is acknowledged, the extent records that it has a trailer. A trailer lies
+//! within one sector, so no crash tears it. From then on an invalid one is damage, which may have taken the last records too.
+//!
+//! Zeros after the last valid record prove nothing, because destroyed records look the same. So each write of records ends with a
+//! *terminator*, which the next write overwrites. If the valid records end at a terminator, only the trailer is damaged. Otherwise the
+//! end of the log is unknown, and the log does not open.
+//!
+//! # Earlier releases
+//! Releases before 0.4.0 take trailer and terminator for old data. They may write records over the trailer, or leave it out of date.
+//! Before release 0.3.0 writes to a log, it records an extent without a trailer. Such a segment is judged by its markers.
 
 use crc32c::crc32c_append;
 
+use crate::core::LogId;
 use crate::disk::{File, read_despite_damage};
 
-use super::format::{LogState, Reader, Salt, find_markers, put_log_id, put_log_state};
+use super::format::{LogState, RECORD_BYTES, Reader, Salt, find_markers, put_log_id, put_log_state};
 
 const FORMAT: u32 = 1;
 const BODY_BYTES: usize = 67;
+const TRAILER_BYTES: u64 = BODY_BYTES as u64 + 4;
 const PAGE_BYTES: u64 = 4096;
+/// It stands where a record has its length and kind, and is no valid value for either.
+const TERMINATOR_MAGIC: &[u8; 8] = b"raftkvEN";
+
+/// The terminator of records that end at this offset. `None` if no record fits between there and the trailer, so that none is needed.
+pub(super) fn terminator(salt: Salt, end: u64, trailer_at: u64) -> Option<[u8; 12]> {
+    if end + RECORD_BYTES > trailer_at {
+        return None;
+    }
+    let mut bytes = [0; 12];
+    let (crc, magic) = bytes.split_at_mut(4);
+    crc.copy_from_slice(&crc32c_append(salt.chain(), &end.to_le_bytes()).to_le_bytes());
+    magic.copy_from_slice(TERMINATOR_MAGIC);
+    Some(bytes)
+}
+
+/// Whether a segment shows without its trailer that no record was written after `end`.
+pub(super) fn is_terminated(segment: &[u8], salt: Salt, end: u64, trailer_at: u64) -> bool {
+    let rest = usize::try_from(end).ok().and_then(|end| segment.get(end..)).unwrap_or_default();
+    terminator(salt, end, trailer_at).is_none_or(|terminator| rest.starts_with(&terminator))
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trailer {
@@ -39,6 +72,17 @@ impl Trailer {
     /// Where it is in a file of this length. A file of less than two pages has none.
     pub(super) const fn offset(file_bytes: u64) -> Option<u64> {
         if file_bytes < 2 * PAGE_BYTES { None } else { Some((file_bytes / PAGE_BYTES - 1) * PAGE_BYTES) }
+    }
+
+    /// The length that the extent records for a segment with a durable trailer at this offset: it ends with the trailer.
+    pub(super) const fn extent_bytes(offset: u64) -> u64 {
+        offset + TRAILER_BYTES
+    }
+
+    /// Where a file must have a trailer, according to the length in its extent. The file may have been truncated since.
+    pub(super) fn required_at(extent_bytes: u64, file_bytes: u64) -> Option<u64> {
+        let ends_with_trailer = extent_bytes > PAGE_BYTES && extent_bytes % PAGE_BYTES == TRAILER_BYTES;
+        (ends_with_trailer && extent_bytes != file_bytes).then(|| extent_bytes - TRAILER_BYTES)
     }
 
     /// The length of a file with `used_bytes` before its trailer. That is `usual_bytes` if possible.
@@ -110,6 +154,13 @@ impl Trailer {
         }
     }
 
+    /// Whether the last write was durable although the `records` lack it: it had the entry `applied`, and only durable entries are applied.
+    pub(super) fn shows_lost_write(self, records: LogState, applied: LogId) -> bool {
+        records.reach() < applied
+            && applied <= self.log_state.reach()
+            && !crate::mutant!("applied-write-torn")
+    }
+
     /// The trailer, if it shows that synced records follow `end`.
     pub(super) fn beyond(segment: &[u8], salt: Salt, end: u64) -> Option<Self> {
         Self::find(segment, salt).filter(|trailer| trailer.synced > end && !crate::mutant!("trailer-ignored"))
@@ -119,7 +170,7 @@ impl Trailer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{HardState, LogId, NodeId, Term};
+    use crate::core::{HardState, NodeId, Term};
 
     #[test]
     fn the_format_does_not_change() {
@@ -145,5 +196,11 @@ mod tests {
         segment.resize(9_000, 0);
         assert_eq!(Trailer::find(&segment, salt), Some(trailer));
         assert_eq!(Trailer::find(&segment, other_salt), None);
+
+        let crc = crc32c::crc32c(&600_u64.to_le_bytes()).to_le_bytes();
+        assert_eq!(terminator(salt, 600, 4096).unwrap()[..], [&crc[..], b"raftkvEN"].concat());
+        assert_eq!(Trailer::extent_bytes(4096), 4167);
+        assert_eq!(Trailer::required_at(4167, 9_000), Some(4096));
+        assert_eq!(Trailer::required_at(4167, 4167), None);
     }
 }

@@ -94,7 +94,8 @@ async fn the_only_voter_does_not_start_with_an_older_log() {
 #[tokio::test]
 async fn a_member_with_an_older_log_counts_as_damaged_until_it_has_caught_up() {
     let mut cluster = Cluster::new(3);
-    with_older_log(&mut cluster, &[1, 2, 3], 5).await;
+    // The outline has only the first entry of a new term, which a received snapshot could have put there too.
+    with_older_log(&mut cluster, &[1, 2, 3], 0).await;
     cluster.stores.insert(FIRST, Arc::default());
     cluster.start(&[1]).await;
     let status = cluster.node(FIRST).status().await.unwrap();
@@ -102,11 +103,11 @@ async fn a_member_with_an_older_log_counts_as_damaged_until_it_has_caught_up() {
 
     cluster.start(&[2, 3]).await;
     cluster.status(FIRST, "it is repaired", |status| status.core.damaged.is_none()).await;
-    cluster.reads(FIRST, 6).await;
+    cluster.reads(FIRST, 1).await;
 }
 
 #[tokio::test]
-async fn no_member_starts_with_a_closed_log_that_ends_before_its_store() {
+async fn no_member_starts_with_a_log_that_never_had_an_applied_entry() {
     let mut cluster = Cluster::new(3);
     let logs = with_older_log(&mut cluster, &[1, 2, 3], 5).await.join("logs");
     let files = || {
@@ -117,10 +118,22 @@ async fn no_member_starts_with_a_closed_log_that_ends_before_its_store() {
     assert_refused(&mut cluster, "the store").await;
     assert!(files() == before, "the refused start has changed the log");
 
-    // A start that cuts off a damaged last write and then crashes leaves the same files, without this one.
+    // As in a copy from a running node.
     std::fs::remove_file(logs.join("CLOSED")).unwrap();
-    cluster.start(&[1, 2, 3]).await;
-    cluster.reads(FIRST, 6).await;
+    assert_refused(&mut cluster, "the store").await;
+
+    // As in a log of release 0.3.0, which has no trailer.
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let newest = raft::wal::inspect(&disk, &logs).unwrap().segments.pop().unwrap();
+    let mut bytes = std::fs::read(&newest.path).unwrap();
+    bytes[newest.content.unwrap().end as usize..].fill(0);
+    std::fs::write(&newest.path, bytes).unwrap();
+    let extent = before.keys().find(|path| path.extension().is_some_and(|it| it == "extent"));
+    std::fs::remove_file(extent.unwrap()).unwrap();
+    assert_refused(&mut cluster, "the store").await;
+
+    cluster.stores.insert(FIRST, Arc::default());
+    assert_refused(&mut cluster, "the file `history`").await;
 }
 
 #[tokio::test]
@@ -144,7 +157,6 @@ async fn a_member_starts_if_its_last_write_is_applied_and_reads_as_zeros() {
     wal.append(None, &[last]).unwrap();
     wal.sync().unwrap();
     drop(wal);
-    std::fs::write(logs.join("CLOSED"), []).unwrap();
     let newest = raft::wal::inspect(&disk, &logs).unwrap().segments.pop().unwrap();
     let content = newest.content.unwrap();
     let mut bytes = std::fs::read(&newest.path).unwrap();

@@ -97,6 +97,67 @@ fn one_destroyed_page_loses_no_entry_and_no_vote_in_silence() {
     }
 }
 
+/// Overwrites the only segment from this offset to the end of its file.
+fn destroy_from(member: &Member, offset: usize, filler: u8) {
+    let file = RealDisk.open(&member.files(".wal")[0], OpenMode::Write).unwrap();
+    file.write_at(&vec![filler; 4 * PAGE_BYTES - offset], offset as u64).unwrap();
+}
+
+/// A start of release 0.3.0 records the whole length of the newest segment in the extent.
+fn record_extent_as_previous_release(member: &Member) {
+    let name = format!("{:016x}-{:x}-0.extent", 1, FOUR_PAGES.segment_bytes);
+    std::fs::rename(&member.files(".extent")[0], member.logs().join(name)).unwrap();
+}
+
+#[test]
+fn a_log_that_is_destroyed_through_its_trailer_is_refused() {
+    const RECORD_BYTES: usize = 25;
+    for (index, filler) in [(1, 0), (20, 0), (33, 0), (33, 0xA5), (46, 0)] {
+        let member = Member::with_options(&entries(1, 1..=46), FOUR_PAGES);
+        // The records before this one are intact, and nothing is left of it.
+        let (path, payload_at) = member.place(1, index);
+        destroy_from(&member, payload_at - RECORD_BYTES, filler);
+        assert_refused(&member, "the end of the log is unknown");
+        assert!(raft::wal::inspect(&member.disk(), &member.logs()).is_err());
+
+        RealDisk.open(&path, OpenMode::Write).unwrap().set_len(3 * PAGE_BYTES as u64).unwrap();
+        assert_refused(&member, "the end of the log is unknown");
+        flip(&path, 100);
+        assert_refused(&member, "term and vote are lost");
+    }
+}
+
+#[test]
+fn a_damaged_trailer_alone_stops_no_log() {
+    for is_unreadable in [false, true] {
+        let member = Member::with_options(&entries(1, 1..=20), FOUR_PAGES);
+        destroy_from(&member, 3 * PAGE_BYTES, 0xA5);
+        if is_unreadable {
+            member.disk.fail([(member.files(".wal").remove(0), 3 * PAGE_BYTES)]);
+        }
+        drop(member.open().unwrap());
+        let (mut wal, recovered) = member.open().unwrap();
+        assert_eq!((lost(&recovered), recovered.entries), (None, entries(1, 1..=20)));
+
+        // Later entries have a trailer again.
+        wal.append(None, &entries(1, 21..=22)).unwrap();
+        wal.mark_synced().unwrap();
+        let (path, at) = member.place(1, 21);
+        RealDisk.open(&path, OpenMode::Write).unwrap().write_at(&[0; PAGE_BYTES], at as u64).unwrap();
+        assert_eq!(lost(&member.open().unwrap().1), Some(LogId::new(1, 22)));
+    }
+}
+
+#[test]
+fn a_segment_of_the_previous_release_needs_a_trailer_only_after_its_first_start() {
+    let member = Member::with_options(&entries(1, 1..=46), FOUR_PAGES);
+    record_extent_as_previous_release(&member);
+    destroy_from(&member, member.place(1, 46).1, 0);
+    assert_eq!(member.open().unwrap().1.entries, entries(1, 1..=45));
+    destroy_from(&member, member.place(1, 40).1, 0);
+    assert_refused(&member, "the end of the log is unknown");
+}
+
 #[test]
 fn an_outdated_trailer_takes_no_later_vote_or_entry() {
     let member = Member::with_options(&entries(1, 1..=46), FOUR_PAGES);
@@ -104,6 +165,7 @@ fn an_outdated_trailer_takes_no_later_vote_or_entry() {
     let trailer = std::fs::read(&path).unwrap().split_off(3 * PAGE_BYTES);
     let file = RealDisk.open(&path, OpenMode::Write).unwrap();
     // Release 0.3.0 sees no trailer. It cuts off the destroyed page, and goes on.
+    record_extent_as_previous_release(&member);
     file.write_at(&[0; 2 * PAGE_BYTES], 2 * PAGE_BYTES as u64).unwrap();
     let (mut wal, recovered) = member.open().unwrap();
     let next = recovered.entries.len() as u64 + 1;

@@ -275,9 +275,7 @@ async fn a_member_of_three_does_not_vote_with_a_log_that_ends_before_its_positio
     let refused = Node::<Words>::start(cluster.options(1)).await.err().expect("it starts").to_string();
     assert!(refused.contains("but the file `applied` shows"), "{refused}");
 
-    // Now its last write may have been damaged and cut off.
     std::fs::remove_file(dir.join("logs/CLOSED")).unwrap();
-    let node = Node::<Words>::start(cluster.options(1)).await.unwrap();
-    let status = node.raft().status().await.unwrap();
-    assert!(status.core.damaged > Some(status.core.last), "{status:?}");
+    let refused = Node::<Words>::start(cluster.options(1)).await.err().expect("it starts").to_string();
+    assert!(refused.contains("but the file `applied` shows"), "{refused}");
 }

@@ -113,7 +113,7 @@ pub(super) fn forget_identity(disk: &SharedDisk, options: &NodeOptions) {
 ///
 /// Later steps remove what earlier ones look at, so the order matters:
 ///
-/// 1. Refuse a store of another cluster and an older copy of the log. Opening the log removes the proof that it is intact.
+/// 1. Refuse a store of another cluster and an older copy of the log. Nothing has changed the log yet.
 /// 2. Open the log, and compare it with its witnesses. Restarting it after the state hides the difference.
 /// 3. Restart the log after the state, then take back the intact entries that follow.
 /// 4. Record what is still missing as lost, and read the log again if it has changed.
@@ -145,12 +145,18 @@ pub(super) fn open_storage<S: StateMachine>(
             })
     };
     formats::finish_upgrade(disk, &options.data_dir)?;
-    outdated::refuse_older_copy(&**disk, &options.data_dir, wal_identity, applied.last)?;
+    let witnessed = outdated::refuse_older_copy(&**disk, &options.data_dir, wal_identity, applied.last)?;
     let open_log = |stored, may_lose: bool| {
         let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored };
-        Wal::open_if(Arc::clone(disk), &logs, wal_identity, options.wal, retain, |lost, newest| {
-            may_lose && may_cut(lost, newest)
-        })
+        Wal::open_witnessed(
+            Arc::clone(disk),
+            &logs,
+            wal_identity,
+            options.wal,
+            retain,
+            witnessed,
+            |lost, newest| may_lose && may_cut(lost, newest),
+        )
     };
     let stored = applied.last.index;
     let (wal, mut recovered) = open_any_log(disk, options, wal_identity, stored, &dir, &open_log)?;

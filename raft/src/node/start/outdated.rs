@@ -1,9 +1,11 @@
 //! What a start does with an [outdated log](crate::outdated_log).
 //!
-//! If the log is proven to be intact, it is an older copy. Its true end and its last vote are unknown, so no member starts with it.
+//! A log that does not know of an entry that was applied is an older copy. Its true end and its last vote are unknown, so no member starts
+//! with it.
 //!
-//! Otherwise it may only have lost its last write. The only voter does not start, because nobody can send it the missing entries. Any
-//! other member goes on as after damage.
+//! Two cases prove less: the entry is in the outline and may be from a received snapshot that is lost, or the segments are too small for
+//! a trailer. The only voter does not start then either, because nobody can send it the missing entries. Any other member goes on as
+//! after damage.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,11 +13,12 @@ use std::path::{Path, PathBuf};
 use super::error::StartError;
 use crate::core::{Entry, HardState, LogId};
 use crate::disk::Disk;
+use crate::history;
 use crate::identity::Identity;
 use crate::machine::position::PositionFile;
 use crate::outdated_log::{LogEnd, OutdatedLog, Witness, Witnesses};
 use crate::snapshot::SnapshotDir;
-use crate::wal::{Recovered, Wal, WalError, WalIdentity, intact_end_before};
+use crate::wal::{Recovered, Wal, WalError, WalIdentity, end_of_older_copy};
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -39,22 +42,26 @@ struct OlderCopy {
     outdated: OutdatedLog,
 }
 
-/// Fails if the log is intact, but ends before an entry that was applied. Call this before the log is opened, which removes the proof.
+/// Fails if the log does not know of an entry that was applied. Otherwise returns the last such entry, with which the log must be opened.
 ///
-/// Snapshots and the outline prove nothing here: a received snapshot is in both before the log restarts after it.
+/// Snapshots, and marks of the outline other than samples, prove nothing here: a received snapshot is in both before the log restarts
+/// after it.
 pub(super) fn refuse_older_copy(
     disk: &dyn Disk,
     dir: &Path,
     identity: WalIdentity,
     store: LogId,
-) -> Result<(), StartError> {
-    let (reached, witness) = if store == LogId::ZERO {
+) -> Result<LogId, StartError> {
+    let state = if store == LogId::ZERO {
         (PositionFile::read(disk, dir).unwrap_or_default(), Witness::Position)
     } else {
         (store, Witness::Store)
     };
+    let sample = (history::last_sample(disk, dir, identity.incarnation), Witness::Outline);
+    let applied = state.0.max(sample.0);
     let logs = dir.join("logs");
-    let Some(end) = intact_end_before(disk, &logs, identity, reached) else { return Ok(()) };
+    let Some(end) = end_of_older_copy(disk, &logs, identity, applied) else { return Ok(applied) };
+    let (reached, witness) = if end < state.0 { state } else { sample };
     let refusal = OlderCopy { logs, outdated: OutdatedLog { end, reached, witness } };
     Err(StartError::DataDir { path: dir.to_owned(), source: io::Error::other(refusal) })
 }
