@@ -236,7 +236,7 @@ impl Rows {
             }
             None => return Ok(()),
         };
-        let Content { table, records } = &self.file;
+        let Content { table, records, .. } = &self.file;
         self.output.announce_file(out, table)?;
         match self.reused {
             Some(number) => {

@@ -11,7 +11,7 @@ use crate::command::Revision;
 use crate::store::StoreError;
 use crate::store::blocks::Blocks;
 use crate::store::row::{Position, Row, RowRef};
-use crate::store::values::{FileList, Place, Repair, Search, ValueDir, ValueFile, record};
+use crate::store::values::{FileList, Place, RESIDUE, Repair, Search, ValueDir, ValueFile, record};
 use crate::store::versions::Versions;
 
 /// The value files of a member, for status pages and metrics.
@@ -63,7 +63,7 @@ impl WantedValue {
 
     /// Takes a copy of the value, if it [is like](Row::is_like) it. Returns whether it is.
     pub(crate) fn restore(&self, value: &[u8]) -> bool {
-        let is_like = self.row.is_like(value);
+        let is_like = self.row.is_like(value) && !self.file.fingerprints.contradict(self.position(), value);
         if is_like {
             self.file.repair(self.slot, Repair::Done(record::encode(self.position(), value).into()));
         }
@@ -78,7 +78,6 @@ impl WantedValue {
 
     /// Whether the row's checksum tells the value from others. All values that end with their own CRC32C have the same one.
     pub(crate) fn has_telling_checksum(&self) -> bool {
-        const RESIDUE: u32 = 0x4867_4BC7;
         RowRef::from(&self.row).checksum() != RESIDUE.to_le_bytes()
     }
 }

@@ -217,7 +217,9 @@ impl ValueCleanup {
             let is_dead =
                 self.marks.get(&file.number).is_some_and(|dead| dead.slots.get(*slot) == Some(&true));
             if !is_dead && let Some(record) = file.record(*slot, &mut open, &mut rows)? {
-                content.push(file.table.position(*slot), &record);
+                let position = file.table.position(*slot);
+                content.push(position, &record);
+                content.fingerprints.copy(&file.fingerprints, position);
                 bytes += record.len();
             }
             (*at, *slot) = if *slot + 1 < file.table.len() { (*at, *slot + 1) } else { (*at + 1, 0) };

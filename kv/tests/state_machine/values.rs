@@ -325,6 +325,40 @@ fn a_value_of_another_cluster_is_never_returned() {
     }
 }
 
+/// A node with one file, whose value ends with its own CRC32C.
+fn with_checksummed_value(data: &[u8]) -> TestNode {
+    let mut node = raised(Kind::Memory);
+    let value = [data, &crc32c::crc32c(data).to_le_bytes()].concat();
+    node.operate(Operation::Put(kv::command::Put::new("key", value)));
+    node.checkpoint();
+    node
+}
+
+#[test]
+fn a_value_of_another_cluster_is_not_returned_if_it_ends_with_its_own_checksum() {
+    let random = |seed| {
+        let mut random = SplitMix64::new(seed);
+        Vec::from_iter((0..300).map(|_| random.next_u64() as u8))
+    };
+    for (own, other) in [(random(1), random(2)), (vec![b'a'; 300], vec![b'b'; 300])] {
+        let other_node = with_checksummed_value(&other);
+        let foreign = std::fs::read(files(&other_node).keys().next().unwrap()).unwrap();
+        for restarts in [false, true] {
+            let mut node = with_checksummed_value(&own);
+            let read = |node: &TestNode| node.range(&range(KeyRange::Key("key".into())));
+            if restarts {
+                node.crash();
+            }
+            assert!(read(&node).unwrap().kvs[0].value.starts_with(&own));
+            let (path, file) = files(&node).pop_first().unwrap();
+            assert_eq!(file.len(), foreign.len() as u64);
+            std::fs::write(path, &foreign).unwrap();
+            let error = read(&node).unwrap_err();
+            assert!(error.to_string().contains("the value of revision 2 is damaged"), "{error}");
+        }
+    }
+}
+
 #[test]
 fn a_snapshot_is_given_up_if_a_file_is_damaged_after_it_was_linked() {
     let mut node = half_dead(Kind::Memory);

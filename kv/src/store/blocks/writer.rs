@@ -84,7 +84,7 @@ impl BlockWriter {
         // A damaged snapshot may have lost the file.
         let existing = existing.filter(|path| !matches!(self.blocks.value_dir.disk.exists(path), Ok(false)));
         let file = match existing.filter(|_| !raft::mutant!("load-copies-files")) {
-            Some(path) => self.blocks.value_dir.link(path, &content.table)?,
+            Some(path) => self.blocks.value_dir.link(path, content)?,
             None => self.blocks.value_dir.write(content)?,
         };
         self.add_files(vec![file]);

@@ -2,7 +2,8 @@
 //!
 //! A record's own checksum does not show whose value it has. A file of another cluster may have intact records with the same positions
 //! and lengths. So a record is *confirmed* before it is first used: its value has the checksum in its row, or the whole file has the
-//! one in its table. Later reads only compare the record's checksum with the confirmed one, and need no row.
+//! one in its table. Later reads only compare the record's checksum with the confirmed one, and need no row. A value with a
+//! [fingerprint](Fingerprints) is compared with that at each read.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use raft::disk::{File, OpenMode};
 
 use super::record::{self, HOLE};
-use super::{DamagedValue, Outlook, Repair, Search, Table, ValueDir};
+use super::{DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
 use crate::store::StoreError;
 use crate::store::row::{Position, RowRef};
 
@@ -33,6 +34,7 @@ pub(crate) struct ValueFile {
     dir: Arc<ValueDir>,
     pub(crate) number: u64,
     pub(crate) table: Table,
+    pub(crate) fingerprints: Fingerprints,
     /// The slots with a [`HOLE`], in order.
     holes: Vec<usize>,
     /// The slots for which the file must be rewritten.
@@ -52,10 +54,10 @@ enum Verdict {
 }
 
 impl ValueFile {
-    pub(super) fn new(dir: Arc<ValueDir>, number: u64, table: Table) -> Self {
+    pub(super) fn new(dir: Arc<ValueDir>, number: u64, table: Table, fingerprints: Fingerprints) -> Self {
         let holes = table.holes();
         let confirmed = (0..table.len()).map(|_| AtomicU32::new(0)).collect();
-        Self { dir, number, table, holes, damage: Mutex::default(), confirmed }
+        Self { dir, number, table, fingerprints, holes, damage: Mutex::default(), confirmed }
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -136,7 +138,7 @@ impl ValueFile {
 
     fn judge(&self, slot: usize, record: &Bytes, rows: &mut dyn Rows) -> Result<Verdict, StoreError> {
         let position = self.table.position(slot);
-        if !record::is_intact(position, record) {
+        if !record::is_intact(position, record) || self.fingerprints.contradict_record(position, record) {
             return Ok(Verdict::Invalid);
         }
         if self.confirmed(slot) == Some(record::stored_checksum(record))

@@ -13,6 +13,7 @@
 
 mod damage;
 mod file;
+mod fingerprints;
 mod list;
 pub(crate) mod record;
 mod remains;
@@ -31,6 +32,7 @@ use raft::disk::{OpenMode, SharedDisk};
 
 pub(crate) use damage::{DamagedValue, Outlook, Repair, Search};
 pub(crate) use file::{OpenFile, Rows, ValueFile};
+pub(crate) use fingerprints::{Fingerprints, RESIDUE};
 pub(crate) use list::FileList;
 pub(crate) use remains::{Place, Remains};
 pub(crate) use table::{Content, Table};
@@ -223,9 +225,19 @@ impl ValueDir {
 
     /// The file that a store has under this number, or a new one.
     pub(crate) fn file(self: &Arc<Self>, number: Option<u64>, table: Table) -> Arc<ValueFile> {
+        let fingerprints = number.map(|number| self.table_copies.read_fingerprints(number, &table));
+        self.register(number, table, fingerprints.unwrap_or_default())
+    }
+
+    fn register(
+        self: &Arc<Self>,
+        number: Option<u64>,
+        table: Table,
+        fingerprints: Fingerprints,
+    ) -> Arc<ValueFile> {
         let mut known = self.lock();
         let number = number.unwrap_or(known.last + 1);
-        let file = Arc::new(ValueFile::new(self.clone(), number, table));
+        let file = Arc::new(ValueFile::new(self.clone(), number, table, fingerprints));
         if known.last == 0 {
             self.raise_alarm();
         }
@@ -238,27 +250,32 @@ impl ValueDir {
     pub(crate) fn detached(self: &Arc<Self>, position: Position) -> Arc<ValueFile> {
         let mut content = Content::default();
         content.push(position, record::HOLE);
-        Arc::new(ValueFile::new(self.clone(), 0, content.table))
+        Arc::new(ValueFile::new(self.clone(), 0, content.table, content.fingerprints))
     }
 
     /// Writes a new file, durably.
     pub(crate) fn write(self: &Arc<Self>, content: &Content) -> Result<Arc<ValueFile>, StoreError> {
-        let file = self.add(&content.table, |path| self.write_records(path, &content.records))?;
+        let file = self.add(content, |path| self.write_records(path, &content.records))?;
         file.confirm_all(&content.records);
         Ok(file)
     }
 
     /// Links a durable file of a snapshot as a new file, durably.
-    pub(crate) fn link(self: &Arc<Self>, source: &Path, table: &Table) -> Result<Arc<ValueFile>, StoreError> {
-        self.add(table, |path| self.disk.link(source, path))
+    pub(crate) fn link(
+        self: &Arc<Self>,
+        source: &Path,
+        content: &Content,
+    ) -> Result<Arc<ValueFile>, StoreError> {
+        self.add(content, |path| self.disk.link(source, path))
     }
 
     fn add(
         self: &Arc<Self>,
-        table: &Table,
+        content: &Content,
         create: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<Arc<ValueFile>, StoreError> {
-        let file = self.file(None, table.clone());
+        let table = &content.table;
+        let file = self.register(None, table.clone(), Fingerprints::of(content));
         let path = file.path();
         let add = || {
             if !self.lock().exists {
@@ -269,6 +286,7 @@ impl ValueDir {
             }
             create(&path)?;
             self.table_copies.write(file.number, table)?;
+            self.table_copies.write_fingerprints(file.number, table, &file.fingerprints)?;
             self.table_copies.sync()?;
             self.disk.sync_dir(&self.path)
         };
@@ -293,6 +311,9 @@ impl ValueDir {
         let mut orphans = copies.numbers();
         orphans.retain(|number| !self.lock().files.contains_key(number));
         orphans.into_iter().try_for_each(|number| copies.remove(number))?;
+        let mut orphans = copies.numbers_with_fingerprints();
+        orphans.retain(|number| !self.lock().files.contains_key(number));
+        orphans.into_iter().try_for_each(|number| copies.remove_fingerprints(number))?;
         let mut lacking = files.iter().filter(|file| copies.read(file.number).as_ref() != Some(&file.table));
         lacking.try_for_each(|file| copies.write(file.number, &file.table))?;
         copies.sync()
@@ -300,7 +321,7 @@ impl ValueDir {
 
     /// Reads a whole file, if it is intact and has this table.
     pub(crate) fn read_whole(&self, number: u64, table: Table) -> Option<Content> {
-        let mut content = Content { records: vec![0; table.bytes() as usize], table };
+        let mut content = Content { records: vec![0; table.bytes() as usize], table, ..Content::default() };
         let file = self.disk.open(&self.path_of(number), OpenMode::Read).ok()?;
         let read = file.read_at(&mut content.records, 0).ok()?;
         (read == content.records.len() && content.is_intact()).then_some(content)
@@ -352,6 +373,7 @@ impl ValueDir {
         match self
             .table_copies
             .remove(number)
+            .and_then(|()| self.table_copies.remove_fingerprints(number))
             .and_then(|()| remove::large_file(&*self.disk, &path, Replacement::Store))
         {
             Err(error) => Err(StoreError::io(format!("remove {}", path.display()), error)),

@@ -63,6 +63,11 @@ pub(crate) fn stored_checksum(record: &[u8]) -> u32 {
     record.first_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
+/// A record without its checksum.
+pub(crate) fn payload(record: &[u8]) -> &[u8] {
+    record.get(CRC_BYTES..).unwrap_or_default()
+}
+
 /// The value in an intact record. `None` if it does not have this length.
 pub(crate) fn decode(record: Bytes, value_bytes: u32) -> Option<Bytes> {
     let (payload, value_bytes) = (record.get(CRC_BYTES..)?, value_bytes as usize);

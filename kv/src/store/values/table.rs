@@ -9,7 +9,7 @@ use std::ops::{Range, RangeBounds};
 
 use bytes::Bytes;
 
-use super::record;
+use super::{Fingerprints, record};
 use crate::store::row::Position;
 use crate::store::{StoreError, varint};
 use crate::version::written_later;
@@ -127,6 +127,8 @@ impl Table {
 pub(crate) struct Content {
     pub(crate) table: Table,
     pub(crate) records: Vec<u8>,
+    /// Those that are known. Only for compressed values are they needed here.
+    pub(crate) fingerprints: Fingerprints,
 }
 
 impl Content {

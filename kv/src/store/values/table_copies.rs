@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
-use super::Table;
+use super::{Fingerprints, Table};
 
 /// The folder of the copies, in the store directory.
 const FOLDER: &str = "tables";
+const FINGERPRINTS_SUFFIX: &str = ".fingerprints";
 
 pub(crate) struct TableCopies {
     disk: SharedDisk,
@@ -37,20 +38,71 @@ impl TableCopies {
 
     /// The numbers of the value files that have a copy, in order.
     pub(crate) fn numbers(&self) -> Vec<u64> {
+        self.numbers_with(".table")
+    }
+
+    /// The numbers of the value files that have fingerprints, in order.
+    pub(super) fn numbers_with_fingerprints(&self) -> Vec<u64> {
+        self.numbers_with(FINGERPRINTS_SUFFIX)
+    }
+
+    fn numbers_with(&self, suffix: &str) -> Vec<u64> {
         let names = self.disk.list(&self.path).unwrap_or_default();
         let mut numbers: Vec<u64> =
-            names.iter().filter_map(|name| name.strip_suffix(".table")?.parse().ok()).collect();
+            names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
         numbers.sort_unstable();
         numbers
     }
 
     /// The table of a value file, if its copy is intact.
     pub(crate) fn read(&self, number: u64) -> Option<Table> {
-        let file = self.disk.open(&self.path_of(number), OpenMode::Read).ok()?;
-        let mut bytes = vec![0; usize::try_from(file.len().ok()?).ok()?];
-        file.read_at(&mut bytes, 0).ok()?;
+        let bytes = self.read_file(&self.path_of(number)).ok()?;
         let (table, crc) = bytes.split_last_chunk()?;
         (crc32c::crc32c(table).to_le_bytes() == *crc).then(|| Table::decode(table).ok())?
+    }
+
+    fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.disk.open(path, OpenMode::Read)?;
+        let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+        file.read_at(&mut bytes, 0)?;
+        Ok(bytes)
+    }
+
+    fn fingerprints_path(&self, number: u64) -> PathBuf {
+        self.path.join(format!("{number}{FINGERPRINTS_SUFFIX}"))
+    }
+
+    /// The fingerprints of a value file. If they are damaged, its values are still verified by their other checksums.
+    pub(super) fn read_fingerprints(&self, number: u64, table: &Table) -> Fingerprints {
+        let path = self.fingerprints_path(number);
+        let found = match self.read_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Fingerprints::default(),
+            bytes => bytes.ok().and_then(|bytes| Fingerprints::decode(&bytes, table)),
+        };
+        if found.is_none() {
+            tracing::error!(file = %path.display(), "the fingerprints of a value file are damaged; check the disk");
+        }
+        found.unwrap_or_default()
+    }
+
+    /// Writes the fingerprints of a value file, if it has any. They are durable after [`sync`](Self::sync).
+    pub(super) fn write_fingerprints(
+        &self,
+        number: u64,
+        table: &Table,
+        fingerprints: &Fingerprints,
+    ) -> io::Result<()> {
+        if fingerprints.is_empty() {
+            return Ok(());
+        }
+        self.remove_fingerprints(number)?;
+        let file = self.disk.open(&self.fingerprints_path(number), OpenMode::CreateNew)?;
+        file.write_at(&fingerprints.encode(table), 0)?;
+        file.sync_data()
+    }
+
+    pub(super) fn remove_fingerprints(&self, number: u64) -> io::Result<()> {
+        remove::file(&*self.disk, &self.fingerprints_path(number), Replacement::NoData)
     }
 
     /// Not durable until the store directory is synced.

@@ -45,6 +45,9 @@ impl ValueWriter {
                 None => record::encode(position, row.value),
             };
             content.push(position, &record);
+            if record::payload(&record).len() < row.value.len() {
+                content.fingerprints.add(position, row.value);
+            }
         }
         true
     }
