@@ -19,8 +19,8 @@ use crate::random::Random;
 const BYTES_MAX: u64 = 512;
 /// The first sector of the newest segment is never damaged. It can hold the only copy of the node's vote, and without
 /// that the node never starts again.
-const HEADER_BYTES: u64 = 512;
-const PAGE_BYTES: u64 = 4096;
+pub(super) const HEADER_BYTES: u64 = 512;
+pub(super) const PAGE_BYTES: u64 = 4096;
 
 /// What a fault has written to a file.
 #[derive(Clone)]

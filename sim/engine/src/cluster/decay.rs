@@ -10,7 +10,7 @@ use raft::core::NodeId;
 use raft::disk::SharedDisk;
 
 use super::damage::{self, Mark, Region, files_in};
-use super::{Cluster, Machine, data_dir};
+use super::{Cluster, Machine, data_dir, witnesses};
 use crate::check::conservation::UsableFiles;
 use crate::env::disk::SECTOR_BYTES;
 use crate::env::disk::SimDisk;
@@ -77,12 +77,22 @@ impl Cluster {
         let is_open = part == Part::Log
             && self.machine(node).is_up()
             && segments().last().is_some_and(|last| last.path == region.path);
-        if harm == Harm::ClearEnd && (part != Part::Log || self.machine(node).is_up()) {
+        let needs_stop = matches!(harm, Harm::ClearEnd | Harm::DestroyEnd);
+        if needs_stop && (part != Part::Log || self.machine(node).is_up()) {
             return;
         }
         let harm =
             if is_open && matches!(harm, Harm::Truncate | Harm::Remove) { Harm::Overwrite } else { harm };
-        let Some(damaged) = do_harm(&disk, region, harm, is_open, random) else { return };
+        if self.would_hide_damage(node, part, harm) {
+            return;
+        }
+        let damaged = match harm {
+            Harm::Copy => return self.copy_log(node),
+            Harm::Extent => return self.note_damage(node, self.lose_extent(node, random)),
+            Harm::PutBack => self.put_log_back(node),
+            _ => do_harm(&disk, region, harm, is_open, random),
+        };
+        let Some(damaged) = damaged else { return };
         self.machine(node).hit(part);
         if part == Part::Store {
             damage::lose_copy_of_current(&disk, &data_dir(node));
@@ -132,5 +142,9 @@ fn do_harm(
         Harm::Swap => damage::swap_value(disk, region).map(|mark| format!("another value in {mark}")),
         Harm::ClearEnd => damage::clear_log_end(disk, path.parent()?, random)
             .map(|mark| format!("the end of the log in {mark}")),
+        Harm::DestroyEnd => witnesses::destroy_end(disk, path.parent()?, random)
+            .map(|mark| format!("the end of the log and its trailer in {mark}")),
+        Harm::Trailer => witnesses::damage_trailer(disk, path.parent()?, random),
+        Harm::Extent | Harm::Copy | Harm::PutBack => None,
     }
 }

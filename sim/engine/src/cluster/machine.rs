@@ -17,6 +17,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::damage::{self, Mark};
 use super::journal::{JournalDisk, JournalWorker};
+use super::witnesses::LogWitnesses;
 use super::{Ended, Signal, Unsynced, Watch, host, options, probes, start_seed};
 use crate::app::{App, DurableStore, Start};
 use crate::check::invariants::durability;
@@ -28,6 +29,7 @@ use crate::env::fault_log::{Condition, FaultLog};
 use crate::explain::trace::{Event, Source};
 use crate::plan::{DamagedFile, JobWorker, Part};
 use crate::random::Random;
+use crate::report::Failure;
 
 /// The minimum downtime after a disk error stopped a node, because an operator needs time to restart it.
 const DISK_DOWN_NS_MIN: u64 = 50_000_000;
@@ -58,6 +60,7 @@ pub struct Machine {
     has_damage: bool,
     /// What a harsh run has damaged so far, and how often.
     hits: BTreeMap<Part, u64>,
+    pub(super) witnesses: LogWitnesses,
     /// The time that each sync takes in addition.
     sync_ns: Arc<AtomicU64>,
     /// Why its last process stopped by itself or did not start.
@@ -117,6 +120,7 @@ pub(super) struct Boot {
     asked: Arc<Notify>,
     stored: Arc<Mutex<Index>>,
     journal: JournalWorker,
+    has_older_log: bool,
 }
 
 impl Machine {
@@ -140,6 +144,7 @@ impl Machine {
             marks: Vec::new(),
             has_damage: false,
             hits: BTreeMap::new(),
+            witnesses: LogWitnesses::default(),
             sync_ns: Arc::default(),
             last_stop: None,
             held_until_ns: Arc::default(),
@@ -165,6 +170,7 @@ impl Machine {
         self.durable_store = app.durable_store(context, self.node);
         self.state = MachineState::Wiped;
         self.journal.wipe();
+        self.witnesses = LogWitnesses::default();
         *self.stored.lock() = Index::ZERO;
     }
 
@@ -177,6 +183,11 @@ impl Machine {
         self.state == MachineState::Wiped
             || holds(&self.disk, *self.stored.lock())
             || self.before_damage.iter().any(|(disk, stored)| holds(disk, *stored))
+    }
+
+    /// An entry that is in its store.
+    pub(super) fn stored(&self) -> Index {
+        *self.stored.lock()
     }
 
     /// The log that the next process will find, if there is one.
@@ -453,6 +464,7 @@ impl Machine {
             asked: Arc::default(),
             stored: Arc::clone(&self.stored),
             journal: JournalWorker(self.journal.clone(), self.disk.clone()),
+            has_older_log: self.witnesses.is_older_copy,
         };
         let asked = Arc::clone(&boot.asked);
         handle.spawn(boot.run());
@@ -556,7 +568,8 @@ impl Machine {
 impl Boot {
     /// Runs the process.
     async fn run(self) {
-        let Self { app, number: start, start: parts, watch, signals, asked, stored, journal } = self;
+        let Self { app, number: start, start: parts, watch, signals, asked, stored, journal, has_older_log } =
+            self;
         let (context, node) = (parts.context.clone(), parts.node);
         let stopped = |ended| {
             // At the end of the run, nothing receives signals any more.
@@ -566,6 +579,10 @@ impl Boot {
             Ok(running) => running,
             Err(error) => return stopped(Ended::DidNotStart(error)),
         };
+        if has_older_log {
+            let text = format!("n{node} has started with a log that is older than its store");
+            context.invariants.fail(Failure::new("no node starts with an older log", text));
+        }
         let view = running.view();
         let applied = view.applied().index;
         *stored.lock() = view.stored_at_start();

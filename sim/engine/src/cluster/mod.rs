@@ -16,6 +16,7 @@ pub(crate) mod probes;
 mod reads;
 pub mod releases;
 mod triggers;
+mod witnesses;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -220,7 +221,10 @@ impl Cluster {
         if machine.was_hit(Part::Log) {
             context.invariants.rules().match_index.lost_entries(id);
         }
-        if let Some(log) = machine.log() {
+        // An older copy lacks what the node has promised. Its rule is that the node does not start.
+        if !machine.witnesses.is_older_copy
+            && let Some(log) = machine.log()
+        {
             context.invariants.check(|rules| rules.committed_log.compare(id, &log.entries));
             context.invariants.restarted(id, &log.into(), machine.has_damage());
         }
@@ -249,6 +253,10 @@ impl Cluster {
     /// Damages a file on the disk of a stopped node.
     pub fn damage(&self, node: u8, file: DamagedFile) {
         let context = &self.shared.context;
+        if self.machine(node).witnesses.is_older_copy {
+            // Its store is the only witness of that.
+            return;
+        }
         let damaged = self.machine(node).damage(file, context.seed);
         let id = NodeId(u64::from(node));
         if damaged.is_some() && file == DamagedFile::Store && context.scenario.harsh {

@@ -159,6 +159,21 @@ pub enum Harm {
     /// Only for the [`Part::Log`] of a node that is down: up to a page of synced writes is cleared, and everything after them.
     #[value(skip)]
     ClearEnd,
+    /// The same, but through the trailer to the end of the file, and also from the last write on.
+    #[value(skip)]
+    DestroyEnd,
+    /// Only for a [`Part::Log`]: the trailer of the newest segment is overwritten or unreadable.
+    #[value(skip)]
+    Trailer,
+    /// Only for a [`Part::Log`] without other damage: its extent is removed, or replaced by an older one.
+    #[value(skip)]
+    Extent,
+    /// Only for the [`Part::Log`] of a running node: it is copied for [`Harm::PutBack`], and stays as it is.
+    #[value(skip)]
+    Copy,
+    /// Only for the [`Part::Log`] of a node that is down: that copy replaces it, if the store has a later entry.
+    #[value(skip)]
+    PutBack,
 }
 
 /// What [`Fault::AtStep`] does to the node.

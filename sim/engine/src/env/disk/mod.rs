@@ -278,6 +278,15 @@ impl SimDisk {
         self.state.lock().tree.lose_name(path)
     }
 
+    /// Silently creates a file, durably, as an operator does who puts a copy back. The other names in its folder become durable too.
+    pub fn put_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let file = state.tree.create_file(path, 0)?;
+        file.lock().write(content, 0, 0);
+        file.lock().sync();
+        state.tree.sync_dir(path.parent().unwrap_or(path))
+    }
+
     /// The size of all files and of the store together. A file with several names counts once.
     pub fn used_bytes(&self) -> u64 {
         self.state.lock().used_bytes()

@@ -55,19 +55,44 @@ impl Draw<'_> {
         for _ in 0..*self.random.pick(&[0, 0, 0, 2]) {
             let at_ns = self.random.below(chaos_ns);
             let node = self.random.between(1, self.scenario.nodes.into()) as u8;
-            let crash = Fault::Crash {
-                node: Target::Node(node),
-                down_ns: self.downtime() + MILLISECOND,
-                silent: false,
-                keeps_unsynced: false,
-                again_after_calls: 0,
-            };
-            self.add(at_ns, crash);
-            self.add(
-                at_ns + MILLISECOND,
-                Fault::Decay { nodes: [node].into(), part: Part::Log, harm: Harm::ClearEnd },
-            );
+            self.stop_and_harm_log(at_ns, node, Harm::ClearEnd);
         }
+        for _ in 0..*self.random.pick(&[0, 0, 1, 3]) {
+            let at_ns = self.random.below(chaos_ns);
+            let node = self.random.between(1, self.scenario.nodes.into()) as u8;
+            match *self.random.pick(&[Harm::DestroyEnd, Harm::Trailer, Harm::Extent, Harm::PutBack]) {
+                Harm::PutBack => self.put_back_log(at_ns, node),
+                harm if harm != Harm::DestroyEnd && self.random.chance(300) => {
+                    self.harm_log(at_ns, node, harm)
+                }
+                harm => self.stop_and_harm_log(at_ns, node, harm),
+            }
+        }
+    }
+
+    fn harm_log(&mut self, at_ns: u64, node: u8, harm: Harm) {
+        self.add(at_ns, Fault::Decay { nodes: [node].into(), part: Part::Log, harm });
+    }
+
+    fn stop(&mut self, at_ns: u64, node: u8, down_ns: u64) {
+        let node = Target::Node(node);
+        self.add(
+            at_ns,
+            Fault::Crash { node, down_ns, silent: false, keeps_unsynced: false, again_after_calls: 0 },
+        );
+    }
+
+    fn stop_and_harm_log(&mut self, at_ns: u64, node: u8, harm: Harm) {
+        let down_ns = self.downtime() + MILLISECOND;
+        self.stop(at_ns, node, down_ns);
+        self.harm_log(at_ns + MILLISECOND, node, harm);
+    }
+
+    /// The simulator learns at a start how far a store has come, so the node restarts once in between.
+    fn put_back_log(&mut self, at_ns: u64, node: u8) {
+        self.harm_log(at_ns / 4, node, Harm::Copy);
+        self.stop(at_ns / 4 * 3, node, MILLISECOND);
+        self.stop_and_harm_log(at_ns, node, Harm::PutBack);
     }
 
     /// At least one of the values.
