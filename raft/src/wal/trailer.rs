@@ -8,7 +8,7 @@
 //! [extent](super::extent) is gone too, as after an interrupted copy.
 //!
 //! ```text
-//! trailer     format 4 | sealed 1 | synced 8 | last term 8, index 8 | log state 38 | crc 4
+//! trailer     twice: format 4 | sealed 1 | synced 8 | last term 8, index 8 | log state 38 | crc 4
 //! terminator  crc of its offset 4 | magic 8
 //! ```
 //!
@@ -16,7 +16,8 @@
 //!
 //! # An invalid trailer
 //! After the first sync of a segment, and before anything in it is acknowledged, the extent records that it has a trailer. A trailer lies
-//! within one sector, so no crash tears it. From then on an invalid one is damage, which may have taken the last records too.
+//! within one sector, so no crash tears it, and a write that fails halfway spoils only one of its two copies. So from then on an invalid
+//! trailer is damage, which may have taken the last records too.
 //!
 //! Zeros after the last valid record prove nothing, because destroyed records look the same. So each write of records ends with a
 //! *terminator*, which the next write overwrites. If the valid records end at a terminator, only the trailer is damaged. Otherwise the
@@ -35,7 +36,8 @@ use super::format::{LogState, RECORD_BYTES, Reader, Salt, find_markers, put_log_
 
 const FORMAT: u32 = 1;
 const BODY_BYTES: usize = 67;
-const TRAILER_BYTES: u64 = BODY_BYTES as u64 + 4;
+const COPY_BYTES: usize = BODY_BYTES + 4;
+const TRAILER_BYTES: u64 = 2 * COPY_BYTES as u64;
 const PAGE_BYTES: u64 = 4096;
 /// It stands where a record has its length and kind, and is no valid value for either.
 const TERMINATOR_MAGIC: &[u8; 8] = b"raftkvEN";
@@ -95,7 +97,7 @@ impl Trailer {
     }
 
     pub(super) fn encode(self, salt: Salt) -> Vec<u8> {
-        let mut out = Vec::with_capacity(BODY_BYTES + 4);
+        let mut out = Vec::with_capacity(2 * COPY_BYTES);
         out.extend_from_slice(&FORMAT.to_le_bytes());
         out.push(self.is_sealed.into());
         out.extend_from_slice(&self.synced.to_le_bytes());
@@ -103,6 +105,7 @@ impl Trailer {
         put_log_state(&mut out, self.log_state);
         let crc = crc32c_append(salt.chain(), &out);
         out.extend_from_slice(&crc.to_le_bytes());
+        out.extend_from_within(..);
         out
     }
 
@@ -114,12 +117,17 @@ impl Trailer {
 
     /// The trailer in the file of a segment, if it is readable and valid.
     pub(super) fn read(file: &dyn File, salt: Salt) -> Option<Self> {
-        let mut bytes = [0; BODY_BYTES + 4];
+        let mut bytes = [0; 2 * COPY_BYTES];
         read_despite_damage(file, &mut bytes, Self::offset(file.len().ok()?)?).ok()?;
         Self::decode(&bytes, salt)
     }
 
     fn decode(bytes: &[u8], salt: Salt) -> Option<Self> {
+        let copies = if crate::mutant!("trailer-single-copy") { 1 } else { 2 };
+        bytes.chunks(COPY_BYTES).take(copies).find_map(|copy| Self::decode_copy(copy, salt))
+    }
+
+    fn decode_copy(bytes: &[u8], salt: Salt) -> Option<Self> {
         let (body, rest) = bytes.split_at_checked(BODY_BYTES)?;
         let mut reader = Reader(body);
         if Reader(rest).u32()? != crc32c_append(salt.chain(), body) || reader.u32()? != FORMAT {
@@ -189,7 +197,7 @@ mod tests {
             numbers(&[8, 9]),
         ]
         .concat();
-        let bytes = [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat();
+        let bytes = [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat().repeat(2);
         assert_eq!(trailer.encode(salt), bytes);
 
         let mut segment = [vec![0; 4096], bytes].concat();
@@ -199,8 +207,8 @@ mod tests {
 
         let crc = crc32c::crc32c(&600_u64.to_le_bytes()).to_le_bytes();
         assert_eq!(terminator(salt, 600, 4096).unwrap()[..], [&crc[..], b"raftkvEN"].concat());
-        assert_eq!(Trailer::extent_bytes(4096), 4167);
-        assert_eq!(Trailer::required_at(4167, 9_000), Some(4096));
-        assert_eq!(Trailer::required_at(4167, 4167), None);
+        assert_eq!(Trailer::extent_bytes(4096), 4238);
+        assert_eq!(Trailer::required_at(4238, 9_000), Some(4096));
+        assert_eq!(Trailer::required_at(4238, 4238), None);
     }
 }

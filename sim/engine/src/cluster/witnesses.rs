@@ -18,7 +18,7 @@ use crate::plan::{Harm, Part};
 use crate::random::Random;
 
 /// The part of the last page that a trailer uses.
-const TRAILER_BYTES: u64 = 71;
+const TRAILER_BYTES: u64 = 142;
 
 /// What has happened to the witnesses of one machine's log.
 #[derive(Default)]
@@ -155,6 +155,10 @@ pub(super) fn damage_trailer(disk: &SimDisk, logs: &Path, random: &mut Random) -
         disk.make_unreadable(&segment.path, at, false).ok()?;
         return Some(format!("the trailer of {} cannot be read", segment.path.display()));
     }
-    let mark = damage::damage_region(disk, &Region::new(segment.path, at..at + TRAILER_BYTES), random)?;
+    let mark = if random.chance(500) {
+        Mark::write(disk, &segment.path, at, vec![*random.pick(&[0, 0xA5]); PAGE_BYTES as usize])?
+    } else {
+        damage::damage_region(disk, &Region::new(segment.path, at..at + TRAILER_BYTES), random)?
+    };
     Some(format!("the trailer in {mark}"))
 }
