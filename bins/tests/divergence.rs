@@ -10,7 +10,7 @@ use kv::command::{Command, CommandBody, KeyRange, Operation, Put, Range};
 use kv::state_machine::{KvOptions, KvStateMachine};
 use kv::store::{SledOptions, StoreKind};
 use raft::core::{Entry, Index, Payload};
-use raft::disk::{RealDisk, SharedDisk};
+use raft::disk::{OpenMode, RealDisk, SharedDisk};
 use raft::state_machine::StateMachine;
 use raft::wal::{self, Wal, WalOptions};
 
@@ -43,7 +43,7 @@ fn cluster_with_data() -> Cluster {
     cluster
 }
 
-/// Applies an entry that no other node has to the store of the stopped node `id`. Returns the entry's index.
+/// Applies an entry that is not in the log to the store of the stopped node `id`. Returns the entry's index.
 fn corrupt_state(cluster: &Cluster, id: usize) -> Index {
     let dir = cluster.data_dir(id).join("store");
     let store = StoreKind::Sled(SledOptions::new(&dir));
@@ -56,17 +56,25 @@ fn corrupt_state(cluster: &Cluster, id: usize) -> Index {
     let entry = Entry { term: last.term, index: last.index.next(), payload };
     machine.apply(std::slice::from_ref(&entry)).unwrap();
     machine.begin_checkpoint().run().unwrap();
-    // No node starts with a store that is ahead of its log.
-    let disk: SharedDisk = Arc::new(RealDisk);
-    let logs = cluster.data_dir(id).join("logs");
-    let identity = wal::inspect(&disk, &logs).unwrap().identity;
-    let (mut log, _) =
-        Wal::open(disk, &logs, identity, WalOptions { segment_bytes: 1 << 20, recycled_max: 0 }).unwrap();
-    if log.stats().last.index < entry.index {
-        log.append(None, std::slice::from_ref(&entry)).unwrap();
-    }
-    log.close().unwrap();
+    lose_as_last_write(&cluster.data_dir(id).join("logs"), &entry);
     entry.index
+}
+
+/// Makes a log that ends before `entry` look as if damage had taken that entry. No node starts with a log that never had it.
+fn lose_as_last_write(logs: &Path, entry: &Entry) {
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let identity = wal::inspect(&disk, logs).unwrap().identity;
+    let options = WalOptions { segment_bytes: 1 << 20, recycled_max: 0 };
+    let (mut log, _) = Wal::open(disk.clone(), logs, identity, options).unwrap();
+    if log.stats().last.index >= entry.index {
+        return;
+    }
+    log.append(None, std::slice::from_ref(entry)).unwrap();
+    log.sync().unwrap();
+    let newest = wal::inspect(&disk, logs).unwrap().segments.pop().unwrap();
+    let content = newest.content.unwrap();
+    let zeros = vec![0; (content.end - content.synced) as usize];
+    disk.open(&newest.path, OpenMode::Write).unwrap().write_at(&zeros, content.synced).unwrap();
 }
 
 /// The last entries of the complete snapshots in this directory. Each file is named after its last entry.
