@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use crc32c::crc32c;
 
-use super::{Content, Table, record};
+use super::record;
 use crate::store::row::Position;
 
 const FORMAT: u8 = 1;
@@ -34,22 +34,16 @@ struct Fingerprint {
 pub(crate) struct Fingerprints(BTreeMap<Position, Fingerprint>);
 
 impl Fingerprints {
-    /// Those that came with the content, and those of its uncompressed values.
-    pub(super) fn of(content: &Content) -> Self {
-        let mut all = content.fingerprints.clone();
-        for slot in 0..content.table.len() {
-            let position = content.table.position(slot);
-            let record = content.records.get(content.table.place(slot)).unwrap_or_default();
-            let payload = record::payload(record);
-            if crc32c(payload) == RESIDUE && record::is_intact(position, record) {
-                all.add(position, payload);
-            }
-        }
-        all
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Adds the fingerprint of an uncompressed value in an intact record, if it needs one.
+    pub(super) fn add_record(&mut self, position: Position, record: &[u8]) {
+        let payload = record::payload(record);
+        if crc32c(payload) == RESIDUE && record::is_intact(position, record) {
+            self.add(position, payload);
+        }
     }
 
     /// Adds the fingerprint of a value, if it needs one.
@@ -79,9 +73,10 @@ impl Fingerprints {
         record::decode(record.clone(), own.value_bytes).is_some_and(|value| self.contradict(position, &value))
     }
 
-    pub(super) fn encode(&self, table: &Table) -> Vec<u8> {
+    /// `table` is the encoded table of their value file.
+    pub(super) fn encode(&self, table: &[u8]) -> Vec<u8> {
         let mut out = vec![FORMAT];
-        out.extend(crc32c(&table.encode()).to_le_bytes());
+        out.extend(crc32c(table).to_le_bytes());
         for (position, fingerprint) in &self.0 {
             out.extend(position.revision.to_le_bytes());
             for number in [position.order, fingerprint.value_bytes, fingerprint.crc] {
@@ -93,13 +88,13 @@ impl Fingerprints {
     }
 
     /// `None` if they are damaged. Those of another table count as empty.
-    pub(super) fn decode(bytes: &[u8], table: &Table) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8], table: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_last_chunk()?;
         if crc32c(body).to_le_bytes() != *crc {
             return None;
         }
         let (table_crc, mut rest) = body.strip_prefix(&[FORMAT])?.split_first_chunk()?;
-        if crc32c(&table.encode()).to_le_bytes() != *table_crc {
+        if crc32c(table).to_le_bytes() != *table_crc {
             return Some(Self::default());
         }
         let mut all = BTreeMap::new();
@@ -128,20 +123,19 @@ mod tests {
     fn the_format_does_not_change() {
         let position = Position { revision: 7, order: 1 };
         let value = [&b"abc"[..], &crc32c(b"abc").to_le_bytes()].concat();
-        let mut content = Content::default();
-        content.push(position, &record::encode(position, &value));
-        let fingerprints = Fingerprints::of(&content);
+        let mut fingerprints = Fingerprints::default();
+        fingerprints.add(position, &value);
         let body = [
             &[1][..],
-            &crc32c(&content.table.encode()).to_le_bytes(),
+            &crc32c(b"table").to_le_bytes(),
             &[7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 7, 0, 0, 0],
             &crc32fast::hash(&value).to_le_bytes(),
         ]
         .concat();
         let bytes = [&body[..], &crc32c(&body).to_le_bytes()].concat();
-        assert_eq!(fingerprints.encode(&content.table), bytes);
-        assert_eq!(Fingerprints::decode(&bytes, &content.table), Some(fingerprints));
-        assert_eq!(Fingerprints::decode(&bytes, &Table::default()), Some(Fingerprints::default()));
-        assert_eq!(Fingerprints::decode(&bytes[1..], &content.table), None);
+        assert_eq!(fingerprints.encode(b"table"), bytes);
+        assert_eq!(Fingerprints::decode(&bytes, b"table"), Some(fingerprints));
+        assert_eq!(Fingerprints::decode(&bytes, b"other"), Some(Fingerprints::default()));
+        assert_eq!(Fingerprints::decode(&bytes[1..], b"table"), None);
     }
 }

@@ -275,7 +275,7 @@ impl ValueDir {
         create: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<Arc<ValueFile>, StoreError> {
         let table = &content.table;
-        let file = self.register(None, table.clone(), Fingerprints::of(content));
+        let file = self.register(None, table.clone(), content.all_fingerprints());
         let path = file.path();
         let add = || {
             if !self.lock().exists {

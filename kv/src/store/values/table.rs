@@ -145,6 +145,18 @@ impl Content {
         self.table.crc = crc32c::crc32c_append(self.table.crc, record);
     }
 
+    /// The known fingerprints, and those of the uncompressed values.
+    pub(super) fn all_fingerprints(&self) -> Fingerprints {
+        let mut all = self.fingerprints.clone();
+        for slot in 0..self.table.len() {
+            all.add_record(
+                self.table.position(slot),
+                self.records.get(self.table.place(slot)).unwrap_or_default(),
+            );
+        }
+        all
+    }
+
     pub(crate) fn is_intact(&self) -> bool {
         self.records.len() as u64 == self.table.bytes() && crc32c::crc32c(&self.records) == self.table.crc
     }

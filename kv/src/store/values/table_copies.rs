@@ -77,7 +77,7 @@ impl TableCopies {
         let path = self.fingerprints_path(number);
         let found = match self.read_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Fingerprints::default(),
-            bytes => bytes.ok().and_then(|bytes| Fingerprints::decode(&bytes, table)),
+            bytes => bytes.ok().and_then(|bytes| Fingerprints::decode(&bytes, &table.encode())),
         };
         if found.is_none() {
             tracing::error!(file = %path.display(), "the fingerprints of a value file are damaged; check the disk");
@@ -97,7 +97,7 @@ impl TableCopies {
         }
         self.remove_fingerprints(number)?;
         let file = self.disk.open(&self.fingerprints_path(number), OpenMode::CreateNew)?;
-        file.write_at(&fingerprints.encode(table), 0)?;
+        file.write_at(&fingerprints.encode(&table.encode()), 0)?;
         file.sync_data()
     }
 
