@@ -323,11 +323,11 @@ fn a_cluster_with_full_disks_recovers_when_they_are_enlarged() {
     expect_after_restart(&mut cluster, &expected);
 }
 
-/// Another program takes the last byte of the disk. The node stops with an error, starts again by giving up its
-/// ballast, and recovers when there is space.
+/// Another program takes the last byte of the disk. The node waits, can start again by giving up its ballast, and recovers when
+/// there is space.
 #[test]
-fn a_node_with_a_full_disk_stops_and_can_start_again() {
-    if !in_a_namespace("a_node_with_a_full_disk_stops_and_can_start_again") {
+fn a_node_with_a_full_disk_waits_and_can_start_again() {
+    if !in_a_namespace("a_node_with_a_full_disk_waits_and_can_start_again") {
         return;
     }
     let mut cluster = on_disks_of(SMALL, SMALL_LIMITS);
@@ -344,24 +344,15 @@ fn a_node_with_a_full_disk_stops_and_can_start_again() {
         run(client.put(key.clone(), random_value(n, 200_000))).unwrap();
         expected.insert(key, 200_000);
     }
-    run(eventually("the node with the full disk stops", || {
-        let ended = cluster.ended(full).is_some();
-        async move { ended }
-    }));
-    assert_eq!(cluster.ended(full), Some(2));
-    let log = cluster.log(full);
-    let message = log.lines().last().unwrap_or_default();
-    assert!(message.contains("No space left on device") && message.contains("start it again"), "{log}");
-    // The disk is still full: the node gives up its ballast and runs. The log that it lacks would fill the disk again, so
-    // the other nodes do not send it yet.
-    let others: Vec<_> = (1..=3).filter(|id| *id != full).collect();
-    others.iter().for_each(|id| cluster.kill(*id));
+    let says_so = || cluster.log(full).contains("the log waits for disk space");
+    run(eventually("the node says what it needs", || async { says_so() }));
+    assert_eq!(cluster.ended(full), None, "{}", cluster.log(full));
+    cluster.kill(full);
     cluster.start(full);
     let answers = || cluster.node_status(full).is_some_and(|status| status["space"] == "critical");
     run(eventually("it runs on a full disk", || async { answers() }));
     assert!(!ballast.exists(), "{}", cluster.log(full));
     free_space(&cluster, full);
-    others.iter().for_each(|id| cluster.start(*id));
     wait_for_space(&cluster, full, "ample");
     expect_on_all(&cluster, &expected);
     run(eventually("the ballast file is restored", || async { ballast.exists() }));

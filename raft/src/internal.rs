@@ -16,6 +16,8 @@ pub use crate::recovery::plan::loses_log_end;
 pub struct SpaceNeeds {
     /// What checkpoints have yet to write of the entries that are applied.
     pub checkpoint_bytes: u64,
+    /// The part of that which the running checkpoint has yet to write.
+    pub running_bytes: u64,
     /// The *cleanup reserve*: what it takes to delete any part of the data, and then to free its space.
     pub cleanup_bytes: u64,
     /// Whether the cleanup is copying the store, and so is using that reserve. It is set from the second step of a copy until

@@ -104,6 +104,23 @@ pub trait Cleanup: Send + Sync {
     /// Before each step, the node says whether its disk space is low. This method must not block. It is not offered to other programs.
     #[doc(hidden)]
     fn set_space_low(&self, _is_low: bool) {}
+
+    /// Roughly the disk space of the store, if it can be [discarded](Self::discard). This method must not block. It is not offered
+    /// to other programs.
+    #[doc(hidden)]
+    fn discardable_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Durably replaces the store by an empty one. The next steps remove the old files. No other job runs meanwhile, and the next
+    /// call of the state machine installs a snapshot, which may end at the last applied entry. It is not offered to other programs.
+    ///
+    /// # Errors
+    /// The store failed. After `StorageFull` it is unchanged.
+    #[doc(hidden)]
+    fn discard(&self) -> Result<(), StateMachineError> {
+        Ok(())
+    }
 }
 
 /// Writes the state as bytes that [`StateMachine::install`] can read. A closure is a job of one step.

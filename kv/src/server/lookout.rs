@@ -98,7 +98,7 @@ impl Lookout {
         let folders = files.iter().filter(|name| is_set_aside(name)).map(|name| Concern {
             kind: ConcernKind::DataSetAside,
             member: None,
-            text: format!("has set the files of an earlier member aside, in {name}; delete that folder when all members vote and you miss no data"),
+            text: format!("has set the files of an earlier member aside, in {name}; if you miss no data, delete that folder once this member votes, or now if it lacks the disk space to catch up"),
         });
         found.chain(differences).chain(folders).collect()
     }

@@ -27,7 +27,9 @@ use raft::internal::SpaceNeeds;
 use raft::state_machine::{Cleanup, StateMachineError};
 
 use super::index_upkeep::IndexUpkeep;
-use super::space::{Room, store_bytes};
+use super::meta::Meta;
+use super::open::begin_store;
+use super::space::{Room, SpaceCounts, store_bytes};
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
@@ -148,6 +150,32 @@ impl Cleanup for StoreCleanup {
     fn set_space_low(&self, is_low: bool) {
         self.is_space_low.store(is_low, Ordering::Relaxed);
     }
+
+    fn discardable_bytes(&self) -> Option<u64> {
+        let blocks = Arc::clone(&self.shared.lock().versions.blocks);
+        Some(store_bytes(blocks.bytes()) + blocks.files().bytes())
+    }
+
+    fn discard(&self) -> Result<(), StateMachineError> {
+        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.give_up_copy("the store is discarded");
+        self.store_dir.index_file.clear()?;
+        let empty = Blocks::empty(Arc::new(self.store_dir.create()?), self.store_dir.values.clone());
+        if let Err(error) = begin_store(&self.store_dir, &empty, &Meta::default()) {
+            // After any other error, the empty store may be the current one.
+            if error.source.kind() == io::ErrorKind::StorageFull {
+                empty.engine().retire();
+            }
+            return Err(error.into());
+        }
+        let old =
+            std::mem::replace(&mut self.shared.lock().versions.blocks, Arc::new(empty.into_discarded()));
+        *self.shared.space() = SpaceCounts::default();
+        self.remove_later(old);
+        progress.forget_store(Weak::new());
+        progress.closed.append(&mut self.store_dir.discard_lost()?);
+        Ok(())
+    }
 }
 
 impl StoreCleanup {
@@ -194,12 +222,13 @@ impl StoreCleanup {
         if let Some(bytes) = progress.remove_replaced() {
             return Ok(Some(bytes));
         }
+        if versions.blocks.is_discarded() {
+            return Ok(self.store_dir.values.remove_unused()?.then_some(self.step_bytes as u64));
+        }
         let room = self.room(progress, &versions.blocks.files(), spare_bytes);
         let blocks = Arc::downgrade(&versions.blocks);
         if !Weak::ptr_eq(&blocks, &progress.blocks) {
-            let replaced = std::mem::take(&mut progress.replaced);
-            let closed = std::mem::take(&mut progress.closed);
-            *progress = Progress { blocks, replaced, closed, ..Progress::default() };
+            progress.forget_store(blocks);
             self.store_dir.index_file.clear()?;
         }
         if let Some(bytes) = self.release_lost(progress, &versions)? {
@@ -400,6 +429,13 @@ impl StoreCleanup {
 }
 
 impl Progress {
+    /// Begins anew with another store. Replaced stores are still to be removed.
+    fn forget_store(&mut self, next: Weak<Blocks>) {
+        let replaced = std::mem::take(&mut self.replaced);
+        let closed = std::mem::take(&mut self.closed);
+        *self = Self { blocks: next, replaced, closed, ..Self::default() };
+    }
+
     /// Removes a part of a replaced store, if nobody reads it any more. Returns the size of that part.
     fn remove_replaced(&mut self) -> Option<u64> {
         // Only this holds it, so nobody can begin to read it now.

@@ -5,6 +5,8 @@
 //! arrives. Where an intact local file covers a row, the snapshot links that file. The other values go into new files. The new
 //! store [links](super::install) all of them in turn.
 //!
+//! The files that an earlier member has set aside in the data directory count as local too.
+//!
 //! Nothing is removed or changed here. Each value of a local file that the snapshot uses is compared with the received one, because
 //! the file may come from a wrong state.
 
@@ -14,8 +16,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft::healing::is_set_aside;
 use raft::snapshot::{Import, SnapshotWriter};
 
+use super::options::STEP_BYTES;
 use super::snapshot::{Head, Part, StateReader, StateWriter};
 use crate::command::Revision;
 use crate::store::StoreError;
@@ -44,7 +48,7 @@ enum Stage {
 }
 
 impl SnapshotImport {
-    pub(super) fn new(dir: Arc<ValueDir>, supported: ClusterVersion) -> Self {
+    pub(super) fn new(dir: &Arc<ValueDir>, supported: ClusterVersion) -> Self {
         Self {
             supported,
             local: LocalFiles::find(dir),
@@ -126,39 +130,47 @@ fn failed(error: impl Into<io::Error>) -> StoreError {
     StoreError::io("write a snapshot", error.into())
 }
 
-/// The value files on this disk that the rows have not reached yet: those of the current store, and of lost ones.
-struct LocalFiles {
+/// A value file on this disk.
+struct LocalFile {
     dir: Arc<ValueDir>,
-    /// Their numbers and tables, in the order of their positions. They do not overlap.
-    files: VecDeque<(u64, Table)>,
+    number: u64,
+}
+
+/// The value files on this disk that the rows have not reached yet: those of the current store, of lost ones, and of those that
+/// were set aside.
+struct LocalFiles {
+    /// In the order of their positions. They do not overlap.
+    files: VecDeque<(LocalFile, Table)>,
 }
 
 impl LocalFiles {
     /// Of two files that overlap, the newer one is taken.
-    fn find(dir: Arc<ValueDir>) -> Self {
-        let mut files: BTreeMap<Position, (u64, Table)> = BTreeMap::new();
-        for number in
-            dir.table_copies.numbers().into_iter().rev().filter(|_| !raft::mutant!("values-not-reused"))
-        {
-            // The sender may have a value that is lost here.
-            let Some(table) = dir.table_copies.read(number).filter(|table| table.holes().is_empty()) else {
-                continue;
-            };
-            let before = files.range(..=table.last()).next_back();
-            if before.is_none_or(|(_, (_, other))| other.last() < table.first()) {
-                files.insert(table.first(), (number, table));
+    fn find(own: &Arc<ValueDir>) -> Self {
+        let mut files: BTreeMap<Position, (LocalFile, Table)> = BTreeMap::new();
+        for dir in std::iter::once(Arc::clone(own)).chain(set_aside_beside(own)) {
+            for number in dir.table_copies.numbers().into_iter().rev() {
+                let Some(table) = dir.table_copies.read(number) else { continue };
+                // The sender may have a value that is lost here.
+                if !table.holes().is_empty() || raft::mutant!("values-not-reused") {
+                    continue;
+                }
+                let before = files.range(..=table.last()).next_back();
+                if before.is_none_or(|(_, (_, other))| other.last() < table.first()) {
+                    files.insert(table.first(), (LocalFile { dir: Arc::clone(&dir), number }, table));
+                }
             }
         }
-        Self { dir, files: files.into_values().collect() }
+        Self { files: files.into_values().collect() }
     }
 
     /// Takes the file that covers a position, if it is intact and ends within a state of this revision.
-    fn take(&mut self, position: Position, revision: Revision) -> Option<(u64, Content)> {
+    fn take(&mut self, position: Position, revision: Revision) -> Option<(LocalFile, Content)> {
         let reached = std::iter::from_fn(|| self.files.pop_front_if(|(_, table)| table.first() <= position));
         let is_usable =
-            |(_, table): &(u64, Table)| position <= table.last() && table.last().revision <= revision;
-        let (number, table) = reached.last().filter(is_usable)?;
-        Some((number, self.dir.read_whole(number, table)?))
+            |(_, table): &(LocalFile, Table)| position <= table.last() && table.last().revision <= revision;
+        let (file, table) = reached.last().filter(is_usable)?;
+        let content = file.dir.read_whole(file.number, table)?;
+        Some((file, content))
     }
 
     /// Where the next file begins.
@@ -166,17 +178,30 @@ impl LocalFiles {
         self.files.front().map_or(Bound::Unbounded, |(_, table)| Bound::Excluded(table.first()))
     }
 
-    /// A file has a wrong value, and the later ones come from the same state. The next transfer does without them.
-    fn distrust(&self, number: u64) -> StoreError {
+    /// A file has a wrong value, and the later ones in its folder come from the same state. The next transfer does without them.
+    fn distrust(&self, wrong: &LocalFile) -> StoreError {
         raft::sometimes!("snapshot/local-value-differs");
-        for number in self.files.iter().map(|(number, _)| *number).chain([number]) {
-            if let Err(error) = self.dir.table_copies.remove(number) {
+        let later = self.files.iter().map(|(file, _)| file).filter(|file| Arc::ptr_eq(&file.dir, &wrong.dir));
+        for file in later.chain([wrong]) {
+            if let Err(error) = file.dir.table_copies.remove(file.number) {
                 return failed(error);
             }
         }
-        let what = format!("{} has another value than the sender", self.dir.path_of(number).display());
+        let what = format!("{} has another value than the sender", wrong.dir.path_of(wrong.number).display());
         StoreError::corrupt("write a snapshot", what)
     }
+}
+
+/// The value folders of the stores that were set aside in the same data directory. One that cannot be read is left out.
+fn set_aside_beside(own: &ValueDir) -> Vec<Arc<ValueDir>> {
+    let (Some(data_dir), Some(store_name)) = (own.store_dir().parent(), own.store_dir().file_name()) else {
+        return Vec::new();
+    };
+    let names = own.disk.list(data_dir).unwrap_or_default();
+    let folders = names.iter().filter(|name| is_set_aside(name) && !raft::mutant!("set-aside-not-reused"));
+    let open =
+        |name| ValueDir::open(own.disk.clone(), &data_dir.join(name).join(store_name), STEP_BYTES).ok();
+    folders.filter_map(open).collect()
 }
 
 /// Rewrites the rows and value files of a state.
@@ -184,9 +209,9 @@ struct Rows {
     input: StateReader,
     output: StateWriter,
     revision: Revision,
-    /// The last value file in the output, and its number if it is a local one.
+    /// The last value file in the output, and where it is if it is a local one.
     file: Content,
-    reused: Option<u64>,
+    reused: Option<LocalFile>,
 }
 
 impl Rows {
@@ -206,14 +231,16 @@ impl Rows {
                 self.output.row(out, RowRef { value: &value, ..row })?;
                 continue;
             }
-            if let Some(number) = self.reused.filter(|_| !raft::mutant!("reused-unchecked")) {
+            if let Some(reused) = &self.reused
+                && !raft::mutant!("reused-unchecked")
+            {
                 // If the sender has lost the value, this is its last copy.
                 let is_right = |own: Bytes| match self.input.value(block, row) {
                     Some(sent) => own == sent,
                     None => value_checksum(&own) == row.checksum(),
                 };
                 if !self.file.value(position, row.stamp.value_bytes).is_some_and(is_right) {
-                    return Err(local.distrust(number));
+                    return Err(local.distrust(reused));
                 }
             }
             self.output.row(out, RowRef { value: &row.checksum(), ..row })?;
@@ -230,7 +257,7 @@ impl Rows {
     ) -> Result<(), StoreError> {
         let position = row.stamp.position();
         (self.reused, self.file) = match local.take(position, self.revision) {
-            Some((number, file)) => (Some(number), file),
+            Some((reused, file)) => (Some(reused), file),
             None if row.is_separated() => {
                 (None, self.input.last_file().part((Bound::Included(position), local.next())))
             }
@@ -238,10 +265,10 @@ impl Rows {
         };
         let Content { table, records } = &self.file;
         self.output.announce_file(out, table)?;
-        match self.reused {
-            Some(number) => {
+        match &self.reused {
+            Some(LocalFile { dir, number }) => {
                 raft::sometimes!("snapshot/local-file-reused");
-                out.link(&local.dir.path_of(number), table.bytes(), table.crc()).map_err(failed)
+                out.link(&dir.path_of(*number), table.bytes(), table.crc()).map_err(failed)
             }
             None => out.write_file(records).map_err(failed),
         }

@@ -231,10 +231,8 @@ impl KvStateMachine {
     /// Replaces the state with that of a new, complete store.
     fn switch(&mut self, loaded: Loaded) -> Result<(), StoreError> {
         let (last, applied) = (loaded.meta.applied, self.meta.applied);
-        assert!(
-            last.index > applied.index,
-            "the snapshot at {last} is not newer than the state at {applied}"
-        );
+        // After a discard, the snapshot may have the same state.
+        assert!(last.index >= applied.index, "the snapshot at {last} is older than the state at {applied}");
         // If this fails, either store may be the current one after a crash, so both must be kept.
         self.store_dir.switch(loaded.versions.blocks.engine(), last)?;
         self.meta = loaded.meta;
@@ -343,7 +341,7 @@ impl StateMachine for KvStateMachine {
 
     fn importer(&self) -> Option<Importer> {
         let (values, supported) = (self.store_dir.values.clone(), self.mark.supported());
-        Some(Arc::new(move || Box::new(SnapshotImport::new(values.clone(), supported))))
+        Some(Arc::new(move || Box::new(SnapshotImport::new(&values, supported))))
     }
 
     fn begin_snapshot(&mut self) -> Box<dyn SnapshotJob> {

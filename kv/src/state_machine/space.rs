@@ -156,6 +156,7 @@ impl SpaceCounts {
         let for_responses = RESPONSE_CLEANUP_COPIES * self.responses.bytes;
         SpaceNeeds {
             checkpoint_bytes: self.next_checkpoint_bytes() + self.unwritten_bytes,
+            running_bytes: self.unwritten_bytes,
             cleanup_bytes: if raft::mutant!("no-cleanup-reserve") {
                 0
             } else {

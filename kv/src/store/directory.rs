@@ -188,6 +188,15 @@ impl StoreDir {
         };
         raft::sometimes!("store/lost-store-replaced");
         tracing::info!("the store is rebuilt; removing the files of the lost one");
+        self.release(lost)
+    }
+
+    /// Does the same before they are replaced, because a majority of the voters holds the state intact.
+    pub(crate) fn discard_lost(&self) -> Result<Vec<ClosedStore>, StoreError> {
+        self.lost().map_or(Ok(Vec::new()), |lost| self.release(lost))
+    }
+
+    fn release(&self, lost: Lost) -> Result<Vec<ClosedStore>, StoreError> {
         Lost::remove(&*self.disk, &self.dir).map_err(|error| self.lost_failed(error))?;
         self.set_lost(None);
         // Release 0.2.0 may have used the numbers again.

@@ -1,16 +1,17 @@
 //! A snapshot from another member needs space only for the values that are not on the disk yet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft::core::SplitMix64;
+use kv::command::KeyRange;
+use raft::core::{LogId, SplitMix64};
 use raft::disk::RealDisk;
 use raft::snapshot::{SnapshotDir, SnapshotError, SnapshotFile};
 use raft::state_machine::StateMachine;
 
-use super::harness::{Kind, TestNode};
+use super::harness::{Kind, TestNode, range};
 use super::values::{compact, files, files_in, raised, value, write};
 
 /// The size of one value in its file, roughly.
@@ -105,6 +106,54 @@ fn the_intact_files_of_a_lost_store_are_used_again() {
     assert!(to.machine().lost().is_some());
     assert_eq!(rebuild(&mut from, &mut to, 1_000), damaged.size());
     assert_eq!(files_in(&to.dir.path().join("node/store/tables")).len(), files(&to).len());
+}
+
+#[test]
+fn the_files_that_an_earlier_member_has_set_aside_are_used_again() {
+    let (mut from, mut earlier) = members();
+    earlier.close();
+    let mut to = TestNode::new(Kind::Memory);
+    let folder = to.dir.path().join("node/removed-2");
+    std::fs::rename(earlier.dir.path().join("node"), &folder).unwrap();
+    rebuild(&mut from, &mut to, 1_000);
+    let inodes =
+        |files: BTreeMap<_, std::fs::Metadata>| BTreeSet::from_iter(files.values().map(|it| it.ino()));
+    assert_eq!(inodes(files(&to)), inodes(files_in(&folder.join("store/values"))));
+}
+
+/// A member whose store is discarded, and one with the same state.
+fn discarded(kind: Kind) -> (TestNode, TestNode) {
+    let [from, mut to] = [Kind::Memory, kind].map(|kind| {
+        let mut node = raised(kind);
+        write(&mut node, 0..30, 0);
+        node.put("small", "1");
+        node.save();
+        node
+    });
+    to.machine().cleanup().unwrap().discard().unwrap();
+    to.clean_up(usize::MAX).unwrap();
+    (from, to)
+}
+
+#[test]
+fn a_discarded_store_frees_its_files_and_gives_no_wrong_answer() {
+    let (mut from, mut to) = discarded(Kind::Sled);
+    assert_eq!(used_bytes(&to), 0);
+    assert!(!to.dir.path().join("node/store/store.1").exists());
+    for key in ["k07", "small"] {
+        let error = to.range(&range(KeyRange::Key(key.into()))).unwrap_err();
+        assert!(error.to_string().contains("not repaired yet"), "{error}");
+    }
+    assert!(to.reader.hash(None).is_err());
+    rebuild(&mut from, &mut to, 1_000);
+}
+
+#[test]
+fn a_discarded_store_is_empty_after_a_crash() {
+    let (mut from, mut to) = discarded(Kind::Memory);
+    to.crash();
+    assert_eq!(to.applied(), LogId::ZERO);
+    rebuild(&mut from, &mut to, 1_000);
 }
 
 #[test]

@@ -8,7 +8,8 @@
 //! disk, in batches of limited size. At most two batches are in memory: one is applied while the next one is read.
 //!
 //! If the state machine's position is before the start of the log, it needs a snapshot first. The cause does not
-//! matter: the log restarted after a received snapshot, the node crashed while it loaded one, or the store was lost.
+//! matter: the log restarted after a received snapshot, the node crashed while it loaded one, or the store was lost
+//! or discarded.
 //!
 //! The state machine can also be *blocked*: an entry waits for a repair of the store. No further entries are handed out then, so
 //! that another member's snapshot can overtake them.
@@ -124,6 +125,7 @@ impl Raft {
                 && index >= through
             {
                 shared.machine = MachineState::Current;
+                shared.is_discarded = false;
             }
         });
     }
@@ -143,7 +145,29 @@ impl Raft {
     /// The entry that a snapshot must reach at least, to help a state machine that is blocked or needs one.
     #[cfg(feature = "node")]
     pub(crate) fn snapshot_wanted_from(&self) -> Index {
-        self.shared.applying.max(self.shared.applied.next())
+        let Shared { applying, applied, is_discarded, .. } = self.shared;
+        if is_discarded { applying } else { applying.max(applied.next()) }
+    }
+
+    /// Gives up the state and the committed part of the log, for a snapshot from another member. Returns the new start of the log.
+    /// A leader does not do that, nor a node whose log is just being restarted. No entries may be being applied.
+    #[cfg(feature = "node")]
+    pub(crate) fn discard_state(&mut self) -> Option<Index> {
+        if self.role() == super::RoleName::Leader || self.shared.log.is_restarting() {
+            return None;
+        }
+        crate::sometimes!("apply/state-discarded");
+        let through = self.shared.commit.min(self.shared.log.durable());
+        self.input(|raft| {
+            let shared = &mut raft.shared;
+            shared.log.compact(through);
+            shared.configurations.compacted(through);
+            shared.machine = MachineState::NeedsSnapshot;
+            shared.is_discarded = true;
+            shared.applying = through;
+            shared.forget_committed();
+        });
+        Some(through)
     }
 
     /// The state machine could not read its snapshot. It needs another one, which must be newer than its state, and reach at

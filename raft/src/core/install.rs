@@ -37,7 +37,8 @@ impl Raft {
         let shared = &mut self.shared;
         let last = meta.last;
         let is_held = shared.log.matches(last);
-        if shared.machine == MachineState::NeedsSnapshot && is_held && last.index > shared.applied {
+        let is_useful = last.index > shared.applied || (last.index == shared.applied && shared.is_discarded);
+        if shared.machine == MachineState::NeedsSnapshot && is_held && is_useful {
             crate::sometimes!("snapshot/restores-state");
             shared.commit_to(last.index);
             self.load(meta, false);

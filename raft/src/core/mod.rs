@@ -230,6 +230,7 @@ impl Raft {
             configurations,
             machine: if is_current { MachineState::Current } else { MachineState::NeedsSnapshot },
             is_blocked: false,
+            is_discarded: false,
             commit,
             applying: commit,
             applied,

@@ -33,6 +33,8 @@ pub(super) struct Shared {
     pub(super) machine: MachineState,
     /// Whether the state machine waits for a repair before it can apply the next entry.
     pub(super) is_blocked: bool,
+    /// Whether the state machine has given up its state. A snapshot may then end at `applied`, which never decreases.
+    pub(super) is_discarded: bool,
     /// Invariant: `applied <= applying <= commit <= last`. Only `last` can decrease, and `applying` if a snapshot turns
     /// out to be unusable.
     pub(super) commit: Index,

@@ -1,7 +1,7 @@
 //! Refuses proposals while a quorum is low on disk space.
 //!
-//! A full disk stops its node, because failed writes are not retried (rule 2). If that happens to a quorum, the cluster
-//! stops. So each node reports its free disk space to the leader with every answer to a heartbeat. While fewer than a
+//! A node with a full disk can store nothing, not even a delete. If that happens to a quorum, the cluster is
+//! stuck. So each node reports its free disk space to the leader with every answer to a heartbeat. While fewer than a
 //! quorum of voters have enough space, the leader refuses proposals, before they leave any trace.
 //!
 //! There are two thresholds, so that operators can still free space. Below the first ([`Space::Low`]), only commands
@@ -13,8 +13,8 @@
 //! what is written in its absence needs the others. If no quorum answers at all, check-quorum decides instead (§6.2). A
 //! report is replaced by the next one, so nothing has to be reset when there is space again.
 //!
-//! A leader that is low on space transfers the leadership to a voter that has space and answers: a leader that stops
-//! costs an election, a follower that stops costs nothing.
+//! A leader that is low on space transfers the leadership to a voter that has space and answers: a leader that waits
+//! for space holds up all clients, and a follower none.
 //!
 //! The dissertation does not discuss full disks. `docs/operations.md` describes the rule for users. The state machine
 //! decides which commands make the state grow, and the caller passes that in with the proposal. Shown in

@@ -28,6 +28,7 @@ use super::conflicts::Conflicts;
 use super::disk_health::{DiskMonitor, SharedDiskHealth};
 use super::divergence::Divergence;
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
+use super::intact_states::IntactStates;
 use super::options::NodeOptions;
 use super::peers::Peers;
 use super::pending::changes::Membership;
@@ -75,7 +76,8 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) membership: watch::Sender<Membership>,
     pub(super) options: NodeOptions,
-    priorities: Arc<Priorities>,
+    pub(super) priorities: Arc<Priorities>,
+    pub(super) intact_states: Arc<IntactStates>,
     disk: DiskMonitor,
     clock: SharedClock,
 }
@@ -86,6 +88,7 @@ pub(crate) struct Watched {
     pub(crate) membership: watch::Sender<Membership>,
     pub(crate) journal: Journal,
     pub(crate) priorities: Arc<Priorities>,
+    pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) disk_health: SharedDiskHealth,
 }
 
@@ -116,6 +119,7 @@ impl<S: StateMachine> EventLoop<S> {
             leadership: watched.leadership,
             membership: watched.membership,
             priorities: watched.priorities,
+            intact_states: watched.intact_states,
             disk: DiskMonitor::new(watched.disk_health, timeout_ticks),
             options,
             clock,
@@ -250,6 +254,7 @@ impl<S: StateMachine> EventLoop<S> {
             self.tell_all(&MessageBody::KeepLog { after });
         }
         self.tick_loading();
+        self.tick_discard();
         self.storage.tick(self.unfinished.is_empty());
     }
 
@@ -281,6 +286,7 @@ impl<S: StateMachine> EventLoop<S> {
                 Err(reason) => _ = waiter.send(Err(reason.into())),
             },
             Request::Snapshot { at_least, waiter } => self.storage.want_snapshot(at_least, waiter),
+            Request::IntactStates(states) => self.on_intact_states(&states),
             Request::Shutdown => return self.on_shutdown(),
         }
         None
@@ -431,6 +437,7 @@ impl<S: StateMachine> EventLoop<S> {
                 self.on_log_changed(stats);
                 self.finish_readies(Some(number));
             }
+            Completion::LogPostponed { shortage } => self.storage.log_postponed(shortage),
             Completion::Compacted { stats } => self.on_log_changed(stats),
             Completion::LogRead { read, entries } => {
                 // The log keeps entries until they are applied, or replaced by a snapshot.
@@ -460,6 +467,7 @@ impl<S: StateMachine> EventLoop<S> {
             Completion::CheckpointPostponed { shortage, unsaved_bytes } => {
                 self.storage.checkpoint_postponed(shortage, unsaved_bytes);
             }
+            Completion::CheckpointPaused { shortage } => self.storage.checkpoint_paused(shortage),
             Completion::CheckpointWritten { bytes } => self.storage.checkpoint_written(bytes),
             Completion::Checkpointed { last } => {
                 self.storage.checkpointed(last);

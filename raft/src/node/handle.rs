@@ -19,11 +19,13 @@ use crate::wal::{LogReader, WalError};
 use crate::why::Journal;
 
 use super::disk_health::{DiskHealth, SharedDiskHealth};
+use super::intact_states::IntactStates;
 use super::pending::changes::{ChangeWaiter, Membership};
 use super::pending::transfers::TransferWaiter;
 use super::priorities::Priorities;
 use super::status::NodeStatus;
 use super::storage::SnapshotWaiter;
+use super::storage::discard::IntactState;
 
 /// The leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,6 +73,7 @@ pub(crate) enum Request<R> {
     Change { changes: Vec<Change>, waiter: ChangeWaiter },
     Transfer { to: Option<NodeId>, waiter: TransferWaiter },
     Snapshot { at_least: Index, waiter: SnapshotWaiter },
+    IntactStates(BTreeMap<NodeId, IntactState>),
     Shutdown,
 }
 
@@ -85,6 +88,7 @@ pub(crate) struct HandleContext {
     pub(crate) caller: Caller,
     pub(crate) journal: Journal,
     pub(crate) priorities: Arc<Priorities>,
+    pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) spare_space: SpareSpace,
     pub(crate) disk_health: SharedDiskHealth,
     /// The members' addresses from this node's own options.

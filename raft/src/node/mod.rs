@@ -8,6 +8,7 @@
 //! | `storage` | the log, the state machine, its snapshots and the free disk space, with one worker for each |
 //! | `pending` | requests of clients that wait for a result |
 //! | `write_window.rs` | holds back proposals that could fill the disk before it is measured again |
+//! | `discarding.rs`, `intact_states.rs` | let a member with a full disk discard its state, if the voters confirm theirs |
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
@@ -23,6 +24,7 @@
 
 mod cluster_time;
 mod conflicts;
+mod discarding;
 pub(crate) mod disk_health;
 mod divergence;
 mod effects;
@@ -30,6 +32,7 @@ mod event_loop;
 mod events;
 pub(crate) mod handle;
 mod holds;
+mod intact_states;
 mod options;
 mod peers;
 mod pending;

@@ -65,6 +65,11 @@ impl Peers {
         self.transport.send_snapshot(to, term, file);
     }
 
+    /// Whether a snapshot did not fit on the disk since the last call.
+    pub(crate) fn has_refused_snapshot(&self) -> bool {
+        self.transport.has_refused_snapshot()
+    }
+
     pub(crate) fn snapshot_delay(&self) -> Duration {
         self.transport.snapshot_delay()
     }

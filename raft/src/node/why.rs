@@ -32,11 +32,16 @@ impl<R: Send + 'static> RaftHandle<R> {
     }
 
     async fn journal_of(&self, id: NodeId) -> Option<Record> {
+        Record::decode(&self.survey(id, QUESTION).await?)
+    }
+
+    /// Asks a member a question that begins with `raftkv/survey/`, unless its release is too old for those.
+    pub(super) async fn survey(&self, id: NodeId, question: &'static [u8]) -> Option<Bytes> {
         let requires_it = self.context.caller.required_protocol() >= Some(PROTOCOL);
         if !requires_it && !self.supports_protocol(id, PROTOCOL).await.ok()? {
             return None;
         }
-        Record::decode(&self.ask(id, Bytes::from_static(QUESTION)).await.ok()?)
+        self.ask(id, Bytes::from_static(question)).await.ok()
     }
 
     /// Explains the recent elections and stalls from the [`journals`](Self::journals). `unix_ms` is the current time.

@@ -81,6 +81,10 @@ impl SnapshotError {
         matches!(self, Self::Corrupt { .. })
     }
 
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull)
+    }
+
     /// Whether the damage is a bad sector. Its data may be intact, and readable later.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {

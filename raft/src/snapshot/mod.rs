@@ -84,7 +84,7 @@ const WRONG_SUFFIX: &str = ".wrong";
 const SYNC_EVERY: u64 = 2 << 20;
 
 /// A store can take more space than the part of a snapshot that it is filled from.
-const fn store_bytes(snapshot_bytes: u64) -> u64 {
+pub(crate) const fn store_bytes(snapshot_bytes: u64) -> u64 {
     snapshot_bytes + snapshot_bytes / 4
 }
 
@@ -380,6 +380,18 @@ impl SnapshotDir {
         let Some(file) = folder.lock().newest.take_if(is_same) else { return Ok(()) };
         remove::file(&*folder.disk, &file.path, Replacement::Store).during("remove", &file.path)?;
         folder.disk.sync_dir(&folder.dir).during("sync directory", &folder.dir)
+    }
+
+    /// Removes all snapshots, because a majority of the voters holds their state. A file that is in use goes afterwards.
+    pub(crate) fn discard_all(&self) -> Result<(), SnapshotError> {
+        let _committing = self.folder.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        {
+            let state = &mut *self.folder.lock();
+            state.kept_links.clear();
+            state.replaced.append(&mut state.unusable);
+            state.replaced.extend(state.newest.take().map(|file| file.path));
+        }
+        self.folder.remove_unused()
     }
 
     /// Renames all snapshots that contain the entry at `from`, durably, because the state is wrong there. They are never read

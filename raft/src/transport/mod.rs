@@ -463,6 +463,11 @@ impl Transport {
         peer.transfer = Some(send::start(Arc::clone(&self.shared), order, before));
     }
 
+    /// Whether a snapshot did not fit on the disk since the last call.
+    pub(crate) fn has_refused_snapshot(&self) -> bool {
+        self.shared.receiving.room.has_refused()
+    }
+
     /// How long the next part of a snapshot must wait, because all transfers share a rate limit.
     pub fn snapshot_delay(&self) -> Duration {
         self.shared.pace.free_at().since(self.shared.clock.now())

@@ -32,7 +32,7 @@ pub(super) struct Slot {
     holder: Mutex<Option<Holder>>,
     /// Locked while a file is being written. Contains the file of a broken transfer, which the next one can continue.
     turn: tokio::sync::Mutex<Option<Kept>>,
-    room: Arc<Room>,
+    pub(super) room: Arc<Room>,
 }
 
 struct Holder {

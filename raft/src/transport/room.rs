@@ -3,6 +3,7 @@
 //! How much of a snapshot is on the disk already shows only while it arrives. So the check is repeated after each chunk, and a
 //! shortage is remembered. Otherwise each of the sender's attempts would fill the disk again.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use super::transfer::FileName;
@@ -19,9 +20,12 @@ pub(super) struct Shortage {
     free: u64,
 }
 
-/// The last file that did not fit, and how much space it needs.
 #[derive(Default)]
-pub(super) struct Room(Mutex<Option<(FileName, u64)>>);
+pub(super) struct Room {
+    /// The last file that did not fit, and how much space it needs.
+    refused: Mutex<Option<(FileName, u64)>>,
+    has_refused: AtomicBool,
+}
 
 impl Room {
     /// Fails if a file needs more than is free.
@@ -29,13 +33,19 @@ impl Room {
         if needed <= free {
             return Ok(());
         }
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((file.clone(), needed));
+        self.has_refused.store(true, Ordering::Relaxed);
+        *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = Some((file.clone(), needed));
         Err(Shortage { bytes: file.bytes, needed, free })
+    }
+
+    /// Whether a file did not fit since the last call.
+    pub(super) fn has_refused(&self) -> bool {
+        self.has_refused.swap(false, Ordering::Relaxed)
     }
 
     /// Fails if a file did not fit before, and still does not.
     pub(super) fn check_again(&self, file: &FileName, free: u64) -> Result<(), Shortage> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let last = self.refused.lock().unwrap_or_else(PoisonError::into_inner).take();
         last.filter(|(last, _)| last == file).map_or(Ok(()), |(_, needed)| self.check(file, needed, free))
     }
 }

@@ -61,6 +61,10 @@ pub(super) struct Folder {
     pub(super) dir: PathBuf,
     pub(super) identity: WalIdentity,
     options: WalOptions,
+    /// The size of the next segment, unless its first record needs more.
+    pub(super) next_segment_bytes: u64,
+    /// What the growth of `next.tmp` leaves free on the disk.
+    pub(super) kept_free_bytes: u64,
     /// Larger than the number of every segment that may ever have been appended to.
     next_sequence: u64,
     next_spare: u64,
@@ -235,6 +239,8 @@ impl Folder {
             dir: dir.to_owned(),
             identity,
             options,
+            next_segment_bytes: options.segment_bytes,
+            kept_free_bytes: 0,
             next_sequence: extent.map_or(1, |extent| extent.newest.saturating_add(1)),
             next_spare: 1,
             spares: VecDeque::new(),
@@ -327,7 +333,7 @@ impl Folder {
         let (configuration, attached) = Attached::encode(configuration);
         let identity = self.identity;
         let header = Header { identity, sequence, origin, log_state, discards_from, configuration: attached };
-        let size = Trailer::file_bytes(header.records_at() + record_bytes, self.options.segment_bytes);
+        let size = Trailer::file_bytes(header.records_at() + record_bytes, self.next_segment_bytes);
         let (mut head, crc) = header.encode();
         head.extend_from_slice(&configuration);
         let path = self.dir.join(name_of(sequence));
@@ -408,22 +414,55 @@ impl Folder {
         let full = self.options.segment_bytes;
         let stride = (full / STRIDES).clamp(STRIDE_BYTES_MIN, STRIDE_BYTES_MAX);
         let wanted = (position / stride + 1).saturating_mul(stride).min(full);
-        if self.next.as_ref().is_some_and(|next| next.bytes >= wanted) {
+        let growth_bytes = wanted.saturating_sub(self.prepared_bytes());
+        if growth_bytes == 0 {
             return Ok(());
         }
+        let room_bytes = self.free_bytes().saturating_sub(self.kept_free_bytes);
+        if growth_bytes > room_bytes {
+            return Ok(());
+        }
+        match self.grow_next(wanted, room_bytes >= full) {
+            // The file is not needed yet, and may be shorter than usual.
+            Err(WalError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => Ok(()),
+            grown => grown,
+        }
+    }
+
+    fn grow_next(&mut self, bytes: u64, fits_in_full: bool) -> Result<(), WalError> {
         let path = self.dir.join(NEXT_NAME);
-        let file = match self.next.take() {
-            Some(next) => next.file,
+        let next = match &mut self.next {
+            Some(next) => next,
             None => {
                 let file = self.disk.open(&path, OpenMode::CreateNew).during("create", &path)?;
-                file.will_grow_to(full);
-                file
+                if fits_in_full {
+                    file.will_grow_to(self.options.segment_bytes);
+                }
+                self.next.insert(Next { file, bytes: 0 })
             }
         };
-        file.preallocate(wanted).during("preallocate", &path)?;
-        file.sync_data().during("sync", &path)?;
-        self.next = Some(Next { file, bytes: wanted });
+        next.file.preallocate(bytes).during("preallocate", &path)?;
+        next.file.sync_data().during("sync", &path)?;
+        next.bytes = bytes;
         Ok(())
+    }
+
+    /// The size of the file that the next segment is made of.
+    pub(super) fn prepared_bytes(&self) -> u64 {
+        match (self.spares.front(), &self.next) {
+            (Some(spare), _) => spare.bytes,
+            (None, Some(next)) => next.bytes,
+            (None, None) => 0,
+        }
+    }
+
+    pub(super) const fn full_segment_bytes(&self) -> u64 {
+        self.options.segment_bytes
+    }
+
+    /// If the disk cannot be measured, only a write can tell what fits.
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX)
     }
 
     /// Tells the next process that this one has found no damage, unless [`note_damage`] follows.

@@ -1,7 +1,7 @@
 //! The durable log: term, vote and entries, on a disk that can lose or tear anything that was not synced.
 //!
 //! # Files
-//! The log is a directory of *segments*, files of a fixed size. A segment is filled with zeros or old data before it is
+//! The log is a directory of *segments*, files of a fixed size (`room`). A segment is filled with zeros or old data before it is
 //! used, so that its fsyncs change no metadata. It starts with a header: whose log this is, the hard state, the entry
 //! before the segment's first one, and the configuration in force there. Records follow: entries, hard states, and
 //! *sync markers*, which record how far the log was synced. `format` describes the bytes. A `trailer` on the last page says that too.
@@ -59,6 +59,7 @@ mod inspect;
 mod reader;
 mod recovery;
 mod replay;
+mod room;
 mod salvage;
 mod scrub;
 mod stored;
@@ -83,6 +84,7 @@ pub use cut::cut_segments;
 pub use error::WalError;
 pub use inspect::{Inspection, SegmentContent, SegmentInspection, inspect};
 pub use reader::LogReader;
+pub(crate) use room::NoRoom;
 pub use salvage::{MendedLog, Salvage};
 pub use stored::{StoredLog, first_entries};
 pub(crate) use stored::{belongs_to, check_format};

@@ -9,18 +9,20 @@ use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
 use raft::core::Reason;
+use raft::disk::Disk;
 
 use super::HarshSteps;
-use crate::cluster::low_space_bytes;
+use crate::cluster::{data_dir, low_space_bytes};
 use crate::context::RunContext;
 use crate::random::Random;
 use crate::report::Failure;
 use crate::scenario::StoreKind;
-use crate::simulation::{HEAL_NS_MAX, SECOND};
+use crate::simulation::{HEAL_NS_MAX, LOG_IS_FULL, SECOND};
 use crate::workload::grpc::{self, Channel};
 use crate::workload::model::bounds;
 
-const NO_STOP: &str = "no delete stops a member";
+const RESERVE: &str = "the reserve is enough";
+const RETURN: &str = "a full member returns";
 const ROOM: &str = "deletes make room";
 
 /// How many of 1,000 runs check this.
@@ -28,6 +30,10 @@ const CHECKED_PER_MILLE: u32 = 150;
 
 /// The free space at first, as a multiple of the low limit. The tombstones of all keys then need more than that limit.
 const DISK_PER_LOW_LIMIT: u64 = 9;
+/// The same for a member whose disk is smaller than the others'.
+const SMALL_DISK_PER_LOW_LIMIT: u64 = 3;
+/// How many of 1,000 runs have such a member, on top of [`CHECKED_PER_MILLE`].
+const SMALL_MEMBER_PER_MILLE: u32 = 80;
 /// The keys and values of one transaction.
 const BATCH_BYTES: usize = 2_000;
 /// A burst has this many transactions at once. Their 300 KB are more than any low limit that is drawn.
@@ -65,8 +71,8 @@ struct Filling<'a> {
     lease: Option<LeaseId>,
     /// The prefix of the keys that are deleted.
     deleted: &'static str,
-    /// How often each member had started before.
-    starts: Vec<u32>,
+    /// The member with a smaller disk. It fills up first, and falls behind.
+    small_member: Option<u8>,
 }
 
 /// A way to fill or free the disks that needs its own options on the members.
@@ -103,7 +109,8 @@ impl HarshSteps<'_> {
         let scenario = &self.context.scenario;
         let mut random = Random::stream(self.context.seed, "deletes on full disks");
         let variant = Variant::of(&self.context);
-        let is_drawn = random.chance(CHECKED_PER_MILLE) || variant.is_some();
+        let small_member = if variant.is_none() { self.draw_small_member(members) } else { None };
+        let is_drawn = random.chance(CHECKED_PER_MILLE) || variant.is_some() || small_member.is_some();
         // The size of sled's files differs between two runs of a seed, so they cannot count against the simulated disk.
         if !is_drawn || scenario.store != StoreKind::Memory || !scenario.leaders_can_last() {
             return Ok(());
@@ -121,7 +128,7 @@ impl HarshSteps<'_> {
             deleted: PREFIX,
             batches: 1,
             variant,
-            starts: members.iter().map(|node| self.cluster.machine(*node).starts()).collect(),
+            small_member,
         };
         if let Some(variant) = variant {
             if variant == Variant::RareSnapshots {
@@ -130,6 +137,12 @@ impl HarshSteps<'_> {
             neighbour = Neighbour::Nothing;
             filling.lease = None;
             (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
+        } else if let Some(node) = small_member {
+            self.note(&format!("n{node} has a smaller disk than the others"));
+            neighbour = Neighbour::Nothing;
+            if random.chance(400) {
+                (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
+            }
         } else if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
             filling.deleted = EIGHTH_PREFIX;
             if random.chance(400) {
@@ -142,9 +155,19 @@ impl HarshSteps<'_> {
             "keys of {} bytes with values of {} fill the disks, {} requests at a time; then: {neighbour:?}, and a delete of {}",
             filling.key_bytes, filling.value_bytes, filling.batches, filling.deleted
         ));
+        self.context.ambushes.record(LOG_IS_FULL);
         let outcome = filling.run(neighbour).await;
-        // A member that has stopped explains any other failure.
-        filling.expect_no_stop().and(outcome)
+        // A log without space explains any other failure.
+        filling.expect_no_full_log().and(outcome)
+    }
+
+    /// The other members must be a majority.
+    fn draw_small_member(&self, members: &BTreeSet<u8>) -> Option<u8> {
+        let mut random = Random::stream(self.context.seed, "a small member");
+        if members.len() < 3 || !random.chance(SMALL_MEMBER_PER_MILLE) {
+            return None;
+        }
+        Some(*random.pick(&Vec::from_iter(members.iter().copied())))
     }
 }
 
@@ -160,6 +183,7 @@ impl Filling<'_> {
     async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
         self.set_free(self.members, Some(DISK_PER_LOW_LIMIT * low_bytes));
+        self.set_free(&self.small_member.into_iter().collect(), Some(SMALL_DISK_PER_LOW_LIMIT * low_bytes));
         if self.batches > 1 || self.variant == Some(Variant::Rewrites) {
             // The disks stand for small ones, so the members must know their size before the first burst.
             self.pause(2 * SECOND).await?;
@@ -193,7 +217,26 @@ impl Filling<'_> {
         }
         self.steps.until_right(ROOM, || self.has_keys().then(|| "the keys are gone".to_owned())).await?;
         self.compact().await?;
-        self.insist("a write succeeds after the compaction", Operation::Put(Put::new("after", ""))).await
+        self.insist("a write succeeds after the compaction", Operation::Put(Put::new("after", ""))).await?;
+        if self.deleted == PREFIX {
+            // The tombstones of a compaction's own revision stay until the next one.
+            self.compact().await?;
+            self.steps
+                .until_right(RETURN, || self.members.iter().find_map(|node| self.is_away(*node)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// What a member still has to do to be of use again, after all keys are gone.
+    fn is_away(&self, node: u8) -> Option<String> {
+        let revision = self.steps.workload.model.now().revision();
+        if self.steps.reader(node).is_none_or(|reader| reader.revision() < revision) {
+            return Some(format!("n{node} catches up"));
+        }
+        let free_bytes = self.steps.cluster.machine(node).disk().free_bytes(&data_dir(node)).unwrap_or(0);
+        let low_bytes = low_space_bytes(&self.steps.context.scenario);
+        (free_bytes < low_bytes).then(|| format!("n{node} has {low_bytes} bytes free; it has {free_bytes}"))
     }
 
     fn set_free(&self, nodes: &BTreeSet<u8>, bytes: Option<u64>) {
@@ -341,7 +384,7 @@ impl Filling<'_> {
     async fn repeat(&self, what: &str, attempt: impl AsyncFn() -> bool) -> Result<(), Failure> {
         let end_ns = self.steps.context.time.now_ns() + HEAL_NS_MAX;
         while !attempt().await {
-            self.expect_no_stop()?;
+            self.expect_no_full_log()?;
             if self.steps.context.time.now_ns() >= end_ns {
                 return Err(Failure::new(ROOM, self.steps.stuck(what, HEAL_NS_MAX).await.detail));
             }
@@ -350,17 +393,12 @@ impl Filling<'_> {
         Ok(())
     }
 
-    /// A member may still stop for damage from earlier in the run, but not for lack of space.
-    fn expect_no_stop(&self) -> Result<(), Failure> {
-        for (node, starts) in self.members.iter().zip(&self.starts) {
-            let has_stopped = self.steps.cluster.view(*node).is_none();
-            let machine = self.steps.cluster.machine(*node);
-            if (has_stopped || machine.starts() != *starts)
-                && let Some(why) = machine.last_stop.as_ref().filter(|why| why.contains("no storage space"))
-            {
-                return Err(Failure::new(NO_STOP, format!("n{node} has stopped: {why}")));
-            }
+    /// Writes are refused in time. So only the log of a member with a smaller disk may run out of space.
+    fn expect_no_full_log(&self) -> Result<(), Failure> {
+        let full = self.steps.context.ambushes.nodes_at(LOG_IS_FULL);
+        match full.into_iter().find(|node| Some(*node) != self.small_member) {
+            Some(node) => Err(Failure::new(RESERVE, format!("the log of n{node} has run out of disk space"))),
+            None => Ok(()),
         }
-        Ok(())
     }
 }

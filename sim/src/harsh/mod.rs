@@ -4,7 +4,7 @@
 //! | file | rule |
 //! |---|---|
 //! | `client` | Each answer is the model's. |
-//! | `deletes` | No delete or expiry stops a member, and *deletes make room* on full disks, whatever the shape of the data. |
+//! | `deletes` | *Deletes make room* on full disks, whatever the shape of the data, and *a full member returns*. |
 //! | `recovery` | `raftkv recover` loses no key of which a copy is left. |
 //! | `served` | *Recovery*: every key of which a copy is left is served. *Honesty*: the others are named, and only they. |
 //! | `space` | *Space* comes back after deletes, also on a full disk, and a store is rebuilt on a disk that is 60 % full. |

@@ -37,12 +37,13 @@ impl HarshSteps<'_> {
         let are_idle = || std::sync::Arc::strong_count(&self.workload.busy) == 1;
         self.wait("the clients finish their last operations", HEAL_NS_MAX, are_idle).await?;
         let mut random = Random::stream(self.context.seed, "space");
-        let (mut is_squeezed, mut starts) = (false, BTreeMap::new());
+        let mut is_squeezed = false;
+        let mut filled = BTreeSet::new();
         let can_rebuild = members.len() > 2 && self.context.scenario.leaders_can_last();
         if random.chance(REBUILT_PER_MILLE) && can_rebuild {
             self.rebuild_on_a_small_disk(members, random.range(1..self.context.scenario.nodes + 1)).await?;
         } else if random.chance(FILLED_PER_MILLE) {
-            starts.extend(members.iter().map(|node| (*node, self.cluster.machine(*node).starts())));
+            filled.clone_from(members);
             self.fill_disks(members).await?;
             is_squeezed = random.chance(500);
         }
@@ -53,7 +54,7 @@ impl HarshSteps<'_> {
             self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
         };
         futures_util::future::join(backup, self.delete_all()).await.1?;
-        self.until_right(RULE, || self.lacks_the_compaction(&starts)).await?;
+        self.until_right(RULE, || self.lacks_the_compaction(&filled)).await?;
         if is_squeezed {
             self.squeeze(members);
         }
@@ -103,23 +104,11 @@ impl HarshSteps<'_> {
         }
     }
 
-    /// The first member with a small disk that has not applied the compaction. `starts` says how often each had started before.
-    ///
-    /// Writes go on while a quorum has space, so a minority can stop on its full disks. It gets more space, as its message advises.
-    fn lacks_the_compaction(&self, starts: &BTreeMap<u8, u32>) -> Option<String> {
-        let has_stopped = |node: &&u8| {
-            let machine = self.cluster.machine(**node);
-            machine.starts() != starts[*node]
-                && machine.last_stop.as_ref().is_some_and(|why| why.contains("no storage space"))
-        };
-        let stopped: Vec<&u8> = starts.keys().filter(has_stopped).collect();
-        if !stopped.is_empty() && 2 * stopped.len() >= starts.len() {
-            return Some(format!("a majority runs on full disks; {stopped:?} have stopped"));
-        }
-        stopped.into_iter().for_each(|node| self.cluster.machine(*node).fill_disk(None));
+    /// The first of these members that has not applied the compaction.
+    fn lacks_the_compaction(&self, members: &BTreeSet<u8>) -> Option<String> {
         let compacted = self.workload.model.now().compacted();
         let is_behind = |node: &&u8| self.reader(**node).is_none_or(|reader| reader.compacted() < compacted);
-        starts.keys().find(is_behind).map(|node| format!("n{node} applies the compaction"))
+        members.iter().find(is_behind).map(|node| format!("n{node} applies the compaction"))
     }
 
     /// Leaves less than the critical reserve.

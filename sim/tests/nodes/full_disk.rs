@@ -1,10 +1,10 @@
-//! A disk that fills up: the node refuses writes when little space is left, stops if a write fails, and recovers when
+//! A disk that fills up: the node refuses writes when little space is left, waits if a write does not fit, and recovers when
 //! there is enough space again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft::core::{Growth, NodeId, Reason, RequestError, Space};
+use raft::core::{Growth, LogId, NodeId, Reason, RequestError, Space};
 use raft::internal::SpaceNeeds;
 use raft::node::{NodeOptions, RaftHandle, SpaceOptions};
 use raft::state_machine::{Cleanup, StateMachineError};
@@ -14,6 +14,7 @@ use crate::nodes::harness::{
     End, assert_holds, options, pause, propose, read_back, run_node, run_node_with, with_node,
     with_node_and_cleanup,
 };
+use crate::nodes::list::item;
 
 const KIB: u64 = 1 << 10;
 
@@ -129,6 +130,46 @@ fn a_write_that_may_not_fit_is_refused_while_smaller_ones_go_on() {
         let answer = node.propose_start(vec![7; 4_000].into(), Growth::Grows).unwrap().await.unwrap();
         assert!(is_refused(&answer), "{answer:?}");
         propose(node, 1, Growth::Grows).await.unwrap();
+    });
+}
+
+#[test]
+fn the_log_waits_if_another_program_takes_the_last_bytes() {
+    let disk = SimDisk::new(1);
+    let mut options = with_space(16 * KIB, 0);
+    // Only the log writes, and the node does not notice the full disk in time.
+    options.space.check_ticks = u32::MAX;
+    options.checkpoint_bytes = u64::MAX;
+    options.snapshot_entries = 1_000;
+    with_node(&disk, options, async |node| {
+        propose(node, 0, Growth::Grows).await.unwrap();
+        disk.set_free(Some(0));
+        let start = |number| node.propose_start(item(number), Growth::Grows).unwrap();
+        let answers = Vec::from_iter((1..60).map(start));
+        until(node, Space::Low, 0).await;
+        assert!(node.status().await.unwrap().proposals_waiting > 0);
+        disk.set_free(None);
+        for answer in answers {
+            answer.await.unwrap().unwrap();
+        }
+    });
+    assert_eq!(read_back(&disk, "waited for space"), Vec::from_iter(0..60));
+}
+
+#[test]
+fn a_checkpoint_pauses_while_its_rest_does_not_fit() {
+    let disk = SimDisk::new(1);
+    disk.set_free(Some(2_000 * KIB));
+    let cleanup = Needing(SpaceNeeds { running_bytes: 3_000 * KIB, ..SpaceNeeds::default() });
+    with_node_and_cleanup(&disk, options(), Some(Arc::new(cleanup)), async |node| {
+        for number in 0..8 {
+            propose(node, number, Growth::Grows).await.unwrap();
+        }
+        assert_eq!(node.status().await.unwrap().checkpoint, LogId::ZERO);
+        disk.set_free(None);
+        while node.status().await.unwrap().checkpoint == LogId::ZERO {
+            pause(Duration::from_millis(2)).await;
+        }
     });
 }
 

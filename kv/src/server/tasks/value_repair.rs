@@ -100,7 +100,8 @@ impl Repairs<'_> {
             let pause = tokio::select! {
                 biased;
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => return None,
-                pause = self.round(&local, node) => pause.ok()?,
+                // It fails if the member stops, or if its store was discarded meanwhile.
+                pause = self.round(&local, node) => pause.unwrap_or(Some(PAUSE)),
             };
             let clock = Arc::clone(&local.clock);
             drop(local);

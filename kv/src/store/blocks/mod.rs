@@ -15,7 +15,7 @@ use super::block::Block;
 use super::engine::{ClosedStore, Engine};
 use super::index::{Dropped, Index, IndexBuilder};
 use super::row::{Position, Row, RowRef, Stamp};
-use super::values::{FileList, OpenFile, Rows, ValueDir};
+use super::values::{DamagedValue, FileList, OpenFile, Outlook, Rows, ValueDir};
 use super::{RowChange, Store, StoreError, rows, varint};
 use crate::command::Revision;
 
@@ -122,6 +122,7 @@ pub(crate) struct Blocks {
     /// The files with the separated values.
     files: RwLock<FileList>,
     restored: Option<Coverage>,
+    is_discarded: bool,
 }
 
 fn damaged(what: impl Into<String>) -> StoreError {
@@ -133,7 +134,25 @@ impl Blocks {
     pub(crate) fn empty(engine: Arc<Engine>, value_dir: Arc<ValueDir>) -> Self {
         let bytes_max = engine.row_bytes_max() - rows::BLOCK_KEY_BYTES;
         let (directory, files) = Default::default();
-        Self { engine, bytes_max, directory, value_dir, files, restored: None }
+        Self { engine, bytes_max, directory, value_dir, files, restored: None, is_discarded: false }
+    }
+
+    /// Stands in for blocks that were discarded, until a snapshot replaces them. The index still names their rows, and each read
+    /// fails as that of a value whose repair is under way. So a reader waits or asks another member, and never gets a wrong answer.
+    pub(crate) fn into_discarded(self) -> Self {
+        Self { is_discarded: true, ..self }
+    }
+
+    pub(crate) const fn is_discarded(&self) -> bool {
+        self.is_discarded
+    }
+
+    fn check_readable(&self, position: Position) -> Result<(), StoreError> {
+        if !self.is_discarded {
+            return Ok(());
+        }
+        let missing = DamagedValue { revision: position.revision, outlook: Outlook::Sought };
+        Err(StoreError::io("read a discarded store", std::io::Error::other(missing)))
     }
 
     /// Opens the blocks of a store, and builds the index of their rows. `committed` is the newest revision that belongs
@@ -303,6 +322,7 @@ impl Blocks {
 
     /// Reads the last block that begins at `position` or before.
     pub(crate) fn covering(&self, position: Position) -> Result<Option<Block>, StoreError> {
+        self.check_readable(position)?;
         self.place_of(position).map(|place| self.load(place)).transpose()
     }
 
@@ -319,6 +339,7 @@ impl Blocks {
 
     /// Reads the block that has the next row after `position`, in order. It may also have earlier rows.
     pub(crate) fn after(&self, position: Position) -> Result<Option<Block>, StoreError> {
+        self.check_readable(position)?;
         let place = {
             let directory = self.read();
             let until = directory.until(position);

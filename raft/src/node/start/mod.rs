@@ -225,6 +225,7 @@ fn run<S: StateMachine>(
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
         journal: journal.clone(),
         priorities: Arc::default(),
+        intact_states: Arc::default(),
         disk_health: Default::default(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
@@ -244,7 +245,7 @@ fn run<S: StateMachine>(
     let files = snapshot_files(&options, &snapshots, &machine, (wal.stats(), recovered.entries_bytes));
     let storage = Storage::new(
         &options,
-        (LogWriter::new(wal_worker, wal, completed.clone()), log_reads),
+        (LogWriter::new(wal_worker, wal, &options.space, completed.clone()), log_reads),
         MachineWorker::new(&environment.blocking, machine, snapshots, formed, completed),
         files,
         space,
@@ -255,6 +256,7 @@ fn run<S: StateMachine>(
         membership: membership_in,
         journal,
         priorities: Arc::clone(&context.priorities),
+        intact_states: Arc::clone(&context.intact_states),
         disk_health: context.disk_health.clone(),
     };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
@@ -282,22 +284,33 @@ fn spawn<S: StateMachine>(
     (mut lock, stopped): (DataLock, watch::Sender<Option<Arc<StopReason>>>),
     handle: RaftHandle<S::Response>,
 ) {
-    let HandleContext { caller, clock, journal, priorities, .. } = &*handle.context;
-    let (id, clock, journal, priorities) =
-        (handle.id, Arc::clone(clock), journal.clone(), Arc::clone(priorities));
-    caller.answer_with(Box::new(move |from, request| {
-        priorities.answer(id, from, request).or_else(|| why::answer(&journal, request))
+    let id = handle.id;
+    let clock = Arc::clone(&handle.context.clock);
+    let journal = handle.context.journal.clone();
+    let priorities = Arc::clone(&handle.context.priorities);
+    let intact_states = Arc::clone(&handle.context.intact_states);
+    handle.context.caller.answer_with(Box::new(move |from, request| {
+        priorities
+            .answer(id, from, request)
+            .or_else(|| why::answer(&journal, request))
+            .or_else(|| intact_states.answer(request))
     }));
     let options = &event_loop.options;
     let interval = options.tick.saturating_mul(options.core.election_timeout_ticks);
     crate::internal::spawn(async move {
         let (close_failed, mut close_error) = mpsc::unbounded_channel();
         let running = Box::pin(event_loop.run(inputs, close_failed));
-        let spreading = Box::pin(async move { handle.spread_priorities(interval).await });
+        let asking = Box::pin(async move {
+            tokio::select! {
+                biased;
+                never = handle.spread_priorities(interval) => never,
+                never = handle.collect_intact_states() => never,
+            }
+        });
         let reason = tokio::select! {
             biased;
             reason = lock.unless_panicked(running) => reason.unwrap_or_else(StopReason::Failed),
-            never = spreading => match never {},
+            never = asking => match never {},
         };
         // Afterwards, the node can be started again. After a failure, the disk may never finish the last jobs.
         if !matches!(reason, StopReason::Failed(_)) {

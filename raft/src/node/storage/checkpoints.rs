@@ -9,6 +9,7 @@
 //!   more can be applied. So a slow disk makes clients slower, but does not stop them.
 //! - A checkpoint that does not fit on the disk is postponed. The cleanup goes on. Applying may add two more checkpoints' worth,
 //!   because reads wait for the first entry of a new leader.
+//! - A checkpoint whose space is taken while it runs is paused.
 
 use std::collections::VecDeque;
 
@@ -65,6 +66,16 @@ pub(crate) struct Checkpoints {
     has_cleanup: bool,
     cleanup: CleanupPace,
     postponed: Option<Postponed>,
+    pause: Option<Pause>,
+    /// Whether the state was discarded, so that there is nothing to write until a snapshot is loaded.
+    is_discarded: bool,
+}
+
+/// A checkpoint that has begun, and has had to wait for disk space.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pause {
+    Waiting { ticks_left: u32 },
+    Resumed,
 }
 
 /// A checkpoint that waits for disk space.
@@ -106,6 +117,8 @@ impl Checkpoints {
             has_store: false,
             has_cleanup,
             postponed: None,
+            pause: None,
+            is_discarded: false,
             cleanup: CleanupPace { is_needed: has_cleanup, follows: false, owed_bytes: 0, ticks_left: 0 },
         }
     }
@@ -157,6 +170,20 @@ impl Checkpoints {
         (self.given_bytes, self.before_cut) = (0, 0);
         self.cleanup.is_needed = self.has_cleanup;
         self.postponed = None;
+        self.is_discarded = false;
+    }
+
+    /// The state is discarded, together with a checkpoint that has paused. Only the cleanup goes on.
+    pub(crate) fn discarded(&mut self) {
+        self.loaded(self.last);
+        self.running = None;
+        self.pause = None;
+        self.unwritten_bytes = 0;
+        self.is_discarded = true;
+    }
+
+    pub(crate) fn is_discarded(&self) -> bool {
+        self.is_discarded
     }
 
     /// Requests a checkpoint, unless one is being written.
@@ -181,6 +208,9 @@ impl Checkpoints {
         if let Some(postponed) = &mut self.postponed {
             postponed.ticks_left = postponed.ticks_left.saturating_sub(1);
         }
+        if let Some(Pause::Waiting { ticks_left }) = &mut self.pause {
+            *ticks_left = ticks_left.saturating_sub(1);
+        }
         self.ticks = self.ticks.saturating_add(1);
         if self.ticks >= crate::drawn!(QUIET_TICKS, 8) && self.unsaved_bytes > 0 {
             self.request();
@@ -194,6 +224,7 @@ impl Checkpoints {
         }
         let CleanupPace { is_needed, owed_bytes, ticks_left, .. } = self.cleanup;
         let is_checkpoint_due = match &self.postponed {
+            _ if self.is_discarded => false,
             Some(postponed) => postponed.ticks_left == 0,
             None => self.requested || self.unsaved_bytes >= self.bytes,
         };
@@ -241,6 +272,30 @@ impl Checkpoints {
         self.postponed = Some(Postponed { bytes, ticks_left: RETRY_TICKS });
     }
 
+    /// The checkpoint waits between two steps, for lack of disk space. Returns whether that is new.
+    pub(crate) fn pause(&mut self) -> bool {
+        self.pause.replace(Pause::Waiting { ticks_left: RETRY_TICKS }).is_none()
+    }
+
+    /// Whether it is time to continue a checkpoint that has paused. If so, it counts as running.
+    pub(crate) fn resume(&mut self) -> bool {
+        let is_due = self.pause == Some(Pause::Waiting { ticks_left: 0 });
+        if is_due {
+            self.pause = Some(Pause::Resumed);
+        }
+        is_due
+    }
+
+    /// Whether a checkpoint has had to wait for disk space, and has not ended since.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.postponed.is_some() || self.pause.is_some()
+    }
+
+    /// Whether a worker may be writing to the store.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.running.is_some() && !matches!(self.pause, Some(Pause::Waiting { .. }))
+    }
+
     /// The checkpoint has written this much more.
     pub(crate) fn written(&mut self, bytes: u64) {
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
@@ -250,6 +305,7 @@ impl Checkpoints {
     pub(crate) fn ended(&mut self, last: LogId) {
         self.running = None;
         self.postponed = None;
+        self.pause = None;
         self.ticks = 0;
         self.unwritten_bytes = 0;
         self.last = self.last.max(last);

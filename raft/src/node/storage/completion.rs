@@ -17,6 +17,8 @@ pub(crate) type SnapshotWaiter = oneshot::Sender<Result<SnapshotFile, Reason>>;
 pub(crate) enum Completion {
     /// All Readies up to `number` are durable.
     Persisted { number: ReadyNumber, stats: WalStats },
+    /// Writes to the log wait for disk space, or no longer do.
+    LogPostponed { shortage: Option<Shortage> },
     /// Old segments of the log were removed.
     Compacted { stats: WalStats },
     /// A part of the log was read from disk; `None` if the log does not contain it any more.
@@ -26,6 +28,8 @@ pub(crate) enum Completion {
     Applied { last: LogId, is_blocked: bool, sizes: StateSizes, answers: Box<dyn FnOnce() + Send> },
     /// A checkpoint has not begun, because it would not fit on the disk. The state machine still has `unsaved_bytes`.
     CheckpointPostponed { shortage: Shortage, unsaved_bytes: u64 },
+    /// A checkpoint waits between two steps, because something else has taken its disk space.
+    CheckpointPaused { shortage: Shortage },
     /// A checkpoint has written this much more.
     CheckpointWritten { bytes: u64 },
     /// The store durably contains everything up to `last`.

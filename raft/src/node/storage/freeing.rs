@@ -1,11 +1,17 @@
 //! What a node does about its free disk space: what counts as used, and which jobs begin or wait when space is low.
 
-use crate::core::{Index, Space, Status};
+use std::collections::BTreeMap;
+
+use crate::core::{Configuration, Index, NodeId, Space, Status};
+use crate::snapshot::store_bytes;
 use crate::state_machine::StateMachine;
 
 use super::Storage;
+use super::discard::{Due, FullMember, IntactState};
 use super::garbage::Survey;
+use super::log::LogWork;
 use super::space::Window;
+use super::spare_space::Shortage;
 
 impl<S: StateMachine> Storage<S> {
     pub(crate) fn free_bytes(&self) -> Option<u64> {
@@ -33,6 +39,7 @@ impl<S: StateMachine> Storage<S> {
     /// job may fit now, or the members may need less of the log.
     pub(crate) fn surveyed(&mut self, survey: Option<Survey>, status: &Status) {
         self.survey.ended();
+        self.state_size = survey.map(|it| it.state);
         if self.machine.has_cleanup() && !crate::mutant!("cleanup-sleeps") {
             self.checkpoints.request_cleanup();
         }
@@ -66,12 +73,115 @@ impl<S: StateMachine> Storage<S> {
         self.space.measured(free_bytes.map(|free| free.saturating_sub(promised_bytes)), cleanup_bytes)
     }
 
-    /// Whether a follower takes no entries until its running snapshot ends. Only that snapshot lets the log shrink. If it is slow,
-    /// the log would fill the disk first, while the other members still have space.
+    /// Whether a follower takes no entries now. There are three reasons:
+    ///
+    /// - Its log waits for disk space. The entries would pile up in memory.
+    /// - It has discarded its state. The entries would take the space of the snapshot that it waits for.
+    /// - It is nearly full, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
+    ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
-        space == Space::Critical
+        let yields_to_snapshot = space == Space::Critical
             && self.snapshots.taking_bytes() > 0
-            && !crate::mutant!("log-outruns-snapshot")
+            && !crate::mutant!("log-outruns-snapshot");
+        self.is_log_postponed || self.checkpoints.is_discarded() || yields_to_snapshot
+    }
+
+    /// Writes to the log wait for disk space, or no longer do.
+    pub(crate) fn log_postponed(&mut self, shortage: Option<Shortage>) {
+        self.is_log_postponed = shortage.is_some();
+        let Some(Shortage { missing_bytes }) = shortage else {
+            return tracing::info!("the log has disk space again");
+        };
+        crate::sometimes!("wal/write-postponed");
+        tracing::error!(
+            missing_bytes,
+            "the log waits for disk space; this member falls behind the others meanwhile"
+        );
+        self.space.measure_soon();
+    }
+
+    /// A checkpoint waits between two steps.
+    pub(crate) fn checkpoint_paused(&mut self, Shortage { missing_bytes }: Shortage) {
+        if self.checkpoints.pause() {
+            crate::sometimes!("store/checkpoint-paused");
+            tracing::warn!(missing_bytes, "the rest of a checkpoint waits for disk space");
+        }
+    }
+
+    /// Another member's snapshot did not fit on the disk.
+    pub(crate) fn snapshot_refused(&mut self) {
+        self.refused_snapshot_at = Some(self.applied.index);
+    }
+
+    fn lacks_space(&self) -> bool {
+        self.space.is_low()
+            || self.is_log_postponed
+            || self.checkpoints.lacks_space()
+            || self.loading.lacks_space()
+            || self.refused_snapshot_at == Some(self.applied.index)
+    }
+
+    /// What this member tells one that may discard its state. The caller knows whether the state is intact.
+    pub(crate) fn intact_state(&self) -> Option<IntactState> {
+        let mut state = self.state_size?;
+        if self.lacks_space() || self.snapshots.is_damaged() {
+            return None;
+        }
+        // That member may get this file, even if the state has become smaller since.
+        let (own_bytes, linked_bytes) = self.snapshots.newest_parts();
+        state.own_bytes = state.own_bytes.max(own_bytes);
+        state.linked_bytes = state.linked_bytes.max(linked_bytes);
+        Some(IntactState {
+            applied: self.applied.index,
+            copy_bytes: state.bytes() + store_bytes(state.own_bytes),
+            cleanup_bytes: self.space.cleanup_bytes(),
+        })
+    }
+
+    pub(crate) fn tick_discard(&mut self) -> Due {
+        let is_working = self.snapshots.taking_bytes() > 0 || self.loading.is_running();
+        if !self.lacks_space() || is_working || self.machine.discardable_bytes().is_none() {
+            self.discard_timer.restart();
+            return Due::Nothing;
+        }
+        self.discard_timer.tick(self.checkpoints.is_writing() || !self.checkpoints.is_idle())
+    }
+
+    /// These members hold their states intact. This one is `id`, and has committed up to `commit`.
+    pub(crate) fn voters_answered(
+        &mut self,
+        id: NodeId,
+        commit: Index,
+        voters: &Configuration,
+        states: &BTreeMap<NodeId, IntactState>,
+    ) {
+        let Some(store_bytes) = self.machine.discardable_bytes() else { return };
+        let Some(free_bytes) = self.space.free_bytes() else { return };
+        // The snapshot's links are mostly the store's own files.
+        let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
+        let log_bytes = self.wal.bytes.saturating_sub(self.limits.kept_log_bytes);
+        let own_bytes = store_bytes.max(linked_bytes) + snapshot_bytes + log_bytes;
+        let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes: self.space.low_bytes() };
+        if member.may_discard(voters, states) {
+            self.discard_timer.confirm();
+        }
+    }
+
+    /// Removes the store, the snapshots, and the log up to `through`.
+    pub(crate) fn discard(&mut self, through: Index) {
+        tracing::warn!(
+            %through,
+            "this member's old data fills its disk, and a majority of the voters holds a smaller, intact state: removing the old \
+             data, and fetching that state"
+        );
+        self.discard_timer.restart();
+        self.give_up_waiting();
+        self.held_back.clear();
+        self.loading.cancel();
+        self.snapshots.discarded();
+        self.checkpoints.discarded();
+        self.log.submit(LogWork::Compact { through });
+        self.machine.discard();
     }
 
     /// The rest of the snapshot that is being written.

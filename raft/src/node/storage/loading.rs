@@ -82,14 +82,24 @@ impl Loading {
         Some(next.file.load_bytes())
     }
 
+    /// Whether a load is due, and does not fit on the disk.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.next.as_ref().is_some_and(|next| next.is_reported)
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Drops the file that waits.
+    pub(crate) fn cancel(&mut self) {
+        self.next = None;
+    }
+
     /// A load has ended. Returns whether it was the newest one.
     pub(crate) fn ended(&mut self, abort: &AbortFlag) -> bool {
-        let is_newest =
-            self.next.is_none() && self.running.as_ref().is_some_and(|r| Arc::ptr_eq(&r.0, &abort.0));
-        if is_newest {
-            self.running = None;
-        }
-        is_newest
+        let was_last = self.running.take_if(|running| Arc::ptr_eq(&running.0, &abort.0)).is_some();
+        was_last && self.next.is_none()
     }
 
     /// Counts a tick without a state. Returns the member to ask for a snapshot, if it is time to ask.

@@ -2,21 +2,29 @@
 //!
 //! While one fsync runs, the work of later Readies collects in a queue, and the next round takes all of it. So groups
 //! grow with the load, and no write waits for a timer.
+//!
+//! If a write needs a new segment that does not fit on the disk, it is *postponed*, and all later writes with it. To the core, that
+//! is a slow disk. Other work goes on, because it may free the space.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
 use crate::blocking::Worker;
 use crate::core::{Entry, HardState, Index, LogId, LogRead, ReadyNumber, SnapshotMeta};
-use crate::wal::{LogReader, Wal, WalError};
+use crate::wal::{LogReader, NoRoom, Wal, WalError};
 
 use super::completion::Completion;
+use super::space::SpaceOptions;
+use super::spare_space::Shortage;
 
 /// A piece of work for the log. Work is done in the order of submission.
 pub(crate) enum LogWork {
     /// Makes a Ready durable.
     Write(Box<Write>),
+    /// Tries the postponed writes again.
+    Retry,
     /// Entries up to here are no longer needed for recovery.
     Compact { through: Index },
     /// A snapshot has the entries up to here.
@@ -44,6 +52,10 @@ pub(crate) struct Write {
 
 struct Shared {
     wal: Wal,
+    /// Whether writes ask for disk space first. Otherwise they fail on a full disk.
+    asks_for_space: bool,
+    /// What is left of the writes that wait for disk space, in order.
+    postponed: VecDeque<Box<Write>>,
     /// Whether the log has failed or was closed.
     has_ended: bool,
 }
@@ -69,12 +81,16 @@ struct Inner {
 impl LogWriter {
     pub(crate) fn new(
         worker: Arc<dyn Worker>,
-        wal: Wal,
+        mut wal: Wal,
+        space: &SpaceOptions,
         completions: mpsc::UnboundedSender<Completion>,
     ) -> Self {
         let has_cut_segments = wal.has_cut_segments();
+        // The other half is for checkpoints, for votes, and for the next start.
+        wal.keep_free(space.critical_bytes / 2);
+        let asks_for_space = space.low_bytes > 0;
         let inner = Inner {
-            shared: Mutex::new(Shared { wal, has_ended: false }),
+            shared: Mutex::new(Shared { wal, asks_for_space, postponed: VecDeque::new(), has_ended: false }),
             queue: Mutex::new(Queue { work: Vec::new(), scheduled: false }),
             completions,
         };
@@ -141,8 +157,12 @@ impl Inner {
             return;
         }
         let before = shared.wal.stats();
-        match shared.wal.carry_out(&work) {
-            Ok(Done { durable, rest }) => {
+        let was_postponed = !shared.postponed.is_empty();
+        match shared.carry_out(work) {
+            Ok(Done { durable, rest, shortage }) => {
+                if was_postponed != shortage.is_some() {
+                    let _ = self.completions.send(Completion::LogPostponed { shortage });
+                }
                 if let Some(rest) = rest {
                     // First, so that later work takes precedence.
                     self.queue.lock().unwrap_or_else(PoisonError::into_inner).work.insert(0, rest);
@@ -198,58 +218,104 @@ struct Done {
     durable: Option<ReadyNumber>,
     /// What is left for the next round, which also does the work that has arrived meanwhile.
     rest: Option<LogWork>,
+    /// What the disk lacks for the first postponed write.
+    shortage: Option<Shortage>,
 }
 
-/// Does `work` in order.
-trait CarryOut {
-    fn carry_out(&mut self, work: &[LogWork]) -> Result<Done, WalError>;
+/// Why a write is not complete.
+enum Incomplete {
+    Postponed(NoRoom),
+    Failed(WalError),
 }
 
-impl CarryOut for Wal {
-    fn carry_out(&mut self, work: &[LogWork]) -> Result<Done, WalError> {
+impl From<NoRoom> for Incomplete {
+    fn from(no_room: NoRoom) -> Self {
+        Self::Postponed(no_room)
+    }
+}
+
+impl From<WalError> for Incomplete {
+    fn from(error: WalError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl Shared {
+    /// Does the postponed writes, and then `work` in order.
+    fn carry_out(&mut self, work: Vec<LogWork>) -> Result<Done, WalError> {
         let mut durable = None;
+        let mut shortage = None;
         let mut compact = None;
         let mut scrub = None;
         let mut spares_kept = None;
-        for item in work {
+        let postponed = std::mem::take(&mut self.postponed);
+        for item in postponed.into_iter().map(LogWork::Write).chain(work) {
             match item {
-                LogWork::Write(write) => {
-                    let Write { number, restart, hard_state, entries, lost } = &**write;
-                    let mut hard_state = *hard_state;
-                    if let Some(SnapshotMeta { last, configuration }) = restart {
-                        self.reset(*last, hard_state.take(), Some((last.index, configuration.clone())))?;
+                LogWork::Write(write) if shortage.is_some() => self.postponed.push_back(write),
+                LogWork::Write(mut write) => match self.write(&mut write) {
+                    Ok(()) => durable = Some(write.number),
+                    Err(Incomplete::Postponed(NoRoom { missing_bytes })) => {
+                        shortage = Some(Shortage { missing_bytes });
+                        self.postponed.push_back(write);
                     }
-                    self.append(hard_state, entries)?;
-                    if let Some(last) = lost {
-                        self.record_loss(*last)?;
-                    }
-                    durable = Some(*number);
-                }
-                LogWork::Compact { through } => compact = Some(*through),
-                LogWork::Covered { through } => self.release_covered(*through)?,
-                LogWork::MarkSynced => self.mark_synced()?,
-                LogWork::RemoveSpares { kept } => spares_kept = Some(*kept),
-                LogWork::MarkUndamaged => self.mark_undamaged()?,
+                    Err(Incomplete::Failed(error)) => return Err(error),
+                },
+                LogWork::Retry => {}
+                LogWork::Compact { through } => compact = Some(through),
+                LogWork::Covered { through } => self.wal.release_covered(through)?,
+                LogWork::MarkSynced => self.wal.mark_synced()?,
+                LogWork::RemoveSpares { kept } => spares_kept = Some(kept),
+                LogWork::MarkUndamaged => self.wal.mark_undamaged()?,
                 // One is enough, however many are queued.
-                LogWork::Scrub { bytes_max } => scrub = Some(*bytes_max),
+                LogWork::Scrub { bytes_max } => scrub = Some(bytes_max),
             }
         }
         if durable.is_some() && !crate::mutant!("ack-nosync") {
-            self.sync()?;
+            self.wal.sync()?;
         }
         let mut rest = None;
         if let Some(through) = compact
-            && self.compact_step(through)?
+            && self.wal.compact_step(through)?
         {
             rest = Some(LogWork::Compact { through });
         } else if let Some(kept) = spares_kept
-            && self.remove_spare(kept)?
+            && self.wal.remove_spare(kept)?
         {
             rest = Some(LogWork::RemoveSpares { kept });
         }
         if let Some(bytes_max) = scrub {
-            self.scrub(bytes_max)?;
+            self.wal.scrub(bytes_max)?;
         }
-        Ok(Done { durable, rest })
+        Ok(Done { durable, rest, shortage })
+    }
+
+    /// Appends as much as fits. If the write is postponed, it keeps only what is left to do.
+    fn write(&mut self, write: &mut Write) -> Result<(), Incomplete> {
+        if let Some(SnapshotMeta { last, configuration }) = &write.restart {
+            let configuration = (last.index, configuration.clone());
+            self.make_room(|wal| wal.make_room_for_reset(&configuration))?;
+            self.wal.reset(*last, write.hard_state.take(), Some(configuration))?;
+            write.restart = None;
+        }
+        for at in 0..write.entries.len() {
+            if let Err(no_room) = self.make_room(|wal| wal.make_room(write.entries.get(at))) {
+                write.entries.drain(..at);
+                return Err(no_room.into());
+            }
+            self.wal.append(write.hard_state.take(), &write.entries[at..=at])?;
+        }
+        write.entries.clear();
+        if write.hard_state.is_some() || write.lost.is_some() {
+            self.make_room(|wal| wal.make_room(None))?;
+            self.wal.append(write.hard_state, &[])?;
+        }
+        if let Some(last) = write.lost {
+            self.wal.record_loss(last)?;
+        }
+        Ok(())
+    }
+
+    fn make_room(&mut self, ask: impl FnOnce(&mut Wal) -> Result<(), NoRoom>) -> Result<(), NoRoom> {
+        if self.asks_for_space { ask(&mut self.wal) } else { Ok(()) }
     }
 }

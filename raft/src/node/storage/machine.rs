@@ -141,43 +141,67 @@ impl<S: StateMachine> MachineWorker<S> {
 
     /// Takes a checkpoint and writes it to the store, if it fits.
     pub(crate) fn checkpoint(&self, space: SpaceCheck) {
-        let cleanup = self.cleanup.clone();
-        let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
-        let worker = Arc::clone(&self.checkpoint);
-        let (unfinished, failure) = (Arc::clone(&self.unfinished), Arc::clone(&self.failure));
+        let machine = Arc::clone(&self.machine);
+        let writing = self.checkpoint_writing(space);
         self.apply.submit(Box::new(move || {
-            if failure.get().is_some() {
+            if writing.failure.get().is_some() {
                 return;
             }
             let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(shortage) = checkpoint_shortage(cleanup.as_deref(), &space) {
+            if let Some(shortage) = checkpoint_shortage(writing.store.as_deref(), &writing.space) {
                 let unsaved_bytes = machine.unsaved_bytes();
-                let _ = completions.send(Completion::CheckpointPostponed { shortage, unsaved_bytes });
+                let _ = writing.completions.send(Completion::CheckpointPostponed { shortage, unsaved_bytes });
                 return;
             }
             let job = machine.begin_checkpoint();
             drop(machine);
-            *unfinished.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
-            let progress = completions.clone();
-            in_steps(worker, completions, move || {
-                let mut unfinished = unfinished.lock().unwrap_or_else(PoisonError::into_inner);
-                // It is gone if `close` has finished it.
-                let mut job = unfinished.take()?;
-                match job.step() {
-                    Ok(ControlFlow::Continue(bytes)) => {
-                        if bytes > 0 {
-                            let _ = progress.send(Completion::CheckpointWritten { bytes });
-                        }
-                        *unfinished = Some(job);
-                        None
-                    }
-                    Ok(ControlFlow::Break(last)) => Some(Completion::Checkpointed { last }),
-                    Err(error) => {
-                        failure.get_or_init(|| machine_failed(&error));
-                        Some(failed(&error))
-                    }
+            *writing.job.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
+            writing.run();
+        }));
+    }
+
+    /// Continues a checkpoint that has paused, if the rest fits now.
+    pub(crate) fn resume_checkpoint(&self, space: SpaceCheck) {
+        self.checkpoint_writing(space).run();
+    }
+
+    fn checkpoint_writing(&self, space: SpaceCheck) -> CheckpointWriting {
+        CheckpointWriting {
+            worker: Arc::clone(&self.checkpoint),
+            job: Arc::clone(&self.unfinished),
+            store: self.cleanup.clone(),
+            space,
+            failure: Arc::clone(&self.failure),
+            completions: self.completions.clone(),
+        }
+    }
+
+    /// See [`Cleanup::discardable_bytes`].
+    pub(crate) fn discardable_bytes(&self) -> Option<u64> {
+        self.cleanup.as_ref()?.discardable_bytes()
+    }
+
+    /// Removes the snapshots and the store. No job may be running, except for a checkpoint that has paused.
+    pub(crate) fn discard(&self) {
+        let Some(store) = self.cleanup.clone() else { return };
+        let snapshots = Arc::clone(&self.snapshots);
+        let unfinished = Arc::clone(&self.unfinished);
+        let completions = self.completions.clone();
+        // Loads begin on this worker too, so none can overtake this job.
+        self.apply.submit(Box::new(move || {
+            unfinished.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Err(error) = snapshots.discard_all() {
+                let _ = completions.send(Completion::Failed(snapshot_failed(&error)));
+                return;
+            }
+            match store.discard() {
+                Ok(()) => {}
+                // The log and the snapshot make room for the next attempt.
+                Err(error) if error.source.kind() == ErrorKind::StorageFull => {
+                    tracing::warn!(%error, "the old store stays for now");
                 }
-            });
+                Err(error) => _ = completions.send(failed(&error)),
+            }
         }));
     }
 
@@ -350,6 +374,46 @@ pub(super) fn divide<R>(
     std::iter::once((entries, waiters)).chain(later.into_iter().rev())
 }
 
+/// Writes the steps of a checkpoint that has begun.
+struct CheckpointWriting {
+    worker: Arc<dyn Worker>,
+    job: Arc<Mutex<Option<Box<dyn CheckpointJob>>>>,
+    store: Option<Arc<dyn Cleanup>>,
+    space: SpaceCheck,
+    failure: Arc<OnceLock<String>>,
+    completions: mpsc::UnboundedSender<Completion>,
+}
+
+impl CheckpointWriting {
+    fn run(self) {
+        in_steps(Arc::clone(&self.worker), self.completions.clone(), move || self.step());
+    }
+
+    fn step(&self) -> Option<Completion> {
+        let needs = self.store.as_ref().and_then(|store| store.space_needs());
+        if let Some(shortage) = needs.and_then(|needs| self.space.shortage_of_rest(needs.running_bytes)) {
+            return Some(Completion::CheckpointPaused { shortage });
+        }
+        let mut unfinished = self.job.lock().unwrap_or_else(PoisonError::into_inner);
+        // It is gone if `close` has finished it.
+        let mut job = unfinished.take()?;
+        match job.step() {
+            Ok(ControlFlow::Continue(bytes)) => {
+                if bytes > 0 {
+                    let _ = self.completions.send(Completion::CheckpointWritten { bytes });
+                }
+                *unfinished = Some(job);
+                None
+            }
+            Ok(ControlFlow::Break(last)) => Some(Completion::Checkpointed { last }),
+            Err(error) => {
+                self.failure.get_or_init(|| machine_failed(&error));
+                Some(failed(&error))
+            }
+        }
+    }
+}
+
 /// The entries of a group that wait, if the state machine is blocked.
 type Rest<R> = Option<Group<R>>;
 
@@ -449,14 +513,14 @@ impl Taking {
     fn step(&mut self) -> Result<Option<Completion>, String> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
-            None => self.snapshots.create(&self.meta).map_err(|e| snapshot_failed(&e))?,
+            None => match self.snapshots.create(&self.meta) {
+                Err(error) if error.is_out_of_space() => return Ok(Some(given_up(&error))),
+                created => created.map_err(|error| snapshot_failed(&error))?,
+            },
         };
         let next = match self.job.step_linking(&mut writer) {
-            Err(error) if error.source.kind() == ErrorKind::StorageFull => {
-                tracing::warn!(%error, "a snapshot is given up");
-                // Dropping the writer removes the file.
-                return Ok(Some(Completion::SnapshotTaken { file: None }));
-            }
+            // Dropping the writer removes the file.
+            Err(error) if error.source.kind() == ErrorKind::StorageFull => return Ok(Some(given_up(&error))),
             Err(error) if needs_repair(&error.source) => {
                 return Ok(Some(Completion::SnapshotDamaged { why: error.to_string() }));
             }
@@ -471,10 +535,16 @@ impl Taking {
         Ok(Some(match writer.commit() {
             Ok(file) => Completion::SnapshotTaken { file: Some(file) },
             Err(SnapshotError::WrongState { .. }) => Completion::SnapshotTaken { file: None },
+            Err(error) if error.is_out_of_space() => given_up(&error),
             Err(error) if error.is_damage() => Completion::SnapshotDamaged { why: error.to_string() },
             Err(error) => return Err(snapshot_failed(&error)),
         }))
     }
+}
+
+fn given_up(error: &dyn std::error::Error) -> Completion {
+    tracing::warn!(%error, "a snapshot is given up");
+    Completion::SnapshotTaken { file: None }
 }
 
 /// Whether a snapshot job has failed for damage that the state machine may repair: see [`SnapshotJob::step_linking`].

@@ -16,11 +16,13 @@
 //! | `snapshots.rs` | decides when a snapshot is due, which followers get one, and how much log they need |
 //! | `space.rs` | measures the free disk space and reserves some of it |
 //! | `freeing.rs` | decides which jobs begin or wait when space is low |
+//! | `discard.rs` | decides when a member with a full disk discards its state, to fetch a smaller one |
 //! | `spare_space.rs` | lets commands reserve disk space before they are proposed |
 
 mod blocked;
 mod checkpoints;
 mod completion;
+pub(crate) mod discard;
 mod freeing;
 mod garbage;
 mod loading;
@@ -53,7 +55,8 @@ pub(crate) use space::SpaceWatch;
 use super::options::NodeOptions;
 use blocked::{Blocked, Unblocking};
 use checkpoints::{Checkpoints, StoreJob};
-use garbage::SurveyTimer;
+use discard::DiscardTimer;
+use garbage::{StateSize, SurveyTimer};
 use loading::Loading;
 use log::LogWork;
 use machine::Group;
@@ -88,7 +91,14 @@ pub(crate) struct Storage<S: StateMachine> {
     blocked: Option<Blocked>,
     checkpoints: Checkpoints,
     survey: SurveyTimer,
+    /// As of the last survey.
+    state_size: Option<StateSize>,
+    /// The last applied entry when a snapshot last did not fit on the disk.
+    refused_snapshot_at: Option<Index>,
+    discard_timer: DiscardTimer,
     wal: WalStats,
+    /// Whether writes to the log wait for disk space.
+    is_log_postponed: bool,
     marks: Marks,
     spares: Spares,
     /// How many bytes of the log may be verified now.
@@ -158,7 +168,11 @@ impl<S: StateMachine> Storage<S> {
             blocked: None,
             checkpoints,
             survey: SurveyTimer::default(),
+            state_size: None,
+            refused_snapshot_at: None,
+            discard_timer: DiscardTimer::default(),
             wal,
+            is_log_postponed: false,
             marks: Marks::default(),
             spares: Spares::default(),
             scrub_bytes: 0,
@@ -194,6 +208,12 @@ impl<S: StateMachine> Storage<S> {
             self.measured_through = self.applied.index;
         }
         self.checkpoints.tick();
+        if self.checkpoints.resume() {
+            self.machine.resume_checkpoint(self.space.check(self.limits.log_reserve_bytes, 0));
+        }
+        if self.is_log_postponed {
+            self.log.submit(LogWork::Retry);
+        }
         if self.survey.tick() {
             self.machine.survey(self.snapshots.is_loading(), self.space.is_low());
         }
@@ -352,9 +372,9 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// Starts the next job that writes to the store, if one is due. None starts while the state is about to be
-    /// replaced.
+    /// replaced, except to remove a discarded one.
     fn write_store(&mut self) {
-        if self.snapshots.is_loading() {
+        if self.snapshots.is_loading() && !self.checkpoints.is_discarded() {
             return;
         }
         match self.checkpoints.begin_next() {
@@ -414,6 +434,7 @@ impl<S: StateMachine> Storage<S> {
         self.space.written(bytes.unwrap_or(0));
         if bytes.is_some() {
             self.snapshots.store_cleaned();
+            self.discard_timer.restart();
         }
         self.checkpoints.cleaned(bytes);
         self.write_store();
@@ -424,7 +445,9 @@ impl<S: StateMachine> Storage<S> {
     /// `failed` gets the error if one of them cannot be closed.
     pub(crate) fn close(&self, failed: mpsc::UnboundedSender<String>) {
         self.log.close(self.limits.scrub_bytes_per_tick > 0, failed.clone());
-        self.machine.close(self.space.check(self.limits.log_reserve_bytes, 0), failed);
+        if !self.checkpoints.is_discarded() {
+            self.machine.close(self.space.check(self.limits.log_reserve_bytes, 0), failed);
+        }
     }
 
     /// Writes the outline. Without space or a file descriptor, the old one stays.
@@ -513,7 +536,7 @@ impl<S: StateMachine> Storage<S> {
     /// Whether this node can send a snapshot to a member that lost its state. False if that member needs a newer state,
     /// or already gets a snapshot.
     pub(crate) fn can_help(&mut self, peer: NodeId, at_least: Index) -> bool {
-        self.applied.index >= at_least && self.snapshots.help(peer)
+        self.applied.index >= at_least && !self.checkpoints.is_discarded() && self.snapshots.help(peer)
     }
 
     /// The transfer to `peer` has ended. If the whole file arrived, `delivered` is its last entry.
@@ -590,6 +613,7 @@ impl<S: StateMachine> Storage<S> {
                 let WalStats { prev, last: end, bytes, .. } = self.wal;
                 self.snapshots.loaded(last.index, LogExtent { prev: prev.index, last: end.index, bytes });
                 self.blocked = None;
+                self.refused_snapshot_at = None;
                 self.checkpoints.loaded(last);
                 self.holds(last);
                 Ok(LoadEnd::Done)

@@ -180,6 +180,12 @@ impl Snapshots {
         self.dir.newest()
     }
 
+    /// The size of the newest file without its linked files, and the size of those.
+    pub(crate) fn newest_parts(&self) -> (u64, u64) {
+        let own_bytes = self.dir.newest_sizes().own_bytes;
+        (own_bytes, self.dir.newest_size().1.saturating_sub(own_bytes))
+    }
+
     /// The last entry that no member needs from this log any more. Its last bytes are always kept, because any member may
     /// lead next, and followers may be behind or may have received a snapshot from another member.
     pub(crate) fn log_needed_from(&mut self, status: &Status, silent_ticks_max: u32) -> Index {
@@ -300,6 +306,15 @@ impl Snapshots {
     pub(crate) fn loaded(&mut self, last: Index, log: LogExtent) {
         self.recent_log.recovered(log, last);
         (self.loaded, self.unsaved_bytes) = (last, 0);
+        // It may have arrived just before the state was discarded.
+        self.is_missing |= self.dir.newest_size().0 < last;
+    }
+
+    /// The state is discarded. Lets go of all files.
+    pub(crate) fn discarded(&mut self) {
+        self.loading = true;
+        self.sending.clear();
+        self.refuse_clients(self.next_file_bytes());
     }
 
     /// Whether the state is about to be replaced.

@@ -1,6 +1,6 @@
 //! Measures the free disk space, reports it to the core, and keeps a reserve.
 //!
-//! A failed write stops the node (rule 2). A node that stopped because its disk was full must be able to start again:
+//! A failed write stops the node (rule 2), so jobs ask for their space first, and wait for it. A node must also start on a full disk:
 //! it opens its log, which may need a new segment, writes a checkpoint and a snapshot, and then removes the log before
 //! them. So a file without content, the *ballast*, reserves part of the disk. A start that finds less free space than
 //! the low limit deletes the ballast. It is created again when there is enough space.
@@ -161,7 +161,8 @@ fn put_back(disk: &dyn Disk, dir: &Path, bytes: u64) {
 /// A store's files can grow by this much, however little is written to them.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// Measures the disk for a worker, right before it begins a checkpoint. A store cannot go on after a write that has failed.
+/// Measures the disk for a worker, right before each step of a checkpoint. A store cannot go on after a write that has failed.
+#[derive(Clone)]
 pub(crate) struct SpaceCheck {
     disk: SharedDisk,
     dir: PathBuf,
@@ -179,6 +180,16 @@ impl SpaceCheck {
         let kept_bytes = self.log_bytes.min(bytes.max(MARGIN_BYTES)) + self.snapshot_bytes;
         let missing_bytes = bytes.saturating_add(kept_bytes).saturating_sub(free_bytes);
         (missing_bytes > 0 && !crate::mutant!("checkpoint-overflows")).then_some(Shortage { missing_bytes })
+    }
+
+    /// The same for the rest of a checkpoint that has begun. It comes before other jobs, and keeps only a margin.
+    pub(super) fn shortage_of_rest(&self, bytes: u64) -> Option<Shortage> {
+        let free_bytes = self.disk.free_bytes(&self.dir).ok()?;
+        let margin_bytes = self.log_bytes.min(MARGIN_BYTES) / 2;
+        let missing_bytes = bytes.saturating_add(margin_bytes).saturating_sub(free_bytes);
+        let is_unchecked =
+            crate::mutant!("checkpoint-overflows") || crate::mutant!("checkpoint-never-pauses");
+        (missing_bytes > 0 && !is_unchecked).then_some(Shortage { missing_bytes })
     }
 }
 
@@ -261,16 +272,17 @@ impl SpaceWatch {
         SpaceCheck { disk: Arc::clone(&self.disk), dir: self.dir.clone(), log_bytes, snapshot_bytes }
     }
 
-    /// Returns a function for a worker, which tells the [spare bytes](Self::spare_bytes). While space is low it measures again,
-    /// because the last measurement may have missed what the worker has just written.
+    /// Returns a function for a worker, which tells the [spare bytes](Self::spare_bytes). It measures again, because the last
+    /// measurement may have missed what the worker or another program has just written.
     pub(super) fn spare_bytes_later(&self) -> impl FnOnce() -> u64 + Send + use<> {
         let known_bytes = self.spare_bytes();
-        let is_low = self.is_low();
         let disk = Arc::clone(&self.disk);
         let dir = self.dir.clone();
         let options = self.options;
         move || {
-            if is_low && let Ok(free_bytes) = measure(disk.as_ref(), &dir, &options) {
+            if options.low_bytes > 0
+                && let Ok(free_bytes) = measure(disk.as_ref(), &dir, &options)
+            {
                 return known_bytes.min(free_bytes.saturating_sub(options.critical_bytes));
             }
             known_bytes
@@ -280,6 +292,19 @@ impl SpaceWatch {
     /// Free bytes without the ballast and the cleanup reserve, as last measured.
     pub(crate) fn unreserved_bytes(&self) -> Option<u64> {
         self.free_bytes.map(|free| free.saturating_sub(self.cleanup_bytes))
+    }
+
+    /// Free bytes without the ballast, as last measured.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        self.free_bytes
+    }
+
+    pub(super) const fn cleanup_bytes(&self) -> u64 {
+        self.cleanup_bytes
+    }
+
+    pub(super) const fn low_bytes(&self) -> u64 {
+        self.options.low_bytes
     }
 
     /// How much more free space writes need.

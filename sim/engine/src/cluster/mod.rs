@@ -18,6 +18,7 @@ pub mod releases;
 mod triggers;
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -442,6 +443,10 @@ impl Cluster {
         self.context().network.faults().set(Condition::DiskFailed(node), failed.is_some());
         if off {
             return self.on_signal(Signal::PowerLost { node, start });
+        }
+        if matches!(ended, Ended::ByItself(_)) && reason.contains(&ErrorKind::StorageFull.to_string()) {
+            let text = format!("n{node} did not wait for disk space: {reason}");
+            self.shared.context.invariants.fail(Failure::new("no node stops for lack of space", text));
         }
         if let (Some(down_ns), MachineState::InUse) = (failed, state) {
             // This is expected. Unsynced data is lost.

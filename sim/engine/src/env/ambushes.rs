@@ -5,7 +5,7 @@
 //! clients. A waiting fault strikes at the n-th step of a kind with a chance in proportion to 1/n. So every kind gets about the same share,
 //! however rare it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -29,6 +29,8 @@ struct State {
     waiting: Vec<Ambush>,
     /// The faults that wait for a certain step, by its name. Each takes the node.
     by_step: BTreeMap<String, Vec<oneshot::Sender<u8>>>,
+    /// The nodes that have reached the steps that a rule asks about.
+    recorded: BTreeMap<&'static str, BTreeSet<u8>>,
 }
 
 struct Ambush {
@@ -53,9 +55,22 @@ impl Ambushes {
         struck.await.ok()
     }
 
+    /// Begins to record which nodes reach this step, anew.
+    pub fn record(&self, step: &'static str) {
+        self.0.lock().recorded.insert(step, BTreeSet::new());
+    }
+
+    /// The nodes that have reached this step since [`record`](Self::record).
+    pub fn nodes_at(&self, step: &str) -> BTreeSet<u8> {
+        self.0.lock().recorded.get(step).cloned().unwrap_or_default()
+    }
+
     /// Reports a step on a node. If a fault strikes, returns how long a client should wait before its next step.
     pub fn reached(&self, node: u8, step: &str) -> Option<u64> {
-        let State { counts, waiting, by_step } = &mut *self.0.lock();
+        let State { counts, waiting, by_step, recorded } = &mut *self.0.lock();
+        if let Some(nodes) = recorded.get_mut(step) {
+            nodes.insert(node);
+        }
         for strike in by_step.remove(step).unwrap_or_default() {
             // Fails only if the run has ended.
             let _ = strike.send(node);

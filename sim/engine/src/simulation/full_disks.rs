@@ -1,7 +1,6 @@
 //! Checks what a cluster does when its disks fill up (docs/operations.md).
 //!
-//! A node whose disk is full stops. So the cluster must refuse writes early enough that a majority of its voters keeps
-//! running, and accept them again when there is space.
+//! The cluster must refuse writes early enough that a majority of its voters can still write its log, and accept them again when there is space.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +10,9 @@ use super::{MILLISECOND, SECOND, Simulation, WATCH_NS};
 use crate::cluster::low_space_bytes;
 use crate::random::Random;
 use crate::report::Failure;
+
+/// The step at which a log has run out of disk space.
+pub const LOG_IS_FULL: &str = "wal/write-postponed";
 
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 300;
@@ -35,14 +37,14 @@ impl Simulation {
         }
         self.note("the disks fill up");
         let low_bytes = low_space_bytes(&self.context.scenario);
-        // All of them, because a node with a full disk still writes what a quorum accepts, and then stops.
         for &node in healed {
             self.cluster.machine(node).fill_disk(Some(low_bytes + random.below(32 << 10)));
         }
-        let starts = |node: &u8| (*node, self.cluster.machine(*node).starts());
+        self.context.ambushes.record(LOG_IS_FULL);
         // Writes do not wait for the space of a learner.
         let configuration = self.context.invariants.committed_configuration();
         let votes = |node: &&u8| configuration.as_ref().is_none_or(|it| it.is_voter(NodeId((**node).into())));
+        let starts = |node: &u8| (*node, self.cluster.machine(*node).starts());
         let before: Vec<(u8, u32)> = healed.iter().filter(votes).map(starts).collect();
         let end_ns = self.context.time.now_ns() + FULL_NS;
         let mut writes: Vec<madsim::task::JoinHandle<()>> = Vec::new();
@@ -57,14 +59,15 @@ impl Simulation {
         }
         writes.iter().for_each(madsim::task::JoinHandle::abort);
         self.context.time.sleep(WATCH_NS).await;
-        let is_stopped = |(node, starts): &&(u8, u32)| self.cluster.machine(*node).starts() != *starts;
-        let stopped: Vec<String> =
-            before.iter().filter(is_stopped).map(|(node, _)| format!("n{node}")).collect();
-        // A node with less space than the others may stop, because a quorum with space is enough for writes.
-        if 2 * stopped.len() >= before.len() {
-            let stopped = stopped.join(", ");
-            let text =
-                format!("clients alone filled the disks of {stopped}, which stopped; {}", self.describe());
+        let full = self.context.ambushes.nodes_at(LOG_IS_FULL);
+        let is_stuck = |(node, starts): &&(u8, u32)| {
+            full.contains(node) || self.cluster.machine(*node).starts() != *starts
+        };
+        let stuck: Vec<String> = before.iter().filter(is_stuck).map(|(node, _)| format!("n{node}")).collect();
+        // A node with less space than the others may get stuck, because a quorum with space is enough for writes.
+        if 2 * stuck.len() >= before.len() {
+            let stuck = stuck.join(", ");
+            let text = format!("clients alone filled the disks of {stuck} to the end; {}", self.describe());
             return Err(Failure::new("full disks refuse writes", text));
         }
         self.note("the disks have space again");

@@ -58,6 +58,8 @@ mod stuck;
 mod upgrade;
 mod why;
 
+pub use full_disks::LOG_IS_FULL;
+
 pub const MILLISECOND: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000 * MILLISECOND;
 

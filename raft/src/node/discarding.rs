@@ -1,0 +1,63 @@
+//! Carries out the [discard](super::storage::discard) of a state: asks the voters, and tells the core and the storage.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::event_loop::EventLoop;
+use super::handle::{RaftHandle, Request};
+use super::intact_states::{self, QUESTION};
+use super::storage::discard::{Due, IntactState};
+use crate::clock::timeout;
+use crate::core::NodeId;
+use crate::state_machine::StateMachine;
+
+/// How long a voter may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<R: Send + 'static> RaftHandle<R> {
+    /// Asks the other members for their states whenever the event loop wants that, and passes on the intact ones.
+    pub(super) async fn collect_intact_states(&self) -> Infallible {
+        loop {
+            self.context.intact_states.are_wanted.notified().await;
+            let mut others = self.membership.borrow().configuration.members();
+            others.remove(&self.id);
+            let ask = async |id| {
+                let answer =
+                    timeout(&*self.context.clock, TIMEOUT, self.survey(id, QUESTION)).await.ok()??;
+                Some((id, intact_states::decode(&answer)?))
+            };
+            let states = join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect();
+            // If the node is too busy, it asks again later.
+            let _ = self.requests.try_send(Request::IntactStates(states));
+        }
+    }
+}
+
+impl<S: StateMachine> EventLoop<S> {
+    pub(super) fn tick_discard(&mut self) {
+        if self.peers.has_refused_snapshot() {
+            self.storage.snapshot_refused();
+        }
+        let is_damaged = self.raft.is_damaged() || self.priorities.own().is_unfit;
+        let is_intact = !is_damaged && !self.raft.is_state_behind();
+        self.intact_states.set_own(if is_intact { self.storage.intact_state() } else { None });
+
+        match self.storage.tick_discard() {
+            Due::Nothing => {}
+            Due::AskVoters => self.intact_states.are_wanted.notify_one(),
+            Due::Discard => {
+                if let Some(through) = self.raft.discard_state() {
+                    self.storage.discard(through);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_intact_states(&mut self, states: &BTreeMap<NodeId, IntactState>) {
+        let commit = self.raft.status().commit;
+        self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), states);
+    }
+}

@@ -1,0 +1,159 @@
+//! Decides when a member with a full disk discards its state, to fetch a smaller one (docs/adr/0006).
+//!
+//! The member with the smallest disk fills up first, while a quorum goes on. When the data is deleted later, that member has no room
+//! for the entries that say so, nor for a snapshot beside its own state. Waiting does not end that. So it removes its store, its
+//! snapshot and its committed log, and continues like a member that has lost its store. It keeps its identity, its vote and the
+//! end of its log, so it forgets no promise.
+//!
+//! It does that only if all of this holds:
+//!
+//! 1. It has lacked space for [`PATIENCE_TICKS`], in which none of its own jobs has worked on that.
+//! 2. A majority of the voters, without it, have just said that they hold an intact state with all of its committed entries.
+//! 3. A copy of their state is clearly smaller than its own files, and would leave it enough space for writes.
+//!
+//! A member that lacks space confirms nothing. So members that decide at the same time do not count on each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::core::{Configuration, Index, NodeId};
+
+/// How long a member lacks space before it asks the voters, and again between two questions.
+const PATIENCE_TICKS: u32 = 500;
+/// For how long a confirmation is valid.
+const CONFIRMED_TICKS: u32 = 50;
+/// A discard must free at least this part of the member's files. Otherwise the next few writes would fill the disk again.
+const FREED_PART_MIN: u64 = 8;
+
+/// What a member with an intact state and ample space says about that state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IntactState {
+    pub(crate) applied: Index,
+    /// The disk space that a copy takes, as a store and as a snapshot.
+    pub(crate) copy_bytes: u64,
+    /// The cleanup reserve that comes with it.
+    pub(crate) cleanup_bytes: u64,
+}
+
+/// The member that lacks space.
+pub(super) struct FullMember {
+    pub(super) id: NodeId,
+    pub(super) commit: Index,
+    /// What a discard would free.
+    pub(super) own_bytes: u64,
+    pub(super) free_bytes: u64,
+    pub(super) low_bytes: u64,
+}
+
+impl FullMember {
+    /// Rules 2 and 3.
+    pub(super) fn may_discard(&self, voters: &Configuration, states: &BTreeMap<NodeId, IntactState>) -> bool {
+        let confirms = |(id, state): &(&NodeId, &IntactState)| {
+            **id != self.id && state.applied >= self.commit && self.is_relieved_by(state)
+        };
+        let confirming: BTreeSet<NodeId> = states.iter().filter(confirms).map(|(id, _)| *id).collect();
+        voters.is_quorum(&confirming) || (!confirming.is_empty() && crate::mutant!("discard-unconfirmed"))
+    }
+
+    fn is_relieved_by(&self, state: &IntactState) -> bool {
+        let freed_bytes = self.own_bytes.saturating_sub(state.copy_bytes);
+        let needed_bytes = self.low_bytes.saturating_add(state.cleanup_bytes);
+        freed_bytes > self.own_bytes / FREED_PART_MIN
+            && self.free_bytes.saturating_add(freed_bytes) >= needed_bytes
+    }
+}
+
+/// What a member does next about its lack of space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Due {
+    Nothing,
+    AskVoters,
+    Discard,
+}
+
+/// How far a member has come toward a discard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct DiscardTimer {
+    /// For how long it has lacked space.
+    ticks: u32,
+    /// For how long the confirmation of the voters stays valid.
+    confirmed_ticks: u32,
+}
+
+impl DiscardTimer {
+    /// Counts a tick at which the member lacks space. `is_busy`: a worker uses the state.
+    pub(super) fn tick(&mut self, is_busy: bool) -> Due {
+        self.ticks = self.ticks.saturating_add(1);
+        self.confirmed_ticks = self.confirmed_ticks.saturating_sub(1);
+        if self.confirmed_ticks > 0 && !is_busy {
+            Due::Discard
+        } else if self.ticks.is_multiple_of(PATIENCE_TICKS) && !crate::mutant!("full-member-stays-full") {
+            Due::AskVoters
+        } else {
+            Due::Nothing
+        }
+    }
+
+    /// The member has space, or one of its jobs has worked on that.
+    pub(super) fn restart(&mut self) {
+        *self = Self::default();
+    }
+
+    /// The voters have confirmed. That counts only if the member has lacked space since it asked.
+    pub(super) const fn confirm(&mut self) {
+        if self.ticks >= PATIENCE_TICKS {
+            self.confirmed_ticks = CONFIRMED_TICKS;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SMALL: IntactState = IntactState { applied: Index(20), copy_bytes: 100, cleanup_bytes: 50 };
+
+    fn may_discard(voters: u64, states: &[(u64, IntactState)]) -> bool {
+        let member =
+            FullMember { id: NodeId(1), commit: Index(10), own_bytes: 800, free_bytes: 20, low_bytes: 100 };
+        let states = states.iter().map(|(id, state)| (NodeId(*id), *state)).collect();
+        member.may_discard(&Configuration::of_voters((1..=voters).map(NodeId)), &states)
+    }
+
+    #[test]
+    fn a_state_is_discarded_only_if_a_majority_without_the_member_has_it() {
+        assert!(may_discard(3, &[(2, SMALL), (3, SMALL)]));
+        assert!(!may_discard(3, &[(1, SMALL), (2, SMALL)]), "it does not count itself");
+        assert!(!may_discard(3, &[(2, SMALL), (4, SMALL)]), "a learner does not count");
+        assert!(!may_discard(3, &[(2, SMALL), (3, IntactState { applied: Index(9), ..SMALL })]));
+        assert!(!may_discard(2, &[(2, SMALL)]));
+        assert!(!may_discard(5, &[(2, SMALL), (3, SMALL)]));
+    }
+
+    #[test]
+    fn a_confirmation_counts_only_for_a_moment_and_only_while_space_lacks() {
+        let mut timer = DiscardTimer::default();
+        assert!((1..PATIENCE_TICKS).all(|_| timer.tick(false) == Due::Nothing));
+        assert_eq!(timer.tick(false), Due::AskVoters);
+        let mut relieved = timer;
+        relieved.restart();
+        relieved.confirm();
+        assert_eq!(relieved.tick(false), Due::Nothing);
+
+        timer.confirm();
+        assert_eq!(timer.tick(true), Due::Nothing);
+        assert_eq!(timer.tick(false), Due::Discard);
+        assert!((0..CONFIRMED_TICKS).all(|_| timer.tick(true) == Due::Nothing));
+        assert_eq!(timer.tick(false), Due::Nothing);
+    }
+
+    #[test]
+    fn a_state_is_discarded_only_if_that_makes_room() {
+        let with = |copy_bytes, cleanup_bytes| {
+            let state = IntactState { copy_bytes, cleanup_bytes, ..SMALL };
+            may_discard(3, &[(2, state), (3, state)])
+        };
+        assert!(with(600, 120));
+        assert!(!with(600, 121), "it would be low on space again");
+        assert!(!with(700, 0), "it would free only an eighth");
+    }
+}

@@ -1,0 +1,74 @@
+//! Asks for disk space before a segment begins, so that a writer can wait for space instead of failing.
+//!
+//! Segments are allocated in advance, so only a new one needs space. On a nearly full disk it is shorter than usual.
+
+use crate::core::{Configuration, Entry, Index, Payload};
+
+use super::Wal;
+use super::format::{self, Attached, HEADER_BYTES, MARKER_BYTES};
+use super::tail::Tail;
+use super::trailer::Trailer;
+
+/// The shortest segment. Each one costs several syncs.
+const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+const PAGE_BYTES: u64 = 4 << 10;
+
+/// The next write needs a new segment, and that does not fit on the disk. Nothing has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NoRoom {
+    pub(crate) missing_bytes: u64,
+}
+
+impl Wal {
+    /// From now on, segments for commands leave this much of the disk free. Votes and changes of members may use it.
+    pub(crate) const fn keep_free(&mut self, bytes: u64) {
+        self.folder.kept_free_bytes = bytes;
+    }
+
+    /// Call this before one [`append`](Self::append) of a hard state and at most this entry, or before
+    /// [`record_loss`](Self::record_loss).
+    pub(crate) fn make_room(&mut self, entry: Option<&Entry>) -> Result<(), NoRoom> {
+        let record_bytes = format::HARD_STATE_BYTES + entry.map_or(MARKER_BYTES, format::entry_bytes);
+        let truncates = entry.is_some_and(|entry| entry.index <= self.last().index);
+        if !truncates && self.tail.has_space(record_bytes) {
+            return Ok(());
+        }
+        let is_command = entry.is_some_and(|entry| matches!(entry.payload, Payload::Command(_)));
+        let kept_bytes = if is_command { self.folder.kept_free_bytes } else { 0 };
+        let used_bytes = head_bytes(self.history.newest_configuration()) + Tail::space_for(record_bytes);
+        self.plan_segment(used_bytes, kept_bytes)
+    }
+
+    /// Call this before a [`reset`](Self::reset) with this configuration.
+    pub(crate) fn make_room_for_reset(
+        &mut self,
+        configuration: &(Index, Configuration),
+    ) -> Result<(), NoRoom> {
+        self.plan_segment(head_bytes(Some(configuration)), 0)
+    }
+
+    /// Sets the size of the next segment, which must hold `used_bytes`.
+    fn plan_segment(&mut self, used_bytes: u64, kept_bytes: u64) -> Result<(), NoRoom> {
+        let full_bytes = self.folder.full_segment_bytes();
+        let usual_bytes_min = full_bytes.min(crate::drawn!(SEGMENT_BYTES_MIN, 8_192));
+        let growth_bytes =
+            Trailer::file_bytes(used_bytes, usual_bytes_min).saturating_sub(self.folder.prepared_bytes());
+        let free_bytes = self.folder.free_bytes();
+        let missing_bytes = (growth_bytes + kept_bytes).saturating_sub(free_bytes);
+        if growth_bytes > 0 && missing_bytes > 0 && !crate::mutant!("log-overflows") {
+            return Err(NoRoom { missing_bytes });
+        }
+        let room_bytes = self.folder.prepared_bytes().saturating_add(free_bytes.saturating_sub(kept_bytes));
+        self.folder.next_segment_bytes = if room_bytes >= full_bytes {
+            full_bytes
+        } else {
+            (room_bytes - room_bytes % PAGE_BYTES).max(usual_bytes_min)
+        };
+        Ok(())
+    }
+}
+
+/// What a segment has before its records.
+fn head_bytes(configuration: Option<&(Index, Configuration)>) -> u64 {
+    HEADER_BYTES + Attached::encode(configuration).0.len() as u64
+}
