@@ -17,6 +17,7 @@ use tonic::transport::Endpoint;
 
 mod comparisons;
 mod conflicts;
+mod growth;
 mod mistakes;
 mod recovery;
 mod reports;

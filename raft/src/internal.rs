@@ -3,6 +3,7 @@
 use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
+pub use crate::healing::growth::{VoterTarget, voter_target};
 pub use crate::history::damaged_outlines;
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::handle::{disk_health, set_unfit_to_lead, spare_space};

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use raft::core::{LogId, NodeId};
-use raft::lifecycle::{Claim, LifeCycle, Own, Parent, Phase, Sight, Standing, Step, View, Wishes};
+use raft::lifecycle::{Claim, Founding, LifeCycle, Own, Parent, Phase, Sight, Standing, Step, View, Wishes};
 use raft::lineage::successor;
 use stateright::{Checker, Model, Property};
 
@@ -14,6 +14,7 @@ const NODES: [usize; 3] = [0, 1, 2];
 
 const CONTAINED: &str = "data is set aside only if a cluster has its writes";
 const SILENCE: &str = "a process that has seen a cluster forms no other";
+const WITNESS: &str = "no backup is restored while a process that has seen a cluster runs";
 const ONE_RECOVERY: &str = "no member recovers while a recovery of its cluster runs";
 
 /// A bit for each node, or for each write.
@@ -57,6 +58,8 @@ struct Process {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Node {
     disk: Option<Disk>,
+    /// Whether it has restored the backup, and has formed no cluster of it yet.
+    has_backup: bool,
     process: Option<Process>,
     lists_only_itself: bool,
 }
@@ -66,6 +69,8 @@ struct World {
     nodes: [Node; 3],
     clusters: Vec<Cluster>,
     writes: u8,
+    /// The node that `--restore` names, if all have that option.
+    restorer: Option<usize>,
     /// How many more commands the operator gives.
     commands: u8,
     broken: Option<&'static str>,
@@ -112,9 +117,17 @@ impl World {
         2 * self.running(cluster).len() > self.clusters[cluster].members.count_ones() as usize
     }
 
+    fn is_witness(&self, node: usize) -> bool {
+        self.nodes[node].process.as_ref().is_some_and(|process| process.has_seen_cluster)
+    }
+
     fn sight(&self, node: usize, of: usize) -> Option<Sight> {
         let (mode, own) = (self.mode(of)?, self.nodes[node].disk.as_ref());
-        let Some(disk) = &self.nodes[of].disk else { return Some(Sight::new(of.to_string(), id(of), None)) };
+        let Some(disk) = &self.nodes[of].disk else {
+            let mut sight = Sight::new(of.to_string(), id(of), None);
+            sight.has_seen_cluster = self.is_witness(of);
+            return Some(sight);
+        };
         let cluster = &self.clusters[disk.cluster];
         let mut sight = Sight::new(of.to_string(), id(of), Some(cluster.id));
         sight.has_listed_name = true;
@@ -130,7 +143,9 @@ impl World {
     }
 
     fn own(&self, node: usize, mode: Mode) -> Own {
-        let Some(disk) = &self.nodes[node].disk else { return Own::Empty };
+        let Some(disk) = &self.nodes[node].disk else {
+            return if self.nodes[node].has_backup { Own::Backup } else { Own::Empty };
+        };
         let cluster = &self.clusters[disk.cluster];
         if mode == Mode::Recovering {
             let mut claim = Claim::default();
@@ -166,6 +181,9 @@ impl World {
     fn boot(&mut self, node: usize, mode: Mode) {
         let mut wishes = Wishes::new(node.to_string());
         wishes.quiet_rounds = 1;
+        if let Some(restorer) = self.restorer {
+            wishes.founding = if node == restorer { Founding::Restore } else { Founding::Never };
+        }
         self.nodes[node].process =
             Some(Process { life_cycle: LifeCycle::new(wishes).into(), mode, has_seen_cluster: false });
     }
@@ -185,9 +203,14 @@ impl World {
         let (step, has_seen_cluster) =
             (Arc::make_mut(&mut process.life_cycle).step(&view), process.has_seen_cluster);
         match step {
-            Step::Form { .. } => {
+            Step::Form { is_alone } => {
                 self.expect(SILENCE, !has_seen_cluster);
-                self.form(node);
+                self.form(node, is_alone);
+            }
+            Step::Restore => {
+                let is_asked = |other: usize| view.list.contains_key(&other.to_string());
+                self.expect(WITNESS, !NODES.into_iter().any(|it| is_asked(it) && self.is_witness(it)));
+                self.nodes[node].has_backup = true;
             }
             Step::Join { cluster } => self.join(node, self.clusters.iter().position(|it| it.id == cluster)?),
             Step::Serve => {
@@ -220,10 +243,11 @@ impl World {
         Some(())
     }
 
-    fn form(&mut self, node: usize) {
+    fn form(&mut self, node: usize, is_alone: bool) {
         self.set_mode(node, Mode::Forming);
         let agrees = |it: &usize| self.mode(*it) == Some(Mode::Forming) && !self.nodes[*it].lists_only_itself;
-        let founders = if self.nodes[node].lists_only_itself { vec![node] } else { NODES.to_vec() };
+        let founders =
+            if is_alone || self.nodes[node].lists_only_itself { vec![node] } else { NODES.to_vec() };
         if founders.len() == 1 || founders.iter().all(agrees) {
             let cluster = self.clusters.len();
             let (id, members) = ((cluster as u128 + 1) << 100, founders.iter().map(|it| 1 << it).sum());
@@ -234,6 +258,7 @@ impl World {
 
     fn run_in(&mut self, node: usize, cluster: usize, writes: Set) {
         self.nodes[node].disk = Some(Disk { cluster, writes, has_run: true, ..Disk::default() });
+        self.nodes[node].has_backup = false;
         self.set_mode(node, Mode::Running);
     }
 
@@ -305,7 +330,10 @@ impl World {
                     .for_each(|it| self.nodes[it].disk.as_mut().unwrap().writes = writes);
             }
             Action::Stop => self.nodes[node].process = None,
-            Action::Wipe => (self.nodes[node].disk, self.nodes[node].process) = (None, None),
+            Action::Wipe => {
+                let lists_only_itself = self.nodes[node].lists_only_itself;
+                self.nodes[node] = Node { lists_only_itself, ..Node::default() };
+            }
             Action::Remove => {
                 self.clusters[cluster?].members &= !(1 << node);
                 self.nodes[node].disk.as_mut()?.is_removed = true;
@@ -340,11 +368,16 @@ impl Model for Operator {
     type State = World;
     type Action = (usize, Action);
 
-    /// A cluster after a power cut.
+    /// A cluster after a power cut, and empty members that are to restore a backup.
     fn init_states(&self) -> Vec<World> {
         let node = |_| Node { disk: Some(Disk { has_run: true, ..Disk::default() }), ..Node::default() };
         let clusters = vec![Cluster { id: 1, parent: None, members: 0b111, is_founded_alone: false }];
-        vec![World { nodes: NODES.map(node), clusters, writes: 0, commands: self.commands, broken: None }]
+        let commands = self.commands;
+        let stopped =
+            World { nodes: NODES.map(node), clusters, writes: 0, restorer: None, commands, broken: None };
+        let empty =
+            World { nodes: Default::default(), clusters: Vec::new(), restorer: Some(2), ..stopped.clone() };
+        vec![stopped, empty]
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Self::Action>) {
@@ -365,6 +398,7 @@ impl Model for Operator {
         vec![
             Property::always(CONTAINED, |_, world: &World| world.broken != Some(CONTAINED)),
             Property::always(SILENCE, |_, world: &World| world.broken != Some(SILENCE)),
+            Property::always(WITNESS, |_, world: &World| world.broken != Some(WITNESS)),
             Property::always(ONE_RECOVERY, |_, world: &World| world.broken != Some(ONE_RECOVERY)),
             Property::always("at rest, one cluster works at most", |_, world: &World| {
                 world.leaders() < 2 || !world.is_settled()
@@ -372,6 +406,9 @@ impl Model for Operator {
             Property::sometimes("two clusters work for a while", |_, world: &World| world.leaders() > 1),
             Property::sometimes("a member stops for a conflict", |_, world: &World| {
                 world.nodes.iter().flat_map(|node| &node.disk).any(|disk| disk.hold.is_some())
+            }),
+            Property::sometimes("all join a restored cluster", |_, world: &World| {
+                world.restorer.is_some() && world.running(0).len() == 3
             }),
             Property::sometimes("all join a recovery", |_, world: &World| {
                 world.clusters.len() > 1 && world.running(1).len() == 3

@@ -39,7 +39,13 @@ pub(super) fn founding(args: &ServeArgs, config: &NodeConfig) -> Result<Founding
         return Err(Failure::NotDone(message.to_owned()));
     }
     match start.restore() {
-        Some(_) if is_member => tracing::info!("--restore does nothing, because this member has data"),
+        Some(restore) if is_member => {
+            tracing::info!("--restore does nothing, because this member has data");
+            // It would restore if it lost that data, so it must not take writes alone.
+            if restore.name == name {
+                return Ok(Founding::Restore);
+            }
+        }
         Some(restore) if !args.etcd.listed()?.contains_key(&restore.name) => {
             return Err(Failure::NotDone(format!("--restore names {}, which is not listed", restore.name)));
         }

@@ -163,7 +163,8 @@ fn pods_recover_with_the_flag_on_all_of_them() {
     std::fs::remove_dir_all(pods.volume(0, "data")).unwrap();
     pods.apply(&[SECURE, "--set=extraArgs={--force-new-cluster}"]);
     (0..2).for_each(|pod| pods.start(pod));
-    run(eventually("the survivor is ready", || async { pods.is_ready(1) }));
+    // It is not ready before the third pod votes.
+    pods.wait_for_log(1, "is not ready until 3 members vote");
     pods.running.clear();
     pods.upgrade(&[SECURE]);
     pods.settle();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft::disk::SharedDisk;
+use raft::internal::VoterTarget;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::snapshot::{self, restore_dir};
 use raft::state_machine::StateMachine;
@@ -90,6 +91,15 @@ impl Node {
         setup: NodeSetup,
         environment: Environment,
     ) -> Result<Self, NodeError> {
+        Self::start_with(supported, setup, environment, Arc::default()).await
+    }
+
+    pub(super) async fn start_with(
+        supported: ClusterVersion,
+        setup: NodeSetup,
+        environment: Environment,
+        voter_target: Arc<VoterTarget>,
+    ) -> Result<Self, NodeError> {
         let NodeSetup { raft: mut options, kv, mut server } = setup;
         assert!(options.core.id == server.id, "server of {}, node {}", server.id, options.core.id);
         let command_bytes = server.requests.request_bytes_max + 2 * ENCODING_BYTES;
@@ -105,6 +115,7 @@ impl Node {
         let server = Server::listen(server, &environment)
             .await
             .map_err(|source| NodeError::Listen { address, source })?;
+        server.service.voter_target.get_or_init(|| voter_target);
         server.service.local.listed.get_or_init(|| options.members.clone());
         server.service.local.free_low_bytes.get_or_init(|| options.space.low_bytes);
         options.observer = Some(server.service.usage.pipeline.observer(options.observer.take()));
@@ -193,14 +204,15 @@ impl Node {
     }
 
     /// Completes when this member votes, no change of the voters is under way, and it has applied all that its cluster had committed a moment ago.
+    /// With self-healing, it also waits until three members vote, or all listed ones if those are fewer.
     pub async fn ready(&self) {
         self.caught_up(|api| api.monitor().role_obstacle().is_none()).await;
     }
 
-    /// Like [`ready`](Self::ready), but a learner that waits for an operator's promotion need not vote. The operator may be waiting
-    /// for this start.
+    /// Like [`ready`](Self::ready), but a learner that waits for an operator's promotion need not vote, and the other listed members
+    /// need not have joined. The operator may be waiting for this start before the promotion, or before starting them.
     pub async fn started(&self) {
-        self.caught_up(|api| api.monitor().role_obstacle().is_none() || api.awaits_promotion()).await;
+        self.caught_up(|api| api.service.vote_obstacle().is_none() || api.awaits_promotion()).await;
     }
 
     async fn caught_up(&self, has_role: fn(&Api) -> bool) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{BEGINS_ALONE, Healer, PANICKED, lock};
+use super::{BEGINS_ALONE, HAS_SEEN_CLUSTER, Healer, PANICKED, lock};
 use crate::address::overlap;
 use crate::blocking::run_on;
 use crate::clock;
@@ -46,6 +46,7 @@ impl<D: Recoverable> Healer<D> {
                 false => looking.await.ok()?,
             };
             sight.is_recovering |= context.starts_with(BEGINS_ALONE);
+            sight.has_seen_cluster = context.starts_with(HAS_SEEN_CLUSTER);
             // A list without names has the addresses in their place.
             sight.has_listed_name =
                 [&(self.naming.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));

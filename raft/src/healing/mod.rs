@@ -12,6 +12,8 @@
 //! The leader also removes silent members that the list does not name. A removed member that is listed moves its files away
 //! (`set_aside`), and begins at step 1.
 //!
+//! A member is not ready while its cluster still grows to the list (`growth`).
+//!
 //! [`crate::lifecycle`] makes all decisions. These files ask what it needs to know (`look`), and carry them out. The store and
 //! [`machine`](crate::machine) both run their nodes through a [`Healer`], or without self-healing through a [`Guard`].
 //!
@@ -19,6 +21,7 @@
 //! because every step is an ordinary membership change, and a cluster [forms](crate::formation) only of all listed nodes.
 
 mod error;
+pub(crate) mod growth;
 mod guard;
 mod look;
 pub(crate) mod old_folders;
@@ -26,6 +29,7 @@ mod reconcile;
 mod seeker;
 mod set_aside;
 
+use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,6 +49,7 @@ use crate::node::{Environment, Membership, NodeOptions, RaftHandle, StartError, 
 use crate::recovery::Recoverable;
 use crate::transport::Reach;
 pub use error::{HealingError, ListError};
+use growth::VoterTarget;
 pub use guard::Guard;
 pub use old_folders::is_set_aside;
 pub use reconcile::{Leader, next_id};
@@ -58,6 +63,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the context of a member begins while it asks whether it may begin a cluster alone. It has no name then.
 pub const BEGINS_ALONE: &[u8] = b"\xffalone";
+
+/// How the context of an empty member begins while it has seen a cluster, and none answers.
+const HAS_SEEN_CLUSTER: &[u8] = b"\xffseen";
 
 /// Reads the operator's list. It is called often, on a worker, so it may block.
 pub type ReadMemberList = Arc<dyn Fn() -> Result<List, ListError> + Send + Sync>;
@@ -78,6 +86,7 @@ pub struct Healer<D> {
     inquirer: Inquirer,
     life_cycle: Mutex<LifeCycle>,
     restore: Option<RestoreBackup>,
+    voter_target: Arc<VoterTarget>,
     /// Why [`run`](Self::run) has returned, if the node is not removed.
     conflict: Mutex<Option<Conflict>>,
 }
@@ -110,6 +119,7 @@ impl<D: Recoverable> Healer<D> {
             election_timeout_ticks: options.core.election_timeout_ticks,
             worker: blocking.worker("healing"),
             restore: None,
+            voter_target: Arc::default(),
             conflict: Mutex::new(None),
         }
     }
@@ -164,11 +174,16 @@ impl<D: Recoverable> Healer<D> {
         leader: &impl Leader,
         stopped: impl Future<Output = Arc<StopReason>>,
     ) -> Arc<StopReason> {
+        let grows = async {
+            self.await_voters(raft).await;
+            std::future::pending::<Infallible>().await
+        };
         tokio::select! {
             biased;
             reason = stopped => reason,
             () = Box::pin(self.must_leave(raft, |_, is_own_list| is_own_list || crate::mutant!("foreign-list-believed"))) => Arc::new(StopReason::Removed),
             never = Box::pin(reconcile::run(self, raft, leader)) => match never {},
+            never = Box::pin(grows) => match never {},
         }
     }
 

@@ -101,6 +101,11 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
         let election_timeout = self.healer.tick.saturating_mul(self.healer.election_timeout_ticks);
         let starting = self.starting(configuration, election_timeout * SILENT_TIMEOUTS);
         situation.silent.retain(|id| !starting.contains(id) || crate::mutant!("heal-removes-newcomer"));
+        for (NodeId(id), Member { address, .. }) in situation.silent_without_name() {
+            self.warnings.insert(format!(
+                "member {id} does not answer at {address}, and stays because it has no name; if it is gone for good, remove it by hand"
+            ));
+        }
         let mut changes = self.leader.updates(configuration, &list).await;
         if changes.is_empty() {
             changes = situation.removals();

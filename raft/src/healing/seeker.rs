@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use futures_util::future::join_all;
 
-use super::{BEGINS_ALONE, Healer, HealingError, ListError, PANICKED, PAUSE, lock};
+use super::{BEGINS_ALONE, HAS_SEEN_CLUSTER, Healer, HealingError, ListError, PANICKED, PAUSE, lock};
 use crate::blocking::run_on;
 use crate::clock::{self, Monotonic};
 use crate::core::{Member, NodeId, SplitMix64};
@@ -58,6 +58,8 @@ enum Kind {
     Joiner { is_added: bool },
     /// The same, but no member of the cluster has answered yet. They may be opening their files, with this node as a founder.
     Early,
+    /// It waits without an id for a cluster that it has seen, and tells those who would restore a backup.
+    Witness,
 }
 
 /// How to start the node.
@@ -93,10 +95,15 @@ impl Role {
     fn options(&self, mut options: NodeOptions) -> NodeOptions {
         let mut own = options.members.remove(&options.core.id).unwrap_or_default();
         own.address = self.addresses.get(&self.id).cloned().unwrap_or(own.address);
+        if self.kind == Kind::Witness {
+            own.context = [HAS_SEEN_CLUSTER, &own.context].concat().into();
+        }
         let listed = self.addresses.iter().map(|(id, address)| (*id, Member::at(address)));
         options.members = listed.chain([(self.id, own)]).collect();
-        options.join =
-            matches!(self.kind, Kind::Joiner { .. } | Kind::Early | Kind::Member { is_founder: false });
+        options.join = matches!(
+            self.kind,
+            Kind::Joiner { .. } | Kind::Early | Kind::Witness | Kind::Member { is_founder: false }
+        );
         (options.core.id, options.overrides) = (self.id, false);
         options
     }
@@ -174,6 +181,8 @@ impl<D: Recoverable> Seeker<'_, D> {
             }
             healer.change_files(&step).await?;
             if let Some(role) = self.role(&step, &view).await? {
+                let restores = lock(&healer.life_cycle).wishes().founding == Founding::Restore;
+                healer.voter_target.reset(&view.list, restores);
                 if presence.take().is_some() {
                     clock::sleep(&*healer.clock, PAUSE / 10).await;
                 }
@@ -193,6 +202,11 @@ impl<D: Recoverable> Seeker<'_, D> {
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
                      To go on with the backup, stop the others and move their files elsewhere",
                 ),
+                _ if let Some(witness) = view.sights.iter().find(|it| it.has_seen_cluster) => self.log(&format!(
+                    "no cluster is formed, and no backup is restored: the member at {} has seen one since it started, which may have \
+                     later writes. If that cluster is gone for good, restart that member",
+                    witness.address
+                )),
                 _ => self.log(&format!(
                     "waiting for the other members before a cluster is formed{}",
                     self.silent(&view)
@@ -248,7 +262,14 @@ impl<D: Recoverable> Seeker<'_, D> {
             Step::Serve => self.member_role().await?,
             Step::Form { is_alone } => Some(self.founder(view, *is_alone)),
             Step::Join { cluster } => Some(self.joiner(view, *cluster).await?),
-            Step::Wait(why) => Some(self.without_id(&view.list, format!("{why}{}", self.silent(view)))),
+            Step::Wait(why) => {
+                let mut role = self.without_id(&view.list, format!("{why}{}", self.silent(view)));
+                let is_silent = view.sights.iter().all(|it| it.cluster.is_none());
+                if is_silent && lock(&self.healer.life_cycle).has_seen_cluster() {
+                    role.kind = Kind::Witness;
+                }
+                Some(role)
+            }
             _ => None,
         })
     }

@@ -90,6 +90,13 @@ impl Situation<'_> {
         changes
     }
 
+    /// The silent members that stay because they have no name. The operator has added them by their ids, and no list can speak of them.
+    #[cfg(feature = "node")]
+    pub(crate) fn silent_without_name(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
+        let members = self.configuration.nodes.iter();
+        members.filter(|(id, member)| self.silent.contains(id) && self.name_of(member).is_empty())
+    }
+
     /// The listed names and addresses without a member that answers.
     pub fn vacancies(&self) -> impl Iterator<Item = (&String, &String)> {
         self.list
@@ -204,6 +211,12 @@ mod tests {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
             assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
         }
+    }
+
+    #[test]
+    fn a_silent_member_without_a_name_is_reported() {
+        let reported = |it: Situation| Vec::from_iter(it.silent_without_name().map(|(id, _)| id.0));
+        assert_eq!(judge(&configuration("1a 2b 3c 4 5"), &[3, 4], &[], reported), [4]);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! # Rules
 //!
 //! 1. **Forming needs a stable list and silence.** An empty member that has seen a cluster, or was called by one, forms no other.
+//!    It also says so, and no other member restores a backup meanwhile.
 //! 2. **Data is set aside only if it is contained**: the member was removed from its own history, or a recovery has all of its writes.
 //! 3. **A recovery asks first**, and answers while it asks. It is refused if a majority is there. Of several, the most up-to-date goes on.
 //! 4. **Of two clusters at the listed addresses, the smaller one stops.** A recovery does not start beside the cluster that it replaces
@@ -89,6 +90,12 @@ impl LifeCycle {
         }
     }
 
+    /// Whether a cluster has answered or called since the process started.
+    #[cfg(feature = "node")]
+    pub(crate) const fn has_seen_cluster(&self) -> bool {
+        self.has_seen_cluster
+    }
+
     fn is_quiet(&self) -> bool {
         self.quiet_rounds >= self.wishes.quiet_rounds
     }
@@ -113,7 +120,9 @@ impl LifeCycle {
         };
         // The old volumes may have returned during the restore.
         let is_needless = self.wishes.founding == Founding::Restore
-            && (view.sights.iter().any(|it| it.cluster.is_some()) || self.gives_way(view));
+            && (view.sights.iter().any(|it| it.cluster.is_some())
+                || has_witness(view)
+                || self.gives_way(view));
         if self.is_quiet() && !is_needless { Step::Form { is_alone } } else { Step::Listen }
     }
 
@@ -148,7 +157,7 @@ impl LifeCycle {
             {
                 Step::Listen
             }
-            (_, Founding::Restore) if self.gives_way(view) => Step::Listen,
+            (_, Founding::Restore) if has_witness(view) || self.gives_way(view) => Step::Listen,
             (_, Founding::Restore) => Step::Restore,
             _ => Step::Form { is_alone: false },
         }
@@ -245,6 +254,11 @@ impl LifeCycle {
         }
         Step::Refuse { objection, is_shared: self.has_met_claim }
     }
+}
+
+/// Whether an empty member has seen a cluster. That may have been restored from the same backup, and have taken writes since.
+fn has_witness(view: &View) -> bool {
+    view.sights.iter().any(|it| it.has_seen_cluster) && !mutant!("restore-ignores-witness")
 }
 
 /// The nodes of each cluster.

@@ -161,6 +161,8 @@ pub struct Sight {
     pub cluster: Option<u128>,
     /// Whether it has never acknowledged anything.
     pub is_empty: bool,
+    /// Whether it is empty, and waits for a cluster that it has seen and that is silent now.
+    pub has_seen_cluster: bool,
     /// Whether it has the name that is listed for its address.
     pub has_listed_name: bool,
     /// Whether it knows a leader.
@@ -192,6 +194,7 @@ impl Sight {
             id,
             cluster,
             is_empty: cluster.is_none(),
+            has_seen_cluster: false,
             has_listed_name: false,
             has_leader: false,
             is_old: false,

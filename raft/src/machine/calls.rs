@@ -17,6 +17,7 @@ use super::shared::Shared;
 use super::wire::{Body, Reply, Request, Stamp, pack, pack_entry};
 use crate::clock::{SharedClock, sleep, timeout};
 use crate::core::{Change, Index, NodeId, Reason, RequestError};
+use crate::internal::VoterTarget;
 use crate::node::{ClusterTime, Leadership, RaftHandle};
 use crate::transport::PeerRequest;
 
@@ -32,6 +33,7 @@ pub(super) struct Calls {
     pub(super) shared: Arc<Shared>,
     /// How long calls and reads try.
     pub(super) timeout: Duration,
+    pub(super) voter_target: Arc<VoterTarget>,
     time: ClusterTime,
     /// Distinguishes this process from earlier ones of the same member.
     process: u64,
@@ -88,11 +90,13 @@ impl Calls {
         process: u64,
         shared: Arc<Shared>,
         timeout: Duration,
+        voter_target: Arc<VoterTarget>,
     ) -> Self {
         Self {
             time: ClusterTime::new(Arc::clone(&clock)),
             shared,
             timeout,
+            voter_target,
             process,
             leadership: raft.leadership(),
             news: Notify::new(),
@@ -251,9 +255,15 @@ impl Calls {
         }
     }
 
+    pub(super) fn holds_writes(&self) -> bool {
+        self.voter_target.holds_writes(&self.raft.membership().borrow().configuration)
+    }
+
     /// Does what a member asks.
     async fn perform(&self, request: Request<'_>) -> Result<Reply, RequestError> {
         let changed = match request {
+            // The caller tries again.
+            Request::Append(_) if self.holds_writes() => return Err(Reason::NotEstablished.into()),
             Request::Append(body) => {
                 return self.raft.propose(pack_entry(self.stamp_time(), &body)?).await;
             }

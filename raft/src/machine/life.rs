@@ -233,8 +233,18 @@ impl Starter {
             let (dir, worker) = (self.options.raft.data_dir.clone(), environment.blocking.worker("journal"));
             raft.journal().keep_in(environment.disk, dir, worker, unix_ms());
         }
-        let calls =
-            Arc::new(Calls::new(raft, clock, process, Arc::clone(&self.shared), self.options.timeout));
+        let target = match &self.keeper {
+            Keeper::Healer(healer) => crate::internal::voter_target(healer),
+            Keeper::Guard(_) => Arc::default(),
+        };
+        let calls = Arc::new(Calls::new(
+            raft,
+            clock,
+            process,
+            Arc::clone(&self.shared),
+            self.options.timeout,
+            target,
+        ));
         crate::internal::spawn(Arc::clone(&calls).serve(requests));
         crate::internal::spawn(timers::run(Arc::clone(&calls)));
         if calls.shared.versions.newest().number() > 1 {

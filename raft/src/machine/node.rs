@@ -125,6 +125,9 @@ impl<M: Machine> Node<M> {
 
     /// Waits until this member votes, no change of the voters is under way, and it has caught up. Then the next member may be stopped.
     ///
+    /// With [`Healing`], it also waits until three members vote, or all listed ones if those are fewer. So after a recovery, start the
+    /// other members or take them off the list.
+    ///
     /// # Errors
     /// The node has stopped.
     pub async fn ready(&self) -> Result<(), Reason> {

@@ -172,7 +172,11 @@ impl RawNode {
     pub async fn ready(&self) -> Result<(), Reason> {
         while !self.life.has_ended() {
             let calls = self.life.running().await;
-            let votes = || role_obstacle(calls.raft.id(), Some(&calls.raft.membership().borrow())).is_none();
+            let votes = || {
+                let membership = calls.raft.membership().borrow().clone();
+                role_obstacle(calls.raft.id(), Some(&membership)).is_none()
+                    && calls.voter_target.obstacle(&membership.configuration).is_none()
+            };
             // Catching up may bring another configuration.
             if votes() && calls.catch_up().await.is_ok() && votes() {
                 return Ok(());

@@ -50,7 +50,7 @@ async fn lead(calls: &Arc<Calls>) {
         }
         mark_pause = (clock.now().since(began) / 4).clamp(MARK_PAUSE_MIN, MARK_PAUSE_MAX);
         let Ok(entry) = pack_timer(now_ms, version) else { return };
-        if calls.raft.propose(entry).await.is_err() {
+        if calls.holds_writes() || calls.raft.propose(entry).await.is_err() {
             sleep(clock, PAUSE).await;
         }
     }

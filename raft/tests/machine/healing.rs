@@ -202,7 +202,7 @@ async fn a_member_with_commands_that_a_recovery_lacks_stops_with_a_conflict() {
     Node::<Words>::recover(&cluster.healing(1).options).await.unwrap().apply().await.unwrap();
 
     let old = Node::<Words>::start_healing(cluster.healing(2)).await.unwrap();
-    let _new = cluster.heal(1).await;
+    let _new = Node::<Words>::start_healing(cluster.healing(1)).await.unwrap();
     old.stopped().await;
     assert!(matches!(old.healing_error(), Some(HealingError::Conflict { .. })), "{:?}", old.healing_error());
     let again = Node::<Words>::start_healing(cluster.healing(2)).await.err();

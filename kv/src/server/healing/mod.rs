@@ -79,7 +79,9 @@ impl Healing {
             let own = raft.members.get(&id).map(Contact::of).unwrap_or_default();
             let urls = server.clients.remove(&server.id).unwrap_or(own.client);
             (server.id, server.clients) = (id, [(id, urls)].into());
-            Node::start(NodeSetup { raft, kv: setup.kv.clone(), server }, self.environment.clone())
+            let setup = NodeSetup { raft, kv: setup.kv.clone(), server };
+            let target = raft::internal::voter_target(&self.healer);
+            Node::start_with(ClusterVersion::NEWEST, setup, self.environment.clone(), target)
         };
         let node = self.healer.start(&setup.raft, start).await?;
         node.server.service.heals.store(true, Ordering::Relaxed);

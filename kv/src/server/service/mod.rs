@@ -117,6 +117,8 @@ pub(crate) struct Service {
     pub(crate) concerns: std::sync::Mutex<Vec<Concern>>,
     /// Whether the node runs with [`Healing`](crate::server::Healing).
     pub(crate) heals: std::sync::atomic::AtomicBool,
+    /// Set with self-healing, before the node takes requests.
+    pub(crate) voter_target: OnceLock<Arc<raft::internal::VoterTarget>>,
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
     agent: OnceLock<Weak<dyn Agent>>,
@@ -200,6 +202,7 @@ impl Service {
                 zone: OnceLock::new(),
                 concerns: std::sync::Mutex::default(),
                 heals: false.into(),
+                voter_target: OnceLock::new(),
                 client: OnceLock::new(),
                 agent: OnceLock::new(),
             }

@@ -87,14 +87,10 @@ impl Monitor<'_> {
             .is_some_and(|node| node.membership.borrow().configuration.voters.contains(&local.options.id))
     }
 
-    /// Why another member must not be stopped yet, as far as this member's role says.
+    /// Why another member must not be stopped yet, as far as this member's role and the number of voters say.
     #[must_use]
     pub fn role_obstacle(self) -> Option<&'static str> {
-        let local = &self.service.local;
-        raft::healing::role_obstacle(
-            local.options.id,
-            local.node().map(|node| node.membership.borrow()).as_deref(),
-        )
+        self.service.vote_obstacle().or_else(|| self.service.growth_obstacle())
     }
 
     /// The same, except for a learner without self-healing. As in etcd, whoever has added that one waits until it is healthy, and only then
@@ -204,6 +200,16 @@ impl Api {
 }
 
 impl Service {
+    /// Why this member's vote does not count fully yet.
+    pub(crate) fn vote_obstacle(&self) -> Option<&'static str> {
+        let membership = self.local.node().map(|node| node.membership.borrow());
+        raft::healing::role_obstacle(self.local.options.id, membership.as_deref())
+    }
+
+    fn growth_obstacle(&self) -> Option<&'static str> {
+        self.voter_target.get()?.obstacle(&self.local.node()?.membership.borrow().configuration)
+    }
+
     pub(super) async fn leader_status(&self) -> Result<NodeReport, ClientError> {
         match self.forwarder.call(RequestBody::LeaderStatus).await? {
             Reply::Status(report) => Ok(*report),

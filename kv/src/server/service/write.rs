@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kv_client::quorum_check::NO_OP;
 use raft::clock::{self, BoxFuture};
 use raft::core::Reason;
 
@@ -32,6 +33,9 @@ const REWRITES_MAX: u8 = 16;
 
 /// How long a command's answer waits for this member's own state.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
+
+/// The pause between two looks of a command that waits for a second voter.
+const VOTER_PAUSE: Duration = Duration::from_millis(20);
 
 /// The limits and counters of a member's commands.
 pub(super) struct Writes {
@@ -97,7 +101,10 @@ impl Service {
         let must_verify = self.must_verify(body);
         let must_ask = self.concerns_source(body);
         let must_measure = self.may_not_fit(body);
+        // The check before a membership change needs its empty command.
+        let must_wait = self.holds_writes() && *body != NO_OP;
         if !must_verify
+            && !must_wait
             && !must_measure
             && !must_ask
             && let Some(permit) = self.writes.proposals.try_acquire()
@@ -106,6 +113,9 @@ impl Service {
         }
         let (service, body, compressed) = (Arc::clone(self), body.clone(), compressed.clone());
         Ok(Running::new(async move {
+            if must_wait {
+                service.await_second_voter(timeout).await?;
+            }
             if must_ask {
                 service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
             }
@@ -120,6 +130,25 @@ impl Service {
             let permit = service.local.in_time(timeout, service.writes.proposals.acquire()).await?;
             start(&service, &body, &compressed, copies, permit)?.await
         }))
+    }
+
+    fn holds_writes(&self) -> bool {
+        let Some((target, node)) = self.voter_target.get().zip(self.local.node()) else { return false };
+        target.holds_writes(&node.membership.borrow().configuration)
+    }
+
+    /// Gives up after half of the client's `timeout`, so that the client learns the reason, and that nothing was done.
+    async fn await_second_voter(&self, timeout: Duration) -> Result<(), ServerReason> {
+        let clock = &*self.local.clock;
+        let deadline = clock.now() + timeout / 2;
+        while self.holds_writes() {
+            if clock.now() >= deadline {
+                let what = "with --restore, the only voter takes no writes; start the other members, or take them off the list";
+                return Err(ServerReason::Overloaded { what: what.to_owned() });
+            }
+            clock::sleep(clock, VOTER_PAUSE).await;
+        }
+        Ok(())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use raft::healing::role_obstacle;
 use raft::lifecycle::Founding;
 
 use super::ledger::{Keys, NOTHING_DISCARDED, ONE_CLUSTER};
@@ -17,29 +18,29 @@ const UNDISTURBED: &str = "a cluster that works is not stopped by a smaller one"
 
 impl<S: Service> Operator<'_, S> {
     /// The listed pods in a random order.
-    fn shuffled(&mut self) -> Vec<usize> {
+    pub(super) fn shuffled(&mut self) -> Vec<usize> {
         let mut pods: Vec<usize> = (0..self.size).collect();
         self.random.shuffle(&mut pods);
         pods
     }
 
-    fn wipe(&self, pods: &[usize]) {
+    pub(super) fn wipe(&self, pods: &[usize]) {
         pods.iter().for_each(|pod| drop(self.pods.swap_volume(*pod, None)));
     }
 
     /// The operator destroys what only other pods have.
-    fn keep_only(&self, pods: &[usize]) {
+    pub(super) fn keep_only(&self, pods: &[usize]) {
         self.pods.take_stock();
         let kept: Keys = pods.iter().flat_map(|pod| self.pods.keys(*pod)).collect();
         self.pods.ledger(|ledger| ledger.keep_only(&kept));
     }
 
-    fn recover(&mut self, pods: &[usize]) -> Result<(), Failure> {
+    pub(super) fn recover(&mut self, pods: &[usize]) -> Result<(), Failure> {
         let recovered = self.pods.recover(pods, self.random.next_u64(), None);
         recovered.map_err(|error| Failure::new(ADVICE_HELPS, format!("the recovery fails: {error}")))
     }
 
-    async fn wait(&self, rule: &str, holds: impl Fn() -> bool) -> Result<(), Failure> {
+    pub(super) async fn wait(&self, rule: &str, holds: impl Fn() -> bool) -> Result<(), Failure> {
         let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
         while !holds() {
             if self.context.time.now_ns() >= end_ns {
@@ -58,6 +59,14 @@ impl<S: Service> Operator<'_, S> {
         let is_one = |id| pods.iter().any(|pod| self.pods.raft(*pod).is_some_and(|raft| raft.id() == id));
         self.wait("a majority elects a leader", || pods.iter().all(|pod| leader(pod).is_some_and(is_one)))
             .await
+    }
+
+    /// Whether the member on a pod knows that it votes.
+    fn votes(&self, pod: usize) -> bool {
+        self.pods.raft(pod).is_some_and(|raft| {
+            let membership = raft.membership().borrow().clone();
+            membership.committed && role_obstacle(raft.id(), Some(&membership)).is_none()
+        })
     }
 
     async fn status(&self, pod: usize) -> Option<raft::node::NodeStatus> {
@@ -179,7 +188,7 @@ impl<S: Service> Operator<'_, S> {
         [abandoned, used].into_iter().try_for_each(|pod| self.recover(&[pod]))?;
         self.keep_only(&[used]);
         [used, empty].into_iter().for_each(|pod| self.pods.start(pod));
-        self.wait("an empty member joins", || self.pods.configure(empty, |it| it.is_ready)).await?;
+        self.wait("an empty member joins", || self.votes(empty)).await?;
         self.pods.allow_exit(CONFLICT);
         let cluster = self.pods.cluster(abandoned).unwrap_or_default();
         if self.random.chance(300) {
@@ -374,9 +383,8 @@ impl<S: Service> Operator<'_, S> {
         Some(bytes)
     }
 
-    /// No cluster forms while the members are guarded or pinned, and none is restored while one that may have data is silent.
-    pub(super) async fn lose_all(&mut self) -> Result<(), Failure> {
-        let (order, cluster) = (self.shuffled(), self.pods.cluster(0));
+    /// Saves the file that `--restore` names. Returns keys that it has.
+    pub(super) async fn save_backup(&self) -> Result<Keys, Failure> {
         self.pods.take_stock();
         let saved = self.pods.keys(0);
         let backup = self
@@ -384,6 +392,13 @@ impl<S: Service> Operator<'_, S> {
             .await
             .ok_or_else(|| Failure::new(ADVICE_HELPS, "there is no backup".to_owned()))?;
         self.pods.state.lock().backup = backup;
+        Ok(saved)
+    }
+
+    /// No cluster forms while the members are guarded or pinned, and none is restored while one that may have data is silent.
+    pub(super) async fn lose_all(&mut self) -> Result<(), Failure> {
+        let (order, cluster) = (self.shuffled(), self.pods.cluster(0));
+        let saved = self.save_backup().await?;
         let mut volumes: Vec<_> = order.iter().map(|pod| self.pods.swap_volume(*pod, None)).collect();
         let guard = *self.random.pick(&[(Founding::Never, None), (Founding::WithAll, cluster)]);
         order.iter().for_each(|pod| self.restart_with(*pod, guard));
@@ -412,10 +427,14 @@ impl<S: Service> Operator<'_, S> {
         self.wipe(&order[self.size - 1..]);
         self.start_all();
         self.settle().await?;
-        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.founding = (Founding::WithAll, None)));
+        self.remove_restore_option();
+        Ok(())
+    }
+
+    pub(super) fn remove_restore_option(&self) {
+        (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.founding = (Founding::WithAll, None)));
         self.stop_all();
         self.start_all();
-        Ok(())
     }
 
     /// The recovered member does not start beside the others. If it starts first, they keep their later writes.

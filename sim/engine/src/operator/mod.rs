@@ -10,6 +10,7 @@
 //!   decision, following its advice is enough for that.
 //! - A member is not removed while it answers, or while it is listed and has no successor.
 
+mod growth;
 mod ledger;
 mod mistakes;
 mod pods;
@@ -105,6 +106,8 @@ impl<S: Service> Operator<'_, S> {
             Act::StrayVolume => self.stray_volume().await,
             Act::OldVolume => self.old_volume().await,
             Act::LoseAll => self.lose_all().await,
+            Act::HurryNewCluster => self.hurry_new_cluster().await,
+            Act::LoseRestorer => self.lose_restorer().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
             Act::TakeOver | Act::PromoteStandby | Act::CutSites => {
                 unreachable!("{act:?} has clusters of its own")

@@ -65,6 +65,10 @@ pub enum Act {
     OldVolume,
     /// All volumes are lost, and `--restore` is given to some members and left on.
     LoseAll,
+    /// A volume is lost the moment that a new, restored or recovered cluster is ready, while one member is slow to join.
+    HurryNewCluster,
+    /// The member that has restored a backup loses its volume before another one has joined.
+    LoseRestorer,
     /// One member of a cluster that works is recovered while no member has self-healing.
     RecoverWithoutHealing,
     /// A cluster takes over from another one at its addresses, and gives back, several times.

@@ -1,0 +1,157 @@
+//! Keeps a member from being ready while its cluster still grows to the list.
+//!
+//! A restored or recovered cluster begins with one voter, and adds the others one by one. With fewer than three voters, the next lost
+//! disk costs the majority. So:
+//!
+//! 1. **A member is not ready until its cluster has three voters**, or all listed ones if those are fewer. An operator whose other
+//!    machines are gone takes them off the list.
+//! 2. **A member that is set to restore takes no writes meanwhile as the only voter.** If it lost its disk, it would restore the backup
+//!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered.
+//!
+//! Any other single voter takes writes. After a recovery its disk is the only copy of all data anyway, and the others may never return.
+//!
+//! Both rules end for good once they are met, until the member starts again. Otherwise a longer list would take a cluster that works
+//! out of service. So nothing is stored, and nothing is agreed with other members.
+
+use std::sync::{Arc, Mutex};
+
+use super::{Healer, PAUSE, lock};
+use crate::address::overlap;
+use crate::clock;
+use crate::core::Configuration;
+use crate::lifecycle::List;
+use crate::mutant;
+use crate::node::RaftHandle;
+use crate::recovery::Recoverable;
+
+/// The fewest voters of which one may fail.
+const REDUNDANT_VOTERS: usize = 3;
+
+/// How many voters a member waits for. By default it waits for none, as without self-healing.
+#[derive(Debug, Default)]
+pub struct VoterTarget(Mutex<Target>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Target {
+    voters: usize,
+    /// Whether the member would restore a backup if its disk were empty.
+    restores: bool,
+}
+
+impl VoterTarget {
+    /// Why the member is not ready in this configuration.
+    #[must_use]
+    pub fn obstacle(&self, configuration: &Configuration) -> Option<&'static str> {
+        let is_growing = configuration.voters.len() < lock(&self.0).voters && !mutant!("ready-while-growing");
+        is_growing
+            .then_some("too few of the listed members vote; start the others, or take them off the list")
+    }
+
+    /// Whether the member must not take writes as the leader of this configuration.
+    #[must_use]
+    pub fn holds_writes(&self, configuration: &Configuration) -> bool {
+        let Target { voters, restores } = *lock(&self.0);
+        restores && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
+    }
+
+    /// Sets the target for a member that is about to start. An empty list could not be read.
+    pub(super) fn reset(&self, list: &List, restores: bool) {
+        let listed = if list.is_empty() { REDUNDANT_VOTERS } else { list.len() };
+        *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), restores };
+    }
+
+    fn set(&self, voters: usize) {
+        lock(&self.0).voters = voters;
+    }
+}
+
+/// The target of the members that `healer` starts. It is no method, because only [`internal`](crate::internal) offers it.
+#[must_use]
+pub fn voter_target<D>(healer: &Healer<D>) -> Arc<VoterTarget> {
+    Arc::clone(&healer.voter_target)
+}
+
+/// How many voters the list asks for. A listed member that the operator keeps as a learner does not count.
+fn wanted_voters(list: &List, configuration: &Configuration) -> usize {
+    let stays_learner = |address: &String| {
+        let learners = configuration.learners.difference(&configuration.joining);
+        learners.filter_map(|id| configuration.nodes.get(id)).any(|it| overlap(&it.address, address))
+    };
+    list.values().filter(|address| !stays_learner(address)).count().min(REDUNDANT_VOTERS)
+}
+
+impl<D: Recoverable> Healer<D> {
+    /// Makes the target follow the list, and returns when it is reached.
+    pub(super) async fn await_voters<R: Send + 'static>(&self, raft: &RaftHandle<R>) {
+        let mut last_list = None;
+        let mut has_warned = false;
+        loop {
+            let membership = raft.membership().borrow().clone();
+            let voters = membership.configuration.voters.len();
+            let mut wanted = REDUNDANT_VOTERS;
+            // A file may be read while it is written, so a list counts when it was read twice.
+            if voters < wanted
+                && let Ok(list) = self.list().await
+                && last_list.replace(list.clone()).as_ref() == Some(&list)
+            {
+                wanted = wanted_voters(&list, &membership.configuration);
+                self.voter_target.set(wanted);
+                // A member that has just joined does not know the voters yet.
+                if (1..wanted).contains(&voters) && !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(
+                        "self-healing: this member is not ready until {wanted} members vote; start the other listed members, \
+                         or take them off the list if they are gone for good"
+                    );
+                }
+            }
+            if membership.committed && voters >= wanted {
+                return self.voter_target.set(0);
+            }
+            clock::sleep(&*self.clock, PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Member, NodeId};
+
+    fn list(count: u64) -> List {
+        (1..=count).map(|id| (id.to_string(), format!("host{id}:1"))).collect()
+    }
+
+    fn of_voters(count: u64) -> Configuration {
+        Configuration::of_voters((1..=count).map(NodeId))
+    }
+
+    #[test]
+    fn a_member_is_ready_with_three_voters_or_with_all_listed_ones() {
+        for (listed, needed) in [(1, 1), (2, 2), (3, 3), (5, 3), (0, 3)] {
+            let target = VoterTarget::default();
+            target.reset(&list(listed), false);
+            assert_eq!((1..=5).find(|voters| target.obstacle(&of_voters(*voters)).is_none()), Some(needed));
+        }
+    }
+
+    #[test]
+    fn only_a_single_voter_that_would_restore_again_holds_writes() {
+        let holds = |listed, restores, voters| {
+            let target = VoterTarget::default();
+            target.reset(&list(listed), restores);
+            target.holds_writes(&of_voters(voters))
+        };
+        assert!(holds(3, true, 1));
+        assert!(!holds(3, true, 2) && !holds(3, false, 1) && !holds(1, true, 1));
+    }
+
+    #[test]
+    fn nobody_waits_for_a_learner_that_is_not_to_vote() {
+        let mut configuration = of_voters(2);
+        configuration.nodes.insert(NodeId(3), Member::at("host3:1"));
+        configuration.learners.insert(NodeId(3));
+        assert_eq!(wanted_voters(&list(3), &configuration), 2);
+        configuration.joining.insert(NodeId(3));
+        assert_eq!(wanted_voters(&list(3), &configuration), 3);
+    }
+}

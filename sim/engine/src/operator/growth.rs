@@ -1,0 +1,83 @@
+//! The steps of an operator who loses a volume while a new cluster still grows to its list.
+
+use raft::lifecycle::Founding;
+
+use super::ledger::Keys;
+use super::{Operator, PATIENCE_NS, Service};
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, MILLISECOND};
+
+const READY: &str = "ready means that the next member may fail";
+
+impl<S: Service> Operator<'_, S> {
+    /// All volumes are lost, and with them all writes but those in `saved`.
+    fn lose_volumes(&self, saved: &Keys) {
+        self.wipe(&Vec::from_iter(0..self.size));
+        self.pods.ledger(|ledger| ledger.keep_only(saved));
+        self.pods.allow_another_cluster();
+    }
+
+    /// Loses all volumes, and gives all pods a `--restore` that names `restorer`.
+    async fn prepare_restore(&self, restorer: usize) -> Result<(), Failure> {
+        let saved = self.save_backup().await?;
+        self.lose_volumes(&saved);
+        for pod in 0..self.size {
+            let founding = if pod == restorer { Founding::Restore } else { Founding::Never };
+            self.pods.configure(pod, |it| it.founding = (founding, None));
+        }
+        Ok(())
+    }
+
+    /// Only the first two pods reach each other for a while. One of them loses its volume as soon as any pod is ready.
+    pub(super) async fn hurry_new_cluster(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let first = order[0];
+        let slow = &order[2..];
+        match self.random.below(3) {
+            0 => self.lose_volumes(&Keys::new()),
+            1 => self.prepare_restore(first).await?,
+            _ => {
+                self.stop_all();
+                self.wipe(&order[1..]);
+                self.keep_only(&[first]);
+                self.recover(&[first])?;
+            }
+        }
+        self.start_all();
+        self.wait("a cluster begins", || self.pods.raft(first).is_some()).await?;
+        slow.iter().for_each(|pod| self.cut_off(*pod, true));
+
+        let is_ready = |pod: &usize| self.pods.configure(*pod, |it| it.is_ready);
+        let end_ns = self.context.time.now_ns() + self.random.below(PATIENCE_NS) + MILLISECOND;
+        self.wait(READY, || order.iter().any(is_ready) || self.context.time.now_ns() >= end_ns).await?;
+        slow.iter().for_each(|pod| self.cut_off(*pod, false));
+        self.wait(READY, || order.iter().any(is_ready)).await?;
+
+        let lost = *self.random.pick(&order[..2]);
+        self.wipe(&[lost]);
+        self.pods.start(lost);
+        if !self.settles_within(HEAL_NS_MAX).await? {
+            return Err(Failure::new(READY, self.describe()));
+        }
+        self.remove_restore_option();
+        Ok(())
+    }
+
+    /// The others forget the cluster in a power cut, so the backup is restored again. That must undo no acknowledged write.
+    pub(super) async fn lose_restorer(&mut self) -> Result<(), Failure> {
+        let restorer = self.random.range(0..self.size);
+        self.prepare_restore(restorer).await?;
+        self.start_all();
+        self.wait("a backup is restored", || self.pods.raft(restorer).is_some()).await?;
+        self.cut_off(restorer, true);
+        self.pass_up_to(PATIENCE_NS).await?;
+        self.stop_all();
+        self.wipe(&[restorer]);
+        self.cut_off(restorer, false);
+        self.pods.allow_another_cluster();
+        self.start_all();
+        self.settle().await?;
+        self.remove_restore_option();
+        Ok(())
+    }
+}
