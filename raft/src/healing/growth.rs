@@ -88,6 +88,8 @@ impl<D: Recoverable> Healer<D> {
         loop {
             let membership = raft.membership().borrow().clone();
             let voters = membership.configuration.voters.len();
+            // A new member first gets the old configurations of its cluster, which say nothing about today's voters.
+            let votes = membership.configuration.voters.contains(&raft.id());
             let mut wanted = REDUNDANT_VOTERS;
             // A file may be read while it is written, so a list counts when it was read twice.
             if voters < wanted
@@ -96,15 +98,14 @@ impl<D: Recoverable> Healer<D> {
             {
                 wanted = wanted_voters(&list, &membership.configuration);
                 self.voter_target.set(wanted);
-                // A member that has just joined does not know the voters yet.
-                if (1..wanted).contains(&voters) && !std::mem::replace(&mut has_warned, true) {
+                if votes && voters < wanted && !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
                         "self-healing: this member is not ready until {wanted} members vote; start the other listed members, \
                          or take them off the list if they are gone for good"
                     );
                 }
             }
-            if membership.committed && voters >= wanted {
+            if votes && membership.committed && voters >= wanted {
                 return self.voter_target.set(0);
             }
             clock::sleep(&*self.clock, PAUSE).await;
