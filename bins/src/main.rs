@@ -56,6 +56,11 @@ async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Fail
             global.token = token;
             dispatch(command, global).await
         }
+        // Nobody can log in without a leader, and the status that explains this needs no user.
+        Err(Failure::Client(error)) if matches!(command, Command::Status) => {
+            tracing::warn!("going on without a user: {error}");
+            dispatch(command, global).await
+        }
         Err(failure) => Err(failure),
     };
     match result {

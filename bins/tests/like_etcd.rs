@@ -321,6 +321,10 @@ fn clients_and_members_prove_who_they_are() {
         assert_eq!(code(&refused), 2, "{}", stdout(&refused));
         stderr(&refused).contains("TLS: the other side has refused the connection")
     }));
+    run(eventually("status tells it too", || async {
+        stderr(&raftkv(&[&["status"], &without[2..]].concat(), ""))
+            .contains("TLS: the other side has refused")
+    }));
     let plain = ["get", "k", "--timeout", "1", "--endpoints", &endpoints];
     for reason in ["the other side has sent no certificate", "the other side does not use TLS"] {
         run(eventually(&format!("a server logs that {reason}"), || async {

@@ -65,14 +65,12 @@ fn may_lack_a_leader(error: &ClientError) -> bool {
 async fn diagnose(error: &ClientError, client: &Client, global: &GlobalArgs) -> Option<String> {
     let endpoints = &global.endpoints;
     let answers = ask_all(client, endpoints).await;
-    let refused =
-        |answer: &Answer| answer.report.as_ref().is_err_and(|error| error.to_string().contains("TLS: "));
-    if answers.iter().any(refused) {
+    if tls_error(&answers).is_some() {
         // The nodes run, but refuse this client's TLS settings. The original error says why.
         return None;
     }
     if answers.iter().all(|answer| answer.report.is_err()) {
-        return Some(nobody_answers(endpoints));
+        return Some(nobody_answers(endpoints) + &tls_hint(&answers));
     }
     if leader(&answers).is_some() {
         let mut conditions = condition::conditions(&answers, global).await.ok()?;
@@ -84,6 +82,25 @@ async fn diagnose(error: &ClientError, client: &Client, global: &GlobalArgs) -> 
         return Some(first.into_iter().chain(condition::remarks(&conditions)).collect::<Vec<_>>().join("; "));
     }
     Some(no_leader(&answers, &client.members().await.ok()?, global).await)
+}
+
+/// The error of a node that runs, but with which this client's TLS settings do not work.
+pub(crate) fn tls_error(answers: &[Answer]) -> Option<&ClientError> {
+    let mut errors = answers.iter().filter_map(|answer| answer.report.as_ref().err());
+    errors.find(|error| error.to_string().contains("TLS: "))
+}
+
+/// An addition to [`nobody_answers`] if an endpoint has not simply refused the connection. If only one side uses TLS, the other
+/// one closes the connection or stays silent, and there is no error of TLS.
+pub(crate) fn tls_hint(answers: &[Answer]) -> String {
+    let mut errors =
+        answers.iter().filter_map(|answer| answer.report.as_ref().err()).map(ClientError::reason);
+    match errors.find(|reason| !reason.to_string().to_lowercase().contains("connection refused")) {
+        Some(reason) => {
+            format!(". If the node runs, check that it and this command both use TLS, or neither ({reason})")
+        }
+        None => String::new(),
+    }
 }
 
 /// The message if none of `endpoints` answers.

@@ -6,7 +6,7 @@ use etcd::proto::raftkvpb::Concern;
 use kv::client::{ClientError, ClientReason};
 use kv::internal::cluster_health::{ClusterHealth, Tolerance, blank_reports};
 use kv::internal::health::{Ability, Obstacle};
-use kv::wire::{NodeReport, PeerReport};
+use kv::wire::{Member, NodeReport, PeerReport};
 use raft::core::{NodeId, RoleName, Space};
 use raft::identity::ClusterId;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::cli::GlobalArgs;
 use crate::commands::answers::{Answer, leader};
 use crate::commands::condition::{self, Conditions};
-use crate::commands::diagnosis::{no_leader, nobody_answers};
+use crate::commands::diagnosis::{no_leader, nobody_answers, tls_error, tls_hint};
 use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
@@ -29,7 +29,10 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     survey.answers.sort_by_key(|answer| (id(answer).0 == 0, id(answer)));
     let Survey { answers, members, others, .. } = &survey;
     if answers.iter().all(|answer| answer.report.is_err()) {
-        return Err(Failure::NotDone(nobody_answers(&global.endpoints)));
+        return Err(match tls_error(answers) {
+            Some(error) => error.clone().into(),
+            None => Failure::NotDone(nobody_answers(&global.endpoints) + &tls_hint(answers)),
+        });
     }
     let releases = upgrade::releases(answers, global).await?;
     let conditions = condition::conditions(answers, global).await?;
@@ -45,10 +48,15 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
         all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
         all["other_clusters"] = others.iter().map(Side::json).collect();
+        all["not_started"] = not_started(answers, members).map(|member| json_id(member.id.0)).collect();
         all["following"] = following.as_ref().map(switch::json).into();
         print_json(&all)?;
     } else {
         print(table(answers, &releases, &conditions, &health, &names).trim_end().as_bytes())?;
+        for Member { id, peer, .. } in not_started(answers, members) {
+            let line = format!("member {} was added at {peer}, but has not started there", id.0);
+            print(terminal::message(&line).as_bytes())?;
+        }
         survey.remarks().try_for_each(|line| print(line.as_bytes()))?;
         let mut lines =
             following.iter().flat_map(|report| std::iter::once(&report.summary).chain(&report.problems));
@@ -64,6 +72,11 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let has_problem =
         condition::has_damage(&conditions) || health.members.values().any(|it| !it.can(Ability::Store));
     Ok(yes_if(reaches_source && has_leader && all_answer && is_one_cluster && !has_problem))
+}
+
+/// The members that cannot be asked, because the cluster learns their addresses for clients only when they first run.
+fn not_started<'a>(answers: &'a [Answer], members: &'a [Member]) -> impl Iterator<Item = &'a Member> {
+    members.iter().filter(|member| member.client.is_empty() && answers.iter().all(|it| id(it) != member.id))
 }
 
 /// The health of the members that answer both the leader and this command. Empty without a leader.
@@ -254,6 +267,7 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions, healt
         }
         text.extend(short_of_space(report));
     }
+    text.extend(leader(answers).and_then(refused_for_space));
     // A member without a state does not know the cluster version.
     let upgrade = upgrade::remark(releases)
         .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
@@ -305,15 +319,26 @@ fn space(space: Space) -> &'static str {
 }
 
 fn short_of_space(report: &NodeReport) -> Option<String> {
-    let refused = match report.space {
-        Space::Ample => return None,
-        Space::Low => "writes",
-        Space::Critical => "all commands",
+    let free = report.free_bytes.map_or_else(|| "little".to_owned(), size);
+    (report.space != Space::Ample)
+        .then(|| format!("node {} is short of disk space ({free} free)\n", report.id))
+}
+
+/// What the leader refuses because too few voters have disk space, by their last reports to it.
+fn refused_for_space(leader: &NodeReport) -> Option<String> {
+    let stops_majority = |short: &[Space]| {
+        let spaces = leader.peers.iter().map(|peer| (peer.id, peer.space)).chain([(leader.id, leader.space)]);
+        let count = spaces.filter(|(id, space)| leader.voters.contains(id) && short.contains(space)).count();
+        count > 0 && 2 * count >= leader.voters.len()
     };
-    let (id, free) = (report.id, report.free_bytes.map_or_else(|| "little".to_owned(), size));
-    Some(format!(
-        "node {id} is short of disk space ({free} free): {refused} are refused until a majority of voters has more\n"
-    ))
+    let refused = if stops_majority(&[Space::Critical]) {
+        "all commands"
+    } else if stops_majority(&[Space::Low, Space::Critical]) {
+        "writes"
+    } else {
+        return None;
+    };
+    Some(format!("{refused} are refused until a majority of voters has more disk space\n"))
 }
 
 /// Notes about unusual states, from the leader's status.
@@ -412,7 +437,20 @@ mod tests {
         }
         let text = table(&[report(1, RoleName::Leader, 3), short]);
         assert_eq!(text.lines().count(), 4, "{text}");
-        assert!(text.contains("node 2 is short of disk space (5.0 MiB free): writes are refused"), "{text}");
+        assert!(text.contains("node 2 is short of disk space (5.0 MiB free)\n"), "{text}");
+    }
+
+    #[test]
+    fn writes_are_called_refused_only_if_no_majority_has_space() {
+        let refused = |spaces: [Space; 2]| {
+            let peer =
+                |(id, space)| PeerReport { id, space, matched: 0, next: 1, silent_ticks: 0, answers: true };
+            let peers = (2..).zip(spaces).map(peer).collect();
+            refused_for_space(&NodeReport { id: 1, voters: vec![1, 2, 3], peers, ..NodeReport::default() })
+        };
+        assert_eq!(refused([Space::Ample, Space::Critical]), None);
+        assert!(refused([Space::Low, Space::Critical]).unwrap().starts_with("writes are refused"));
+        assert!(refused([Space::Critical; 2]).unwrap().starts_with("all commands are refused"));
     }
 
     #[test]

@@ -57,6 +57,29 @@ fn each_empty_member_has_a_row() {
     }
 }
 
+#[test]
+fn status_names_a_member_that_never_started_and_tls_errors_and_needs_no_login() {
+    let mut pods = Pods::started(&[]);
+    run(async {
+        let endpoint = Endpoint::from_shared(format!("http://{}", pods.endpoints()[0])).unwrap();
+        let learner = MemberAddRequest { peer_ur_ls: vec![pods.peer_url(3)], is_learner: true };
+        ClusterClient::new(endpoint.connect().await.unwrap()).member_add(learner).await.unwrap();
+    });
+    let expected = format!("member 4 was added at {}, but has not started", pods.peer_url(3));
+    pods.wait("status names it", || pods.status_at(&[0]).contains(&expected).then_some(()));
+
+    pods.make_certificate("unused");
+    let authority = format!("--cacert={}", pods.dir.path().join("unused.ca").display());
+    let endpoint = pods.endpoints()[0].clone();
+    let status = |option: &str| raftkv(&["status", option, "--timeout=1", "--endpoints", &endpoint], "");
+    let refused = status(&authority);
+    assert!(code(&refused) == 2 && stderr(&refused).contains("both use TLS"), "{refused:?}");
+
+    (1..3).for_each(|pod| pods.processes[pod] = None);
+    let shown = status("--user=root:password");
+    assert!(code(&shown) == 1 && stdout(&shown).contains("no answer from m1"), "{shown:?}");
+}
+
 /// Starts the last pod empty, and set to a cluster that does not exist.
 fn with_waiting_member() -> Pods {
     let mut pods = Pods::started(&["--self-healing"]);
