@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-pub use kv_client::internal::{cluster_health, health};
+pub use kv_client::internal::{change_check, cluster_health, health};
 
 use crate::auth::Auth;
-pub use crate::server::service::health::{health_reports, own_health};
+pub use crate::server::service::health::{health_reports, own_health, set_follower_health};
 use crate::server::{Watch, WatchEnd};
 use crate::store::MemoryDisk;
 pub use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};

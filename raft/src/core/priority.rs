@@ -247,6 +247,9 @@ impl Raft {
 }
 
 /// Whether a follower could take over at once, and would be a sound leader.
+///
+/// These are the facts of a member's health that a leader's core sees: disk space, a state that is behind, and a stalled disk or a
+/// lagging log, which both delay its acknowledgements. A member with damaged values announces the priority 0 instead.
 fn is_fit(progress: &Progress, timeout_ticks: u32) -> bool {
     let keeps_up =
         progress.state == ProgressState::Replicate && progress.latency.waiting_ticks() <= timeout_ticks / 2;

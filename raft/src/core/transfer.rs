@@ -27,7 +27,7 @@ use super::progress::Progress;
 use super::ready::Event;
 use super::role::{Leader, Role, Stall, Transfer};
 use super::timeout::WRITE_TIMEOUTS_MAX;
-use super::types::NodeId;
+use super::types::{NodeId, Space};
 
 /// A voter is clearly faster if the leader's write has taken this many times as long as the voter's do. On equal disks, a write
 /// that waits behind another one already takes twice as long.
@@ -63,7 +63,7 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if !leader.lease.is_over)
     }
 
-    /// The suitable voter that has the highest priority and then most of the log, among those that answered lately and whose state
+    /// The suitable voter that has the highest priority, then disk space, and then most of the log, among those that answered lately and whose state
     /// machine is not far behind. In a joint configuration, a voter of the new half.
     pub(super) fn best_successor(
         &self,
@@ -77,7 +77,8 @@ impl Raft {
             progress.silent_ticks < timeout_ticks && !progress.state_behind && is_suitable(progress)
         });
         let rank = |(id, progress): &(NodeId, &Progress)| {
-            (self.priority_if_fit(*id, progress), progress.matched, std::cmp::Reverse(*id))
+            let has_space = progress.space == Space::Ample;
+            (self.priority_if_fit(*id, progress), has_space, progress.matched, std::cmp::Reverse(*id))
         };
         able.max_by_key(rank).map(|(id, _)| id)
     }

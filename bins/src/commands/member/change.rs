@@ -8,6 +8,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use kv::client::{Client, ClientError};
 use kv::dry_run::Danger;
+use kv::internal::change_check::danger_with_reports;
 use kv::internal::cluster_health::Prediction;
 use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
@@ -111,8 +112,10 @@ impl Changing {
         made: impl Fn(&View) -> bool,
     ) -> Result<(), Failure> {
         // Other members may have failed since the plan, or just before it.
+        let configuration = &view.membership.configuration;
+        let collect = || view.collect_reports(&self.global);
         if !self.force
-            && let Some(danger) = self.client.danger_of(&view.membership.configuration, &changes).await?
+            && let Some(danger) = danger_with_reports(&self.client, configuration, &changes, collect).await?
         {
             return Err(refused(&danger));
         }

@@ -32,8 +32,12 @@ impl View {
 
     /// Adds the members' reports of their health.
     pub(super) async fn with_reports(self, global: &GlobalArgs) -> Self {
-        let endpoint = self.addresses(NodeId(self.leader.id)).client;
-        Self { reports: health::reports(&endpoint, global).await, ..self }
+        Self { reports: self.collect_reports(global).await, ..self }
+    }
+
+    /// Asks the leader for the members' reports of their health.
+    pub(super) async fn collect_reports(&self, global: &GlobalArgs) -> Option<Reports> {
+        health::reports(&self.addresses(NodeId(self.leader.id)).client, global).await
     }
 
     /// Adds what is needed to show the members' ids in etcd's API. The leader has just answered, so it is asked first.

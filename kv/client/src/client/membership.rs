@@ -10,7 +10,9 @@
 use raft::core::{Change, Configuration, Lease, NodeId};
 
 use crate::dry_run::Danger;
-use crate::quorum_check::{self, NO_OP};
+use crate::internal::change_check;
+use crate::internal::cluster_health::Reports;
+use crate::quorum_check::NO_OP;
 use crate::wire::{Membership, NodeReport, Reply, RequestBody};
 
 use super::call::{Called, Kind};
@@ -57,6 +59,8 @@ impl Client {
 
     /// Returns why `changes` would stop the cluster now, if they would. A voter that has just failed does not count.
     ///
+    /// It judges by what the leader knows, so a disk that has stalled shows only once its member falls behind.
+    ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn danger_of(
@@ -64,8 +68,24 @@ impl Client {
         configuration: &Configuration,
         changes: &[Change],
     ) -> Result<Option<Danger>, ClientError> {
+        self.danger_by(configuration, changes, || std::future::ready(None)).await
+    }
+
+    pub(crate) async fn danger_by<Collected: Future<Output = Option<Reports>>>(
+        &self,
+        configuration: &Configuration,
+        changes: &[Change],
+        collect: impl Fn() -> Collected,
+    ) -> Result<Option<Danger>, ClientError> {
         let mark = self.inner.call(RequestBody::Propose(NO_OP), Kind::IdempotentWrite);
-        quorum_check::danger(configuration, changes, &*self.inner.clock, mark, || self.leader_status()).await
+        let observe = || {
+            let reports = collect();
+            async {
+                let reports = reports.await;
+                Ok((self.leader_status().await?, reports))
+            }
+        };
+        change_check::danger(configuration, changes, &*self.inner.clock, mark, observe).await
     }
 
     /// Adds a node as a learner, after checking that it answers at its address. Returns the new configuration.

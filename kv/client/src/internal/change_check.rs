@@ -12,7 +12,7 @@ use raft::core::{Change, Configuration, NodeId, Reason};
 
 use super::cluster_health::{ClusterHealth, Reports, blank_reports};
 use super::health::Health;
-use crate::client::{ClientError, ClientReason};
+use crate::client::{Client, ClientError, ClientReason};
 use crate::dry_run::{Danger, DryRun};
 use crate::wire::{NodeReport, ServerReason};
 
@@ -64,4 +64,17 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
         }
         clock::sleep(clock, PAUSE).await;
     }
+}
+
+/// Like [`Client::danger_of`], for a caller that can `collect` the members' reports. The client's protocol has no request for them.
+///
+/// # Errors
+/// The leader does not answer.
+pub async fn danger_with_reports<Collected: Future<Output = Option<Reports>>>(
+    client: &Client,
+    configuration: &Configuration,
+    changes: &[Change],
+    collect: impl Fn() -> Collected,
+) -> Result<Option<Danger>, ClientError> {
+    client.danger_by(configuration, changes, collect).await
 }

@@ -217,7 +217,9 @@ mod tests {
     fn a_voter_that_cannot_vote_store_or_serve_is_no_spare() {
         use Obstacle::*;
         let may_fail = |obstacle| with_obstacle(obstacle, &[3]).tolerance_by(&leader()).may_fail();
-        for obstacle in [Starting, ShortOfSpace, DiskStalled, LogDamaged, Blocked, StateBehind] {
+        for obstacle in
+            [Starting, ShortOfSpace, DiskStalled, LogDamaged, Blocked, StateBehind, ApplyStalled, FrontHolds]
+        {
             assert_eq!(may_fail(obstacle), Some(0), "{obstacle:?}");
         }
         assert_eq!(may_fail(ValuesDamaged), Some(1));

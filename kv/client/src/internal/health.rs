@@ -40,8 +40,14 @@ pub enum Obstacle {
     LogDamaged,
     /// The next entry cannot be applied until a damaged value is repaired.
     Blocked,
-    /// Its state machine loads a snapshot, waits for one, is far behind its log, or has applied nothing for an election timeout.
+    /// Its state machine loads a snapshot, waits for one, or is far behind its log.
     StateBehind,
+    /// Its state machine has been applying one entry for an election timeout.
+    ApplyStalled,
+    /// Its front holds clients, because it does not know which side takes writes.
+    FrontHolds,
+    /// The last attempt of one of its jobs with the source has failed.
+    SourceFailing,
     /// Some of its values are being repaired. It serves all others.
     ValuesDamaged,
     /// Its log is far behind the leader's. Only the leader can know this.
@@ -52,7 +58,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// All obstacles, with their names on the wire and in JSON.
-    const NAMED: [(Self, &str); 10] = [
+    const NAMED: [(Self, &str); 13] = [
         (Self::Starting, "starting"),
         (Self::NotVoter, "not_voter"),
         (Self::ShortOfSpace, "short_of_space"),
@@ -60,6 +66,9 @@ impl Obstacle {
         (Self::LogDamaged, "log_damaged"),
         (Self::Blocked, "blocked"),
         (Self::StateBehind, "state_behind"),
+        (Self::ApplyStalled, "apply_stalled"),
+        (Self::FrontHolds, "front_holds"),
+        (Self::SourceFailing, "source_failing"),
         (Self::ValuesDamaged, "values_damaged"),
         (Self::Lagging, "lagging"),
         (Self::Unknown, "unknown"),
@@ -81,8 +90,9 @@ impl Obstacle {
             Self::NotVoter | Self::LogDamaged => &[Vote, Lead],
             Self::ShortOfSpace => &[Store, Lead],
             Self::DiskStalled => &[Vote, Store, Lead],
-            Self::Blocked | Self::StateBehind | Self::Lagging => &[Serve, Lead],
-            Self::ValuesDamaged => &[Lead],
+            Self::Blocked | Self::StateBehind | Self::ApplyStalled | Self::Lagging => &[Serve, Lead],
+            Self::FrontHolds => &[Serve],
+            Self::ValuesDamaged | Self::SourceFailing => &[Lead],
         }
     }
 }
@@ -98,6 +108,9 @@ impl fmt::Display for Obstacle {
             Self::LogDamaged => "has lost entries of its log",
             Self::Blocked => "waits for the repair of a value",
             Self::StateBehind => "has a state that is behind its log",
+            Self::ApplyStalled => "takes long to apply an entry",
+            Self::FrontHolds => "has a front that holds its clients",
+            Self::SourceFailing => "has a problem with its source",
             Self::ValuesDamaged => "repairs damaged values",
             Self::Lagging => "has a log that is far behind the leader's",
             Self::Unknown => "has not reported its health",
@@ -141,6 +154,25 @@ impl Health {
         !self.obstacles.iter().any(|obstacle| obstacle.prevents().contains(&ability))
     }
 
+    /// Why clients should not be sent to this member. The probes show it.
+    ///
+    /// A full disk is no reason, because deletes must reach the member. Neither is one slow entry: all members apply it at the same
+    /// time, and requests only wait for it.
+    #[must_use]
+    pub fn why_not_serving(&self) -> Option<Obstacle> {
+        let turns_away =
+            |it: &Obstacle| it.prevents().contains(&Ability::Serve) && *it != Obstacle::ApplyStalled;
+        self.obstacles.iter().copied().find(turns_away)
+    }
+
+    /// Why this member should not be given the leadership. Only faults of its storage count: a transfer waits for a member that is
+    /// merely behind.
+    #[must_use]
+    pub fn why_no_successor(&self) -> Option<Obstacle> {
+        use Obstacle::{Blocked, DiskStalled, LogDamaged, ShortOfSpace, ValuesDamaged};
+        [ShortOfSpace, DiskStalled, LogDamaged, Blocked, ValuesDamaged].into_iter().find(|it| self.has(*it))
+    }
+
     /// Why the cluster could not rely on this member if another one failed. `None` if it is *healthy*: it can vote, store and serve.
     ///
     /// A learner is healthy if it could do all that as a voter. The configuration says who votes.
@@ -164,6 +196,13 @@ impl From<Obstacle> for Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clients_are_turned_away_only_from_a_member_that_would_not_answer_them() {
+        use Obstacle::*;
+        let all = Obstacle::NAMED.into_iter().filter_map(|(it, _)| Health::from(it).why_not_serving());
+        assert_eq!(Vec::from_iter(all), [Starting, Blocked, StateBehind, FrontHolds, Lagging]);
+    }
 
     #[test]
     fn an_obstacle_of_a_later_release_is_not_healthy() {

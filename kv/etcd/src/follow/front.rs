@@ -60,6 +60,11 @@ struct Knowledge {
 }
 
 impl Knowledge {
+    /// Whether the front holds its clients although no switch is under way.
+    fn is_unsure(&self) -> bool {
+        self.mode() == Mode::Hold && matches!(self.phase, Phase::Own | Phase::Following | Phase::Stranded)
+    }
+
     fn mode(&self) -> Mode {
         match self.phase {
             Phase::Cutting(_) if raft::mutant!("alarm-as-fence") => Mode::Pass,
@@ -146,10 +151,7 @@ impl Front {
 
     async fn ask_source(&self) {
         let (mut knowledge, mut told) = (self.knowledge.subscribe(), String::new());
-        let is_unsure = |it: &Knowledge| {
-            it.mode() == Mode::Hold && matches!(it.phase, Phase::Own | Phase::Following | Phase::Stranded)
-        };
-        while knowledge.wait_for(is_unsure).await.is_ok() {
+        while knowledge.wait_for(Knowledge::is_unsure).await.is_ok() {
             let found = async { leases::find_mark(&self.source.session(0).await?).await }.await;
             self.learn(|it| {
                 it.is_cleared |= matches!(found, Ok(None));
@@ -245,6 +247,11 @@ impl Front {
 
     pub(super) fn abandon(&self, turn: u64) {
         self.learn(|it| it.abandoned = turn);
+    }
+
+    /// Whether it holds its clients because it does not know which side takes writes.
+    pub(super) fn is_unsure(&self) -> bool {
+        self.knowledge.borrow().is_unsure()
     }
 
     /// What the operator may not expect of the front now.

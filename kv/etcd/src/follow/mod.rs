@@ -33,6 +33,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use kv::command::{Caller, Revision};
 use kv::follow::{Event, Phase, Step, Via};
+use kv::internal::health::{Health, Obstacle};
 use kv::server::{Agent, Api, FollowView, MakeFrontEnd};
 use prost::Message;
 use raft::blocking::{SharedBlocking, Worker};
@@ -82,6 +83,13 @@ impl Setup {
         Arc::new(move |api| {
             let follower = Arc::new(Follower::new(&api, self.clone()));
             api.follow().set_agent(Arc::<Follower>::downgrade(&follower));
+            let weak = Arc::downgrade(&follower);
+            let add_obstacles = move |health: &mut Health| {
+                if let Some(follower) = weak.upgrade() {
+                    follower.add_obstacles(health);
+                }
+            };
+            kv::internal::set_follower_health(&api, Box::new(add_obstacles));
             raft::internal::spawn(async move {
                 tokio::select! {
                     biased;
@@ -292,6 +300,11 @@ impl Follower {
 
     fn notes(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add_obstacles(&self, health: &mut Health) {
+        health.add_if(self.setup.front.as_ref().is_some_and(|front| front.is_unsure()), Obstacle::FrontHolds);
+        health.add_if(!self.notes().problems.is_empty(), Obstacle::SourceFailing);
     }
 
     fn note_problem(&self, job: &'static str, why: String) {

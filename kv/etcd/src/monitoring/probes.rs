@@ -80,12 +80,18 @@ impl Probes {
         response
     }
 
-    /// Whether this member can answer a read.
-    async fn reads(&self, consistency: Consistency) -> Result<(), String> {
-        // The read would wait for the start, and then report only a timeout.
-        if own_health(&self.api).has(Obstacle::Starting) {
-            return Err(format!("this member {}", Obstacle::Starting));
+    /// Whether this member's health lets it serve clients. A read would wait instead, and then report only a timeout.
+    fn serves(&self) -> Result<(), String> {
+        match own_health(&self.api).why_not_serving() {
+            None => Ok(()),
+            Some(Obstacle::Blocked) if let Some(damage) = self.damage() => Err(damage),
+            Some(obstacle) => Err(format!("this member {obstacle}")),
         }
+    }
+
+    /// Whether this member can answer a read. Only a real one shows that it reaches a majority.
+    async fn reads(&self, consistency: Consistency) -> Result<(), String> {
+        self.serves()?;
         let range = Range { count_only: true, ..Range::of(KeyRange::Key("health".into())) };
         self.api.data().range(range, consistency).await.map(|_| ()).map_err(|error| error.to_string())
     }
@@ -110,14 +116,14 @@ impl Probes {
         let serializable = query.contains("serializable=true");
         let consistency = crate::messages::convert::consistency(serializable);
         let health = own_health(&self.api);
-        let reason = if health.has(Obstacle::Blocked) {
+        let has_leader = self.api.monitor().member_state().leader.is_some();
+        let reason = if serializable && !health.can(Ability::Serve) {
             // The serializable check is a liveness probe, and a restart would not help.
-            self.damage().filter(|_| !serializable)
-        } else if serializable && health.has(Obstacle::Starting) {
-            // That can take any time, and a restart would not help.
             None
-        } else if self.api.monitor().member_state().leader.is_none() && !serializable {
+        } else if !serializable && !has_leader && !health.has(Obstacle::Blocked) {
             Some("RAFT NO LEADER".to_owned())
+        } else if let Err(why) = self.serves() {
+            Some(why)
         } else if let Some(why) = self.api.monitor().health_obstacle().filter(|_| !serializable) {
             Some(why.to_owned())
         } else if query.contains("exclude=NOSPACE") {
@@ -143,11 +149,7 @@ impl Probes {
             let checked = match *check {
                 // A restart would only begin the repair or the catching up again.
                 "serializable_read" if path.starts_with("/livez") && !health.can(Ability::Serve) => Ok(()),
-                "linearizable_read" | "serializable_read" | "data_corruption"
-                    if health.has(Obstacle::Blocked) =>
-                {
-                    self.damage().map_or(Ok(()), Err)
-                }
+                "data_corruption" if health.has(Obstacle::Blocked) => self.serves(),
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
                 "non_learner" => self.api.monitor().role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),

@@ -6,6 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use kv::client::Consistency;
 use kv::command::{KeyRange, Range};
+use kv::internal::own_health;
 use kv::server::Api;
 use tonic::{Request, Response, Status};
 
@@ -28,6 +29,9 @@ pub(crate) struct Health(pub(crate) Api);
 /// Whether this member can answer a read, maybe with old data. One that has no leader serves too: if it was restarted for
 /// that, it would only need more time.
 async fn status(api: &Api) -> ServingStatus {
+    if own_health(api).why_not_serving().is_some() {
+        return ServingStatus::NotServing;
+    }
     let range = Range { count_only: true, ..Range::of(KeyRange::Key(KEY.into())) };
     match api.data().range(range, Consistency::Serializable).await {
         Ok(_) => ServingStatus::Serving,

@@ -11,6 +11,7 @@ use raft::core::{NodeId, Space};
 
 use super::survey::{NoAnswer, OBSTACLES};
 use super::{Api, Service};
+use crate::wire::ServerReason;
 
 /// The pause before the leader is asked again how far a member has come.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -27,6 +28,18 @@ pub async fn health_reports(api: &Api) -> Reports {
     api.service.health_reports().await
 }
 
+/// Adds the obstacles of a member's front and source. It must not wait.
+pub(super) type FollowerHealth = Box<dyn Fn(&mut Health) + Send + Sync>;
+
+/// Makes the front and the source of the member behind `api` a part of its health. Only the first call counts.
+pub fn set_follower_health(api: &Api, add_obstacles: FollowerHealth) {
+    let _ = api.service.follower_health.set(add_obstacles);
+}
+
+fn decode(answer: &[u8]) -> Health {
+    postcard::from_bytes::<Vec<&str>>(answer).map_or(Obstacle::Unknown.into(), Health::from_names)
+}
+
 impl Service {
     fn health(&self) -> Health {
         let Some(node) = self.local.node() else { return Obstacle::Starting.into() };
@@ -41,10 +54,28 @@ impl Service {
         health.add_if(disk.is_log_damaged, Obstacle::LogDamaged);
         health.add_if(values.is_blocked, Obstacle::Blocked);
         health.add_if(node.leadership.borrow().state_behind, Obstacle::StateBehind);
-        health
-            .add_if(disk.is_apply_stalled && !raft::mutant!("stalled-voter-is-spare"), Obstacle::StateBehind);
+        health.add_if(
+            disk.is_apply_stalled && !raft::mutant!("stalled-voter-is-spare"),
+            Obstacle::ApplyStalled,
+        );
         health.add_if(values.damaged > 0, Obstacle::ValuesDamaged);
+        if let Some(add_obstacles) = self.follower_health.get() {
+            add_obstacles(&mut health);
+        }
         health
+    }
+
+    /// Refuses to give the leadership to a member that could not keep it. If this member could not either, nothing gets worse.
+    pub(super) async fn check_successor(&self, to: NodeId) -> Result<(), ServerReason> {
+        if self.health().why_no_successor().is_some() || raft::mutant!("transfer-to-unfit") {
+            return Ok(());
+        }
+        // Without a report, the transfer itself shows whether the member is there.
+        let Ok(answer) = self.survey_one(to, OBSTACLES).await else { return Ok(()) };
+        match decode(&answer).why_no_successor() {
+            Some(why) => Err(ServerReason::refused(&format!("member {} cannot lead: it {why}", to.0))),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn encoded_obstacles(&self) -> Bytes {
@@ -57,10 +88,7 @@ impl Service {
         let mut older = BTreeSet::new();
         for (member, answer) in self.survey(OBSTACLES).await {
             let health = match answer {
-                Ok(answer) => match postcard::from_bytes::<Vec<&str>>(&answer) {
-                    Ok(names) => Health::from_names(names),
-                    Err(_) => Obstacle::Unknown.into(),
-                },
+                Ok(answer) => decode(&answer),
                 Err(NoAnswer::OlderRelease) => {
                     older.insert(member);
                     Health::default()

@@ -216,6 +216,9 @@ impl Service {
     }
 
     async fn transfer(&self, to: Option<NodeId>) -> Outcome {
+        if let Some(to) = to {
+            self.check_successor(to).await?;
+        }
         let leader = self.local.ready()?.raft.transfer_leadership(to).await;
         leader.map(Reply::Leader).map_err(|error| error.map(ServerReason::Raft))
     }

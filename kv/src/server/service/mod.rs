@@ -122,6 +122,7 @@ pub(crate) struct Service {
     /// See [`Api::client`].
     pub(crate) client: OnceLock<Client>,
     agent: OnceLock<Weak<dyn Agent>>,
+    follower_health: OnceLock<health::FollowerHealth>,
 }
 
 /// A request that this member works on.
@@ -205,6 +206,7 @@ impl Service {
                 voter_target: OnceLock::new(),
                 client: OnceLock::new(),
                 agent: OnceLock::new(),
+                follower_health: OnceLock::new(),
             }
         })
     }

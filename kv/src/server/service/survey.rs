@@ -40,16 +40,19 @@ impl Service {
     /// The answer of each member, this one included, or why there is none. Empty until the node is running.
     pub(crate) async fn survey(&self, question: &'static [u8]) -> Vec<(NodeId, Result<Bytes, NoAnswer>)> {
         let Some(node) = self.local.node() else { return Vec::new() };
-        // A pause that the election timeout tolerates does not make a member unhealthy.
-        let timeout = if question == OBSTACLES { TIMEOUT.max(node.election_timeout) } else { TIMEOUT };
         let mut members = node.membership.borrow().configuration.members();
         members.insert(self.local.options.id);
-        let ask = |id| async move {
-            let answer =
-                clock::timeout(&*self.local.clock, timeout, self.ask_member(node, id, question)).await;
-            (id, answer.unwrap_or(Err(NoAnswer::Timeout)))
-        };
+        let ask = |id| async move { (id, self.survey_one(id, question).await) };
         join_all(members.into_iter().map(ask)).await
+    }
+
+    /// Asks a single member.
+    pub(super) async fn survey_one(&self, id: NodeId, question: &[u8]) -> Result<Bytes, NoAnswer> {
+        let node = self.local.node().ok_or(NoAnswer::Unreachable)?;
+        // A pause that the election timeout tolerates does not make a member unhealthy.
+        let timeout = if question == OBSTACLES { TIMEOUT.max(node.election_timeout) } else { TIMEOUT };
+        let answer = clock::timeout(&*self.local.clock, timeout, self.ask_member(node, id, question)).await;
+        answer.unwrap_or(Err(NoAnswer::Timeout))
     }
 
     async fn ask_member(&self, node: &Attached, id: NodeId, question: &[u8]) -> Result<Bytes, NoAnswer> {

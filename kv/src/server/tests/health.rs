@@ -52,6 +52,17 @@ async fn until_cluster_says(node: &Node, expected: &str) {
     }
 }
 
+/// Starts three members, of which the third has a full disk and does not lead.
+async fn start_with_full_follower(dir: &Path) -> Vec<Node> {
+    let nodes = start(dir, |setup, _| setup.raft.space.low_bytes = u64::MAX / 2).await;
+    until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
+    // A full leader hands over, and refuses changes meanwhile.
+    while nodes.iter().any(|node| node.raft().leadership().borrow().leader.is_none_or(|id| id == THIRD)) {
+        clock::sleep(&RealClock, Duration::from_millis(20)).await;
+    }
+    nodes
+}
+
 #[test]
 fn a_voter_with_a_stalled_disk_is_no_spare_until_it_continues() {
     run(async {
@@ -74,16 +85,22 @@ fn a_voter_with_a_stalled_disk_is_no_spare_until_it_continues() {
 }
 
 #[test]
+fn the_leadership_is_not_transferred_to_a_full_voter() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = start_with_full_follower(dir.path()).await;
+        let api = api(&nodes[0]);
+        let refused = api.cluster().transfer_leader(Some(THIRD)).await.unwrap_err().to_string();
+        assert!(refused.contains("member 3 cannot lead: it has too little disk space"), "{refused}");
+        assert_ne!(api.cluster().transfer_leader(None).await.unwrap(), THIRD);
+    });
+}
+
+#[test]
 fn beside_a_full_voter_only_that_one_can_be_removed() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
-        let nodes = start(dir.path(), |setup, _| setup.raft.space.low_bytes = u64::MAX / 2).await;
-        until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
-        // A full leader hands over, and refuses changes meanwhile.
-        while nodes.iter().any(|node| node.raft().leadership().borrow().leader.is_none_or(|id| id == THIRD)) {
-            clock::sleep(&RealClock, Duration::from_millis(20)).await;
-        }
-
+        let nodes = start_with_full_follower(dir.path()).await;
         let api = api(&nodes[0]);
         let refused = api.cluster().change_members(vec![Change::Remove(NodeId(2))]).await;
         let danger = Danger::NoQuorumAfter { silent: [THIRD].into() };

@@ -1,7 +1,7 @@
 //! The JSON of `/ui/state`. `page/state.js` describes its fields. Ids are strings, because JavaScript's numbers have 53 bits.
 
 use kv::internal::cluster_health::ClusterHealth;
-use kv::internal::health::Health;
+use kv::internal::health::{Health, Obstacle};
 use kv::internal::health_reports;
 use kv::server::usage::{Load, Top, TopOptions};
 use kv::server::{Api, MemberHealth, with_member_names};
@@ -43,6 +43,8 @@ pub(super) async fn collect(api: &Api, scheme: &str) -> Value {
         let health = health.members.get(&member.id);
         json["answers"] = health.is_some().into();
         json["unhealthy"] = health.and_then(Health::why_unhealthy).map(|why| why.to_string()).into();
+        let is_behind = |health: &Health| health.has(Obstacle::Lagging) || health.has(Obstacle::StateBehind);
+        json["is_behind"] = health.is_some_and(is_behind).into();
         json["origins"] = origins(&api.cluster().client_urls(member.id), scheme).into();
         json
     });

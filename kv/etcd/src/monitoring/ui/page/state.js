@@ -34,6 +34,7 @@
  * @property {number | null} lag Committed entries that it has not applied.
  * @property {number | null} disk_bytes
  * @property {number | null} free_bytes
+ * @property {boolean} [is_behind] Whether it is catching up, and not merely busy. Releases before 0.4.0 do not say.
  * @property {boolean} is_short_of_space
  * @property {boolean} is_damaged
  * @property {string | null} value_damage What is wrong with its values, to follow its name.

@@ -5,9 +5,6 @@ import { count, duration, nameOf, size } from "./text.js";
 /** @import { Member, State } from "./state.js" */
 /** @typedef {{tone: "good" | "warn" | "bad" | "plain", headline: string, details: string[]}} Verdict */
 
-/** A member that has more entries to apply is catching up, and not merely busy. */
-export const LAG_MAX = 5000;
-
 /**
  * The newest backup of the members that report, or null if none of them has a schedule.
  * @param {State} state
@@ -27,7 +24,7 @@ function problemsOf(state, member) {
   const problems = [];
   if (!member.answers) problems.push(reason ? `${name} is down or cut off: ${reason}.` : `${name} runs, but does not answer the leader.`);
   else if (reason) problems.push(`${name} answers the leader, but sent no report to ${nameOf(state, state.member)}: ${reason}.`);
-  else if ((member.lag ?? 0) > LAG_MAX) problems.push(`${name} is ${count(member.lag ?? 0, "entry", "entries")} behind.`);
+  else if (member.is_behind && member.lag) problems.push(`${name} is ${count(member.lag, "entry", "entries")} behind.`);
   if (member.is_short_of_space) problems.push(`${name} is short of disk space: ${size(member.free_bytes)} free.`);
   if (member.is_damaged) problems.push(`${name} lost entries to disk damage, and cannot lead until it has fetched them again.`);
   if (member.value_damage) problems.push(`${name} ${member.value_damage}.`);

@@ -2,7 +2,7 @@
 
 import { drawGraph, drawTimeline, latencyScale, rateScale } from "./charts.js";
 import { byId, count, duration, element, fill, nameOf, number, size, time } from "./text.js";
-import { LAG_MAX, newestBackup } from "./verdict.js";
+import { newestBackup } from "./verdict.js";
 
 /** @import { Event, Member, Row, Second, State } from "./state.js" */
 
@@ -90,7 +90,7 @@ function memberRow(member) {
     cell(element("b", "", member.name), " ", element("small", "", placeOf(member))),
     cell(badge),
     cell(member.release ?? "–"),
-    element("td", (lag ?? 0) > LAG_MAX ? "warn" : "", lag === null ? "–" : number(lag)),
+    element("td", member.is_behind ? "warn" : "", lag === null ? "–" : number(lag)),
     cell(size(member.disk_bytes)),
     element("td", member.is_short_of_space ? "bad" : "", size(member.free_bytes)),
   );
