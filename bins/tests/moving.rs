@@ -205,6 +205,7 @@ fn status_warns_of_a_front_whose_clients_do_not_reach_this_cluster() {
     old.process = None;
     node.start(&[&flags[0], &flags[1]]);
     expect(&node, "status", 1, "front holds its clients");
+    expect(&node, "status", 1, "is not healthy: it has a front that holds its clients");
 }
 
 #[test]

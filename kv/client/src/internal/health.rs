@@ -156,13 +156,18 @@ impl Health {
 
     /// Why clients should not be sent to this member. The probes show it.
     ///
-    /// A full disk is no reason, because deletes must reach the member. Neither is one slow entry: all members apply it at the same
-    /// time, and requests only wait for it.
+    /// These are no reasons:
+    ///
+    /// - A full disk: deletes must reach the member.
+    /// - One slow entry: all members apply it at the same time, and requests only wait for it.
+    /// - A front that holds its clients: the member's own addresses serve, and a probe at the front's address is held too.
     #[must_use]
     pub fn why_not_serving(&self) -> Option<Obstacle> {
-        let turns_away =
-            |it: &Obstacle| it.prevents().contains(&Ability::Serve) && *it != Obstacle::ApplyStalled;
-        self.obstacles.iter().copied().find(turns_away)
+        let mut obstacles = self.obstacles.iter().copied();
+        obstacles.find(|obstacle| match obstacle {
+            Obstacle::ApplyStalled | Obstacle::FrontHolds => false,
+            other => other.prevents().contains(&Ability::Serve),
+        })
     }
 
     /// Why this member should not be given the leadership. Only faults of its storage count: a transfer waits for a member that is
@@ -201,7 +206,7 @@ mod tests {
     fn clients_are_turned_away_only_from_a_member_that_would_not_answer_them() {
         use Obstacle::*;
         let all = Obstacle::NAMED.into_iter().filter_map(|(it, _)| Health::from(it).why_not_serving());
-        assert_eq!(Vec::from_iter(all), [Starting, Blocked, StateBehind, FrontHolds, Lagging]);
+        assert_eq!(Vec::from_iter(all), [Starting, Blocked, StateBehind, Lagging]);
     }
 
     #[test]
