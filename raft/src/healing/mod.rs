@@ -297,7 +297,7 @@ impl<D: Recoverable> Healer<D> {
                 let folder = self.on_disk(set_aside::begin).await?;
                 tracing::warn!(
                     "{} was removed from the cluster, so it joins as a new member; the cluster has all of its writes, and its old \
-                     files are in {}: keep them until it votes again",
+                     files are in {}: keep them until it votes again, unless it lacks the disk space to catch up",
                     self.name,
                     folder.display()
                 );
