@@ -100,7 +100,7 @@ pub(super) async fn run(root: Option<&RootPassword>, node: &Node) -> Infallible 
     };
     let attempts = async {
         loop {
-            node.ready().await;
+            node.started().await;
             let result = root.enable(&api).await;
             // If another member was faster, this ends during the pause.
             clock::sleep(&RealClock, PAUSE_ATTEMPT).await;

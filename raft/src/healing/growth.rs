@@ -85,26 +85,30 @@ impl<D: Recoverable> Healer<D> {
     pub(super) async fn await_voters<R: Send + 'static>(&self, raft: &RaftHandle<R>) {
         let mut last_list = None;
         let mut has_warned = false;
+        let mut rounds = 0_u64;
         loop {
             let membership = raft.membership().borrow().clone();
             let voters = membership.configuration.voters.len();
             // A new member first gets the old configurations of its cluster, which say nothing about today's voters.
             let votes = membership.configuration.voters.contains(&raft.id());
             let mut wanted = REDUNDANT_VOTERS;
-            // A file may be read while it is written, so a list counts when it was read twice.
+            // A file may be read while it is written, so a list counts when it was read twice, and names this member.
             if voters < wanted
                 && let Ok(list) = self.list().await
+                && list.contains_key(&self.name)
                 && last_list.replace(list.clone()).as_ref() == Some(&list)
             {
                 wanted = wanted_voters(&list, &membership.configuration);
                 self.voter_target.set(wanted);
-                if votes && voters < wanted && !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!(
-                        "self-healing: this member is not ready until {wanted} members vote; start the other listed members, \
-                         or take them off the list if they are gone for good"
-                    );
-                }
             }
+            // The first round only reads the list.
+            if votes && voters < wanted && rounds > 0 && !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(
+                    "self-healing: this member is not ready until {wanted} members vote; start the other listed members, or take \
+                     them off the list if they are gone for good. The list must be readable, and name this member"
+                );
+            }
+            rounds += 1;
             if votes && membership.committed && voters >= wanted {
                 return self.voter_target.set(0);
             }

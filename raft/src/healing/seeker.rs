@@ -182,7 +182,9 @@ impl<D: Recoverable> Seeker<'_, D> {
             healer.change_files(&step).await?;
             if let Some(role) = self.role(&step, &view).await? {
                 let restores = lock(&healer.life_cycle).wishes().founding == Founding::Restore;
-                healer.voter_target.reset(&view.list, restores);
+                // A recovered member must serve alone, also if the option to restore was left on.
+                let is_recovered = matches!(&view.own, Own::Member(standing) if standing.parent.is_some());
+                healer.voter_target.reset(&view.list, restores && !is_recovered);
                 if presence.take().is_some() {
                     clock::sleep(&*healer.clock, PAUSE / 10).await;
                 }
