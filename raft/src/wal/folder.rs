@@ -329,7 +329,15 @@ impl Folder {
         if extent.newest + 1 != self.next_sequence {
             return Ok(());
         }
-        self.record(Extent { bytes: Trailer::extent_bytes(offset), ..extent })
+        match self.record(Extent { bytes: Trailer::extent_bytes(offset), ..extent }) {
+            // A rename can need space. The next sync tries again.
+            Err(WalError::Io { operation: "rename", source, .. })
+                if source.kind() == ErrorKind::StorageFull =>
+            {
+                Ok(())
+            }
+            recorded => recorded,
+        }
     }
 
     /// Starts a segment with space for at least `record_bytes` of records. Durable when it returns.

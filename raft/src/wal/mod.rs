@@ -473,7 +473,7 @@ impl Wal {
         self.live.set(self.segments.iter(), self.tail.synced());
     }
 
-    /// Makes all appended records durable, with at most one fsync.
+    /// Makes all appended records durable, with one fsync. The first call in a segment also syncs the directory.
     ///
     /// # Errors
     /// The disk failed, now or before.

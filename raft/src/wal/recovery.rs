@@ -433,7 +433,7 @@ impl Reading {
         let trailer = Trailer::find(&bytes, newest.salt);
         if trailer.is_none() && witnesses.trailer_at(&bytes).is_some() {
             witnesses.judge(&reach(), &bytes, &newest.path)?;
-            tracing::error!(file = %newest.path.display(), "the trailer of the log is damaged, but no entry is lost; check the disk");
+            tracing::error!(file = %newest.path.display(), "the trailer of the log is damaged; check the disk");
         }
         let scan = self.take_whole(&newest, room, |log| log.read_segment(&newest, &bytes))?;
         if let Some(mut scan) = scan

@@ -7,8 +7,7 @@
 //! 3. Create the log if it was never created. The identity records that it was. If the log is missing later, the start
 //!    fails, because this node may have voted and acknowledged entries in it.
 //! 4. Open the state machine. Its store determines how far it has applied. Recover the log. If it lost entries to
-//!    damage, or is older than the other files (`outdated`), use the rest, unless no other member has the lost entries.
-//!    A log that is proven to be an older copy is never used.
+//!    damage, use the rest, unless no other member has the lost entries. An older copy of the log is never used (`outdated`).
 //! 5. Create the core from the log, connect to the peers, and run. If the state is behind the start of the log, the
 //!    node loads a snapshot while it runs (`loading`).
 

@@ -34,7 +34,7 @@ struct Refusal {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{} is older than the other files: {outdated}. This member may have acknowledged later entries and voted since, so it does not \
-     start; keep its files. Put its newest log back. If there is none and the other members have a leader, replace this member with a \
+     start; keep its files. Put its newest log back. If there is none, as after damage to a log of 0.3.0, and the other members have a leader, replace this member with a \
      new one. Otherwise `raftkv recover` shows what can be kept", .logs.display()
 )]
 struct OlderCopy {
