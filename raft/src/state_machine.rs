@@ -112,7 +112,7 @@ pub trait Cleanup: Send + Sync {
         None
     }
 
-    /// Durably replaces the store by an empty one. The next steps remove the old files. No other job runs meanwhile, and the next
+    /// Durably replaces the store by an empty one. The next steps remove the old files. Only a step may run meanwhile, and the next
     /// call of the state machine installs a snapshot, which may end at the last applied entry. It is not offered to other programs.
     ///
     /// # Errors

@@ -158,7 +158,6 @@ impl Cleanup for StoreCleanup {
 
     fn discard(&self) -> Result<(), StateMachineError> {
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.give_up_copy("the store is discarded");
         self.store_dir.index_file.clear()?;
         let empty = Blocks::empty(Arc::new(self.store_dir.create()?), self.store_dir.values.clone());
         if let Err(error) = begin_store(&self.store_dir, &empty, &Meta::default()) {
@@ -172,7 +171,6 @@ impl Cleanup for StoreCleanup {
             std::mem::replace(&mut self.shared.lock().versions.blocks, Arc::new(empty.into_discarded()));
         *self.shared.space() = SpaceCounts::default();
         self.remove_later(old);
-        progress.forget_store(Weak::new());
         progress.closed.append(&mut self.store_dir.discard_lost()?);
         Ok(())
     }
@@ -223,6 +221,10 @@ impl StoreCleanup {
             return Ok(Some(bytes));
         }
         if versions.blocks.is_discarded() {
+            if let Some(bytes) = progress.give_up_copy("the store is discarded") {
+                return Ok(Some(bytes));
+            }
+            progress.forget_store(Weak::new());
             return Ok(self.store_dir.values.remove_unused()?.then_some(self.step_bytes as u64));
         }
         let room = self.room(progress, &versions.blocks.files(), spare_bytes);

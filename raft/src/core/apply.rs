@@ -150,10 +150,14 @@ impl Raft {
     }
 
     /// Gives up the state and the committed part of the log, for a snapshot from another member. Returns the new start of the log.
-    /// A leader does not do that, nor a node whose log is just being restarted. No entries may be being applied.
+    /// No entries may be being applied.
+    ///
+    /// A leader does not do that, nor a node whose log is just being restarted, nor one that has committed entries after
+    /// `confirmed`: it may have the only copy of those that can still be reached.
     #[cfg(feature = "node")]
-    pub(crate) fn discard_state(&mut self) -> Option<Index> {
-        if self.role() == super::RoleName::Leader || self.shared.log.is_restarting() {
+    pub(crate) fn discard_state(&mut self, confirmed: Index) -> Option<Index> {
+        let is_confirmed = self.shared.commit <= confirmed || crate::mutant!("discard-beyond-confirmed");
+        if self.role() == super::RoleName::Leader || self.shared.log.is_restarting() || !is_confirmed {
             return None;
         }
         crate::sometimes!("apply/state-discarded");

@@ -136,6 +136,27 @@ mod tests {
     }
 
     #[test]
+    fn only_confirmed_entries_are_discarded_and_a_snapshot_of_the_same_entry_replaces_them() {
+        let entry = |index| Entry { term: Term(1), index: Index(index), payload: Payload::Noop };
+        let boot = Boot {
+            hard_state: HardState { term: Term(1), voted_for: None },
+            entries: (1..=9).map(entry).collect(),
+            applied: LogId::new(1, 5),
+            ..Boot::new(snapshot(0).configuration)
+        };
+        let mut raft = Raft::new(Config::new(NodeId(1)), boot).unwrap();
+        assert_eq!(raft.discard_state(Index(4)), None);
+        assert_eq!(raft.discard_state(Index(7)), Some(Index(5)));
+        assert_eq!((raft.last_log_id().index, raft.snapshot_wanted_from()), (Index(9), Index(5)));
+        raft.offer_snapshot(snapshot(4));
+        assert_eq!(raft.machine(), MachineState::NeedsSnapshot);
+        raft.offer_snapshot(snapshot(5));
+        assert!(!raft.ready().snapshot.unwrap().restarts_log);
+        raft.applied(Index(5));
+        assert_eq!(raft.machine(), MachineState::Current);
+    }
+
+    #[test]
     fn a_blocked_state_is_replaced_only_by_a_newer_snapshot_also_after_a_damaged_one() {
         let entry = |index| Entry { term: Term(1), index: Index(index), payload: Payload::Noop };
         let boot = Boot {

@@ -38,7 +38,7 @@ impl<R: Send + 'static> RaftHandle<R> {
 
 impl<S: StateMachine> EventLoop<S> {
     pub(super) fn tick_discard(&mut self) {
-        if self.peers.has_refused_snapshot() {
+        if self.peers.take_snapshot_refusal() {
             self.storage.snapshot_refused();
         }
         let is_damaged = self.raft.is_damaged() || self.priorities.own().is_unfit;
@@ -48,16 +48,21 @@ impl<S: StateMachine> EventLoop<S> {
         match self.storage.tick_discard() {
             Due::Nothing => {}
             Due::AskVoters => self.intact_states.are_wanted.notify_one(),
-            Due::Discard => {
-                if let Some(through) = self.raft.discard_state() {
-                    self.storage.discard(through);
+            Due::Discard(confirmation) => {
+                if let Some(through) = self.raft.discard_state(confirmation.through) {
+                    self.storage.discard(through, confirmation);
                 }
             }
         }
     }
 
-    pub(super) fn on_intact_states(&mut self, states: &BTreeMap<NodeId, IntactState>) {
+    pub(super) fn on_intact_states(&mut self, mut states: BTreeMap<NodeId, IntactState>) {
+        if self.is_fenced() {
+            return;
+        }
+        // Those members have committed other entries than this one.
+        states.retain(|id, _| !self.conflicts.history.strangers().contains_key(id));
         let commit = self.raft.status().commit;
-        self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), states);
+        self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), &states);
     }
 }

@@ -19,6 +19,10 @@ impl<S: StateMachine> EventLoop<S> {
             self.peers.send(message);
         }
         let number = ready.number;
+        // The log can wait for disk space for days. Only the newest answers are kept behind it, as if the others were lost.
+        if !writes && self.storage.is_log_postponed() {
+            self.unfinished.pop_back_if(|older| !older.writes);
+        }
         self.unfinished.push_back(UnfinishedReady { number, writes, messages: ready.messages_after_persist });
         let mut restart = None;
         if let Some(load) = ready.snapshot {

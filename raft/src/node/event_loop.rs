@@ -286,7 +286,7 @@ impl<S: StateMachine> EventLoop<S> {
                 Err(reason) => _ = waiter.send(Err(reason.into())),
             },
             Request::Snapshot { at_least, waiter } => self.storage.want_snapshot(at_least, waiter),
-            Request::IntactStates(states) => self.on_intact_states(&states),
+            Request::IntactStates(states) => self.on_intact_states(states),
             Request::Shutdown => return self.on_shutdown(),
         }
         None

@@ -66,8 +66,8 @@ impl Peers {
     }
 
     /// Whether a snapshot did not fit on the disk since the last call.
-    pub(crate) fn has_refused_snapshot(&self) -> bool {
-        self.transport.has_refused_snapshot()
+    pub(crate) fn take_snapshot_refusal(&self) -> bool {
+        self.transport.take_snapshot_refusal()
     }
 
     pub(crate) fn snapshot_delay(&self) -> Duration {

@@ -464,8 +464,8 @@ impl Transport {
     }
 
     /// Whether a snapshot did not fit on the disk since the last call.
-    pub(crate) fn has_refused_snapshot(&self) -> bool {
-        self.shared.receiving.room.has_refused()
+    pub(crate) fn take_snapshot_refusal(&self) -> bool {
+        self.shared.receiving.room.take_refusal()
     }
 
     /// How long the next part of a snapshot must wait, because all transfers share a rate limit.

@@ -39,7 +39,7 @@ impl Room {
     }
 
     /// Whether a file did not fit since the last call.
-    pub(super) fn has_refused(&self) -> bool {
+    pub(super) fn take_refusal(&self) -> bool {
         self.has_refused.swap(false, Ordering::Relaxed)
     }
 

@@ -20,7 +20,7 @@ pub(crate) struct NoRoom {
 }
 
 impl Wal {
-    /// From now on, segments for commands leave this much of the disk free. Votes and changes of members may use it.
+    /// From now on, segments for commands leave this much of the disk free. Those for votes and changes of members may use it.
     pub(crate) const fn keep_free(&mut self, bytes: u64) {
         self.folder.kept_free_bytes = bytes;
     }

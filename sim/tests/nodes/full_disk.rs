@@ -137,11 +137,12 @@ fn a_write_that_may_not_fit_is_refused_while_smaller_ones_go_on() {
 fn the_log_waits_if_another_program_takes_the_last_bytes() {
     let disk = SimDisk::new(1);
     let mut options = with_space(16 * KIB, 0);
-    // Only the log writes, and the node does not notice the full disk in time.
+    // The node does not notice the full disk in time.
     options.space.check_ticks = u32::MAX;
     options.checkpoint_bytes = u64::MAX;
     options.snapshot_entries = 1_000;
-    with_node(&disk, options, async |node| {
+    let cleanup = Needing(SpaceNeeds { checkpoint_bytes: 1, ..SpaceNeeds::default() });
+    with_node_and_cleanup(&disk, options, Some(Arc::new(cleanup)), async |node| {
         propose(node, 0, Growth::Grows).await.unwrap();
         disk.set_free(Some(0));
         let start = |number| node.propose_start(item(number), Growth::Grows).unwrap();

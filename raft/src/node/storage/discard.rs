@@ -9,11 +9,14 @@
 //!
 //! 1. It has lacked space for [`PATIENCE_TICKS`], in which none of its own jobs has worked on that.
 //! 2. A majority of the voters, without it, have just said that they hold an intact state with all of its committed entries.
-//! 3. A copy of their state is clearly smaller than its own files, and would leave it enough space for writes.
+//! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
+//!    it needs a snapshot anyway, which does not fit beside them.
+//!
+//! The store, the snapshot and the log go in any order. After a crash, each combination is one that damage can leave too.
 //!
 //! A member that lacks space confirms nothing. So members that decide at the same time do not count on each other.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::core::{Configuration, Index, NodeId};
 
@@ -42,24 +45,42 @@ pub(super) struct FullMember {
     pub(super) own_bytes: u64,
     pub(super) free_bytes: u64,
     pub(super) low_bytes: u64,
+    /// Whether it has had to refuse a snapshot.
+    pub(super) needs_snapshot: bool,
 }
 
 impl FullMember {
-    /// Rules 2 and 3.
-    pub(super) fn may_discard(&self, voters: &Configuration, states: &BTreeMap<NodeId, IntactState>) -> bool {
-        let confirms = |(id, state): &(&NodeId, &IntactState)| {
-            **id != self.id && state.applied >= self.commit && self.is_relieved_by(state)
-        };
-        let confirming: BTreeSet<NodeId> = states.iter().filter(confirms).map(|(id, _)| *id).collect();
-        voters.is_quorum(&confirming) || (!confirming.is_empty() && crate::mutant!("discard-unconfirmed"))
+    /// Checks rules 2 and 3.
+    pub(super) fn confirmation(
+        &self,
+        voters: &Configuration,
+        states: &BTreeMap<NodeId, IntactState>,
+    ) -> Option<Confirmation> {
+        let mut confirming = states.clone();
+        confirming
+            .retain(|id, state| *id != self.id && state.applied >= self.commit && self.is_relieved_by(state));
+        let copy_bytes = confirming.values().map(|state| state.copy_bytes).max()?;
+        let is_majority =
+            voters.is_quorum(&confirming.into_keys().collect()) || crate::mutant!("discard-unconfirmed");
+        is_majority.then_some(Confirmation { through: self.commit, copy_bytes })
     }
 
     fn is_relieved_by(&self, state: &IntactState) -> bool {
-        let freed_bytes = self.own_bytes.saturating_sub(state.copy_bytes);
-        let needed_bytes = self.low_bytes.saturating_add(state.cleanup_bytes);
-        freed_bytes > self.own_bytes / FREED_PART_MIN
-            && self.free_bytes.saturating_add(freed_bytes) >= needed_bytes
+        let needed_bytes =
+            state.copy_bytes.saturating_add(state.cleanup_bytes).saturating_add(self.low_bytes);
+        let fits = self.free_bytes.saturating_add(self.own_bytes) >= needed_bytes;
+        let is_smaller = self.own_bytes.saturating_sub(state.copy_bytes) > self.own_bytes / FREED_PART_MIN;
+        fits && (is_smaller || self.needs_snapshot)
     }
+}
+
+/// What a majority of the voters has confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Confirmation {
+    /// They have applied the entries up to here. Later ones must not be discarded.
+    pub(crate) through: Index,
+    /// The disk space for a copy of their state.
+    pub(super) copy_bytes: u64,
 }
 
 /// What a member does next about its lack of space.
@@ -67,7 +88,7 @@ impl FullMember {
 pub(crate) enum Due {
     Nothing,
     AskVoters,
-    Discard,
+    Discard(Confirmation),
 }
 
 /// How far a member has come toward a discard.
@@ -75,22 +96,25 @@ pub(crate) enum Due {
 pub(super) struct DiscardTimer {
     /// For how long it has lacked space.
     ticks: u32,
-    /// For how long the confirmation of the voters stays valid.
-    confirmed_ticks: u32,
+    /// With the tick at which it expires.
+    confirmation: Option<(Confirmation, u32)>,
 }
 
 impl DiscardTimer {
     /// Counts a tick at which the member lacks space. `is_busy`: a worker uses the state.
     pub(super) fn tick(&mut self, is_busy: bool) -> Due {
         self.ticks = self.ticks.saturating_add(1);
-        self.confirmed_ticks = self.confirmed_ticks.saturating_sub(1);
-        if self.confirmed_ticks > 0 && !is_busy {
-            Due::Discard
-        } else if self.ticks.is_multiple_of(PATIENCE_TICKS) && !crate::mutant!("full-member-stays-full") {
-            Due::AskVoters
-        } else {
-            Due::Nothing
+        match self.confirmation {
+            Some((confirmation, expiry)) if self.ticks < expiry && !is_busy => Due::Discard(confirmation),
+            _ if crate::mutant!("full-member-stays-full") => Due::Nothing,
+            _ if self.ticks.is_multiple_of(PATIENCE_TICKS) => Due::AskVoters,
+            _ => Due::Nothing,
         }
+    }
+
+    /// Whether the voters were asked exactly once since the member began to lack space.
+    pub(super) const fn has_asked_once(&self) -> bool {
+        self.ticks / PATIENCE_TICKS == 1
     }
 
     /// The member has space, or one of its jobs has worked on that.
@@ -99,9 +123,9 @@ impl DiscardTimer {
     }
 
     /// The voters have confirmed. That counts only if the member has lacked space since it asked.
-    pub(super) const fn confirm(&mut self) {
+    pub(super) const fn confirm(&mut self, confirmation: Confirmation) {
         if self.ticks >= PATIENCE_TICKS {
-            self.confirmed_ticks = CONFIRMED_TICKS;
+            self.confirmation = Some((confirmation, self.ticks.saturating_add(CONFIRMED_TICKS)));
         }
     }
 }
@@ -112,11 +136,22 @@ mod tests {
 
     const SMALL: IntactState = IntactState { applied: Index(20), copy_bytes: 100, cleanup_bytes: 50 };
 
-    fn may_discard(voters: u64, states: &[(u64, IntactState)]) -> bool {
-        let member =
-            FullMember { id: NodeId(1), commit: Index(10), own_bytes: 800, free_bytes: 20, low_bytes: 100 };
+    const MEMBER: FullMember = FullMember {
+        id: NodeId(1),
+        commit: Index(10),
+        own_bytes: 800,
+        free_bytes: 20,
+        low_bytes: 100,
+        needs_snapshot: false,
+    };
+
+    fn is_confirmed(member: &FullMember, voters: u64, states: &[(u64, IntactState)]) -> bool {
         let states = states.iter().map(|(id, state)| (NodeId(*id), *state)).collect();
-        member.may_discard(&Configuration::of_voters((1..=voters).map(NodeId)), &states)
+        member.confirmation(&Configuration::of_voters((1..=voters).map(NodeId)), &states).is_some()
+    }
+
+    fn may_discard(voters: u64, states: &[(u64, IntactState)]) -> bool {
+        is_confirmed(&MEMBER, voters, states)
     }
 
     #[test]
@@ -131,17 +166,18 @@ mod tests {
 
     #[test]
     fn a_confirmation_counts_only_for_a_moment_and_only_while_space_lacks() {
+        let confirmation = Confirmation { through: Index(10), copy_bytes: 100 };
         let mut timer = DiscardTimer::default();
         assert!((1..PATIENCE_TICKS).all(|_| timer.tick(false) == Due::Nothing));
         assert_eq!(timer.tick(false), Due::AskVoters);
         let mut relieved = timer;
         relieved.restart();
-        relieved.confirm();
+        relieved.confirm(confirmation);
         assert_eq!(relieved.tick(false), Due::Nothing);
 
-        timer.confirm();
+        timer.confirm(confirmation);
         assert_eq!(timer.tick(true), Due::Nothing);
-        assert_eq!(timer.tick(false), Due::Discard);
+        assert_eq!(timer.tick(false), Due::Discard(confirmation));
         assert!((0..CONFIRMED_TICKS).all(|_| timer.tick(true) == Due::Nothing));
         assert_eq!(timer.tick(false), Due::Nothing);
     }
@@ -155,5 +191,9 @@ mod tests {
         assert!(with(600, 120));
         assert!(!with(600, 121), "it would be low on space again");
         assert!(!with(700, 0), "it would free only an eighth");
+
+        let behind = FullMember { needs_snapshot: true, free_bytes: 400, ..MEMBER };
+        let overwritten = IntactState { copy_bytes: 900, ..SMALL };
+        assert!(is_confirmed(&behind, 3, &[(2, overwritten), (3, overwritten)]));
     }
 }

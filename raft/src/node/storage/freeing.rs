@@ -7,7 +7,7 @@ use crate::snapshot::store_bytes;
 use crate::state_machine::StateMachine;
 
 use super::Storage;
-use super::discard::{Due, FullMember, IntactState};
+use super::discard::{Confirmation, Due, FullMember, IntactState};
 use super::garbage::Survey;
 use super::log::LogWork;
 use super::space::Window;
@@ -54,13 +54,14 @@ impl<S: StateMachine> Storage<S> {
 
     /// The free space was measured. Returns what it means for the core, unless measuring failed.
     ///
-    /// What the running snapshot and the checkpoints have yet to write counts as used. Otherwise clients could use up their space.
+    /// What the running snapshot and the checkpoints have yet to write counts as used, and so does the state that replaces a
+    /// discarded one. Otherwise clients could use up their space.
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
         let needs = self.machine.space_needs();
         // A load replaces what no checkpoint has begun to write, and must not wait for its space.
         let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
-        let promised_bytes =
-            self.unwritten_snapshot_bytes() + if is_replaced { 0 } else { needs.checkpoint_bytes };
+        let checkpoint_bytes = if is_replaced { 0 } else { needs.checkpoint_bytes };
+        let promised_bytes = self.unwritten_snapshot_bytes() + checkpoint_bytes + self.awaited_state_bytes;
         let mut cleanup_bytes = needs.cleanup_bytes;
         let keeps_reserve = cleanup_bytes > 0;
         if keeps_reserve && !crate::mutant!("snapshot-growth-unreserved") {
@@ -76,14 +77,19 @@ impl<S: StateMachine> Storage<S> {
     /// Whether a follower takes no entries now. There are three reasons:
     ///
     /// - Its log waits for disk space. The entries would pile up in memory.
-    /// - It has discarded its state. The entries would take the space of the snapshot that it waits for.
+    /// - It has discarded its state, and the entries would take the space of the snapshot that it waits for.
     /// - It is nearly full, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
         let yields_to_snapshot = space == Space::Critical
             && self.snapshots.taking_bytes() > 0
             && !crate::mutant!("log-outruns-snapshot");
-        self.is_log_postponed || self.checkpoints.is_discarded() || yields_to_snapshot
+        let yields_to_state = self.checkpoints.is_discarded() && space != Space::Ample;
+        self.is_log_postponed || yields_to_state || yields_to_snapshot
+    }
+
+    pub(crate) fn is_log_postponed(&self) -> bool {
+        self.is_log_postponed
     }
 
     /// Writes to the log wait for disk space, or no longer do.
@@ -118,7 +124,11 @@ impl<S: StateMachine> Storage<S> {
             || self.is_log_postponed
             || self.checkpoints.lacks_space()
             || self.loading.lacks_space()
-            || self.refused_snapshot_at == Some(self.applied.index)
+            || self.is_snapshot_refused()
+    }
+
+    fn is_snapshot_refused(&self) -> bool {
+        self.refused_snapshot_at == Some(self.applied.index)
     }
 
     /// What this member tells one that may discard its state. The caller knows whether the state is intact.
@@ -161,19 +171,30 @@ impl<S: StateMachine> Storage<S> {
         let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
         let log_bytes = self.wal.bytes.saturating_sub(self.limits.kept_log_bytes);
         let own_bytes = store_bytes.max(linked_bytes) + snapshot_bytes + log_bytes;
-        let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes: self.space.low_bytes() };
-        if member.may_discard(voters, states) {
-            self.discard_timer.confirm();
+        let low_bytes = self.space.low_bytes();
+        // A second discard would only undo the progress of the first.
+        let needs_snapshot = self.is_snapshot_refused() && !self.checkpoints.is_discarded();
+        let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
+        match member.confirmation(voters, states) {
+            Some(confirmation) => self.discard_timer.confirm(confirmation),
+            None if self.discard_timer.has_asked_once() && !states.is_empty() => tracing::warn!(
+                own_bytes,
+                free_bytes,
+                "this member lacks disk space, and no majority of the voters holds an intact state that would fit in place of its \
+                 own; delete keys and compact, enlarge its disk, or replace it"
+            ),
+            None => {}
         }
     }
 
     /// Removes the store, the snapshots, and the log up to `through`.
-    pub(crate) fn discard(&mut self, through: Index) {
+    pub(crate) fn discard(&mut self, through: Index, confirmation: Confirmation) {
         tracing::warn!(
             %through,
-            "this member's old data fills its disk, and a majority of the voters holds a smaller, intact state: removing the old \
+            "this member's old data fills its disk, and a majority of the voters holds an intact state that fits: removing the old \
              data, and fetching that state"
         );
+        self.awaited_state_bytes = confirmation.copy_bytes;
         self.discard_timer.restart();
         self.give_up_waiting();
         self.held_back.clear();

@@ -86,7 +86,7 @@ impl LogWriter {
         completions: mpsc::UnboundedSender<Completion>,
     ) -> Self {
         let has_cut_segments = wal.has_cut_segments();
-        // The other half is for checkpoints, for votes, and for the next start.
+        // The other half is for checkpoints, and for the next start.
         wal.keep_free(space.critical_bytes / 2);
         let asks_for_space = space.low_bytes > 0;
         let inner = Inner {

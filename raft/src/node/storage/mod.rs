@@ -96,6 +96,8 @@ pub(crate) struct Storage<S: StateMachine> {
     /// The last applied entry when a snapshot last did not fit on the disk.
     refused_snapshot_at: Option<Index>,
     discard_timer: DiscardTimer,
+    /// The disk space for the state that replaces a discarded one, until its snapshot has arrived.
+    awaited_state_bytes: u64,
     wal: WalStats,
     /// Whether writes to the log wait for disk space.
     is_log_postponed: bool,
@@ -171,6 +173,7 @@ impl<S: StateMachine> Storage<S> {
             state_size: None,
             refused_snapshot_at: None,
             discard_timer: DiscardTimer::default(),
+            awaited_state_bytes: 0,
             wal,
             is_log_postponed: false,
             marks: Marks::default(),
@@ -563,6 +566,7 @@ impl<S: StateMachine> Storage<S> {
         self.give_up_waiting();
         self.held_back.clear();
         self.machine.drop_backlog();
+        self.awaited_state_bytes = 0;
         self.snapshots.set_loading(true);
         self.loading.accept(file, Some(after));
         self.continue_loading();
