@@ -157,7 +157,6 @@ impl Cleanup for StoreCleanup {
     }
 
     fn discard(&self) -> Result<(), StateMachineError> {
-        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         self.store_dir.index_file.clear()?;
         let empty = Blocks::empty(Arc::new(self.store_dir.create()?), self.store_dir.values.clone());
         if let Err(error) = begin_store(&self.store_dir, &empty, &Meta::default()) {
@@ -171,7 +170,6 @@ impl Cleanup for StoreCleanup {
             std::mem::replace(&mut self.shared.lock().versions.blocks, Arc::new(empty.into_discarded()));
         *self.shared.space() = SpaceCounts::default();
         self.remove_later(old);
-        progress.closed.append(&mut self.store_dir.discard_lost()?);
         Ok(())
     }
 }
@@ -221,11 +219,7 @@ impl StoreCleanup {
             return Ok(Some(bytes));
         }
         if versions.blocks.is_discarded() {
-            if let Some(bytes) = progress.give_up_copy("the store is discarded") {
-                return Ok(Some(bytes));
-            }
-            progress.forget_store(Weak::new());
-            return Ok(self.store_dir.values.remove_unused()?.then_some(self.step_bytes as u64));
+            return self.remove_discarded(progress);
         }
         let room = self.room(progress, &versions.blocks.files(), spare_bytes);
         let blocks = Arc::downgrade(&versions.blocks);
@@ -262,6 +256,17 @@ impl StoreCleanup {
             return index.save(&self.store_dir.index_file, &versions, self.step_bytes, spare_bytes).map(Some);
         }
         index.verify(&versions.blocks, self.step_bytes)
+    }
+
+    /// Removes a part of what is left of a discarded store, and of lost ones. Returns the work done.
+    fn remove_discarded(&self, progress: &mut Progress) -> Result<Option<u64>, StoreError> {
+        if let Some(bytes) = progress.give_up_copy("the store is discarded") {
+            return Ok(Some(bytes));
+        }
+        progress.forget_store(Weak::new());
+        progress.closed.append(&mut self.store_dir.discard_lost()?);
+        let has_work = self.store_dir.values.remove_unused()? || !progress.closed.is_empty();
+        Ok(has_work.then_some(self.step_bytes as u64))
     }
 
     /// Updates the cleanup reserve. A copy is what it is for, so it shrinks by what the copy has written.
