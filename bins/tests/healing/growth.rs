@@ -32,15 +32,11 @@ fn a_single_survivor_is_ready_once_the_others_are_off_the_list() {
     let (status, reason) = pods.readiness(0);
     assert!(status == 503 && reason.contains("take them off the list"), "{reason}");
 
-    // Now a lost disk would bring back the backup.
+    // An option from an earlier restore does not keep a recovered member from taking writes.
     pods.processes[0] = None;
     pods.start(0, &[&restore]);
     pods.expect_key("alone");
-    let refused = raftkv(&["put", "undone", "v", "--timeout=1", "--endpoints", &pods.endpoints()[0]], "");
-    assert!(
-        code(&refused) == 2 && stderr(&refused).contains("the only voter takes no writes"),
-        "{refused:?}"
-    );
+    pods.put("with the option");
 
     pods.list(1);
     pods.wait("it is ready", || (pods.readiness(0).0 == 200).then_some(()));
