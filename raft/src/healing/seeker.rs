@@ -204,6 +204,10 @@ impl<D: Recoverable> Seeker<'_, D> {
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
                      To go on with the backup, stop the others and move their files elsewhere",
                 ),
+                _ if view.own == Own::Backup && lock(&healer.life_cycle).has_seen_cluster() => self.log(
+                    "this node has restored a backup, but a cluster has answered or called since it started. If that cluster is gone \
+                     for good, restart this node",
+                ),
                 _ if let Some(witness) = view.sights.iter().find(|it| it.has_seen_cluster) => self.log(&format!(
                     "no cluster is formed, and no backup is restored: the member at {} has seen one since it started, which may have \
                      later writes. If that cluster is gone for good, restart that member",

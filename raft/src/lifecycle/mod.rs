@@ -118,11 +118,11 @@ impl LifeCycle {
             Founding::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
             founding => founding == Founding::Restore,
         };
-        // The old volumes may have returned during the restore.
+        // The old volumes may have returned during the restore. Their cluster counts also when it has fallen silent again.
+        let is_called = view.is_called && !mutant!("heal-ignores-calls");
+        self.has_seen_cluster |= is_called || view.sights.iter().any(|it| it.cluster.is_some());
         let is_needless = self.wishes.founding == Founding::Restore
-            && (view.sights.iter().any(|it| it.cluster.is_some())
-                || has_witness(view)
-                || self.gives_way(view));
+            && (self.has_seen_cluster || has_witness(view) || self.gives_way(view));
         if self.is_quiet() && !is_needless { Step::Form { is_alone } } else { Step::Listen }
     }
 
