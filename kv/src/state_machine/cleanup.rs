@@ -157,7 +157,6 @@ impl Cleanup for StoreCleanup {
     }
 
     fn discard(&self) -> Result<(), StateMachineError> {
-        self.store_dir.index_file.clear()?;
         let empty = Blocks::empty(Arc::new(self.store_dir.create()?), self.store_dir.values.clone());
         if let Err(error) = begin_store(&self.store_dir, &empty, &Meta::default()) {
             // After any other error, the empty store may be the current one.
@@ -264,6 +263,7 @@ impl StoreCleanup {
             return Ok(Some(bytes));
         }
         progress.forget_store(Weak::new());
+        self.store_dir.index_file.clear()?;
         progress.closed.append(&mut self.store_dir.discard_lost()?);
         let has_work = self.store_dir.values.remove_unused()? || !progress.closed.is_empty();
         Ok(has_work.then_some(self.step_bytes as u64))

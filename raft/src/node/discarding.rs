@@ -45,7 +45,7 @@ impl<S: StateMachine> EventLoop<S> {
         let is_intact = !is_damaged && !self.raft.is_state_behind();
         self.intact_states.set_own(if is_intact { self.storage.intact_state() } else { None });
 
-        match self.storage.tick_discard() {
+        match self.storage.tick_discard(self.peers.take_snapshot_progress()) {
             Due::Nothing => {}
             Due::AskVoters => self.intact_states.are_wanted.notify_one(),
             Due::Discard(confirmation) => {

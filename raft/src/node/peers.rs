@@ -70,6 +70,11 @@ impl Peers {
         self.transport.take_snapshot_refusal()
     }
 
+    /// Whether a part of a snapshot was stored since the last call.
+    pub(crate) fn take_snapshot_progress(&self) -> bool {
+        self.transport.take_snapshot_progress()
+    }
+
     pub(crate) fn snapshot_delay(&self) -> Duration {
         self.transport.snapshot_delay()
     }

@@ -468,6 +468,11 @@ impl Transport {
         self.shared.receiving.room.take_refusal()
     }
 
+    /// Whether a part of a snapshot was stored since the last call.
+    pub(crate) fn take_snapshot_progress(&self) -> bool {
+        self.shared.receiving.has_progressed.swap(false, Ordering::Relaxed)
+    }
+
     /// How long the next part of a snapshot must wait, because all transfers share a rate limit.
     pub fn snapshot_delay(&self) -> Duration {
         self.shared.pace.free_at().since(self.shared.clock.now())

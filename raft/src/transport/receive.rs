@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::io::ErrorKind;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ pub(super) struct Slot {
     /// Locked while a file is being written. Contains the file of a broken transfer, which the next one can continue.
     turn: tokio::sync::Mutex<Option<Kept>>,
     pub(super) room: Arc<Room>,
+    /// Set with each chunk that is stored.
+    pub(super) has_progressed: AtomicBool,
 }
 
 struct Holder {
@@ -223,6 +226,7 @@ impl Staged {
                     shared.observe(pipe.accepted.from, PeerEvent::Received(bytes.len()));
                     self.write(shared, pipe, name, bytes).await?;
                     pipe.staged += 1;
+                    shared.receiving.has_progressed.store(true, Ordering::Relaxed);
                     pipe.progress(shared).await?;
                 }
                 Frame::End { transfer, chunks } => return pipe.check(transfer, chunks),

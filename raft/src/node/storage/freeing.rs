@@ -77,14 +77,15 @@ impl<S: StateMachine> Storage<S> {
     /// Whether a follower takes no entries now. There are three reasons:
     ///
     /// - Its log waits for disk space. The entries would pile up in memory.
-    /// - It has discarded its state, and the entries would take the space of the snapshot that it waits for.
+    /// - It has discarded its state, and the entries would take the space of the snapshot that it waits for, or of its load.
     /// - It is nearly full, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
         let yields_to_snapshot = space == Space::Critical
             && self.snapshots.taking_bytes() > 0
             && !crate::mutant!("log-outruns-snapshot");
-        let yields_to_state = self.checkpoints.is_discarded() && space != Space::Ample;
+        let has_arrived = self.awaited_state_bytes == 0;
+        let yields_to_state = self.checkpoints.is_discarded() && (has_arrived || space != Space::Ample);
         self.is_log_postponed || yields_to_state || yields_to_snapshot
     }
 
@@ -148,8 +149,9 @@ impl<S: StateMachine> Storage<S> {
         })
     }
 
-    pub(crate) fn tick_discard(&mut self) -> Due {
-        let is_working = self.snapshots.taking_bytes() > 0 || self.loading.is_running();
+    /// `is_receiving`: another member's snapshot is arriving.
+    pub(crate) fn tick_discard(&mut self, is_receiving: bool) -> Due {
+        let is_working = is_receiving || self.snapshots.taking_bytes() > 0 || self.loading.is_running();
         if !self.lacks_space() || is_working || self.machine.discardable_bytes().is_none() {
             self.discard_timer.restart();
             return Due::Nothing;
@@ -167,17 +169,19 @@ impl<S: StateMachine> Storage<S> {
     ) {
         let Some(store_bytes) = self.machine.discardable_bytes() else { return };
         let Some(free_bytes) = self.space.free_bytes() else { return };
+        // The measurement has counted an awaited state as used, and the decision counts it again.
+        let free_bytes = if free_bytes > 0 { free_bytes + self.awaited_state_bytes } else { 0 };
         // The snapshot's links are mostly the store's own files.
         let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
         let log_bytes = self.wal.bytes.saturating_sub(self.limits.kept_log_bytes);
         let own_bytes = store_bytes.max(linked_bytes) + snapshot_bytes + log_bytes;
         let low_bytes = self.space.low_bytes();
-        // A second discard would only undo the progress of the first.
-        let needs_snapshot = self.is_snapshot_refused() && !self.checkpoints.is_discarded();
+        // Once the store is gone, another discard does not make room for a snapshot.
+        let needs_snapshot = self.is_snapshot_refused() && store_bytes > 0;
         let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
         match member.confirmation(voters, states) {
             Some(confirmation) => self.discard_timer.confirm(confirmation),
-            None if self.discard_timer.has_asked_once() && !states.is_empty() => tracing::warn!(
+            None if self.discard_timer.has_asked_once() => tracing::warn!(
                 own_bytes,
                 free_bytes,
                 "this member lacks disk space, and no majority of the voters holds an intact state that would fit in place of its \

@@ -181,7 +181,7 @@ impl<S: StateMachine> MachineWorker<S> {
         self.cleanup.as_ref()?.discardable_bytes()
     }
 
-    /// Removes the snapshots and the store. No job may be running, except for a checkpoint that has paused.
+    /// Removes the snapshots and the store. No snapshot or checkpoint may be running, unless that has paused.
     pub(crate) fn discard(&self) {
         let Some(store) = self.cleanup.clone() else { return };
         let snapshots = Arc::clone(&self.snapshots);
