@@ -91,26 +91,34 @@ where
     let wal_worker = environment.blocking.worker("wal");
     // Boxed, so that the future of this function stays small.
     let entered = Box::pin(enter_cluster(&options, &environment, identity, origin)).await;
-    let (identity, mut listener) = entered.inspect_err(|error| {
+    let entered = entered.inspect_err(|error| {
         // After these two, the record may be on the disk, and other members may rely on the incarnation.
         let is_refused =
             !matches!(error, StartError::Formation(FormationError::Identity(_) | FormationError::Stopped));
         if is_new && is_refused {
             forget_identity(&environment.disk, &options);
         }
-    })?;
+    });
+    let (identity, mut listener) = match entered {
+        Ok(entered) => entered,
+        Err(error) => return Err(give_up(lock, &environment, error).await),
+    };
     let Some(record) = &identity.cluster else { panic!("formation ended without a cluster") };
     let formed = record.configuration();
-    let mut opened = {
+    let opened = {
         let config = formation_config(&options, &environment, origin);
         let sharing = Box::pin(formation::share_record(config, &identity, listener.as_mut()));
         let (disk, options, identity) = (Arc::clone(&environment.disk), options.clone(), identity.clone());
         let opening = Box::pin(run_on(&wal_worker, move || open_storage(&disk, &options, identity, open)));
         tokio::select! {
             biased;
-            opened = lock.unless_panicked(opening) => opened.map_err(StartError::Panicked)??,
+            opened = lock.unless_panicked(opening) => opened.map_err(StartError::Panicked).flatten(),
             never = sharing => match never {},
         }
+    };
+    let mut opened = match opened {
+        Ok(opened) => opened,
+        Err(error) => return Err(give_up(lock, &environment, error).await),
     };
     let begun = Begun { options, environment, lock, identity, formed, wal_worker };
     let wire = Transport::start_speaking(
@@ -119,8 +127,20 @@ where
         transport_config(&begun, &opened),
         listener,
     );
-    let raft = make_core(&begun.options, &mut opened, &begun.formed)?;
-    Ok(run(begun, opened, wire, raft))
+    match make_core(&begun.options, &mut opened, &begun.formed) {
+        Ok(raft) => Ok(run(begun, opened, wire, raft)),
+        Err(error) => {
+            drop((wire, opened));
+            Err(give_up(begun.lock, &begun.environment, error).await)
+        }
+    }
+}
+
+/// Returns `error` once the directory is unlocked. A job delivers its result before it lets go of the lock, so a caller that went on
+/// at once, for example with a recovery, could find the directory in use.
+async fn give_up(lock: DataLock, environment: &Environment, error: StartError) -> StartError {
+    lock.release(&environment.clock).await;
+    error
 }
 
 /// Listens, and forms or joins the cluster. Returns the identity with the cluster's record.
