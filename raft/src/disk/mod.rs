@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 mod bad_sectors;
-mod real;
+pub(crate) mod real;
 pub mod remove;
 #[doc(hidden)]
 pub mod written;

@@ -46,7 +46,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(data, offset)
+        self.file.write_all_at(data, offset).map_err(quota_as_full)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -72,7 +72,7 @@ impl File for RealFile {
         while at < len {
             let piece = (len - at).min(ZEROS.len() as u64);
             let piece = ZEROS.get(..piece as usize).unwrap_or(&ZEROS);
-            self.file.write_all_at(piece, at)?;
+            self.write_at(piece, at)?;
             at += piece.len() as u64;
         }
         Ok(())
@@ -89,6 +89,16 @@ impl File for RealFile {
             return Ok(());
         }
         if allocate(&self.file, at..len, Length::Extend)? { Ok(()) } else { self.preallocate(len) }
+    }
+}
+
+/// To a node, a quota that is used up is a full disk: it waits for space.
+#[must_use]
+pub fn quota_as_full(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::QuotaExceeded {
+        io::Error::new(io::ErrorKind::StorageFull, error)
+    } else {
+        error
     }
 }
 
@@ -110,7 +120,7 @@ fn allocate(file: &fs::File, part: Range<u64>, length: Length) -> io::Result<boo
     match rustix::fs::fallocate(file, flags, part.start, part.end - part.start) {
         Ok(()) => Ok(true),
         Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(false),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(quota_as_full(error.into())),
     }
 }
 
@@ -144,7 +154,7 @@ impl Disk for RealDisk {
             OpenMode::Write => options.read(true).write(true),
             OpenMode::CreateNew => options.read(true).write(true).create_new(true).mode(FILE_MODE),
         };
-        Ok(Box::new(RealFile { file: options.open(path)? }))
+        Ok(Box::new(RealFile { file: options.open(path).map_err(quota_as_full)? }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
