@@ -3,13 +3,14 @@
 use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
+pub use crate::disk::real::quota_as_full;
 pub use crate::healing::growth::{VoterTarget, voter_target};
 pub use crate::history::damaged_outlines;
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::handle::{disk_health, set_unfit_to_lead, spare_space};
 pub use crate::node::start::owner::is_of_another_cluster;
 pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};
-pub use crate::outdated_log::{OutdatedLog, find_outdated_log};
+pub use crate::outdated_log::{OutdatedLog, find_outdated_log, inspect_member_log};
 pub use crate::recovery::plan::loses_log_end;
 
 /// The disk space that a store is going to need, beyond what its files have now.

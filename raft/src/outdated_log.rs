@@ -9,10 +9,10 @@
 use std::path::Path;
 
 use crate::core::{Configuration, LogId, NodeId, Payload};
-use crate::disk::Disk;
+use crate::disk::{Disk, SharedDisk};
 use crate::history;
-use crate::identity::{ClusterRecord, Identity};
-use crate::wal::Inspection;
+use crate::identity::{self, ClusterRecord, Identity};
+use crate::wal::{Inspection, WalError, inspect_witnessed};
 
 /// A log ends before an entry that it has had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -100,6 +100,23 @@ impl LogEnd {
 
 pub(crate) fn is_only_voter(configuration: &Configuration, member: NodeId) -> bool {
     configuration.voters.iter().chain(&configuration.voters_outgoing).all(|voter| *voter == member)
+}
+
+/// The last entry that the member in `dir` is known to have applied, if its state ends with `state`.
+pub(crate) fn last_applied(disk: &dyn Disk, dir: &Path, identity: &Identity, state: LogId) -> LogId {
+    state.max(history::last_sample(disk, dir, identity.incarnation))
+}
+
+/// Inspects the log of the stopped member in `dir`, and judges its last write as a start would. `store` is the store's last entry.
+///
+/// # Errors
+/// As for [`inspect`](crate::wal::inspect).
+pub fn inspect_member_log(disk: &SharedDisk, dir: &Path, store: LogId) -> Result<Inspection, WalError> {
+    let applied = match identity::load(&**disk, dir) {
+        Ok(Some(identity)) => last_applied(&**disk, dir, &identity, store),
+        _ => store,
+    };
+    inspect_witnessed(disk, &dir.join("logs"), applied)
 }
 
 /// Compares the log of a stopped member with its witnesses. `store` and `snapshot` are their last entries.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft::core::LogId;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
-use raft::internal::{damaged_outlines, find_outdated_log};
+use raft::internal::{damaged_outlines, find_outdated_log, inspect_member_log};
 use raft::recovery::Damage;
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
 use raft::wal::{self, WalError};
@@ -151,12 +151,12 @@ impl Check<'_> {
                 format!("it was cut off the damaged log, and may have the last copy of entries up to {last}"),
             );
         }
-        let seen = wal::inspect(&self.dir.disk, logs)?;
+        let DataDir { disk, path, .. } = self.dir;
+        let store = self.last_in_store()?;
+        let seen = inspect_member_log(disk, path, store)?;
         if let Some(fault) = &seen.fault {
             self.found(&fault.path, format!("it is damaged at offset {} ({})", fault.offset, fault.reason));
         }
-        let DataDir { disk, path, .. } = self.dir;
-        let store = self.last_in_store()?;
         let snapshot = self.last_in_snapshots(&path.join("snapshots"))?;
         // This is no witness of the log: an interrupted recovery may have taken its entries from other members.
         let staged = self.last_in_snapshots(&restore_dir(path))?;

@@ -7,7 +7,7 @@ use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
 use crate::core::{Index, LogId, Term};
 use crate::disk::DirLock;
 use crate::identity::{self, ClusterRecord, Identity, IdentityError};
-use crate::outdated_log::{LogEnd, OutdatedLog, Witness, Witnesses, is_only_voter};
+use crate::outdated_log::{LogEnd, OutdatedLog, Witness, Witnesses, is_only_voter, last_applied};
 use crate::snapshot::{self, SnapshotError, open_backup};
 use crate::wal::{self, MendedLog, Salvage, StoredLog, WalError, WalIdentity};
 
@@ -207,7 +207,10 @@ impl<D: Recoverable> Survivor<D> {
             return Err(WalError::Missing { dir }.into());
         }
         let stored = self.bases.iter().map(|base| base.last.index).max().unwrap_or_default();
-        Ok(StoredLog::open(self.dir.disk().clone(), &dir, self.owner(), stored)?)
+        let store = self.bases.iter().find(|base| base.source == Source::Store).map(|base| base.last);
+        let state = store.max(self.noted).unwrap_or_default();
+        let applied = last_applied(&**self.dir.disk(), self.dir.path(), &self.identity, state);
+        Ok(StoredLog::open_witnessed(self.dir.disk().clone(), &dir, self.owner(), stored, applied)?)
     }
 
     /// Notes damage.

@@ -93,6 +93,15 @@ impl Inspection {
 /// # Errors
 /// There is no log, it cannot be read, a running node changes it too often, or a node would not start with it.
 pub fn inspect(disk: &SharedDisk, dir: &Path) -> Result<Inspection, WalError> {
+    inspect_witnessed(disk, dir, LogId::ZERO)
+}
+
+/// The same, if other files show that the entry `applied` was durable. A last write with that entry is not torn, but damaged.
+pub(crate) fn inspect_witnessed(
+    disk: &SharedDisk,
+    dir: &Path,
+    applied: LogId,
+) -> Result<Inspection, WalError> {
     if !disk.exists(dir).during("access", dir)? {
         return Err(WalError::Missing { dir: dir.to_owned() });
     }
@@ -101,7 +110,7 @@ pub fn inspect(disk: &SharedDisk, dir: &Path) -> Result<Inspection, WalError> {
         // First, so that the segment that it names is in the list.
         let extent = || disk.list(dir).during("list", dir).map(|names| Extent::among(&names));
         let (before, segments) = (extent()?, list(disk, dir)?);
-        let seen = read(disk, dir, before, &segments);
+        let seen = read(disk, dir, before, &segments, applied);
         // A segment loses its name before its file is reused, and no name is used twice.
         let now = list(disk, dir)?;
         if segments.iter().any(|segment| !now.contains(segment)) || (!is_clean(&seen) && extent()? != before)
@@ -137,10 +146,11 @@ fn read(
     dir: &Path,
     extent: Option<Extent>,
     segments: &[(u64, String)],
+    applied: LogId,
 ) -> Result<Inspection, WalError> {
     // Only the state machine knows whether entries before the first segment are missing.
     let extent = extent.map(|extent| Extent { start: Index(u64::MAX), ..extent });
-    let mut files = Files { may_lack_configurations: true, extent, ..Files::default() };
+    let mut files = Files { may_lack_configurations: true, extent, applied, ..Files::default() };
     for (sequence, name) in segments {
         let path = dir.join(name);
         let file = disk.open(&path, OpenMode::Read).during("open", &path)?;

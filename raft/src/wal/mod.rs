@@ -55,6 +55,7 @@ mod folder;
 mod format;
 mod history;
 mod inspect;
+mod log_end;
 mod older_copy;
 mod reader;
 mod recovery;
@@ -81,6 +82,7 @@ use crate::mutant;
 
 pub use cut::cut_segments;
 pub use error::WalError;
+pub(crate) use inspect::inspect_witnessed;
 pub use inspect::{Inspection, SegmentContent, SegmentInspection, inspect};
 pub(crate) use older_copy::end_of_older_copy;
 pub use reader::LogReader;

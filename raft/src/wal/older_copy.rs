@@ -47,7 +47,7 @@ mod tests {
     use super::*;
     use crate::core::{Entry, HardState, NodeId, Payload, Term};
     use crate::disk::{OpenMode, RealDisk, SharedDisk};
-    use crate::wal::{Wal, WalOptions, inspect};
+    use crate::wal::{StoredLog, Wal, WalOptions, inspect, inspect_witnessed};
 
     #[test]
     fn a_log_that_has_cut_off_an_applied_write_is_no_older_copy() {
@@ -68,6 +68,11 @@ mod tests {
         disk.open(&segment.path, OpenMode::Write).unwrap().write_at(&[0; 1024], last_write_at).unwrap();
 
         let applied = LogId::new(2, 2);
+        // `check` and `recover` see the same as a start.
+        assert_eq!(inspect_witnessed(&disk, dir, applied).unwrap().lost, Some(applied));
+        let stored = StoredLog::open_witnessed(disk.clone(), dir, identity, Index::ZERO, applied).unwrap();
+        assert_eq!(stored.lost(), Some(applied));
+
         // Each start crashes right after it has opened the log.
         for _ in 0..2 {
             assert_eq!(end_of_older_copy(&RealDisk, dir, identity, applied), None);

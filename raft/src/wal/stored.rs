@@ -11,8 +11,9 @@ use crate::disk::{Disk, SharedDisk, read_despite_damage};
 
 use super::folder::Files;
 use super::format::{LogState, Record, decode_record};
+use super::log_end::has_markers_of;
 use super::reader::Live;
-use super::recovery::{End, has_markers_of, scan_log};
+use super::recovery::{End, scan_log};
 use super::{Fault, LogReader, Retain, Wal, WalError, WalIdentity, WalOptions, error::Context};
 
 /// How much of a log is in memory while it is copied.
@@ -46,7 +47,19 @@ impl StoredLog {
         identity: WalIdentity,
         stored: Index,
     ) -> Result<Self, WalError> {
-        let files = Files { may_lack_configurations: true, ..Files::read(&*disk, dir)? };
+        Self::open_witnessed(disk, dir, identity, stored, LogId::ZERO)
+    }
+
+    /// Like [`open`](Self::open), if other files show that the entry `applied` was durable. A last write with that entry is not torn,
+    /// but damaged.
+    pub(crate) fn open_witnessed(
+        disk: SharedDisk,
+        dir: &Path,
+        identity: WalIdentity,
+        stored: Index,
+        applied: LogId,
+    ) -> Result<Self, WalError> {
+        let files = Files { may_lack_configurations: true, applied, ..Files::read(&*disk, dir)? };
         let retain = Retain { applied: Index(u64::MAX), bytes: 0, stored };
         let scanned = scan_log(identity, files, retain)?;
         let scanned = scanned.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;
