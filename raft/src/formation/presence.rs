@@ -55,6 +55,11 @@ impl Presence {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(last);
     }
 
+    /// Changes what the others are told about this node.
+    pub(crate) fn set_context(&self, context: Bytes) {
+        self.handshakes.set_context(context);
+    }
+
     /// Whether a member of any cluster has tried to reach a member here.
     #[must_use]
     pub fn is_called(&self) -> bool {

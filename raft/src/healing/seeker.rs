@@ -190,10 +190,14 @@ impl<D: Recoverable> Seeker<'_, D> {
                 }
                 return Ok(role);
             }
+            let is_superseded = self.is_backup_superseded(&view);
+            if is_superseded && let Some(presence) = &presence {
+                presence.set_context(HAS_SEEN_CLUSTER.into());
+            }
             match step {
                 Step::SetAside => continue,
                 Step::Restore => self.restore().await?,
-                _ if presence.is_none() => match self.presence().await {
+                _ if presence.is_none() => match self.presence(is_superseded).await {
                     Err(StartError::Listen { .. }) if listen_failures < LISTEN_FAILURES_MAX => {
                         listen_failures += 1
                     }
@@ -204,7 +208,7 @@ impl<D: Recoverable> Seeker<'_, D> {
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
                      To go on with the backup, stop the others and move their files elsewhere",
                 ),
-                _ if view.own == Own::Backup && lock(&healer.life_cycle).has_seen_cluster() => self.log(
+                _ if is_superseded => self.log(
                     "this node has restored a backup, but a cluster has answered or called since it started. If that cluster is gone \
                      for good, restart this node",
                 ),
@@ -284,12 +288,27 @@ impl<D: Recoverable> Seeker<'_, D> {
         Ok(self.healer.identity().await?.as_ref().and_then(Role::of_member))
     }
 
-    async fn presence(&self) -> Result<Presence, StartError> {
+    /// Whether this member has restored a backup, but has seen a cluster that may have later writes. Then it forms none, and no other
+    /// member must do so either.
+    fn is_backup_superseded(&self, view: &View) -> bool {
+        let mut life_cycle = lock(&self.healer.life_cycle);
+        view.own == Own::Backup
+            && life_cycle.wishes().founding == Founding::Restore
+            && life_cycle.has_seen_cluster()
+    }
+
+    async fn presence(&self, is_superseded: bool) -> Result<Presence, StartError> {
         let Healer { inquirer, name, .. } = self.healer;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.healer.identity().await?.unwrap_or(new);
         let restores = lock(&self.healer.life_cycle).wishes().founding == Founding::Restore;
-        let context = if restores { BEGINS_ALONE.into() } else { (self.healer.naming.write)(name) };
+        let context = if is_superseded {
+            HAS_SEEN_CLUSTER.into()
+        } else if restores {
+            BEGINS_ALONE.into()
+        } else {
+            (self.healer.naming.write)(name)
+        };
         let begun = Presence::begin(inquirer, self.listen, identity, context).await;
         begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
     }

@@ -256,7 +256,7 @@ impl LifeCycle {
     }
 }
 
-/// Whether an empty member has seen a cluster. That may have been restored from the same backup, and have taken writes since.
+/// Whether a member that is empty, or has only a backup, has seen a cluster. That may have been restored from the same backup, and have taken writes since.
 fn has_witness(view: &View) -> bool {
     view.sights.iter().any(|it| it.has_seen_cluster) && !mutant!("restore-ignores-witness")
 }

@@ -3,8 +3,8 @@
 //! An unknown sender can use few resources: its hello is short and has a deadline, and the number of such connections
 //! is limited.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 pub(crate) struct IncomingHandshakes {
     clock: SharedClock,
     local: Identity,
-    context: Bytes,
+    context: Mutex<Bytes>,
     protocols: Protocols,
     handshake_timeout: Duration,
     pending: Arc<Semaphore>,
@@ -60,7 +60,7 @@ impl IncomingHandshakes {
         Self {
             clock,
             local,
-            context,
+            context: Mutex::new(context),
             protocols: Protocols::default(),
             handshake_timeout: options.handshake_timeout,
             pending: Arc::new(Semaphore::new(options.handshakes_max.max(1))),
@@ -76,6 +76,11 @@ impl IncomingHandshakes {
 
     pub(crate) const fn protocols(&self) -> &Protocols {
         &self.protocols
+    }
+
+    /// Changes what this node says about itself.
+    pub(crate) fn set_context(&self, context: Bytes) {
+        *self.context.lock().unwrap_or_else(PoisonError::into_inner) = context;
     }
 
     /// This node's identity.
@@ -179,7 +184,8 @@ impl IncomingHandshakes {
             }
         };
         self.is_called.fetch_or(hello.purpose == Purpose::Messages, Ordering::Relaxed);
-        let answer = judge(&self.local, &self.context, &accepted_nodes(hello.member), &hello, protocol);
+        let context = self.context.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let answer = judge(&self.local, &context, &accepted_nodes(hello.member), &hello, protocol);
         let written = write_answer(&mut writer, &answer).await;
         if let Answer::Refuse(refusal) = &answer {
             self.log_refusal(&hello, remote, refusal);
