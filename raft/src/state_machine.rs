@@ -58,6 +58,12 @@ pub trait CheckpointJob: Send {
     /// The store failed.
     fn step(&mut self) -> Result<ControlFlow<LogId, u64>, StateMachineError>;
 
+    /// Whether a step that has just failed with `StorageFull` can be tried again. It is not offered to other programs.
+    #[doc(hidden)]
+    fn can_repeat_step(&self) -> bool {
+        false
+    }
+
     /// Does all steps.
     ///
     /// # Errors

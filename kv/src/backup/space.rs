@@ -7,8 +7,8 @@ use raft::disk::{Disk, SharedDisk};
 
 use super::error::BackupError;
 use super::state::Version;
-use crate::state_machine::space::store_bytes;
 use crate::store::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, RowRef};
+use crate::store::store_bytes;
 use crate::store::values::record;
 
 const MIB: u64 = 1 << 20;

@@ -8,11 +8,11 @@ use raft::disk::{Disk, OpenMode, RealDisk, read_despite_damage};
 
 use super::{DataDir, Progress, RecoveryError};
 use crate::backup::space::expect_space;
-use crate::state_machine::space::store_bytes;
 use crate::state_machine::{KvOptions, open_read_only};
 use crate::store::current_copy;
 use crate::store::directory::{self, Current};
 use crate::store::panics::OnSledPanic;
+use crate::store::store_bytes;
 use crate::store::versions::Versions;
 use crate::store::{MemoryDisk, SledOptions, StoreError, StoreKind, values};
 use crate::version::ClusterVersion;

@@ -13,7 +13,11 @@
 //! Each of these is at least one [step](CheckpointJob::step). Readers and snapshots can run between two steps.
 //!
 //! Only sessions, leases, users and metadata change in place, and they are in the batch.
+//!
+//! A step that finds the disk full can be repeated. The engine cannot go on after a failed write, so its space is
+//! [reserved](crate::store::engine::Engine::reserve_for_load) first.
 
+use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -59,7 +63,16 @@ pub(crate) enum Stage {
 
 impl CheckpointJob for Checkpoint {
     fn step(&mut self) -> Result<ControlFlow<LogId, u64>, StateMachineError> {
-        Ok(self.next()?)
+        let next = self.next();
+        if next.as_ref().is_err_and(|error| error.source.kind() == ErrorKind::StorageFull) {
+            // A value file that is half written would take the space of the next attempt.
+            while self.store_dir.values.remove_unused()? {}
+        }
+        Ok(next?)
+    }
+
+    fn can_repeat_step(&self) -> bool {
+        self.blocks.is_unharmed()
     }
 }
 
@@ -71,6 +84,7 @@ impl Checkpoint {
         }
         match &mut self.stage {
             Stage::Rows(writer, at) => {
+                engine.reserve_for_load(writer.run_rows())?;
                 let written = writer.write_run()?;
                 self.shared.space().checkpoint_written(written);
                 if !fill(writer, at, &self.frozen) {
@@ -80,7 +94,7 @@ impl Checkpoint {
                 Ok(ControlFlow::Continue(written))
             }
             Stage::Commit(files) => {
-                let files = std::mem::take(files);
+                let files = files.clone();
                 self.commit(&files)?;
                 self.stage = Stage::Record;
                 Ok(ControlFlow::Continue(0))
@@ -111,6 +125,7 @@ impl Checkpoint {
         meta_rows(engine, &self.meta, &mut batch)?;
         summary::add(&self.blocks, &mut batch)?;
         batch.sort_unstable();
+        engine.reserve_for_write(&batch)?;
         engine.write(batch)?;
         if raft::mutant!("store-nosync") { Ok(()) } else { engine.flush() }
     }

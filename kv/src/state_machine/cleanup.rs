@@ -29,7 +29,7 @@ use raft::state_machine::{Cleanup, StateMachineError};
 use super::index_upkeep::IndexUpkeep;
 use super::meta::Meta;
 use super::open::begin_store;
-use super::space::{Room, SpaceCounts, store_bytes};
+use super::space::{Room, SpaceCounts};
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
@@ -41,7 +41,7 @@ use crate::store::index::{Dropped, Limit};
 use crate::store::row::Position;
 use crate::store::values::{FileList, ValueFile};
 use crate::store::versions::Versions;
-use crate::store::{Store, StoreError, rows, summary};
+use crate::store::{Store, StoreError, rows, store_bytes, summary};
 use crate::version::ClusterVersion;
 
 /// The index is locked this many times in one step of trimming, each time for a short moment.
@@ -51,6 +51,8 @@ const TRIMS_PER_STEP: usize = 16;
 const SKIPS_PER_COPY: u64 = 4;
 /// The index is not saved before the blocks have grown by this many times `dead_bytes_min`. A start reads that much in a moment.
 const INDEX_GROWTH_MIN: u64 = 4;
+/// After a copy has run out of space, the next one waits for this many steps. Under a user's quota, the disk still shows free space.
+const FAILED_COPY_PAUSE_STEPS: u32 = 8;
 /// The progress of moving values into files is logged after this many bytes.
 const LOGGED_BYTES: u64 = 256 << 20;
 
@@ -84,6 +86,8 @@ struct Progress {
     copy: Option<Copying>,
     /// Whether a copy was due at the last step, and did not fit.
     copy_waits: bool,
+    /// For how many more steps no copy begins.
+    copy_pause_steps: u32,
     /// Replaced stores that somebody may still read.
     replaced: Vec<Arc<Blocks>>,
     /// Replaced stores that nobody reads any more.
@@ -291,6 +295,10 @@ impl StoreCleanup {
         version: ClusterVersion,
         room: Room,
     ) -> Result<Option<u64>, StoreError> {
+        if progress.copy_pause_steps > 0 {
+            progress.copy_pause_steps -= 1;
+            return Ok(None);
+        }
         let spare_bytes = room.spare_bytes;
         let Sizes { live_bytes, dead_bytes } = versions.blocks.sizes();
         let left_bytes =
@@ -322,7 +330,10 @@ impl StoreCleanup {
         }
         match self.copy(progress, versions, version) {
             // Something else has used up the space since it was measured.
-            Err(error) if error.source.kind() == io::ErrorKind::StorageFull && progress.copy.is_some() => {
+            Err(error)
+                if error.source.kind() == io::ErrorKind::StorageFull && versions.blocks.is_unharmed() =>
+            {
+                progress.copy_pause_steps = FAILED_COPY_PAUSE_STEPS;
                 Ok(progress.give_up_copy(&error.to_string()))
             }
             done => done.map(Some),
@@ -400,16 +411,17 @@ impl StoreCleanup {
         }
         if let Some(copy) = progress.copy.take_if(|_| is_complete) {
             raft::sometimes!("store/copied");
-            if copy.moved_bytes.is_some() {
-                raft::sometimes!("values/moved-into-files");
-                tracing::info!("moved all large values into value files");
-                progress.separation = Separation::Done;
-            }
-            progress.trimmed = if copy.kept_deletions { 0 } else { progress.trimmed };
-            progress.blocks = Arc::downgrade(&copy.blocks);
-            let deleted_bytes = copy.deleted_bytes;
+            let Copying { deleted_bytes, kept_deletions, moved_bytes, .. } = copy;
+            let blocks = Arc::downgrade(&copy.blocks);
             // Otherwise, the installation has already passed the old store to `remove_later`.
             if self.replace(copy, &versions.blocks)? {
+                if moved_bytes.is_some() {
+                    raft::sometimes!("values/moved-into-files");
+                    tracing::info!("moved all large values into value files");
+                    progress.separation = Separation::Done;
+                }
+                progress.trimmed = if kept_deletions { 0 } else { progress.trimmed };
+                progress.blocks = blocks;
                 self.shared.space().copy_ended(deleted_bytes);
                 progress.replaced.push(versions.blocks.clone());
                 progress.index = IndexUpkeep::default();
@@ -421,9 +433,10 @@ impl StoreCleanup {
 
     /// Makes the finished copy the current store, unless a snapshot was installed meanwhile. Returns whether it was done.
     fn replace(&self, mut copy: Copying, old: &Arc<Blocks>) -> Result<bool, StoreError> {
-        // If recording it fails, either store may be the current one after a crash, so both must be kept.
-        copy.is_kept = true;
-        let is_recorded = self.store_dir.replace(old.engine(), copy.blocks.engine())?;
+        let recorded = self.store_dir.replace(old.engine(), copy.blocks.engine());
+        // After some failures, either store may be the current one after a crash, so both must be kept.
+        copy.is_kept = self.store_dir.values.is_frozen();
+        let is_recorded = recorded?;
         let mut view = self.shared.lock();
         copy.is_kept = is_recorded && Arc::ptr_eq(&view.versions.blocks, old);
         if copy.is_kept {

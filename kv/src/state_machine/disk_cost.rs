@@ -4,8 +4,9 @@ use std::convert::Infallible;
 
 use super::reader::KvReader;
 use super::sessions::SMALL_RESPONSE_BYTES;
-use super::space::{response_disk_bytes, store_bytes, tombstone_bytes};
+use super::space::{response_disk_bytes, tombstone_bytes};
 use crate::command::{Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation, Update};
+use crate::store::store_bytes;
 use crate::store::versions::{Bounds, Staged};
 
 /// A small value that is written again goes into sled's files and into the next snapshot. For a large one, the rest is a margin.

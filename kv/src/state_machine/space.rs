@@ -23,6 +23,7 @@ use raft::internal::SpaceNeeds;
 use crate::command::Revision;
 use crate::store::index::Index;
 use crate::store::row::{LARGE_VALUE_BYTES, Row, Stamp};
+use crate::store::{BATCH_COPIES, store_bytes};
 
 /// What a tombstone has besides its key.
 const TOMBSTONE_OVERHEAD_BYTES: u64 = 6;
@@ -32,19 +33,14 @@ const LEASE_BYTES: u64 = 9;
 /// What the store has of a value in a file: its checksum, and its line in the file's table.
 const SEPARATED_BYTES: u64 = 20;
 
-/// sled writes the rows of a session several times, because it splits their pages in place.
-const RESPONSE_CHECKPOINT_COPIES: u64 = 3;
+/// The rows of a session are part of a checkpoint's batch.
+const RESPONSE_CHECKPOINT_COPIES: u64 = BATCH_COPIES;
 /// A kept response may be in one more checkpoint, in a snapshot, and in a copy of the store.
 const RESPONSE_CLEANUP_COPIES: u64 = RESPONSE_CHECKPOINT_COPIES + 2;
 
 /// The disk space that a session needs to keep a response of this size.
 pub(super) const fn response_disk_bytes(bytes: u64) -> u64 {
     bytes.saturating_mul(RESPONSE_CHECKPOINT_COPIES + RESPONSE_CLEANUP_COPIES)
-}
-
-/// sled's files are about a fifth larger than their rows. A quarter leaves a margin.
-pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
-    row_bytes + row_bytes / 4
 }
 
 /// The size of this key's tombstone.

@@ -16,12 +16,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::space::{Room, store_bytes};
+use super::space::Room;
 use super::{STORAGE, checkpoint};
 use crate::command::Revision;
 use crate::store::blocks::Blocks;
 use crate::store::index::Index;
 use crate::store::row::Stamp;
+use crate::store::store_bytes;
 use crate::store::values::{Content, FileList, ValueFile};
 use crate::store::versions::Versions;
 use crate::store::{Store, StoreError, summary};
@@ -228,14 +229,14 @@ impl ValueCleanup {
         if !may_have_holes(version) && !content.table.holes().is_empty() {
             return Ok(Some(bytes as u64));
         }
-        let new = match (!content.is_empty()).then(|| blocks.value_dir().write(content)).transpose() {
-            Err(error) if error.source.kind() == ErrorKind::StorageFull => {
+        let new = (!content.is_empty()).then(|| blocks.value_dir().write(content)).transpose();
+        match new.and_then(|new| replace(blocks, group, new.as_slice())) {
+            Err(error) if error.source.kind() == ErrorKind::StorageFull && blocks.is_unharmed() => {
                 tracing::warn!(%error, "stopped rewriting a value file; unused space is freed later");
                 return blocks.value_dir().remove_unused().map(|_| None);
             }
-            new => new?,
-        };
-        replace(blocks, group, new.as_slice()).inspect_err(|_| blocks.value_dir().freeze())?;
+            replaced => replaced?,
+        }
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
         // What is left of a lost value may be another name of its file.
         for file in group.iter().filter(|file| *frees_links && file.lacking().is_empty()) {
@@ -262,10 +263,9 @@ fn replace(blocks: &Blocks, old: &[Arc<ValueFile>], new: &[Arc<ValueFile>]) -> R
     checkpoint::value_file_rows(engine, old, new, &mut batch)?;
     summary::add(blocks, &mut batch)?;
     batch.sort_unstable();
-    engine.write(batch)?;
-    if !raft::mutant!("value-freed-early") {
-        engine.flush()?;
-    }
+    engine.reserve_for_write(&batch)?;
+    let flush = |()| if raft::mutant!("value-freed-early") { Ok(()) } else { engine.flush() };
+    engine.write(batch).and_then(flush).inspect_err(|_| blocks.value_dir().freeze())?;
     blocks.set_files(blocks.files().changed(old, new));
     raft::sometimes!("values/files-replaced");
     tracing::debug!(target: STORAGE, old = old.len(), new = new.len(), "replaced value files");

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::memory::{self, MemoryDisk, MemoryStore};
 use super::panics::OnSledPanic;
-use super::sled_engine::{SledOptions, SledStore};
+use super::sled_engine::{BATCH_COPIES, SledOptions, SledStore, store_bytes};
 use super::{RowChange, Store, StoreError, Visit};
 
 /// A callback that gets a sled store's directory after each flush.
@@ -52,7 +52,9 @@ impl StoreKind {
     /// Creates an empty store. It counts as a leftover until it is [sealed](Engine::seal) and made the current one.
     pub(crate) fn create(&self, number: u64) -> Result<Engine, StoreError> {
         let opened = match self {
-            Self::Sled(options) => Opened::Sled(options.create(number)?),
+            Self::Sled(options) => {
+                Opened::Sled(options.create(number).inspect_err(|_| remove(self, number))?)
+            }
             Self::Memory(disk) => Opened::Memory(disk.create(number)),
         };
         Ok(Engine::new(self.clone(), number, opened))
@@ -133,6 +135,26 @@ impl Engine {
         match &self.kind {
             StoreKind::Sled(options) => options.cache_bytes / 2,
             StoreKind::Memory(_) => memory::CACHE_BYTES,
+        }
+    }
+
+    /// Takes the disk space for a [`load`](Store::load) of these changes. An engine cannot go on after a write that has failed, but it
+    /// is unchanged if this call fails.
+    pub(crate) fn reserve_for_load(&self, changes: &[RowChange]) -> Result<(), StoreError> {
+        let bytes = super::added_bytes(changes);
+        match &self.opened {
+            Some(Opened::Sled(store)) => store.reserve(store_bytes(bytes)),
+            Some(Opened::Memory(store)) => store.reserve(bytes),
+            None => unreachable!("a store is closed only when it is dropped"),
+        }
+    }
+
+    /// The same for a [`write`](Store::write).
+    pub(crate) fn reserve_for_write(&self, changes: &[RowChange]) -> Result<(), StoreError> {
+        match &self.opened {
+            Some(Opened::Sled(store)) => store.reserve(BATCH_COPIES * super::added_bytes(changes)),
+            // Its rows change in place.
+            _ => Ok(()),
         }
     }
 

@@ -172,12 +172,20 @@ pub(crate) struct MemoryStore {
 }
 
 impl MemoryStore {
-    fn grow(&self, bytes: u64) -> Result<(), StoreError> {
+    /// Tells the meter that the store is about to grow.
+    pub(super) fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
-        if disk.powered(self).is_some() {
-            disk.report_size(bytes)
-                .map_err(|full| StoreError::io(format!("write memory store {}", self.number), full))?;
-            disk.stores.entry(self.number).and_modify(|store| store.file_bytes += bytes);
+        if disk.powered(self).is_none() {
+            return Ok(());
+        }
+        disk.report_size(bytes)
+            .map_err(|full| StoreError::io(format!("write memory store {}", self.number), full))
+    }
+
+    fn grow(&self, bytes: u64) -> Result<(), StoreError> {
+        self.reserve(bytes)?;
+        if let Some(stored) = self.disk.lock().powered(self) {
+            stored.file_bytes += bytes;
         }
         Ok(())
     }
@@ -224,8 +232,7 @@ impl Store for MemoryStore {
     }
 
     fn load(&self, changes: Vec<RowChange>) -> Result<(), StoreError> {
-        let added = changes.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len()));
-        self.grow(added.sum::<usize>() as u64)?;
+        self.grow(super::added_bytes(&changes))?;
         self.apply(changes.into_iter().map(|one| vec![one]).collect());
         Ok(())
     }

@@ -53,6 +53,7 @@ pub use memory::MemoryDisk;
 #[expect(deprecated, reason = "its old path")]
 pub use memory::MemoryPlatter;
 pub use sled_engine::SledOptions;
+pub(crate) use sled_engine::{BATCH_COPIES, store_bytes};
 
 use bytes::Bytes;
 use raft::state_machine::StateMachineError;
@@ -119,6 +120,11 @@ impl From<StoreError> for StateMachineError {
 
 /// A change of one row: its key, and the new value or `None` to remove the row.
 pub type RowChange = (Vec<u8>, Option<Vec<u8>>);
+
+/// The size of the rows that these changes write.
+fn added_bytes(changes: &[RowChange]) -> u64 {
+    changes.iter().filter_map(|(key, value)| Some((key.len() + value.as_ref()?.len()) as u64)).sum()
+}
 
 /// The callback of a scan, which gets the key and value of each row. It must not call the store.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;

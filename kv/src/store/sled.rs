@@ -20,6 +20,9 @@
 //! one of about seven background threads, and these may all be writing parts of the log and waiting for the same lock.
 //! So `load` waits for the disk before sled has that many parts to write.
 //!
+//! After a failed write, sled fails every later call. So the space at the end of its file is allocated before a checkpoint writes,
+//! and a full disk shows there instead.
+//!
 //! # Speed and size
 //!
 //! A leaf of sled's tree is split when it has 17 rows. Then all of them are written again, and nine stay on the leaf.
@@ -39,6 +42,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, RealDisk};
+use raft::internal::quota_as_full;
 
 use super::engine::AfterFlush;
 use super::{RowChange, Store, StoreError, Visit, power_safe};
@@ -56,6 +60,14 @@ const EXTRA_READS: u32 = 3;
 const BUFFERS_MAX: u64 = 3;
 /// Held while rows are inserted: all stores of a process share sled's background threads.
 static WRITING: Mutex<()> = Mutex::new(());
+
+/// sled writes the rows of a batch several times, because it splits their pages in place.
+pub(crate) const BATCH_COPIES: u64 = 3;
+
+/// sled's files are about a fifth larger than their rows. A quarter leaves a margin.
+pub(crate) const fn store_bytes(row_bytes: u64) -> u64 {
+    row_bytes + row_bytes / 4
+}
 
 /// Options of the sled engine.
 #[derive(Clone)]
@@ -137,7 +149,8 @@ impl SledOptions {
         // 20 such rows, more than a leaf ever holds, fit into a quarter of a segment.
         let row_bytes_max = self.segment_bytes * 6 / 512;
         let after_flush = self.after_flush.clone();
-        SledStore { db, dir, row_bytes_max, after_flush, incomplete: Mutex::default() }
+        let segment_bytes = self.segment_bytes as u64;
+        SledStore { db, dir, segment_bytes, row_bytes_max, after_flush, incomplete: Mutex::default() }
     }
 
     /// Creates an empty store.
@@ -195,7 +208,7 @@ fn failure(dir: &Path, what: &str, error: sled::Error) -> StoreError {
     match error {
         sled::Error::Corruption { .. } => StoreError::corrupt(context, "its file is damaged"),
         sled::Error::ReportableBug(what) => StoreError::corrupt(context, what),
-        error => StoreError::io(context, error.into()),
+        error => StoreError::io(context, quota_as_full(error.into())),
     }
 }
 
@@ -212,6 +225,17 @@ fn are_settings(path: &Path) -> bool {
 fn sync_path(path: &Path) -> Result<(), StoreError> {
     let synced = File::open(path).and_then(|file| file.sync_all());
     synced.map_err(|e| StoreError::io(format!("sync {}", path.display()), e))
+}
+
+#[cfg(target_os = "linux")]
+fn allocate_after_end(path: &Path, bytes: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, file.metadata()?.len(), bytes)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn allocate_after_end(_: &Path, _: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
@@ -233,6 +257,7 @@ fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
 pub(crate) struct SledStore {
     db: sled::Db,
     dir: PathBuf,
+    segment_bytes: u64,
     row_bytes_max: usize,
     after_flush: Option<AfterFlush>,
     /// Until the store is sealed.
@@ -242,6 +267,20 @@ pub(crate) struct SledStore {
 impl SledStore {
     fn fail(&self, what: &str, error: sled::Error) -> StoreError {
         failure(&self.dir, what, error)
+    }
+
+    /// Allocates the space for the file to grow by `bytes`. Its length does not change.
+    pub(super) fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
+        let path = self.dir.join("db");
+        // One segment is for what sled still has in its buffer, and one for the old pages that it writes again.
+        let bytes = bytes + 2 * self.segment_bytes;
+        match allocate_after_end(&path, bytes).map_err(quota_as_full) {
+            Err(full) if full.kind() == io::ErrorKind::StorageFull => {
+                Err(StoreError::io(format!("reserve {bytes} bytes for {}", path.display()), full))
+            }
+            // Not every file system can allocate in advance. Any other problem shows in the write.
+            _ => Ok(()),
+        }
     }
 
     /// Makes all files of a new store durable, including those that sled does not sync.
@@ -402,6 +441,29 @@ mod tests {
         // The operator chose another segment size. That is an error, but the store must not be discarded.
         let other = SledOptions { segment_bytes: 2 * SEGMENT_BYTES, ..options };
         assert!(other.open(1).is_err_and(|error| error.to_string().contains("buffer size")));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_write_takes_no_space_beyond_what_was_reserved() {
+        use std::os::unix::fs::MetadataExt;
+        let root = tempfile::tempdir().unwrap();
+        let options = SledOptions::new(root.path());
+        options.prepare().unwrap();
+        let store = options.create(1).unwrap();
+        let file = || std::fs::metadata(options.dir(1).join("db")).unwrap();
+        let mut allocated_bytes = 0;
+        for run in 0..4_u64 {
+            let rows = Vec::from_iter(
+                (0..150).map(|n| ((run << 32 | n).to_be_bytes().to_vec(), Some(vec![1; 6_000]))),
+            );
+            store.reserve(store_bytes(crate::store::added_bytes(&rows))).unwrap();
+            allocated_bytes = file().blocks() * 512;
+            store.load(rows).unwrap();
+            assert!(file().len() <= allocated_bytes, "run {run}: {} of {allocated_bytes}", file().len());
+        }
+        store.flush().unwrap();
+        assert!(file().len() <= allocated_bytes, "{} of {allocated_bytes}", file().len());
     }
 
     /// A store that shrinks while it is written to. Without pauses, sled blocks after a few rounds.

@@ -449,21 +449,35 @@ impl Folder {
     }
 
     fn grow_next(&mut self, bytes: u64, fits_in_full: bool) -> Result<(), WalError> {
+        let expected_bytes = if fits_in_full { self.options.segment_bytes } else { bytes };
+        let path = self.dir.join(NEXT_NAME);
+        self.allocate_next(bytes, expected_bytes)?.file.sync_data().during("sync", &path)
+    }
+
+    /// Makes the file for the next segment at least this long, so that [`begin`](Self::begin) needs no more space.
+    pub(super) fn prepare(&mut self, bytes: u64) -> Result<(), WalError> {
+        if bytes <= self.prepared_bytes() {
+            return Ok(());
+        }
+        // Spare files are too short only for a record that is larger than a segment. They would be used first.
+        while self.remove_spare(0)? {}
+        self.allocate_next(bytes, bytes).map(drop)
+    }
+
+    /// `expected_bytes` is how long a new file will become.
+    fn allocate_next(&mut self, bytes: u64, expected_bytes: u64) -> Result<&Next, WalError> {
         let path = self.dir.join(NEXT_NAME);
         let next = match &mut self.next {
             Some(next) => next,
-            None => {
+            none @ None => {
                 let file = self.disk.open(&path, OpenMode::CreateNew).during("create", &path)?;
-                if fits_in_full {
-                    file.will_grow_to(self.options.segment_bytes);
-                }
-                self.next.insert(Next { file, bytes: 0 })
+                file.will_grow_to(expected_bytes);
+                none.insert(Next { file, bytes: 0 })
             }
         };
         next.file.preallocate(bytes).during("preallocate", &path)?;
-        next.file.sync_data().during("sync", &path)?;
-        next.bytes = bytes;
-        Ok(())
+        next.bytes = next.bytes.max(bytes);
+        Ok(next)
     }
 
     /// The size of the file that the next segment is made of.

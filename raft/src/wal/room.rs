@@ -1,22 +1,33 @@
-//! Asks for disk space before a segment begins, so that a writer can wait for space instead of failing.
+//! Takes disk space before a segment begins, so that a writer can wait for space instead of failing.
 //!
 //! Segments are allocated in advance, so only a new one needs space. On a nearly full disk it is shorter than usual.
 
+use std::io::ErrorKind;
+
 use crate::core::{Configuration, Entry, Index, Payload};
 
-use super::Wal;
 use super::format::{self, Attached, HEADER_BYTES, MARKER_BYTES};
 use super::tail::Tail;
 use super::trailer::Trailer;
+use super::{Wal, WalError};
 
 /// The shortest segment. Each one costs several syncs.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 const PAGE_BYTES: u64 = 4 << 10;
 
-/// The next write needs a new segment, and that does not fit on the disk. Nothing has changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NoRoom {
-    pub(crate) missing_bytes: u64,
+/// Why the next write cannot begin.
+#[derive(Debug)]
+pub(crate) enum NoRoom {
+    /// It needs a new segment, and that does not fit on the disk. The log has not changed.
+    Missing { bytes: u64 },
+    /// The disk has failed.
+    Failed(WalError),
+}
+
+impl From<WalError> for NoRoom {
+    fn from(error: WalError) -> Self {
+        Self::Failed(error)
+    }
 }
 
 impl Wal {
@@ -47,7 +58,7 @@ impl Wal {
         self.plan_segment(head_bytes(Some(configuration)), 0)
     }
 
-    /// Sets the size of the next segment, which must hold `used_bytes`.
+    /// Sets the size of the next segment, which must hold `used_bytes`, and allocates its file.
     fn plan_segment(&mut self, used_bytes: u64, kept_bytes: u64) -> Result<(), NoRoom> {
         let full_bytes = self.folder.full_segment_bytes();
         let usual_bytes_min = full_bytes.min(crate::drawn!(SEGMENT_BYTES_MIN, 8_192));
@@ -56,7 +67,7 @@ impl Wal {
         let free_bytes = self.folder.free_bytes();
         let missing_bytes = (growth_bytes + kept_bytes).saturating_sub(free_bytes);
         if growth_bytes > 0 && missing_bytes > 0 && !crate::mutant!("log-overflows") {
-            return Err(NoRoom { missing_bytes });
+            return Err(NoRoom::Missing { bytes: missing_bytes });
         }
         let room_bytes = self.folder.prepared_bytes().saturating_add(free_bytes.saturating_sub(kept_bytes));
         self.folder.next_segment_bytes = if room_bytes >= full_bytes {
@@ -64,7 +75,28 @@ impl Wal {
         } else {
             (room_bytes - room_bytes % PAGE_BYTES).max(usual_bytes_min)
         };
-        Ok(())
+        if crate::mutant!("log-overflows") {
+            return Ok(());
+        }
+        match self.allocate(used_bytes) {
+            Err(NoRoom::Missing { .. }) if self.folder.next_segment_bytes > usual_bytes_min => {
+                self.folder.next_segment_bytes = usual_bytes_min;
+                self.allocate(used_bytes)
+            }
+            allocated => allocated,
+        }
+    }
+
+    fn allocate(&mut self, used_bytes: u64) -> Result<(), NoRoom> {
+        let file_bytes = Trailer::file_bytes(used_bytes, self.folder.next_segment_bytes);
+        match self.folder.prepare(file_bytes) {
+            // Something else has taken the space since it was measured, or a quota is used up.
+            Err(WalError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
+                crate::sometimes!("wal/space-taken-after-measuring");
+                Err(NoRoom::Missing { bytes: file_bytes.saturating_sub(self.folder.prepared_bytes()) })
+            }
+            prepared => Ok(prepared?),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Deletes on full disks. Freeing space first takes space: for tombstones, and for a copy of the rows and values that stay.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::DeleteRangeRequest;
@@ -192,19 +192,21 @@ impl Filling<'_> {
             self.rewrite_values(3 * low_bytes).await?;
         }
         self.fill().await?;
+        let capacity = |node: &u8| (*node, self.steps.cluster.machine(*node).disk().capacity_bytes());
+        let capacities: BTreeMap<u8, Option<u64>> = self.members.iter().map(capacity).collect();
         match neighbour {
             Neighbour::Nothing => {}
             Neighbour::FillsAll => {
                 self.delete_beside_neighbour(self.members).await?;
                 self.insist("a small delete works after a large one", delete(KeyRange::Key("none".into())))
                     .await?;
-                self.set_free(self.members, None);
+                self.neighbour_leaves(&capacities);
             }
             Neighbour::FillsFollowers => {
                 let leader = self.steps.cluster.leader();
                 let followers = self.members.iter().copied().filter(|node| Some(*node) != leader).collect();
                 self.delete_beside_neighbour(&followers).await?;
-                self.set_free(&followers, None);
+                self.neighbour_leaves(&capacities);
             }
         }
         if self.variant == Some(Variant::OldValues) {
@@ -241,6 +243,14 @@ impl Filling<'_> {
 
     fn set_free(&self, nodes: &BTreeSet<u8>, bytes: Option<u64>) {
         nodes.iter().for_each(|node| self.steps.cluster.machine(*node).fill_disk(bytes));
+    }
+
+    /// The other program gives back what it has taken, and no more.
+    fn neighbour_leaves(&self, capacities: &BTreeMap<u8, Option<u64>>) {
+        for (node, capacity) in capacities {
+            let machine = self.steps.cluster.machine(*node);
+            machine.fill_disk(capacity.map(|bytes| bytes.saturating_sub(machine.disk().used_bytes())));
+        }
     }
 
     fn key(&self, number: usize) -> String {

@@ -8,12 +8,14 @@
 //! | `recovery` | `raftkv recover` loses no key of which a copy is left. |
 //! | `served` | *Recovery*: every key of which a copy is left is served. *Honesty*: the others are named, and only they. |
 //! | `space` | *Space* comes back after deletes, also on a full disk, and a store is rebuilt on a disk that is 60 % full. |
+//! | `vanishing_space` | *No node stops for lack of space*, even if the space goes in the middle of a job. |
 
 mod client;
 pub(crate) mod deletes;
 mod recovery;
 mod served;
 mod space;
+mod vanishing_space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -165,7 +167,8 @@ impl HarshSteps<'_> {
             // The others keep their log for a member that is down, and ask it for their values.
             Stage::Checked if members.len() == self.cluster.machines().len() => {
                 Box::pin(self.space(members)).await?;
-                Box::pin(self.deletes_on_full_disks(members)).await
+                Box::pin(self.deletes_on_full_disks(members)).await?;
+                Box::pin(self.space_vanishes(members)).await
             }
             _ => Ok(()),
         }

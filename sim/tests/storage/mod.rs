@@ -5,6 +5,7 @@
 
 mod conformance;
 mod disk;
+mod full_checkpoint;
 mod migration;
 mod model;
 mod snapshot;

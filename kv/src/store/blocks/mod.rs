@@ -233,6 +233,11 @@ impl Blocks {
         &self.engine
     }
 
+    /// Whether the store can go on after an error: no write has been left with an unknown outcome.
+    pub(crate) fn is_unharmed(&self) -> bool {
+        !self.engine.has_failed() && !self.value_dir.is_frozen()
+    }
+
     pub(crate) const fn value_dir(&self) -> &Arc<ValueDir> {
         &self.value_dir
     }

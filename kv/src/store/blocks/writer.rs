@@ -87,15 +87,13 @@ impl BlockWriter {
             Some(path) => self.blocks.value_dir.link(path, content)?,
             None => self.blocks.value_dir.write(content)?,
         };
-        self.add_files(vec![file]);
+        self.add_file_to_list(file);
         Ok(())
     }
 
-    fn add_files(&mut self, mut files: Vec<Arc<ValueFile>>) {
-        if !files.is_empty() {
-            self.blocks.set_files(self.blocks.files().changed(&[], &files));
-            self.files.append(&mut files);
-        }
+    fn add_file_to_list(&mut self, file: Arc<ValueFile>) {
+        self.blocks.set_files(self.blocks.files().changed(&[], std::slice::from_ref(&file)));
+        self.files.push(file);
     }
 
     fn add(&mut self, block: Block) {
@@ -132,11 +130,20 @@ impl BlockWriter {
         last.map(|last| self.add(last)).is_some()
     }
 
-    /// Writes the complete blocks and files. Returns the size of the blocks, and of the values that were separated.
+    /// The rows that the next run writes to the engine.
+    pub(crate) fn run_rows(&self) -> &[RowChange] {
+        &self.run_rows
+    }
+
+    /// Writes the complete blocks and files. Returns the size of the blocks, and of the values that were separated. Unless the
+    /// engine has failed, the call can be repeated after an error.
     pub(crate) fn write_run(&mut self) -> Result<u64, StoreError> {
         self.run_bytes = 0;
-        let files = self.values.as_mut().map(ValueWriter::write).transpose()?;
-        self.add_files(files.unwrap_or_default());
+        while let Some(values) = &mut self.values
+            && let Some(file) = values.write_next()?
+        {
+            self.add_file_to_list(file);
+        }
         self.blocks.engine.load(std::mem::take(&mut self.run_rows))?;
         let mut directory = self.blocks.write();
         let before = directory.bytes;

@@ -332,6 +332,11 @@ impl ValueDir {
         self.lock().is_frozen = true;
     }
 
+    /// Whether a failed write has [frozen](Self::freeze) the files. Only a new start ends that.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.lock().is_frozen
+    }
+
     /// Has all files verified soon.
     pub(crate) fn suspect_all(&self) {
         self.is_suspected.store(true, Ordering::Relaxed);

@@ -59,9 +59,11 @@ impl ValueWriter {
         }
     }
 
-    /// Writes the files that have ended, durably.
-    pub(crate) fn write(&mut self) -> Result<Vec<Arc<ValueFile>>, StoreError> {
-        let ended = self.unwritten.len() - 1;
-        self.unwritten.drain(..ended).map(|content| self.dir.write(&content)).collect()
+    /// Writes the oldest file that has ended, durably. After an error, it is still the oldest one.
+    pub(crate) fn write_next(&mut self) -> Result<Option<Arc<ValueFile>>, StoreError> {
+        let [oldest, _, ..] = &self.unwritten[..] else { return Ok(None) };
+        let file = self.dir.write(oldest)?;
+        self.unwritten.remove(0);
+        Ok(Some(file))
     }
 }

@@ -18,7 +18,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::{Configuration, Index, NodeId};
+use crate::core::{Configuration, Index, NodeId, Space};
+
+use super::space::SpaceWatch;
 
 /// How long a member lacks space before it asks the voters, and again between two questions.
 const PATIENCE_TICKS: u32 = 500;
@@ -130,6 +132,34 @@ impl DiscardTimer {
     }
 }
 
+/// The state that replaces a discarded one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NextState {
+    /// Its snapshot and its store will take this much space.
+    Awaited { copy_bytes: u64 },
+    /// Its snapshot is on the disk, and loading that takes this much space.
+    Arrived { load_bytes: u64 },
+}
+
+impl NextState {
+    /// What a measurement counts as used. A load asks for its space by itself.
+    pub(super) const fn awaited_bytes(self) -> u64 {
+        match self {
+            Self::Awaited { copy_bytes } => copy_bytes,
+            Self::Arrived { .. } => 0,
+        }
+    }
+
+    /// Whether new entries could take the space of this state. Otherwise the member takes them, because a majority may need it.
+    pub(super) fn needs_the_free_space(self, space: Space, watch: &SpaceWatch) -> bool {
+        match self {
+            _ if space != Space::Ample => true,
+            Self::Awaited { .. } => false,
+            Self::Arrived { load_bytes } => !watch.fits(load_bytes.saturating_add(watch.low_bytes())),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -180,6 +210,13 @@ mod tests {
         assert_eq!(timer.tick(false), Due::Discard(confirmation));
         assert!((0..CONFIRMED_TICKS).all(|_| timer.tick(true) == Due::Nothing));
         assert_eq!(timer.tick(false), Due::Nothing);
+    }
+
+    #[test]
+    fn a_member_takes_entries_during_a_load_if_both_fit() {
+        let watch = SpaceWatch::having(Some(1 << 30), 0);
+        let waits = |load_bytes| NextState::Arrived { load_bytes }.needs_the_free_space(Space::Ample, &watch);
+        assert_eq!([700 << 20, 800 << 20].map(waits), [false, true]);
     }
 
     #[test]

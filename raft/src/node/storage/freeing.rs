@@ -7,7 +7,7 @@ use crate::snapshot::store_bytes;
 use crate::state_machine::StateMachine;
 
 use super::Storage;
-use super::discard::{Confirmation, Due, FullMember, IntactState};
+use super::discard::{Confirmation, Due, FullMember, IntactState, NextState};
 use super::garbage::Survey;
 use super::log::LogWork;
 use super::space::Window;
@@ -61,7 +61,10 @@ impl<S: StateMachine> Storage<S> {
         // A load replaces what no checkpoint has begun to write, and must not wait for its space.
         let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
         let checkpoint_bytes = if is_replaced { 0 } else { needs.checkpoint_bytes };
-        let promised_bytes = self.unwritten_snapshot_bytes() + checkpoint_bytes + self.awaited_state_bytes;
+        let promised_bytes = self.unwritten_snapshot_bytes() + checkpoint_bytes;
+        let free_bytes = free_bytes.map(|free| free.saturating_sub(promised_bytes));
+        self.unpromised_bytes = free_bytes.or(self.unpromised_bytes);
+        let awaited_bytes = self.next_state.map_or(0, NextState::awaited_bytes);
         let mut cleanup_bytes = needs.cleanup_bytes;
         let keeps_reserve = cleanup_bytes > 0;
         if keeps_reserve && !crate::mutant!("snapshot-growth-unreserved") {
@@ -71,7 +74,7 @@ impl<S: StateMachine> Storage<S> {
         }
         // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
         let cleanup_bytes = cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
-        self.space.measured(free_bytes.map(|free| free.saturating_sub(promised_bytes)), cleanup_bytes)
+        self.space.measured(free_bytes.map(|free| free.saturating_sub(awaited_bytes)), cleanup_bytes)
     }
 
     /// Whether a follower takes no entries now. There are three reasons:
@@ -84,8 +87,8 @@ impl<S: StateMachine> Storage<S> {
         let yields_to_snapshot = space == Space::Critical
             && self.snapshots.taking_bytes() > 0
             && !crate::mutant!("log-outruns-snapshot");
-        let has_arrived = self.awaited_state_bytes == 0;
-        let yields_to_state = self.checkpoints.is_discarded() && (has_arrived || space != Space::Ample);
+        let yields_to_state =
+            self.next_state.is_some_and(|next| next.needs_the_free_space(space, &self.space));
         self.is_log_postponed || yields_to_state || yields_to_snapshot
     }
 
@@ -167,17 +170,16 @@ impl<S: StateMachine> Storage<S> {
         voters: &Configuration,
         states: &BTreeMap<NodeId, IntactState>,
     ) {
-        let Some(store_bytes) = self.machine.discardable_bytes() else { return };
-        let Some(free_bytes) = self.space.free_bytes() else { return };
-        // The measurement has counted an awaited state as used, and the decision counts it again.
-        let free_bytes = if free_bytes > 0 { free_bytes + self.awaited_state_bytes } else { 0 };
+        let Some(discardable_bytes) = self.machine.discardable_bytes() else { return };
+        let Some(free_bytes) = self.unpromised_bytes else { return };
         // The snapshot's links are mostly the store's own files.
         let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
         let log_bytes = self.wal.bytes.saturating_sub(self.limits.kept_log_bytes);
-        let own_bytes = store_bytes.max(linked_bytes) + snapshot_bytes + log_bytes;
+        let own_bytes = discardable_bytes.max(linked_bytes) + snapshot_bytes + log_bytes;
         let low_bytes = self.space.low_bytes();
-        // Once the store is gone, another discard does not make room for a snapshot.
-        let needs_snapshot = self.is_snapshot_refused() && store_bytes > 0;
+        // A discard is repeated only if the store has stayed, for lack of space. Otherwise it would free nothing more.
+        let is_store_gone = self.next_state.is_some() && discardable_bytes == 0;
+        let needs_snapshot = self.is_snapshot_refused() && !is_store_gone;
         let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
         match member.confirmation(voters, states) {
             Some(confirmation) => self.discard_timer.confirm(confirmation),
@@ -185,7 +187,7 @@ impl<S: StateMachine> Storage<S> {
                 own_bytes,
                 free_bytes,
                 "this member lacks disk space, and no majority of the voters holds an intact state that would fit in place of its \
-                 own; delete keys and compact, enlarge its disk, or replace it"
+                 own; remove the files of other programs, delete keys and compact, enlarge its disk, or replace it"
             ),
             None => {}
         }
@@ -198,7 +200,7 @@ impl<S: StateMachine> Storage<S> {
             "this member's old data fills its disk, and a majority of the voters holds an intact state that fits: removing the old \
              data, and fetching that state"
         );
-        self.awaited_state_bytes = confirmation.copy_bytes;
+        self.next_state = Some(NextState::Awaited { copy_bytes: confirmation.copy_bytes });
         self.discard_timer.restart();
         self.give_up_waiting();
         self.held_back.clear();

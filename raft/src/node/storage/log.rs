@@ -222,24 +222,6 @@ struct Done {
     shortage: Option<Shortage>,
 }
 
-/// Why a write is not complete.
-enum Incomplete {
-    Postponed(NoRoom),
-    Failed(WalError),
-}
-
-impl From<NoRoom> for Incomplete {
-    fn from(no_room: NoRoom) -> Self {
-        Self::Postponed(no_room)
-    }
-}
-
-impl From<WalError> for Incomplete {
-    fn from(error: WalError) -> Self {
-        Self::Failed(error)
-    }
-}
-
 impl Shared {
     /// Does the postponed writes, and then `work` in order.
     fn carry_out(&mut self, work: Vec<LogWork>) -> Result<Done, WalError> {
@@ -254,11 +236,11 @@ impl Shared {
                 LogWork::Write(write) if shortage.is_some() => self.postponed.push_back(write),
                 LogWork::Write(mut write) => match self.write(&mut write) {
                     Ok(()) => durable = Some(write.number),
-                    Err(Incomplete::Postponed(NoRoom { missing_bytes })) => {
-                        shortage = Some(Shortage { missing_bytes });
+                    Err(NoRoom::Missing { bytes }) => {
+                        shortage = Some(Shortage { missing_bytes: bytes });
                         self.postponed.push_back(write);
                     }
-                    Err(Incomplete::Failed(error)) => return Err(error),
+                    Err(NoRoom::Failed(error)) => return Err(error),
                 },
                 LogWork::Retry => {}
                 LogWork::Compact { through } => compact = Some(through),
@@ -290,7 +272,7 @@ impl Shared {
     }
 
     /// Appends as much as fits. If the write is postponed, it keeps only what is left to do.
-    fn write(&mut self, write: &mut Write) -> Result<(), Incomplete> {
+    fn write(&mut self, write: &mut Write) -> Result<(), NoRoom> {
         if let Some(SnapshotMeta { last, configuration }) = &write.restart {
             let configuration = (last.index, configuration.clone());
             self.make_room(|wal| wal.make_room_for_reset(&configuration))?;
@@ -300,7 +282,7 @@ impl Shared {
         for at in 0..write.entries.len() {
             if let Err(no_room) = self.make_room(|wal| wal.make_room(write.entries.get(at))) {
                 write.entries.drain(..at);
-                return Err(no_room.into());
+                return Err(no_room);
             }
             self.wal.append(write.hard_state.take(), &write.entries[at..=at])?;
         }

@@ -22,11 +22,11 @@ use crate::state_machine::{
     Applied, CheckpointJob, Cleanup, InstallJob, SnapshotJob, StateMachine, StateMachineError,
 };
 
+use super::checkpoint_writing::{CheckpointWriting, checkpoint_shortage, save_all};
 use super::completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
 use super::garbage::{StateSize, Survey};
 use super::loading::AbortFlag;
 use super::space::SpaceCheck;
-use super::spare_space::Shortage;
 use crate::internal::SpaceNeeds;
 use crate::node::handle::ProposalWaiter;
 
@@ -374,46 +374,6 @@ pub(super) fn divide<R>(
     std::iter::once((entries, waiters)).chain(later.into_iter().rev())
 }
 
-/// Writes the steps of a checkpoint that has begun.
-struct CheckpointWriting {
-    worker: Arc<dyn Worker>,
-    job: Arc<Mutex<Option<Box<dyn CheckpointJob>>>>,
-    store: Option<Arc<dyn Cleanup>>,
-    space: SpaceCheck,
-    failure: Arc<OnceLock<String>>,
-    completions: mpsc::UnboundedSender<Completion>,
-}
-
-impl CheckpointWriting {
-    fn run(self) {
-        in_steps(Arc::clone(&self.worker), self.completions.clone(), move || self.step());
-    }
-
-    fn step(&self) -> Option<Completion> {
-        let needs = self.store.as_ref().and_then(|store| store.space_needs());
-        if let Some(shortage) = needs.and_then(|needs| self.space.shortage_of_rest(needs.running_bytes)) {
-            return Some(Completion::CheckpointPaused { shortage });
-        }
-        let mut unfinished = self.job.lock().unwrap_or_else(PoisonError::into_inner);
-        // It is gone if `close` has finished it.
-        let mut job = unfinished.take()?;
-        match job.step() {
-            Ok(ControlFlow::Continue(bytes)) => {
-                if bytes > 0 {
-                    let _ = self.completions.send(Completion::CheckpointWritten { bytes });
-                }
-                *unfinished = Some(job);
-                None
-            }
-            Ok(ControlFlow::Break(last)) => Some(Completion::Checkpointed { last }),
-            Err(error) => {
-                self.failure.get_or_init(|| machine_failed(&error));
-                Some(failed(&error))
-            }
-        }
-    }
-}
-
 /// The entries of a group that wait, if the state machine is blocked.
 type Rest<R> = Option<Group<R>>;
 
@@ -441,27 +401,8 @@ fn apply_group<S: StateMachine>(
     Ok((Completion::Applied { last, is_blocked, sizes, answers }, rest))
 }
 
-/// What the disk lacks for all that is not in the store yet. `None` also if the store does not know its needs.
-fn checkpoint_shortage(store: Option<&dyn Cleanup>, space: &SpaceCheck) -> Option<Shortage> {
-    space.shortage(store?.space_needs()?.checkpoint_bytes)
-}
-
-/// Finishes the checkpoint that has begun, and writes another one for the entries after it.
-fn save_all<S: StateMachine>(
-    machine: &mut S,
-    unfinished: Option<Box<dyn CheckpointJob>>,
-) -> Result<(), StateMachineError> {
-    if let Some(mut job) = unfinished {
-        job.run()?;
-    }
-    if machine.unsaved_bytes() > 0 {
-        machine.begin_checkpoint().run()?;
-    }
-    Ok(())
-}
-
 /// Runs `step` as one job after another, until it returns a result or the node has stopped.
-fn in_steps(
+pub(super) fn in_steps(
     worker: Arc<dyn Worker>,
     completions: mpsc::UnboundedSender<Completion>,
     mut step: impl FnMut() -> Option<Completion> + Send + 'static,
@@ -614,7 +555,7 @@ fn snapshot_failed(error: &SnapshotError) -> String {
     format!("the snapshot: {error}")
 }
 
-fn machine_failed(error: &StateMachineError) -> String {
+pub(super) fn machine_failed(error: &StateMachineError) -> String {
     let advice = match error.source.kind() {
         // The error says which program to use.
         ErrorKind::Unsupported => "",
@@ -623,7 +564,7 @@ fn machine_failed(error: &StateMachineError) -> String {
     format!("the state machine: {error}; the node stops{advice}")
 }
 
-fn failed(error: &StateMachineError) -> Completion {
+pub(super) fn failed(error: &StateMachineError) -> Completion {
     Completion::Failed(machine_failed(error))
 }
 

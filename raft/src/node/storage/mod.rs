@@ -9,6 +9,7 @@
 //! | `marks.rs` | decides when an idle log records how far it is durable |
 //! | `spares.rs` | decides when the log gives up the files that it keeps for reuse |
 //! | `machine.rs` | runs the state machine: apply, checkpoints, cleanup, snapshots, loading |
+//! | `checkpoint_writing.rs` | writes the steps of a checkpoint, and pauses it while the disk has no space |
 //! | `blocked.rs` | decides what to do while an entry waits for a repair of the store |
 //! | `checkpoints.rs` | decides when a checkpoint or a cleanup is due, and when applying must wait |
 //! | `garbage.rs` | decides when a snapshot frees enough space |
@@ -20,6 +21,7 @@
 //! | `spare_space.rs` | lets commands reserve disk space before they are proposed |
 
 mod blocked;
+mod checkpoint_writing;
 mod checkpoints;
 mod completion;
 pub(crate) mod discard;
@@ -55,7 +57,7 @@ pub(crate) use space::SpaceWatch;
 use super::options::NodeOptions;
 use blocked::{Blocked, Unblocking};
 use checkpoints::{Checkpoints, StoreJob};
-use discard::DiscardTimer;
+use discard::{DiscardTimer, NextState};
 use garbage::{StateSize, SurveyTimer};
 use loading::Loading;
 use log::LogWork;
@@ -96,8 +98,10 @@ pub(crate) struct Storage<S: StateMachine> {
     /// The last applied entry when a snapshot last did not fit on the disk.
     refused_snapshot_at: Option<Index>,
     discard_timer: DiscardTimer,
-    /// The disk space for the state that replaces a discarded one, until its snapshot has arrived.
-    awaited_state_bytes: u64,
+    /// From a discard until the next load has ended.
+    next_state: Option<NextState>,
+    /// The free space at the last measurement, less what running jobs have yet to write.
+    unpromised_bytes: Option<u64>,
     wal: WalStats,
     /// Whether writes to the log wait for disk space.
     is_log_postponed: bool,
@@ -173,7 +177,8 @@ impl<S: StateMachine> Storage<S> {
             state_size: None,
             refused_snapshot_at: None,
             discard_timer: DiscardTimer::default(),
-            awaited_state_bytes: 0,
+            next_state: None,
+            unpromised_bytes: None,
             wal,
             is_log_postponed: false,
             marks: Marks::default(),
@@ -566,7 +571,9 @@ impl<S: StateMachine> Storage<S> {
         self.give_up_waiting();
         self.held_back.clear();
         self.machine.drop_backlog();
-        self.awaited_state_bytes = 0;
+        if let Some(next) = &mut self.next_state {
+            *next = NextState::Arrived { load_bytes: file.load_bytes() };
+        }
         self.snapshots.set_loading(true);
         self.loading.accept(file, Some(after));
         self.continue_loading();
@@ -587,7 +594,7 @@ impl<S: StateMachine> Storage<S> {
             tracing::error!(
                 needed_bytes = bytes,
                 spare_bytes = self.space.spare_bytes(),
-                "a snapshot waits for disk space, and the old store stays until it is loaded; enlarge the disk"
+                "a snapshot waits for disk space, and the old store stays until it is loaded; free some space or enlarge the disk"
             );
         }
     }
@@ -618,6 +625,7 @@ impl<S: StateMachine> Storage<S> {
                 self.snapshots.loaded(last.index, LogExtent { prev: prev.index, last: end.index, bytes });
                 self.blocked = None;
                 self.refused_snapshot_at = None;
+                self.next_state = None;
                 self.checkpoints.loaded(last);
                 self.holds(last);
                 Ok(LoadEnd::Done)

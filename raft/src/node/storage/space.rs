@@ -161,7 +161,7 @@ fn put_back(disk: &dyn Disk, dir: &Path, bytes: u64) {
 /// A store's files can grow by this much, however little is written to them.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// Measures the disk for a worker, right before each step of a checkpoint. A store cannot go on after a write that has failed.
+/// Measures the disk for a worker, right before each step of a checkpoint.
 #[derive(Clone)]
 pub(crate) struct SpaceCheck {
     disk: SharedDisk,
@@ -292,11 +292,6 @@ impl SpaceWatch {
     /// Free bytes without the ballast and the cleanup reserve, as last measured.
     pub(crate) fn unreserved_bytes(&self) -> Option<u64> {
         self.free_bytes.map(|free| free.saturating_sub(self.cleanup_bytes))
-    }
-
-    /// Free bytes without the ballast, as last measured.
-    pub(super) fn free_bytes(&self) -> Option<u64> {
-        self.free_bytes
     }
 
     pub(super) const fn cleanup_bytes(&self) -> u64 {

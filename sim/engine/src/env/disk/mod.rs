@@ -90,6 +90,8 @@ struct DiskState {
     capacity: u64,
     /// The space of a store that keeps its rows elsewhere.
     store_bytes: u64,
+    /// How many more writes below a folder of this name get their space before another program takes the rest.
+    fills_after: Option<(&'static str, u64)>,
 }
 
 impl SimDisk {
@@ -112,6 +114,7 @@ impl SimDisk {
             failed: Vec::new(),
             capacity: CAPACITY_BYTES,
             store_bytes: 0,
+            fills_after: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -181,6 +184,18 @@ impl SimDisk {
     pub fn set_free(&self, bytes: Option<u64>) {
         let mut state = self.state.lock();
         state.capacity = bytes.map_or(CAPACITY_BYTES, |bytes| state.used_bytes() + bytes);
+        state.fills_after = None;
+    }
+
+    /// Another program takes all free space in the middle of a job: when the files below `folder` have grown `writes` more times, and
+    /// are about to grow again.
+    pub fn fill_after_writes(&self, folder: &'static str, writes: u64) {
+        self.state.lock().fills_after = Some((folder, writes));
+    }
+
+    /// The size of the disk, if it has a limit.
+    pub fn capacity_bytes(&self) -> Option<u64> {
+        Some(self.state.lock().capacity).filter(|bytes| *bytes < CAPACITY_BYTES)
     }
 
     /// Sets the space of a store that keeps its rows elsewhere. Fails and changes nothing if the disk is too full.
@@ -323,6 +338,15 @@ impl DiskState {
 
     /// Checks that the disk has space for `bytes` more.
     fn take(&mut self, kind: Call, path: &Path, bytes: u64) -> io::Result<()> {
+        if let Some((folder, left)) = self.fills_after
+            && bytes > 0
+            && path.iter().any(|part| part == folder)
+        {
+            self.fills_after = left.checked_sub(1).map(|left| (folder, left));
+            if left == 0 {
+                self.capacity = self.used_bytes();
+            }
+        }
         // Counting is slow, and most disks have no limit.
         if bytes > 0 && self.capacity < CAPACITY_BYTES && self.used_bytes() + bytes > self.capacity {
             self.failed.push((kind, path.to_owned()));

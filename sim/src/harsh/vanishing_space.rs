@@ -1,0 +1,41 @@
+//! Another program takes all free space after a job has measured it, and before the job has written its files.
+
+use std::collections::BTreeSet;
+
+use super::HarshSteps;
+use super::client::key_name;
+use crate::random::Random;
+use crate::report::Failure;
+use crate::simulation::SECOND;
+
+/// How many of 1,000 runs check this.
+const CHECKED_PER_MILLE: u32 = 150;
+/// The disk fills up at one of the next so many writes to a folder. Those to the store reach into the cleanup after a checkpoint.
+const WRITES_MAX: [(&str, u64); 4] = [("store", 8), ("store", 24), ("logs", 4), ("snapshots", 4)];
+/// An idle member begins a checkpoint within this time.
+const CHECKPOINT_NS: u64 = 6 * SECOND;
+
+impl HarshSteps<'_> {
+    /// The engine fails the run if the member stops. Afterwards, it must serve every key.
+    pub(super) async fn space_vanishes(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
+        let mut random = Random::stream(self.context.seed, "space vanishes");
+        // The others must be a majority.
+        if !random.chance(CHECKED_PER_MILLE) || members.len() < 3 || !self.context.scenario.leaders_can_last()
+        {
+            return Ok(());
+        }
+        let node = *random.pick(&Vec::from_iter(members.iter().copied()));
+        let (folder, writes_max) = *random.pick(&WRITES_MAX);
+        let writes = random.below(writes_max);
+        self.note(&format!("another program fills the disk of n{node} after {writes} writes to {folder}/"));
+        // Earlier steps may have left the disks small.
+        members.iter().for_each(|member| self.cluster.machine(*member).fill_disk(None));
+        self.cluster.machine(node).disk().fill_after_writes(folder, writes);
+        self.put_all((0..self.context.scenario.workload.keys).map(key_name)).await?;
+        self.watch_until(self.context.time.now_ns() + CHECKPOINT_NS).await?;
+
+        self.note(&format!("n{node} has space again"));
+        self.cluster.machine(node).fill_disk(None);
+        self.all_is_served(members).await
+    }
+}
