@@ -1,12 +1,12 @@
 //! A whole node: starts and stops storage, consensus, state machine and server in order.
 
 use std::io;
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft::disk::SharedDisk;
+use raft::identity::Identity;
 use raft::internal::VoterTarget;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::snapshot::{self, restore_dir};
@@ -127,7 +127,11 @@ impl Node {
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
             let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
-            let had_joined = had_joined(&machine, &disk, &data_dir);
+            let identity = raft::identity::load(&*disk, &data_dir).ok().flatten();
+            let had_joined = identity.as_ref().is_some_and(|identity| had_joined(&machine, identity));
+            if let Some(record) = identity.and_then(|identity| identity.cluster) {
+                machine.default_to_configuration(record.configuration());
+            }
             machine.expect_repairs();
             // The store is opened only once, so the slot is empty.
             let _ = slot.set((reader, machine.lost().map(str::to_owned), had_joined));
@@ -280,10 +284,9 @@ impl Node {
 }
 
 /// Whether the member has formed its cluster, or its state is from after it joined.
-fn had_joined(machine: &KvStateMachine, disk: &SharedDisk, data_dir: &Path) -> bool {
-    let Ok(Some(identity)) = raft::identity::load(&**disk, data_dir) else { return false };
+fn had_joined(machine: &KvStateMachine, identity: &Identity) -> bool {
     let id = identity.member;
-    identity.cluster.is_some_and(|record| record.members.contains_key(&id))
+    identity.cluster.as_ref().is_some_and(|record| record.members.contains_key(&id))
         || machine.applied().configuration.is_some_and(|applied| rights_gate::has_joined(&applied, id))
 }
 

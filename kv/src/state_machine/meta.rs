@@ -27,7 +27,7 @@ const FORMAT_WITH_SOURCE: u8 = 6;
 pub(crate) struct Meta {
     /// The last entry applied.
     pub(crate) applied: LogId,
-    /// The configuration at that entry, if an entry or a snapshot has set one.
+    /// The configuration at that entry. `None` stands for the one that the cluster was formed with.
     pub(crate) configuration: Option<Configuration>,
     /// Cluster time in milliseconds: the highest timestamp of any applied command.
     pub(crate) cluster_time_ms: u64,

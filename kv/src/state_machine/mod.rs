@@ -69,7 +69,7 @@ pub(crate) mod salvage;
 mod sequel;
 mod sessions;
 pub(crate) mod snapshot;
-pub(crate) mod space;
+mod space;
 mod statistics;
 mod value_cleanup;
 mod view;
@@ -78,7 +78,7 @@ use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft::core::{Entry, Payload, SnapshotMeta};
+use raft::core::{Configuration, Entry, Payload, SnapshotMeta};
 use raft::disk::SharedDisk;
 use raft::snapshot::Importer;
 use raft::state_machine::{
@@ -207,6 +207,14 @@ impl KvStateMachine {
         };
         machine.count_responses();
         Ok((machine, KvReader::new(shared, mark)))
+    }
+
+    /// Records the configuration that the cluster was formed with, unless an entry or a snapshot has set one. It names the founders'
+    /// disks, so from the next checkpoint on, another cluster does not take this store for its own.
+    pub(crate) fn default_to_configuration(&mut self, formed: Configuration) {
+        if !raft::mutant!("store-without-owner") {
+            self.meta.configuration.get_or_insert(formed);
+        }
     }
 
     /// Why the store that was here before could not be used, if it was lost.

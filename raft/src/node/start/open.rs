@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::error::StartError;
 use super::lock::DataLock;
-use super::owner::is_of_another_cluster;
+use super::owner::{is_of_another_cluster, is_unrelated};
 use super::regain::Remains;
 use super::{formats, origin, outdated, replay};
 use crate::clock::Monotonic;
@@ -161,6 +161,7 @@ pub(super) fn open_storage<S: StateMachine>(
     let stored = applied.last.index;
     let (wal, mut recovered) = open_any_log(disk, options, wal_identity, stored, &dir, &open_log)?;
     formats::recover_configuration(&mut recovered, &dir, &formed);
+    refuse_unrelated_store(&applied, &identity, &recovered, &options.data_dir)?;
     log_faults(&recovered);
     let configuration = newest(recovered.newest_configuration());
     let end = outdated::end_of(&recovered, is_only_voter(&configuration, identity.member));
@@ -237,10 +238,31 @@ fn refuse_foreign_store<S: StateMachine>(
     dir: &Path,
 ) -> Result<S, StartError> {
     if machine.applied().configuration.as_ref().is_some_and(|its| is_of_another_cluster(its, identity)) {
-        let why = "its store belongs to another cluster; put its own store back, or move this one away to have it rebuilt";
-        return Err(StartError::DataDir { path: dir.to_owned(), source: std::io::Error::other(why) });
+        return Err(foreign_store(dir));
     }
     Ok(machine)
+}
+
+/// The same for a cluster with other ids. Only an undamaged log that reaches back to the store shows that: it has
+/// every entry that its own store has applied.
+fn refuse_unrelated_store(
+    store: &Applied,
+    identity: &Identity,
+    log: &Recovered,
+    dir: &Path,
+) -> Result<(), StartError> {
+    let can_tell = log.start.index <= store.last.index && log.damage.is_none() && log.fault.is_none();
+    if can_tell
+        && store.configuration.as_ref().is_some_and(|its| is_unrelated(its, identity, &log.configurations))
+    {
+        return Err(foreign_store(dir));
+    }
+    Ok(())
+}
+
+fn foreign_store(dir: &Path) -> StartError {
+    let why = "its store belongs to another cluster; put its own store back, or move this one away to have it rebuilt";
+    StartError::DataDir { path: dir.to_owned(), source: std::io::Error::other(why) }
 }
 
 fn open_history(disk: &SharedDisk, dir: &Path, identity: &Identity) -> Result<History, StartError> {

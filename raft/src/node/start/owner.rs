@@ -3,7 +3,7 @@
 //! A state has no cluster id. But its configuration names each member's disk by a random incarnation. Within one cluster, an id is never
 //! used for a second disk, while different clusters usually have the same ids.
 
-use crate::core::{Configuration, NodeId};
+use crate::core::{Configuration, Index, NodeId};
 use crate::identity::Identity;
 
 /// Whether a state with this configuration knows this member or a founder by another disk than `identity` does.
@@ -16,6 +16,22 @@ pub fn is_of_another_cluster(configuration: &Configuration, identity: &Identity)
     let mut founders = identity.cluster.iter().flat_map(|record| &record.members);
     differs(identity.member, identity.incarnation)
         || founders.any(|(id, founder)| differs(*id, founder.incarnation))
+}
+
+/// Whether a state with this configuration has nothing in common with this member: it knows neither the member nor a founder, and the
+/// log has no such configuration. That shows a cluster with other ids.
+///
+/// A state of the same cluster can lack all of these members, before this one was added or after it was removed. But then the log
+/// has its configuration, provided that it reaches back to the state.
+pub(super) fn is_unrelated(
+    configuration: &Configuration,
+    identity: &Identity,
+    logged: &[(Index, Configuration)],
+) -> bool {
+    let mut founders = identity.cluster.iter().flat_map(|record| record.members.keys());
+    !configuration.contains(identity.member)
+        && !founders.any(|id| configuration.contains(*id))
+        && !logged.iter().any(|(_, logged)| logged == configuration)
 }
 
 #[cfg(test)]
@@ -42,5 +58,10 @@ mod tests {
         let is_foreign = |disks| is_of_another_cluster(&record(disks).configuration(), &identity);
         assert!(is_foreign(&[(1, 11)]) && is_foreign(&[(4, 41)]));
         assert!(!is_foreign(&[(1, 10), (2, 20), (3, 30), (4, 0)]));
+
+        let strangers = record(&[(7, 70), (8, 80)]).configuration();
+        assert!(is_unrelated(&strangers, &identity, &[]));
+        assert!(!is_unrelated(&strangers, &identity, &[(Index(5), strangers.clone())]));
+        assert!(!is_unrelated(&record(&[(2, 20), (7, 70)]).configuration(), &identity, &[]));
     }
 }
