@@ -10,7 +10,7 @@ use raft::core::{NodeId, RoleName};
 
 use super::StoreSteps;
 use super::forwarding::SLOWNESS;
-use crate::cluster::low_space_bytes;
+use crate::cluster::{host, low_space_bytes};
 use crate::explain::Site;
 use crate::random::Random;
 use crate::report::Failure;
@@ -23,6 +23,10 @@ const RULE: &str = "a member that may fail can be stopped";
 
 /// How long the cluster gets to notice a handicap, in election timeouts.
 const NOTICE_TIMEOUTS: u64 = 4;
+/// A link that has fallen silent counts as broken after this time, at most.
+const SILENT_LINK_NS: u64 = 12 * SECOND;
+/// How many of 1,000 runs without another handicap cut a link.
+const CUT_PER_MILLE: u32 = 250;
 const ASK_NS_MAX: u64 = 5 * SECOND;
 /// How long the other members may take to elect a leader, and to commit a write.
 const WRITE_NS_MAX: u64 = 30 * SECOND;
@@ -33,6 +37,8 @@ enum Handicap {
     Nothing,
     FullDisk,
     StalledDisk,
+    /// It and this other follower do not reach each other.
+    CutFrom(u8),
 }
 
 impl StoreSteps<'_> {
@@ -46,6 +52,10 @@ impl StoreSteps<'_> {
         let mut random = Random::stream(self.context.seed, "spare members");
         let handicapped = *random.pick(&members);
         let handicap = *random.pick(&[Handicap::Nothing, Handicap::FullDisk, Handicap::StalledDisk]);
+        let handicap = match handicap {
+            Handicap::Nothing => self.draw_cut(&members, handicapped),
+            drawn => drawn,
+        };
         self.inflict(handicap, handicapped).await?;
 
         let Some(tolerance) = self.tolerance(*random.pick(&members)).await? else { return Ok(()) };
@@ -59,6 +69,12 @@ impl StoreSteps<'_> {
         self.note(&format!("n{stopped} is paused"));
         self.cluster.machine(stopped).pause();
 
+        if let Handicap::CutFrom(partner) = handicap
+            && others.len() > 1
+        {
+            // The handicapped member may become the leader, and its partner could not pass a write on.
+            others.retain(|member| *member != partner);
+        }
         let written = self.workload.write_through(*random.pick(&others));
         let end_ns = self.context.time.now_ns() + WRITE_NS_MAX;
         while !written.is_finished() {
@@ -75,6 +91,16 @@ impl StoreSteps<'_> {
         Ok(())
     }
 
+    fn draw_cut(&self, members: &[u8], node: u8) -> Handicap {
+        let leader = self.cluster.leader();
+        let partner = members.iter().find(|member| **member != node && Some(**member) != leader);
+        let is_drawn = Random::stream(self.context.seed, "a cut between followers").chance(CUT_PER_MILLE);
+        match partner {
+            Some(partner) if is_drawn && leader != Some(node) => Handicap::CutFrom(*partner),
+            _ => Handicap::Nothing,
+        }
+    }
+
     /// Gives a node a handicap, and waits until the cluster can have noticed it.
     async fn inflict(&self, handicap: Handicap, node: u8) -> Result<(), Failure> {
         self.note(&format!("n{node} gets the handicap {handicap:?}"));
@@ -83,6 +109,11 @@ impl StoreSteps<'_> {
             Handicap::Nothing => return Ok(()),
             Handicap::FullDisk => {
                 self.cluster.machine(node).fill_disk(Some(low_space_bytes(scenario) * 3 / 4))
+            }
+            Handicap::CutFrom(partner) => {
+                self.context.network.cut(host(node), host(partner));
+                self.context.network.cut(host(partner), host(node));
+                self.watch_until(self.context.time.now_ns() + SILENT_LINK_NS).await?;
             }
             Handicap::StalledDisk => {
                 self.cluster.machine(node).slow_disk(SLOWNESS);

@@ -31,6 +31,7 @@ pub fn blank_reports(leader: &NodeReport) -> Reports {
 pub struct ClusterHealth {
     /// Includes the learners.
     pub members: BTreeMap<NodeId, Health>,
+    leader: Option<NodeId>,
 }
 
 impl ClusterHealth {
@@ -40,7 +41,7 @@ impl ClusterHealth {
     /// failed. The leader also knows how far each log reaches, and the disk space of members whose release sends no report.
     #[must_use]
     pub fn of(leader: Option<&NodeReport>, mut reports: Reports) -> Self {
-        let Some(leader) = leader else { return Self { members: reports } };
+        let Some(leader) = leader else { return Self { members: reports, leader: None } };
         let mut members = BTreeMap::new();
         let mut report_of = |id: u64| reports.remove(&NodeId(id)).unwrap_or(Obstacle::Unknown.into());
 
@@ -56,7 +57,7 @@ impl ClusterHealth {
             health.add_if(peer.matched < matched_min, Obstacle::Lagging);
             members.insert(NodeId(peer.id), health);
         }
-        Self { members }
+        Self { members, leader: Some(NodeId(leader.id)) }
     }
 
     /// The ids of the members that answer.
@@ -121,7 +122,11 @@ impl ClusterHealth {
         // If writes fail already, the change makes nothing worse, and members with full disks must be replaceable. A member that is
         // merely slow to confirm must not lead to this exception, so here all count that answer.
         let writes_fail = storing(&QuorumState::of(configuration, &self.answering())).may_fail().is_none();
-        let after = storing(&dry_run.after);
+        let mut after = storing(&dry_run.after);
+        // Voters that do not reach each other go on under the leader that they have, but elect no other one.
+        if self.leader.is_some_and(|leader| !after.voters.contains(&leader)) {
+            after = self.restrict(&after, |health| !health.has(Obstacle::Disconnected));
+        }
         if writes_fail || after.may_fail().is_some() || raft::mutant!("remove-beside-full") {
             return None;
         }
@@ -265,6 +270,14 @@ mod tests {
         assert_eq!(danger(&[3], 2), Some(Danger::NoQuorumAfter { silent: [NodeId(3)].into() }));
         assert_eq!(danger(&[3], 3), None);
         assert_eq!(danger(&[1, 2, 3], 3), None);
+    }
+
+    #[test]
+    fn the_leader_is_not_removed_while_the_others_do_not_reach_each_other() {
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let health = with_obstacle(Obstacle::Disconnected, &[2]);
+        let is_refused = |id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some();
+        assert_eq!([1, 2, 3].map(is_refused), [true, false, false]);
     }
 
     #[test]

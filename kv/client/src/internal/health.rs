@@ -50,6 +50,8 @@ pub enum Obstacle {
     SourceFailing,
     /// Some of its values are being repaired. It serves all others.
     ValuesDamaged,
+    /// It does not reach another voter that runs. Only the member that collects all reports can know this.
+    Disconnected,
     /// Its log is far behind the leader's. Only the leader can know this.
     Lagging,
     /// It has sent no report, or one with an obstacle of a later release. So nothing speaks against it, but it is no spare.
@@ -58,7 +60,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// All obstacles, with their names on the wire and in JSON.
-    const NAMED: [(Self, &str); 13] = [
+    const NAMED: [(Self, &str); 14] = [
         (Self::Starting, "starting"),
         (Self::NotVoter, "not_voter"),
         (Self::ShortOfSpace, "short_of_space"),
@@ -70,6 +72,7 @@ impl Obstacle {
         (Self::FrontHolds, "front_holds"),
         (Self::SourceFailing, "source_failing"),
         (Self::ValuesDamaged, "values_damaged"),
+        (Self::Disconnected, "disconnected"),
         (Self::Lagging, "lagging"),
         (Self::Unknown, "unknown"),
     ];
@@ -87,7 +90,7 @@ impl Obstacle {
             Self::DiskStalled if raft::mutant!("stalled-voter-is-spare") => &[],
             Self::Unknown => &[],
             Self::Starting => &[Vote, Store, Serve, Lead],
-            Self::NotVoter | Self::LogDamaged => &[Vote, Lead],
+            Self::NotVoter | Self::LogDamaged | Self::Disconnected => &[Vote, Lead],
             Self::ShortOfSpace => &[Store, Lead],
             Self::DiskStalled => &[Vote, Store, Lead],
             Self::Blocked | Self::StateBehind | Self::ApplyStalled | Self::Lagging => &[Serve, Lead],
@@ -112,6 +115,7 @@ impl fmt::Display for Obstacle {
             Self::FrontHolds => "has a front that holds its clients",
             Self::SourceFailing => "has a problem with its source",
             Self::ValuesDamaged => "repairs damaged values",
+            Self::Disconnected => "does not reach all other voters that run",
             Self::Lagging => "has a log that is far behind the leader's",
             Self::Unknown => "has not reported its health",
         })

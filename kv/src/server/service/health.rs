@@ -1,6 +1,8 @@
 //! Computes this member's [`Health`], and collects that of the others.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +10,8 @@ use kv_client::internal::cluster_health::Reports;
 use kv_client::internal::health::{Health, Obstacle};
 use raft::clock;
 use raft::core::{NodeId, Space};
+use raft::transport::Reach;
+use serde::{Deserialize, Serialize};
 
 use super::survey::{NoAnswer, OBSTACLES};
 use super::{Api, Service};
@@ -36,8 +40,44 @@ pub fn set_follower_health(api: &Api, add_obstacles: FollowerHealth) {
     let _ = api.service.follower_health.set(add_obstacles);
 }
 
-fn decode(answer: &[u8]) -> Health {
-    postcard::from_bytes::<Vec<&str>>(answer).map_or(Obstacle::Unknown.into(), Health::from_names)
+/// A member's answer to [`OBSTACLES`].
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    /// Their names.
+    obstacles: Vec<String>,
+    /// The other voters that it has no connection to. Empty if it is no voter.
+    unreached: Vec<NodeId>,
+}
+
+impl Answer {
+    fn decode(bytes: &[u8]) -> Self {
+        let unknown = || Self { obstacles: names(&Obstacle::Unknown.into()), unreached: Vec::new() };
+        postcard::from_bytes(bytes).unwrap_or_else(|_| unknown())
+    }
+
+    fn health(&self) -> Health {
+        Health::from_names(&self.obstacles)
+    }
+}
+
+fn names(health: &Health) -> Vec<String> {
+    health.names().map(str::to_owned).collect()
+}
+
+/// Two voters that both reach the leader may not reach each other, and then elect no successor. So one voter of each such pair does
+/// not count as healthy, and all that still count are connected. A voter that has not answered is down, and does not count anyway.
+fn mark_disconnected(reports: &mut Reports, unreached: &BTreeMap<NodeId, Vec<NodeId>>) {
+    // The member that reaches the fewest is the likely cause. Once it is marked, the others need not be.
+    let mut unreached = Vec::from_iter(unreached);
+    unreached.sort_by_key(|(_, others)| Reverse(others.len()));
+    for (member, others) in unreached {
+        let counts =
+            |other: &NodeId| reports.get(other).is_some_and(|health| health.why_unhealthy().is_none());
+        let is_disconnected = others.iter().any(counts) && !raft::mutant!("disconnected-voter-is-spare");
+        if let Some(health) = reports.get_mut(member) {
+            health.add_if(is_disconnected, Obstacle::Disconnected);
+        }
+    }
 }
 
 impl Service {
@@ -72,23 +112,38 @@ impl Service {
         }
         // Without a report, the transfer itself shows whether the member is there.
         let Ok(answer) = self.survey_one(to, OBSTACLES).await else { return Ok(()) };
-        match decode(&answer).why_no_successor() {
+        match Answer::decode(&answer).health().why_no_successor() {
             Some(why) => Err(ServerReason::refused(&format!("member {} cannot lead: it {why}", to.0))),
             None => Ok(()),
         }
     }
 
     pub(super) fn encoded_obstacles(&self) -> Bytes {
-        let names: Vec<&str> = self.health().names().collect();
-        postcard::to_stdvec(&names).unwrap_or_default().into()
+        let answer = Answer { obstacles: names(&self.health()), unreached: self.unreached_voters() };
+        postcard::to_stdvec(&answer).unwrap_or_default().into()
+    }
+
+    fn unreached_voters(&self) -> Vec<NodeId> {
+        let Some(node) = self.local.node() else { return Vec::new() };
+        let configuration = Arc::clone(&node.membership.borrow().configuration);
+        if !configuration.is_voter(self.local.options.id) {
+            return Vec::new();
+        }
+        let unreached = node.raft.peer_states().into_iter().filter(|peer| peer.reach != Reach::Reached);
+        unreached.map(|peer| peer.id).filter(|id| configuration.is_voter(*id)).collect()
     }
 
     pub(super) async fn health_reports(&self) -> Reports {
         let mut reports = Reports::new();
         let mut older = BTreeSet::new();
+        let mut unreached = BTreeMap::new();
         for (member, answer) in self.survey(OBSTACLES).await {
             let health = match answer {
-                Ok(answer) => decode(&answer),
+                Ok(answer) => {
+                    let answer = Answer::decode(&answer);
+                    unreached.insert(member, answer.unreached.clone());
+                    answer.health()
+                }
                 Err(NoAnswer::OlderRelease) => {
                     older.insert(member);
                     Health::default()
@@ -98,6 +153,7 @@ impl Service {
             reports.insert(member, health);
         }
         reports.extend(self.not_keeping_up(older).await.into_iter().map(|id| (id, Obstacle::Unknown.into())));
+        mark_disconnected(&mut reports, &unreached);
         reports
     }
 
@@ -125,5 +181,27 @@ impl Service {
         // At the timeout, the members that are left are the answer.
         let _ = clock::timeout(clock, node.election_timeout, waiting).await;
         members
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_voter_of_each_broken_link_is_disconnected_unless_the_other_is_down() {
+        let marked = |answering: u64, broken: &[(u64, u64)]| {
+            let mut reports: Reports = (1..=answering).map(|id| (NodeId(id), Health::default())).collect();
+            let mut unreached: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+            for (from, to) in broken.iter().flat_map(|&(a, b)| [(a, b), (b, a)]) {
+                unreached.entry(NodeId(from)).or_default().push(NodeId(to));
+            }
+            mark_disconnected(&mut reports, &unreached);
+            reports.retain(|_, health| health.has(Obstacle::Disconnected));
+            Vec::from_iter(reports.keys().map(|id| id.0))
+        };
+        assert_eq!(marked(3, &[(2, 3)]), [2]);
+        assert_eq!(marked(5, &[(2, 5), (3, 5), (4, 5)]), [5]);
+        assert!(marked(2, &[(1, 3), (2, 3)]).is_empty());
     }
 }

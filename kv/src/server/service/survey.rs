@@ -22,7 +22,7 @@ pub(super) const MAGIC: &[u8] = b"raftkv/survey/";
 /// How long a member may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks a member for the names of its obstacles, as a list in postcard.
+/// Asks a member for its obstacles, and for the voters that it does not reach.
 pub(super) const OBSTACLES: &[u8] = b"obstacles\x01";
 
 /// Why a member has not answered a question.
