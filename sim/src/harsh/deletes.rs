@@ -25,6 +25,9 @@ const RESERVE: &str = "the reserve is enough";
 const RETURN: &str = "a full member returns";
 const ROOM: &str = "deletes make room";
 
+/// The step at which a member gives up its state for lack of space.
+const STATE_IS_DISCARDED: &str = "apply/state-discarded";
+
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 150;
 
@@ -156,6 +159,7 @@ impl HarshSteps<'_> {
             filling.key_bytes, filling.value_bytes, filling.batches, filling.deleted
         ));
         self.context.ambushes.record(LOG_IS_FULL);
+        self.context.ambushes.record(STATE_IS_DISCARDED);
         let outcome = filling.run(neighbour).await;
         // A log without space explains any other failure.
         filling.expect_no_full_log().and(outcome)
@@ -403,11 +407,25 @@ impl Filling<'_> {
         Ok(())
     }
 
-    /// Writes are refused in time. So only the log of a member with a smaller disk may run out of space.
+    /// Writes are refused in time, so the logs of a majority always have space. Any one log may have to wait for a moment, because
+    /// writes go on while the others have just freed space with their snapshots. But only a member with a smaller disk may get so
+    /// stuck that it has to discard its state.
     fn expect_no_full_log(&self) -> Result<(), Failure> {
-        let full = self.steps.context.ambushes.nodes_at(LOG_IS_FULL);
-        match full.into_iter().find(|node| Some(*node) != self.small_member) {
-            Some(node) => Err(Failure::new(RESERVE, format!("the log of n{node} has run out of disk space"))),
+        let ambushes = &self.steps.context.ambushes;
+        let mut full = ambushes.nodes_at(LOG_IS_FULL);
+        full.retain(|node| Some(*node) != self.small_member);
+        if 2 * full.len() >= self.members.len() {
+            return Err(Failure::new(
+                RESERVE,
+                format!("the logs of the nodes {full:?} have run out of disk space"),
+            ));
+        }
+        match full.intersection(&ambushes.nodes_at(STATE_IS_DISCARDED)).next() {
+            Some(node) => {
+                let text =
+                    format!("the log of n{node} has run out of disk space, and it had to discard its state");
+                Err(Failure::new(RESERVE, text))
+            }
             None => Ok(()),
         }
     }
