@@ -13,9 +13,9 @@ use crate::blocking::Worker;
 use crate::state_machine::{CheckpointJob, Cleanup, StateMachine, StateMachineError};
 
 use super::completion::Completion;
-use super::machine::{failed, in_steps, machine_failed};
 use super::space::SpaceCheck;
 use super::spare_space::Shortage;
+use super::steps::{failed, in_steps, machine_failed};
 
 pub(super) struct CheckpointWriting {
     pub(super) worker: Arc<dyn Worker>,

@@ -27,6 +27,7 @@ use super::completion::{Completion, LoadFault, SnapshotWaiter, StateSizes};
 use super::garbage::{StateSize, Survey};
 use super::loading::AbortFlag;
 use super::space::SpaceCheck;
+use super::steps::{failed, in_steps, machine_failed};
 use crate::internal::SpaceNeeds;
 use crate::node::handle::ProposalWaiter;
 
@@ -401,24 +402,6 @@ fn apply_group<S: StateMachine>(
     Ok((Completion::Applied { last, is_blocked, sizes, answers }, rest))
 }
 
-/// Runs `step` as one job after another, until it returns a result or the node has stopped.
-pub(super) fn in_steps(
-    worker: Arc<dyn Worker>,
-    completions: mpsc::UnboundedSender<Completion>,
-    mut step: impl FnMut() -> Option<Completion> + Send + 'static,
-) {
-    let next = Arc::clone(&worker);
-    worker.submit(Box::new(move || {
-        if completions.is_closed() {
-            return;
-        }
-        match step() {
-            Some(completion) => _ = completions.send(completion),
-            None => in_steps(next, completions, step),
-        }
-    }));
-}
-
 fn answer<R>(waiters: Vec<Waiter<R>>, responses: Vec<R>) {
     for (waiter, response) in waiters.into_iter().zip(responses) {
         if let Some(waiter) = waiter {
@@ -553,19 +536,6 @@ fn is_damaged(snapshots: &SnapshotDir, file: &SnapshotFile) -> bool {
 
 fn snapshot_failed(error: &SnapshotError) -> String {
     format!("the snapshot: {error}")
-}
-
-pub(super) fn machine_failed(error: &StateMachineError) -> String {
-    let advice = match error.source.kind() {
-        // The error says which program to use.
-        ErrorKind::Unsupported => "",
-        _ => ": check the disk and start it again",
-    };
-    format!("the state machine: {error}; the node stops{advice}")
-}
-
-pub(super) fn failed(error: &StateMachineError) -> Completion {
-    Completion::Failed(machine_failed(error))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! | `spares.rs` | decides when the log gives up the files that it keeps for reuse |
 //! | `machine.rs` | runs the state machine: apply, checkpoints, cleanup, snapshots, loading |
 //! | `checkpoint_writing.rs` | writes the steps of a checkpoint, and pauses it while the disk has no space |
+//! | `steps.rs` | runs a long job of the state machine in steps |
 //! | `blocked.rs` | decides what to do while an entry waits for a repair of the store |
 //! | `checkpoints.rs` | decides when a checkpoint or a cleanup is due, and when applying must wait |
 //! | `garbage.rs` | decides when a snapshot frees enough space |
@@ -35,6 +36,7 @@ mod snapshots;
 pub(crate) mod space;
 pub(crate) mod spare_space;
 mod spares;
+mod steps;
 
 use std::collections::{BTreeSet, VecDeque};
 
