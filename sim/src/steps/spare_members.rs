@@ -23,8 +23,6 @@ const RULE: &str = "a member that may fail can be stopped";
 
 /// How long the cluster gets to notice a handicap, in election timeouts.
 const NOTICE_TIMEOUTS: u64 = 4;
-/// A link that has fallen silent counts as broken after this time, at most.
-const SILENT_LINK_NS: u64 = 12 * SECOND;
 /// How many of 1,000 runs without another handicap cut a link.
 const CUT_PER_MILLE: u32 = 250;
 const ASK_NS_MAX: u64 = 5 * SECOND;
@@ -113,7 +111,8 @@ impl StoreSteps<'_> {
             Handicap::CutFrom(partner) => {
                 self.context.network.cut(host(node), host(partner));
                 self.context.network.cut(host(partner), host(node));
-                self.watch_until(self.context.time.now_ns() + SILENT_LINK_NS).await?;
+                // The question itself must show this.
+                return Ok(());
             }
             Handicap::StalledDisk => {
                 self.cluster.machine(node).slow_disk(SLOWNESS);

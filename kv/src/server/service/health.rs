@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kv_client::internal::cluster_health::Reports;
 use kv_client::internal::health::{Health, Obstacle};
 use raft::clock;
 use raft::core::{NodeId, Space};
-use raft::transport::Reach;
+use raft::transport::{PeerState, Reach};
 use serde::{Deserialize, Serialize};
 
 use super::survey::{NoAnswer, OBSTACLES};
@@ -45,7 +46,7 @@ pub fn set_follower_health(api: &Api, add_obstacles: FollowerHealth) {
 struct Answer {
     /// Their names.
     obstacles: Vec<String>,
-    /// The other voters that it has no connection to. Empty if it is no voter.
+    /// The other voters that it does not reach. Empty if it is no voter.
     unreached: Vec<NodeId>,
 }
 
@@ -118,19 +119,25 @@ impl Service {
         }
     }
 
-    pub(super) fn encoded_obstacles(&self) -> Bytes {
-        let answer = Answer { obstacles: names(&self.health()), unreached: self.unreached_voters() };
+    pub(super) async fn encoded_obstacles(&self) -> Bytes {
+        let unreached = self.unreached_voters().await;
+        let answer = Answer { obstacles: names(&self.health()), unreached };
         postcard::to_stdvec(&answer).unwrap_or_default().into()
     }
 
-    fn unreached_voters(&self) -> Vec<NodeId> {
+    /// A connection that has fallen silent counts as open for some seconds. So each voter must also answer now.
+    async fn unreached_voters(&self) -> Vec<NodeId> {
         let Some(node) = self.local.node() else { return Vec::new() };
         let configuration = Arc::clone(&node.membership.borrow().configuration);
         if !configuration.is_voter(self.local.options.id) {
             return Vec::new();
         }
-        let unreached = node.raft.peer_states().into_iter().filter(|peer| peer.reach != Reach::Reached);
-        unreached.map(|peer| peer.id).filter(|id| configuration.is_voter(*id)).collect()
+        let if_unreached = |peer: PeerState| async move {
+            let is_reached = peer.reach == Reach::Reached && self.answers_ping(node, peer.id).await;
+            (!is_reached).then_some(peer.id)
+        };
+        let voters = node.raft.peer_states().into_iter().filter(|peer| configuration.is_voter(peer.id));
+        join_all(voters.map(if_unreached)).await.into_iter().flatten().collect()
     }
 
     pub(super) async fn health_reports(&self) -> Reports {

@@ -55,6 +55,16 @@ impl Service {
         answer.unwrap_or(Err(NoAnswer::Timeout))
     }
 
+    /// Whether another member answers soon enough that this one can still answer a survey. No release knows the empty question.
+    pub(super) async fn answers_ping(&self, node: &Attached, id: NodeId) -> bool {
+        // 0.1.0 must not get requests that it does not know.
+        if node.reader.cluster_version() < ClusterVersion::V3 {
+            return true;
+        }
+        let answer = clock::timeout(&*self.local.clock, TIMEOUT / 2, node.raft.ask(id, MAGIC.into())).await;
+        matches!(answer, Ok(Ok(_)))
+    }
+
     async fn ask_member(&self, node: &Attached, id: NodeId, question: &[u8]) -> Result<Bytes, NoAnswer> {
         if id == self.local.options.id {
             return Ok(self.answer_question(question).await);
@@ -76,7 +86,7 @@ impl Service {
         match question {
             overview::QUESTION => self.encoded_health().await,
             Report::QUESTION => self.usage.report().encode(),
-            OBSTACLES => self.encoded_obstacles(),
+            OBSTACLES => self.encoded_obstacles().await,
             _ => Bytes::new(),
         }
     }
