@@ -146,6 +146,10 @@ pub(super) fn clear_log_end(disk: &SimDisk, logs: &Path, random: &mut Random) ->
         return None;
     }
     let from = random.between(synced.saturating_sub(PAGE_BYTES).max(HEADER_BYTES), synced - 1);
+    // Clearing bytes that are zero anyway would harm only the last write.
+    let last_nonzero =
+        disk.content(&path).ok()?.get(..synced as usize)?.iter().rposition(|byte| *byte != 0)? as u64;
+    let from = Some(from.min(last_nonzero)).filter(|from| *from >= HEADER_BYTES)?;
     Mark::write(disk, &path, from, zeros_from(from)?)
 }
 
