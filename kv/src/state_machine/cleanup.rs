@@ -237,7 +237,12 @@ impl StoreCleanup {
             return Ok(Some(self.step_bytes as u64));
         }
         if !progress.index.is_saving() && (progress.trim.is_some() || progress.trimmed < floor) {
-            return Ok(Some(progress.trim(&versions, floor)));
+            let bytes = progress.trim(&versions, floor);
+            // A running copy keeps the tombstones, and accounts for them at its end.
+            if progress.trim.is_none() && progress.copy.is_none() {
+                self.shared.space().trimmed(progress.trimmed);
+            }
+            return Ok(Some(bytes));
         }
         if progress.copy.is_none() && version >= ClusterVersion::V3 {
             let floor = floor.min(progress.trimmed);

@@ -78,6 +78,8 @@ pub(super) struct SpaceCounts {
     pub(super) tombstone_bytes: u64,
     /// The tombstones that no copy of the store has seen yet. A compaction keeps those of its own revision, so the next copy may need them.
     pub(super) deleted_bytes: u64,
+    /// The revision of the newest tombstone.
+    last_deletion: Revision,
     /// The disk space for the versions that no checkpoint has begun to write.
     unsaved_bytes: u64,
     /// The disk space for the rest of the running checkpoint.
@@ -101,6 +103,7 @@ impl SpaceCounts {
     fn add_key(&mut self, key: &[u8], stamp: &Stamp) {
         if stamp.is_deletion() {
             self.deleted_bytes += tombstone_bytes(key);
+            self.last_deletion = self.last_deletion.max(stamp.revision);
         } else {
             self.row_bytes += row_bytes(key, stamp);
             self.tombstone_bytes += tombstone_bytes(key);
@@ -142,6 +145,14 @@ impl SpaceCounts {
     /// A copy has replaced the store. It began when there were these `deleted_bytes`.
     pub(super) const fn copy_ended(&mut self, deleted_bytes: u64) {
         self.deleted_bytes = self.deleted_bytes.saturating_sub(deleted_bytes);
+    }
+
+    /// The index has dropped the tombstones below `floor`, so no snapshot or copy needs space for them. Without this, a member with
+    /// ample space would keep their reserve until its next copy, and tell a full member that the state does not fit.
+    pub(super) const fn trimmed(&mut self, floor: Revision) {
+        if self.last_deletion < floor {
+            self.deleted_bytes = 0;
+        }
     }
 
     pub(super) fn needs(&self) -> SpaceNeeds {

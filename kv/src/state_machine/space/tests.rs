@@ -204,3 +204,28 @@ fn the_reserve_alone_is_enough_to_free_a_twentieth_while_writes_are_refused() {
         assert!(size(&member) < before * 97 / 100, "values of {value_bytes} bytes");
     }
 }
+
+#[test]
+fn compacted_tombstones_need_no_reserve_even_without_a_copy() {
+    let mut member = Member::with_values_of(10);
+    let cleanup = member.machine.cleanup().unwrap();
+    member.delete_and_compact("0/");
+    while cleanup.step(1 << 30).unwrap().is_some() {}
+    assert!(member.reader.shared.space().deleted_bytes > 0, "a watch can begin at their revision");
+
+    member.operate(Operation::Put(Put::new("later", "")));
+    member.delete_and_compact("none");
+    while cleanup.step(1 << 30).unwrap().is_some() {}
+    assert_eq!(member.reader.shared.space().deleted_bytes, 0);
+}
+
+#[test]
+fn a_start_finishes_a_discard() {
+    let Member { machine, reader, options, _dir } = Member::with_values_of(2_000);
+    let value_files = || std::fs::read_dir(options.dir.join("values")).unwrap().count();
+    machine.cleanup().unwrap().discard().unwrap();
+    drop((machine, reader));
+    assert!(value_files() > 0);
+    KvStateMachine::open(Arc::new(RealDisk), options.clone()).unwrap();
+    assert_eq!(value_files(), 0);
+}
