@@ -413,13 +413,13 @@ impl Filling<'_> {
     fn expect_no_full_log(&self) -> Result<(), Failure> {
         let ambushes = &self.steps.context.ambushes;
         let mut full = ambushes.nodes_at(LOG_IS_FULL);
-        full.retain(|node| Some(*node) != self.small_member);
         if 2 * full.len() >= self.members.len() {
             return Err(Failure::new(
                 RESERVE,
                 format!("the logs of the nodes {full:?} have run out of disk space"),
             ));
         }
+        full.retain(|node| Some(*node) != self.small_member);
         match full.intersection(&ambushes.nodes_at(STATE_IS_DISCARDED)).next() {
             Some(node) => {
                 let text =
