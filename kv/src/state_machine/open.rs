@@ -78,8 +78,8 @@ pub(super) fn open(
     store_dir.values.keep_unnamed_for(&loaded.versions.blocks.files());
     store_dir.remove_leftovers(loaded.versions.blocks.engine().number())?;
     // A crash may have interrupted a discard. No cleanup runs until a snapshot has arrived, and that needs the space of these files.
-    // Those of a lost store stay.
-    if loaded.meta.applied == LogId::ZERO && !raft::mutant!("discard-unfinished") {
+    if store_dir.was_discarded() && loaded.meta.applied == LogId::ZERO && !raft::mutant!("discard-unfinished")
+    {
         while store_dir.values.remove_unused()? {}
     }
     if let Err(error) = store_dir.values.renew_table_copies(&loaded.versions.blocks.files()) {

@@ -172,6 +172,13 @@ impl StoreDir {
         Ok(())
     }
 
+    /// Whether an empty store has replaced one that was not lost. In any other empty store, value files may be from a checkpoint that
+    /// was interrupted, and the last copies if the log is damaged.
+    pub(crate) fn was_discarded(&self) -> bool {
+        let Current { number, durable, .. } = self.current();
+        number > 1 && durable == LogId::ZERO && self.lost().is_none()
+    }
+
     fn replaced_lost(&self) -> Option<Lost> {
         self.lost().filter(|lost| self.current().durable.index >= lost.until)
     }
