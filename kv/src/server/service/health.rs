@@ -68,10 +68,18 @@ fn names(health: &Health) -> Vec<String> {
 /// Two voters that both reach the leader may not reach each other, and then elect no successor. So one voter of each such pair does
 /// not count as healthy, and all that still count are connected. A voter that has not answered is down, and does not count anyway.
 fn mark_disconnected(reports: &mut Reports, unreached: &BTreeMap<NodeId, Vec<NodeId>>) {
-    // The member that reaches the fewest is the likely cause. Once it is marked, the others need not be.
-    let mut unreached = Vec::from_iter(unreached);
-    unreached.sort_by_key(|(_, others)| Reverse(others.len()));
+    // A member that is slow to answer still reaches the others, so a link counts for both of its ends.
+    let mut broken_links: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
     for (member, others) in unreached {
+        for other in others {
+            broken_links.entry(*member).or_default().insert(*other);
+            broken_links.entry(*other).or_default().insert(*member);
+        }
+    }
+    // The member with the most broken links is the likely cause. Once it is marked, the others need not be.
+    let mut broken_links = Vec::from_iter(&broken_links);
+    broken_links.sort_by_key(|(_, others)| Reverse(others.len()));
+    for (member, others) in broken_links {
         let counts =
             |other: &NodeId| reports.get(other).is_some_and(|health| health.why_unhealthy().is_none());
         let is_disconnected = others.iter().any(counts) && !raft::mutant!("disconnected-voter-is-spare");
@@ -200,7 +208,7 @@ mod tests {
         let marked = |answering: u64, broken: &[(u64, u64)]| {
             let mut reports: Reports = (1..=answering).map(|id| (NodeId(id), Health::default())).collect();
             let mut unreached: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
-            for (from, to) in broken.iter().flat_map(|&(a, b)| [(a, b), (b, a)]) {
+            for &(from, to) in broken {
                 unreached.entry(NodeId(from)).or_default().push(NodeId(to));
             }
             mark_disconnected(&mut reports, &unreached);

@@ -25,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Asks a member for its obstacles, and for the voters that it does not reach.
 pub(super) const OBSTACLES: &[u8] = b"obstacles\x01";
 
+/// No release knows this question, so all answer it at once.
+const PING: &[u8] = b"";
+
 /// Why a member has not answered a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoAnswer {
@@ -49,19 +52,27 @@ impl Service {
     /// Asks a single member.
     pub(super) async fn survey_one(&self, id: NodeId, question: &[u8]) -> Result<Bytes, NoAnswer> {
         let node = self.local.node().ok_or(NoAnswer::Unreachable)?;
-        // A pause that the election timeout tolerates does not make a member unhealthy.
-        let timeout = if question == OBSTACLES { TIMEOUT.max(node.election_timeout) } else { TIMEOUT };
+        let timeout = self.timeout_of(question);
         let answer = clock::timeout(&*self.local.clock, timeout, self.ask_member(node, id, question)).await;
         answer.unwrap_or(Err(NoAnswer::Timeout))
     }
 
-    /// Whether another member answers soon enough that this one can still answer a survey. No release knows the empty question.
+    fn timeout_of(&self, question: &[u8]) -> Duration {
+        match self.local.node() {
+            // A pause that the election timeout tolerates does not make a member unhealthy.
+            Some(node) if question == OBSTACLES => TIMEOUT.max(node.election_timeout),
+            _ => TIMEOUT,
+        }
+    }
+
+    /// Whether another member answers soon enough that this one can still report its obstacles.
     pub(super) async fn answers_ping(&self, node: &Attached, id: NodeId) -> bool {
         // 0.1.0 must not get requests that it does not know.
         if node.reader.cluster_version() < ClusterVersion::V3 {
             return true;
         }
-        let answer = clock::timeout(&*self.local.clock, TIMEOUT / 2, node.raft.ask(id, MAGIC.into())).await;
+        let ping = node.raft.ask(id, [MAGIC, PING].concat().into());
+        let answer = clock::timeout(&*self.local.clock, self.timeout_of(OBSTACLES) / 2, ping).await;
         matches!(answer, Ok(Ok(_)))
     }
 
@@ -97,7 +108,12 @@ pub(super) async fn answer(service: Weak<Service>, request: PeerRequest) {
     let Some(service) = service.upgrade() else { return };
     let question = request.request.strip_prefix(MAGIC).unwrap_or_default();
     // The other member waits no longer, and requests must not pile up behind a stalled disk.
-    let answer = clock::timeout(&*service.local.clock, TIMEOUT, service.answer_question(question)).await;
+    let answer = clock::timeout(
+        &*service.local.clock,
+        service.timeout_of(question),
+        service.answer_question(question),
+    )
+    .await;
     if let Ok(answer) = answer {
         request.answer(answer);
     }
