@@ -481,6 +481,10 @@ impl Progress {
         raft::sometimes!("store/copy-given-up");
         tracing::warn!(why, "stopped copying the store; unused space is freed later");
         self.replaced.push(copy.blocks.clone());
+        // The deletions that the index has kept for this copy would count as live, and the next copy would take them along.
+        if copy.kept_deletions {
+            self.trimmed = 0;
+        }
         Some(0)
     }
 
