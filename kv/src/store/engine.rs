@@ -139,11 +139,11 @@ impl Engine {
     }
 
     /// Takes the disk space for a [`load`](Store::load) of these changes. An engine cannot go on after a write that has failed, but it
-    /// is unchanged if this call fails.
+    /// is unharmed if there is no space to take.
     pub(crate) fn reserve_for_load(&self, changes: &[RowChange]) -> Result<(), StoreError> {
         let bytes = super::added_bytes(changes);
         match &self.opened {
-            Some(Opened::Sled(store)) => store.reserve(store_bytes(bytes)),
+            Some(Opened::Sled(store)) => self.reserve_in_sled(store, store_bytes(bytes)),
             Some(Opened::Memory(store)) => store.reserve(bytes),
             None => unreachable!("a store is closed only when it is dropped"),
         }
@@ -152,10 +152,18 @@ impl Engine {
     /// The same for a [`write`](Store::write).
     pub(crate) fn reserve_for_write(&self, changes: &[RowChange]) -> Result<(), StoreError> {
         match &self.opened {
-            Some(Opened::Sled(store)) => store.reserve(BATCH_COPIES * super::added_bytes(changes)),
+            Some(Opened::Sled(store)) => {
+                self.reserve_in_sled(store, BATCH_COPIES * super::added_bytes(changes))
+            }
             // Its rows change in place.
             _ => Ok(()),
         }
+    }
+
+    fn reserve_in_sled(&self, store: &SledStore, bytes: u64) -> Result<(), StoreError> {
+        // An error here is that of an earlier write.
+        self.watched(|_| store.await_writes())?;
+        store.reserve(bytes)
     }
 
     /// Makes all files of a new store durable.

@@ -269,10 +269,15 @@ impl SledStore {
         failure(&self.dir, what, error)
     }
 
-    /// Allocates the space for the file to grow by `bytes`. Its length does not change.
+    /// sled writes in the background. Until it is done, the end of its file does not show the space that earlier calls have used.
+    pub(super) fn await_writes(&self) -> Result<(), StoreError> {
+        self.db.flush().map(drop).map_err(|error| self.fail("flush", error))
+    }
+
+    /// Allocates the space for the file to grow by `bytes`. Its length does not change. Call [`Self::await_writes`] first.
     pub(super) fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let path = self.dir.join("db");
-        // One segment is for what sled still has in its buffer, and one for the old pages that it writes again.
+        // One segment is for rounding up to whole segments, and one for the old pages that sled writes again.
         let bytes = bytes + 2 * self.segment_bytes;
         match allocate_after_end(&path, bytes).map_err(quota_as_full) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => {
@@ -457,6 +462,7 @@ mod tests {
             let rows = Vec::from_iter(
                 (0..150).map(|n| ((run << 32 | n).to_be_bytes().to_vec(), Some(vec![1; 6_000]))),
             );
+            store.await_writes().unwrap();
             store.reserve(store_bytes(crate::store::added_bytes(&rows))).unwrap();
             allocated_bytes = file().blocks() * 512;
             store.load(rows).unwrap();
