@@ -7,6 +7,7 @@ mod cli;
 mod commands;
 mod config;
 mod failure;
+mod logging;
 mod net;
 mod output;
 mod serve;
@@ -20,27 +21,14 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use tracing_subscriber::EnvFilter;
 
 use cli::{Cli, Command, GlobalArgs};
 use commands::{
     diagnosis, keys, lease, local, login, manual, member, snapshot, status, undo, upgrade, wal, watch,
 };
-use config::LogFormat;
 use failure::{Failure, NEGATIVE, NOT_DONE, UNKNOWN};
+pub(crate) use logging::log;
 use output::terminal;
-
-/// Starts logging to stderr. `RUST_LOG` sets the level. If it is not set, the level is `default`.
-pub(crate) fn log(format: LogFormat, default: &str) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    match format {
-        LogFormat::Text => {
-            logs.with_target(false).with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).init()
-        }
-        LogFormat::Json => logs.json().flatten_event(true).init(),
-    }
-}
 
 async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Failure> {
     if !matches!(command, Command::Local(_) | Command::Serve(_)) {
@@ -103,16 +91,16 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
 
 /// Prints an error: as one line on stderr, or with `--json` as a document on stdout.
 fn report(message: &str, code: u8, json: bool) -> ExitCode {
+    // If the output is full or closed, the exit code still reports the outcome.
     if json {
         let outcome = match code {
             NEGATIVE => "negative",
             UNKNOWN => "unknown",
             _ => "not_done",
         };
-        // If stdout is closed, the exit code still reports the outcome.
         let _ = output::print_json(&serde_json::json!({ "error": message, "outcome": outcome }));
     } else {
-        eprintln!("raftkv: {}", terminal::message(message));
+        logging::write_line(format!("raftkv: {}\n", terminal::message(message)).as_bytes());
     }
     ExitCode::from(code)
 }
@@ -151,6 +139,12 @@ fn parse() -> Result<Cli, clap::Error> {
 }
 
 fn main() -> ExitCode {
+    let code = run_program();
+    logging::finish();
+    code
+}
+
+fn run_program() -> ExitCode {
     let Cli { command, mut global } = match parse() {
         Ok(cli) => cli,
         // The arguments could not be parsed, so look for `--json` by hand.

@@ -215,3 +215,27 @@ fn a_cluster_that_does_not_answer() {
     assert_eq!(code(&output), 2, "no handshake, so nothing was sent: {}", stderr(&output));
     fails(&["txn", "--endpoints", "127.0.0.1:1"], "the transaction on stdin");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_runs_although_its_log_lines_cannot_be_written() {
+    let mut with_full_stderr = Command::new("sh");
+    with_full_stderr.args(["-c", r#"exec "$0" serve "$@" 2>/dev/full"#, RAFTKV]);
+    let mut node = crate::common::single::Single::new();
+    node.start_with(&mut with_full_stderr, &[]);
+    assert_eq!(node.post("kv/put", "", r#"{"key": "aw==", "value": "dg=="}"#).status, 200);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_runs_although_nobody_reads_its_log_lines() {
+    // The node holds the pipe open for reading too, and `dd` has filled it.
+    let script = r#"mkfifo "$PIPE" && exec 2<>"$PIPE"
+        dd if=/dev/zero of="$PIPE" bs=1 oflag=nonblock 2>/dev/null
+        exec "$0" serve "$@""#;
+    let mut node = crate::common::single::Single::new();
+    let mut with_stalled_stderr = Command::new("sh");
+    with_stalled_stderr.args(["-c", script, RAFTKV]).env("PIPE", node.path("pipe"));
+    node.start_with(&mut with_stalled_stderr, &[]);
+    assert_eq!(node.post("kv/put", "", r#"{"key": "aw==", "value": "dg=="}"#).status, 200);
+}

@@ -112,12 +112,12 @@ fn start(args: &LocalArgs, log_format: LogFormat, id: u16) -> Result<Node, Failu
     let stderr = File::options().create(true).append(true).open(&log).map_err(failed)?;
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(stderr).process_group(0);
     let mut process = command.spawn().map_err(failed)?;
-    println!(
+    report(&format!(
         "node n{id} started: process {}, clients {}, log {}",
         process.id().unwrap_or(0),
         client_address(args.base_port, id),
         log.display()
-    );
+    ));
     let stdin = process.stdin.take();
     Ok(Node { id, process, stdin, is_running: true })
 }
@@ -209,7 +209,7 @@ impl ClusterMonitor {
         if let Some((id, term)) = now
             && now != self.leader
         {
-            println!("leader elected: n{id} in term {term}");
+            report(&format!("leader elected: n{id} in term {term}"));
             self.leader = now;
         }
         if !self.is_ready && now.is_some() && self.serves().await {
@@ -217,11 +217,11 @@ impl ClusterMonitor {
             let members = self.client.members().await.unwrap_or_default();
             let members: Vec<_> = members.into_iter().map(|member| member.client).collect();
             let endpoints = if members.is_empty() { self.endpoints.join(",") } else { members.join(",") };
-            println!(
+            report(&format!(
                 "READY. For commands in other terminals:\nexport RAFTKV_ENDPOINTS={endpoints}\n\
                  export ETCDCTL_ENDPOINTS={endpoints}"
-            );
-            println!("in a browser: http://{}/ui", endpoints.split(',').next().unwrap_or_default());
+            ));
+            report(&format!("in a browser: http://{}/ui", endpoints.split(',').next().unwrap_or_default()));
         }
         self.explain_exits().await;
     }
@@ -247,12 +247,17 @@ impl ClusterMonitor {
         let removed = membership.map(|membership| membership.configuration.removed).unwrap_or_default();
         for (id, _, restart) in self.exited.drain(..) {
             if removed.contains(&NodeId(id.into())) {
-                println!("n{id} is no longer a member: the cluster continues without it");
+                report(&format!("n{id} is no longer a member: the cluster continues without it"));
             } else {
-                println!("start n{id} again: {restart}");
+                report(&format!("start n{id} again: {restart}"));
             }
         }
     }
+}
+
+/// Prints what has happened. The cluster goes on if nobody reads that any more, as after `| head`.
+fn report(event: &str) {
+    let _ = crate::output::print(event.as_bytes());
 }
 
 /// Tells all nodes to stop, and waits for them.
@@ -263,10 +268,10 @@ async fn stop(nodes: &mut [Node]) {
     let deadline = clock::Clock::now(&RealClock) + STOP_TIMEOUT;
     while nodes.iter().any(|node| node.is_running) {
         let Ok((id, status)) = clock::timeout_at(&RealClock, deadline, next_exit(nodes)).await else { break };
-        println!("node n{id} exited: {status}");
+        report(&format!("node n{id} exited: {status}"));
     }
     for node in nodes.iter_mut().filter(|node| node.is_running) {
-        println!("node n{} did not stop in time: killed", node.id);
+        report(&format!("node n{} did not stop in time: killed", node.id));
         let _ = node.process.kill().await;
     }
 }
@@ -312,11 +317,11 @@ async fn run(
         tokio::select! {
             biased;
             () = signals.next() => {
-                println!("stopping");
+                report("stopping");
                 return Ok(());
             }
             (id, status) = next_exit(nodes) => {
-                println!("node n{id} exited: {status}");
+                report(&format!("node n{id} exited: {status}"));
                 let config = config_path(args, id);
                 let reason = if status.code() > Some(0) { last_log_line(&config) } else { String::new() };
                 if !monitor.is_ready && !status.success() {
@@ -327,9 +332,9 @@ async fn run(
                     continue;
                 }
                 if !reason.is_empty() {
-                    println!("{reason}");
+                    report(&reason);
                 }
-                println!("start n{id} again: {}", restart_command(&config));
+                report(&format!("start n{id} again: {}", restart_command(&config)));
             }
             () = monitor.poll() => {
                 // The nodes may run although their first processes have exited, because users started them again.
