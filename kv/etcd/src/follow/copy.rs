@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, stream};
 use kv::command::{KeyValue, Revision};
 use kv::follow::{Batch, Change, Changes, Event, Step};
 use tonic::{Code, Streaming};
 
+use super::source::OpenCall;
 use super::{Follower, Problem, Session};
 use crate::messages::convert::{lease, number};
 use crate::messages::header::signed;
@@ -182,7 +183,7 @@ impl Follower {
     /// Returns when a compaction has overtaken the watch, a response is too large, or the source is behind the watch.
     async fn watch(&self, session: &Session, after: Revision) -> Result<(), Problem> {
         let first = after + if raft::mutant!("revision-skipped") { 2 } else { 1 };
-        let mut responses = open_watch(session, first).await?;
+        let (_call, mut responses) = open_watch(session, first).await?;
         let (mut copier, mut expected) =
             (Copier::new(self, Some(session), Batch { after, ..Batch::default() }), 0);
         loop {
@@ -242,7 +243,10 @@ impl Follower {
 
 /// The watch does not ask for fragments. They cost etcd time that is quadratic in the number of events, and it goes on with that
 /// work after the watch is cancelled.
-async fn open_watch(session: &Session, first: Revision) -> Result<Streaming<pb::WatchResponse>, Problem> {
+async fn open_watch(
+    session: &Session,
+    first: Revision,
+) -> Result<(OpenCall, Streaming<pb::WatchResponse>), Problem> {
     let all = Bytes::from_static(b"\0");
     let create = pb::WatchCreateRequest {
         key: all.clone(),
@@ -250,9 +254,9 @@ async fn open_watch(session: &Session, first: Revision) -> Result<Streaming<pb::
         start_revision: signed(first),
         ..Default::default()
     };
-    let requests =
-        stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let (call, requests) = OpenCall::with(stream::iter([request]));
     let mut client = WatchClient::new(session.endpoint.clone())
         .max_decoding_message_size(raft::drawn!(RESPONSE_BYTES_MAX, 2_000));
-    Ok(session.call(client.watch(requests.chain(stream::pending()))).await?)
+    Ok((call, session.call(client.watch(requests)).await?))
 }

@@ -15,6 +15,7 @@ use kv::command::LeaseId;
 use kv::follow::Event;
 use raft::clock::Monotonic;
 
+use super::source::OpenCall;
 use super::{Follower, Problem, Session};
 use crate::messages::convert::{lease, lease_number, number};
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
@@ -186,8 +187,8 @@ impl Follower {
         }
         let requests =
             stream::iter(leases).map(|lease| LeaseKeepAliveRequest { id: lease_number(Some(lease)) });
-        let mut answers =
-            session.call(session.lease().lease_keep_alive(requests.chain(stream::pending()))).await?;
+        let (_call, requests) = OpenCall::with(requests);
+        let mut answers = session.call(session.lease().lease_keep_alive(requests)).await?;
         for _ in 0..count {
             let answer = session
                 .wait(RENEWAL_TIMEOUT, answers.message())

@@ -8,11 +8,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response};
 use kv::command::{LeaseId, Revision};
 use prost::Message;
 use raft::clock::{self, BoxFuture, SharedClock};
 use sha2::{Digest, Sha256};
+use tokio::sync::oneshot;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
@@ -407,9 +409,35 @@ impl Session {
     }
 }
 
+/// Keeps the requests of a streaming call open. Dropping the responses alone does not end the call: the source would go on serving it, and
+/// its unread responses would block the connection. HTTP/2 resets a stream only when its requests and its responses are both gone.
+pub(super) struct OpenCall {
+    _end: oneshot::Sender<()>,
+}
+
+impl OpenCall {
+    /// Returns `requests` as a stream that ends only when the call is dropped.
+    pub(super) fn with<S: Stream>(requests: S) -> (Self, impl Stream<Item = S::Item>) {
+        let (end, ended) = oneshot::channel();
+        (Self { _end: end }, requests.chain(stream::pending()).take_until(ended))
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn the_requests_of_a_call_end_when_it_is_dropped() {
+        let (call, requests) = OpenCall::with(stream::iter([1]));
+        let mut requests = std::pin::pin!(requests);
+        assert_eq!(requests.next().now_or_never(), Some(Some(1)));
+        assert_eq!(requests.next().now_or_never(), None);
+        drop(call);
+        assert_eq!(requests.next().now_or_never(), Some(None));
+    }
 
     #[test]
     fn a_token_from_before_a_change_of_the_users_is_replaced_in_each_release_of_etcd() {
