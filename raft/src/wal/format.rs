@@ -185,7 +185,8 @@ impl Header {
             Some(VERSION) if crc == found => {}
             Some(VERSION) => return Err(HeaderFault::Checksum),
             Some(other) if crc == found => return Err(HeaderFault::Version(other)),
-            Some(other) if other > VERSION_MAX || differs_only_in_version(body, found) => {
+            // Zeros are the commonest damage, and no format has that number.
+            Some(other) if other == 0 || other > VERSION_MAX || differs_only_in_version(body, found) => {
                 return Err(HeaderFault::Checksum);
             }
             Some(other) => return Err(HeaderFault::Version(other)),

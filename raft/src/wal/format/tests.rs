@@ -115,3 +115,9 @@ fn marks_are_found_after_damage_but_only_at_their_own_offset() {
         assert_eq!(find_markers(short, salt, 512), [], "cut after {cut} bytes");
     }
 }
+
+#[test]
+fn zeros_after_the_magic_are_damage_and_not_another_format() {
+    let header = [&MAGIC[..], &[0; HEADER_BYTES as usize]].concat();
+    assert!(matches!(Header::decode(&header), Err(HeaderFault::Checksum)));
+}
