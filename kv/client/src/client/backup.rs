@@ -9,7 +9,7 @@ use futures_util::stream::FuturesOrdered;
 use raft::clock::{self, BoxFuture};
 use raft::snapshot::FrameCheck;
 
-use crate::wire::{BackupBegun, Reply, RequestBody};
+use crate::wire::{BackupBegun, Reply, RequestBody, ServerReason};
 
 use super::outcome::wrong_answer;
 use super::{Client, ClientError, ClientReason};
@@ -114,7 +114,22 @@ impl BackupStream {
     fn ask(&mut self) {
         let body = RequestBody::BackupRead { backup: self.begun.backup, frame: self.next };
         self.next += 1;
-        let (client, endpoint) = (self.client.clone(), self.endpoint.clone());
-        self.asked.push_back(Box::pin(async move { client.inner.call_at(&endpoint, body).await }));
+        self.asked.push_back(Box::pin(read_frame(self.client.clone(), self.endpoint.clone(), body)));
+    }
+}
+
+/// Waits out an overload. Otherwise a burst of other requests on the same connection would end the whole backup.
+async fn read_frame(client: Client, endpoint: String, body: RequestBody) -> Result<Reply, ClientError> {
+    let inner = &client.inner;
+    let give_up_at = inner.clock.now() + inner.options.request_timeout;
+    loop {
+        let reply = inner.call_at(&endpoint, body.clone()).await;
+        let is_overloaded = reply.as_ref().is_err_and(|error| {
+            matches!(error.reason(), ClientReason::Server { reason: ServerReason::Overloaded { .. }, .. })
+        });
+        if !is_overloaded || inner.clock.now() >= give_up_at {
+            return reply;
+        }
+        clock::sleep(&*inner.clock, PAUSE).await;
     }
 }
