@@ -20,6 +20,8 @@ pub const RULE: &str = "conservation";
 /// A value begins with this, its id and its length.
 const MAGIC: [u8; 4] = [0xF5, b'v', b'a', b'l'];
 const HEAD_BYTES: usize = 12;
+/// The head of a frame is shorter than this.
+const GAP_BYTES_MAX: usize = 32;
 
 /// The value with this id.
 pub fn value(id: u32, bytes: u32) -> Vec<u8> {
@@ -41,6 +43,33 @@ pub fn id_of(bytes: &[u8]) -> Option<(u32, usize)> {
 
 /// The intact values in some bytes, with their places.
 pub(crate) fn values_in(content: &[u8]) -> Vec<(u32, Range<usize>)> {
+    find_values(content, id_of)
+}
+
+/// Like [`id_of`] for the file of a snapshot, in which the head of a frame can stand in the middle of a value. The length includes
+/// such heads.
+fn id_across_frames(bytes: &[u8]) -> Option<(u32, usize)> {
+    let (id, rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
+    let (id, length) = (u32::from_le_bytes(*id), u32::from_le_bytes(*rest.first_chunk()?));
+    // Damage may have changed the length.
+    bytes.get(..length as usize)?;
+    let whole = value(id, length);
+    let mut missing = &whole[..];
+    let mut at = 0;
+    loop {
+        let equal = missing.iter().zip(&bytes[at..]).take_while(|(a, b)| a == b).count();
+        missing = &missing[equal..];
+        at += equal;
+        if missing.is_empty() {
+            return Some((id, at));
+        }
+        let next = &missing[..missing.len().min(HEAD_BYTES)];
+        at = (at + 1..=at + GAP_BYTES_MAX)
+            .find(|at| bytes.get(*at..).is_some_and(|it| it.starts_with(next)))?;
+    }
+}
+
+fn find_values(content: &[u8], id_of: fn(&[u8]) -> Option<(u32, usize)>) -> Vec<(u32, Range<usize>)> {
     let (mut found, mut at) = (Vec::new(), 0);
     while let Some(skipped) = content[at..].iter().position(|byte| *byte == MAGIC[0]) {
         at += skipped;
@@ -101,7 +130,12 @@ impl Census {
                 _ => (Kind::File, usable.has_tables),
             };
             let content = disk.content(&path).unwrap_or_default();
-            for (id, Range { start, end }) in values_in(&content) {
+            let values = if kind == Kind::Snapshot {
+                find_values(&content, id_across_frames)
+            } else {
+                values_in(&content)
+            };
+            for (id, Range { start, end }) in values {
                 if kind != Kind::Log || is_put(&content[..start]) {
                     let (path, bytes) = (path.clone(), start as u64..end as u64);
                     self.0.entry(id).or_default().push(Copy {
@@ -179,5 +213,19 @@ impl Conservation {
     pub(crate) fn vanished(&self, census: &Census, records: &[u32]) -> Vec<(u32, &[PathBuf])> {
         let gone = records.iter().filter(|id| self.is_owed(**id) && census.of(**id).next().is_none());
         gone.filter_map(|id| Some((*id, self.last_seen.get(id)?.as_slice()))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_found_across_a_frame_head_but_not_with_a_changed_byte() {
+        let whole = value(7, 100);
+        let mut split = [&whole[..40], &[0; 17], &whole[40..]].concat();
+        assert_eq!((id_of(&split), id_across_frames(&split)), (None, Some((7, 117))));
+        split[80] ^= 1;
+        assert_eq!(id_across_frames(&split), None);
     }
 }
