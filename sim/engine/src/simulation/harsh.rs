@@ -154,9 +154,11 @@ impl Simulation {
             members.iter().any(|(node, status)| status.is_none() && self.refuses_to_start(*node));
         let awaits_repair = |node| self.cluster.view(node).is_some_and(|view| view.awaits_repair());
         if let Some((leader, core)) = running().find(|(_, core)| core.role == RoleName::Leader) {
-            let follows = |(_, other): &(u8, &raft::core::Status)| other.commit >= core.prev.index;
             // A leader without a state must first get a snapshot itself.
             let has_state = |core: &raft::core::Status| core.machine != MachineState::NeedsSnapshot;
+            // A member needs a snapshot if it lacks either the log or a state.
+            let follows =
+                |(_, other): &(u8, &raft::core::Status)| other.commit >= core.prev.index && has_state(other);
             let mut senders =
                 running().filter(|(node, other)| has_state(other) && (*node == leader || !has_state(core)));
             if is_one_down
