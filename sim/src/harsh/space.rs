@@ -166,11 +166,17 @@ impl HarshSteps<'_> {
         } else {
             0
         };
+        // The trailer takes half of such a segment, and entries seldom fill the rest.
+        let bytes_per_log_byte = if storage.segment_bytes == 8 << 10 { 3 } else { 2 };
         let bounds = [
             ("store/values", 1 << 10),
-            ("snapshots/links", sessions_bytes + (2 << 10) + long_log_bytes / 16),
+            // Links stay unless they are larger than the file that a new snapshot would write, which also has the last tombstones.
+            ("snapshots/links", sessions_bytes.max(bytes("snapshots")) + (2 << 10) + long_log_bytes / 16),
             ("snapshots", 2 * sessions_bytes + (4 << 10) + long_log_bytes / 16),
-            ("logs", 2 * (log_bytes + long_log_bytes) + 6 * storage.segment_bytes.max(4 << 10)),
+            (
+                "logs",
+                bytes_per_log_byte * (log_bytes + long_log_bytes) + 6 * storage.segment_bytes.max(4 << 10),
+            ),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
         let left: Vec<_> =
