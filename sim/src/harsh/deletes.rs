@@ -186,7 +186,7 @@ fn delete(range: KeyRange) -> Operation {
 impl Filling<'_> {
     async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
-        self.set_free(self.members, Some(DISK_PER_LOW_LIMIT * low_bytes));
+        self.set_equal_disks(DISK_PER_LOW_LIMIT * low_bytes);
         self.set_free(&self.small_member.into_iter().collect(), Some(SMALL_DISK_PER_LOW_LIMIT * low_bytes));
         if self.batches > 1 || self.variant == Some(Variant::Rewrites) {
             // The disks stand for small ones, so the members must know their size before the first burst.
@@ -243,6 +243,16 @@ impl Filling<'_> {
         let free_bytes = self.steps.cluster.machine(node).disk().free_bytes(&data_dir(node)).unwrap_or(0);
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
         (free_bytes < low_bytes).then(|| format!("n{node} has {low_bytes} bytes free; it has {free_bytes}"))
+    }
+
+    /// Equal free space would not do. A member with less garbage would then have a smaller disk than the others.
+    fn set_equal_disks(&self, free_bytes_min: u64) {
+        let used_bytes = |node: &u8| self.steps.cluster.machine(*node).disk().used_bytes();
+        let capacity_bytes = self.members.iter().map(used_bytes).max().unwrap_or(0) + free_bytes_min;
+        for node in self.members {
+            let free_bytes = capacity_bytes - used_bytes(node);
+            self.steps.cluster.machine(*node).fill_disk(Some(free_bytes));
+        }
     }
 
     fn set_free(&self, nodes: &BTreeSet<u8>, bytes: Option<u64>) {
