@@ -117,8 +117,16 @@ impl StoreSteps<'_> {
             Handicap::StalledDisk => {
                 self.cluster.machine(node).slow_disk(SLOWNESS);
                 // Only a write shows that a disk has stalled. A job that began before the stall may still take the first one.
+                let committed = || self.context.invariants.rules().committed;
+                let before = committed();
                 for _ in 0..2 {
                     self.answer(ASK_NS_MAX, self.workload.grow(node)).await;
+                }
+                // The stall may have kept the member from even passing them on.
+                if committed() == before
+                    && let Some(leader) = self.cluster.leader()
+                {
+                    self.answer(ASK_NS_MAX, self.workload.write_through(leader)).await;
                 }
             }
         }
