@@ -193,6 +193,53 @@ fn expect_after_restart(cluster: &mut Cluster, expected: &BTreeMap<String, usize
 }
 
 #[test]
+fn a_member_whose_log_waits_sends_its_clients_away() {
+    if !in_a_namespace("a_member_whose_log_waits_sends_its_clients_away") {
+        return;
+    }
+    let cluster = on_disks_of(SMALL, SMALL_LIMITS);
+    fill_until(&cluster, 1, 7 * MIB, "low");
+    let others = crate::common::client(&cluster.endpoints[1..], 2);
+    run(eventually("the log of node 1 waits", || async {
+        for seed in 0..8 {
+            fill(&cluster, 1, 0);
+            let _ = others.put("key", random_value(seed, 100_000)).await;
+        }
+        cluster.log(1).contains("the log waits for disk space")
+    }));
+    let full = crate::common::client(&cluster.endpoints[..1], 7);
+    run(eventually("node 1 says that its state is behind", || async {
+        fill(&cluster, 1, 0);
+        let _ = others.put("key", "small").await;
+        cluster.node_status(1).is_some_and(|status| status["obstacles"].to_string().contains("state_behind"))
+    }));
+    free_space(&cluster, 1);
+    run(eventually("node 1 serves again", || async {
+        all(&full, Consistency::Linearizable).await.is_some()
+    }));
+}
+
+#[test]
+fn a_start_waits_for_disk_space() {
+    if !in_a_namespace("a_start_waits_for_disk_space") {
+        return;
+    }
+    let mut cluster = on_disks_of(SMALL, SMALL_LIMITS);
+    run(cluster.client(2).put("key", "value")).unwrap();
+    cluster.kill(1);
+    // Another program has taken the space of the ballast too. A lost store needs a new one.
+    let _ = std::fs::remove_file(cluster.data_dir(1).join("ballast"));
+    std::fs::remove_dir_all(cluster.data_dir(1).join("store")).unwrap();
+    fill(&cluster, 1, 0);
+    cluster.start(1);
+    run(eventually("the start says that it waits", || async {
+        cluster.log(1).contains("the start waits for disk space")
+    }));
+    free_space(&cluster, 1);
+    expect_on_all(&cluster, &BTreeMap::from([("key".to_owned(), 5)]));
+}
+
+#[test]
 fn writes_fail_without_disk_space_and_resume_with_it() {
     if !in_a_namespace("writes_fail_without_disk_space_and_resume_with_it") {
         return;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 pub use kv_client::internal::{change_check, cluster_health, health};
 
 use crate::auth::Auth;
-pub use crate::server::service::health::{health_reports, own_health, set_follower_health};
+pub use crate::server::service::health::{
+    health_reports, is_stranded, own_health, set_follower_health, until_stranded,
+};
 use crate::server::{Watch, WatchEnd};
 use crate::store::MemoryDisk;
 pub use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};

@@ -7,11 +7,13 @@ pub use crate::disk::real::quota_as_full;
 pub use crate::healing::growth::{VoterTarget, voter_target};
 pub use crate::history::damaged_outlines;
 pub use crate::node::disk_health::DiskHealth;
-pub use crate::node::handle::{disk_health, set_unfit_to_lead, spare_space};
-pub use crate::node::start::owner::is_of_another_cluster;
+pub use crate::node::handle::{disk_health, is_ping_answered, set_unfit_to_lead, spare_space, stranded};
+pub use crate::node::start::full_disk::start_when_space_allows;
+pub use crate::node::start::owner::is_foreign_store;
 pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};
 pub use crate::outdated_log::{OutdatedLog, find_outdated_log, inspect_member_log};
 pub use crate::recovery::plan::loses_log_end;
+pub use crate::steps::*;
 
 /// The disk space that a store is going to need, beyond what its files have now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -155,6 +155,8 @@ mod release;
 pub mod snapshot;
 #[cfg(feature = "node")]
 pub mod state_machine;
+#[cfg(feature = "node")]
+mod steps;
 #[doc(hidden)]
 pub mod text;
 #[cfg(feature = "node")]

@@ -127,6 +127,12 @@ pub trait Cleanup: Send + Sync {
     fn discard(&self) -> Result<(), StateMachineError> {
         Ok(())
     }
+
+    /// Whether the store is the empty one that a [discard](Self::discard) has left. It is not offered to other programs.
+    #[doc(hidden)]
+    fn was_discarded(&self) -> bool {
+        false
+    }
 }
 
 /// Writes the state as bytes that [`StateMachine::install`] can read. A closure is a job of one step.

@@ -12,7 +12,7 @@ use etcd::proto::raftkvpb::peers_client::PeersClient;
 use etcd::proto::raftkvpb::{ConditionResponse, Peer, PeersRequest};
 use kv::client::{Client, ClientError, ClientOptions, ClientReason};
 use kv::wire::{Member, NodeReport};
-use raft::core::{Reason, majority};
+use raft::core::{Reason, Space, majority};
 use raft::formation::NO_ID;
 use tonic::{Code, Status};
 
@@ -160,6 +160,23 @@ struct Facts<'a> {
     displaced: BTreeSet<u64>,
 }
 
+/// What to do if the members in `damaged` are needed for a majority. Those in `down` do not run.
+fn advice_for_damaged_logs(damaged: &[String], down: &[String]) -> String {
+    let start = if down.is_empty() { String::new() } else { format!("start {}; ", down.join(" and ")) };
+    format!(
+        "the log of {} is damaged, so only a member that has all lost entries can be elected; {start}if none is elected, keep all \
+         files, stop all members, and run `raftkv recover` with all their data directories",
+        damaged.join(" and ")
+    )
+}
+
+/// What to do if a majority needs so many `more` of the members in `full`. Those in `down` do not run.
+fn advice_for_space(full: &[String], more: usize, down: &[String]) -> String {
+    let free = if more == 1 { full.join(" or ") } else { format!("{more} of {}", full.join(", ")) };
+    let start = if down.is_empty() { String::new() } else { format!(", or start {}", down.join(" or ")) };
+    format!("if that lasts, a vote lacks disk space: free some on {free}{start}")
+}
+
 impl Facts<'_> {
     fn explain(&self) -> String {
         let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.commit)) else {
@@ -214,27 +231,38 @@ impl Facts<'_> {
             _ if missing == down.len() => down.join(" and "),
             _ => format!("{missing} of {}", down.join(", ")),
         };
-        let is_damaged = |id: &u64| self.report(*id).is_some_and(|report| report.damaged.is_some());
+        if has_formed
+            && missing == 0
+            && let Some(advice) = self.advice_for_disks(&up, needed, &down)
+        {
+            return format!("{state}: {count}{advice}");
+        }
         match (has_formed, missing) {
-            (false, 0) => format!("the cluster is forming: {count}; try again in a moment"),
+            (false, 0) => format!(
+                "the cluster is forming: {count}; a member that waits for disk space says so in its log; try again in a moment"
+            ),
             (false, _) => format!("{state}: {count}, and the first start needs all; start {start}"),
-            (true, 0)
-                if up.iter().any(is_damaged) && up.iter().filter(|id| !is_damaged(id)).count() < needed =>
-            {
-                let damaged: Vec<_> =
-                    up.iter().filter(|id| is_damaged(id)).map(|id| self.named(*id)).collect();
-                let start =
-                    if down.is_empty() { String::new() } else { format!("start {}; ", down.join(" and ")) };
-                format!(
-                    "{state}: {count}, but the log of {} is damaged, so only a member that has all lost entries can be \
-                     elected; {start}if none is elected, keep all files, stop all members, and run `raftkv recover` with all their \
-                     data directories",
-                    damaged.join(" and ")
-                )
-            }
+            (true, 0) if up.iter().any(is_starting) => format!(
+                "{state}: {count}, but not all have opened their data yet; one that waits for disk space says so in its log; try \
+                 again in a moment"
+            ),
             (true, 0) => format!("{state}: {count}; an election may be under way, try again in a moment"),
             (true, _) => format!("{state}: {count}, {needed} needed; start {start}"),
         }
+    }
+
+    /// Continues the message if damaged logs or full disks keep the voters that are `up` from electing a leader.
+    fn advice_for_disks(&self, up: &[u64], needed: usize, down: &[String]) -> Option<String> {
+        let named_if = |is_meant: fn(&NodeReport) -> bool| -> Vec<String> {
+            up.iter().filter(|id| self.report(**id).is_some_and(is_meant)).map(|id| self.named(*id)).collect()
+        };
+        let damaged = named_if(|report| report.damaged.is_some());
+        if up.len() - damaged.len() < needed {
+            return Some(format!(", but {}", advice_for_damaged_logs(&damaged, down)));
+        }
+        let full = named_if(|report| report.space == Space::Critical);
+        let more = needed.saturating_sub(up.len() - full.len());
+        (more > 0).then(|| format!("; {}", advice_for_space(&full, more, down)))
     }
 
     /// A connection between two voters that fails although both run. A refusal explains more than silence.
@@ -385,6 +413,15 @@ mod tests {
                 && text.contains("`raftkv recover`"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn a_full_disk_is_named_if_the_election_depends_on_it() {
+        let mut reports = reports(3, &[1, 2, 3], 4);
+        reports[0].space = Space::Critical;
+        assert!(diagnosis_with(&reports, &[]).ends_with("try again in a moment"));
+        let text = diagnosis_with(&reports[..2], &[]);
+        assert!(text.ends_with("free some on member 1 (h:1), or start member 3 (h:3)"), "{text}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Asks the leader for the health of all members.
+//! Asks for the health of all members.
 
 use std::time::Duration;
 
@@ -12,22 +12,31 @@ use tonic::Code;
 use crate::cli::GlobalArgs;
 use crate::commands::login::channel;
 
-/// The leader waits this long for a member that does not answer, unless its election timeout is longer.
+/// The collecting member waits this long for a member that does not answer, unless its election timeout is longer.
 const COLLECTION_TIME: Duration = Duration::from_secs(1);
 
-/// Returns `None` if the member at `endpoint` collects no reports, as releases before 0.4.0 and servers without etcd's API.
-pub(crate) async fn reports(endpoint: &str, global: &GlobalArgs) -> Option<Reports> {
+/// The reports of the first member whose release collects them. Name the leader first, because it reaches the most members.
+///
+/// Returns `None` if no member does, or if the first that might cannot be asked, as a server without etcd's API.
+pub(crate) async fn reports(endpoints: &[String], global: &GlobalArgs) -> Option<Reports> {
     let timeout = global.timeout.saturating_add(COLLECTION_TIME);
-    let mut client = HealthReportsClient::new(channel(global, endpoint, timeout).ok()?);
-    let reports = match client.collect(CollectHealthRequest {}).await {
-        Ok(response) => response.into_inner().reports,
-        // It knows the call, but is too slow or too busy. So the health of all members is unknown.
-        Err(error)
-            if [Code::Cancelled, Code::DeadlineExceeded, Code::ResourceExhausted].contains(&error.code()) =>
-        {
-            Vec::new()
+    for endpoint in endpoints {
+        let mut client = HealthReportsClient::new(channel(global, endpoint, timeout).ok()?);
+        match client.collect(CollectHealthRequest {}).await.map_err(|error| error.code()) {
+            Ok(response) => {
+                let reports = response.into_inner().reports.into_iter();
+                return Some(
+                    reports.map(|it| (NodeId(it.member), Health::from_names(it.obstacles))).collect(),
+                );
+            }
+            // It runs a release before 0.4.0.
+            Err(Code::Unimplemented) => {}
+            // It knows the call, but is too slow or too busy. So the health of all members is unknown.
+            Err(Code::Cancelled | Code::DeadlineExceeded | Code::ResourceExhausted) => {
+                return Some(Reports::new());
+            }
+            Err(_) => return None,
         }
-        Err(_) => return None,
-    };
-    Some(reports.into_iter().map(|it| (NodeId(it.member), Health::from_names(it.obstacles))).collect())
+    }
+    None
 }

@@ -7,7 +7,7 @@ use kv::client::{ClientError, ClientReason};
 use kv::internal::cluster_health::{ClusterHealth, Tolerance, blank_reports};
 use kv::internal::health::{Ability, Obstacle};
 use kv::wire::{Member, NodeReport, PeerReport};
-use raft::core::{NodeId, RoleName, Space};
+use raft::core::{NodeId, RoleName, Space, majority};
 use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
@@ -84,10 +84,10 @@ async fn cluster_health(answers: &[Answer], conditions: &Conditions, global: &Gl
     let Some(leader) = leader(answers) else { return ClusterHealth::default() };
     let answer_of =
         |member: u64| answers.iter().find(|it| it.report.as_ref().is_ok_and(|it| it.id == member));
-    let collected = match answer_of(leader.id) {
-        Some(answer) => health::reports(&answer.endpoint, global).await,
-        None => None,
-    };
+    let followers = leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id);
+    let collectors = std::iter::once(leader.id).chain(followers).filter_map(answer_of);
+    let endpoints: Vec<String> = collectors.map(|answer| answer.endpoint.clone()).collect();
+    let collected = health::reports(&endpoints, global).await;
     let mut health = ClusterHealth::of(Some(leader), collected.unwrap_or_else(|| blank_reports(leader)));
     // The leader still counts a member that has just crashed.
     let is_missed =
@@ -326,19 +326,29 @@ fn short_of_space(report: &NodeReport) -> Option<String> {
 
 /// What the leader refuses because too few voters have disk space, by their last reports to it.
 fn refused_for_space(leader: &NodeReport) -> Option<String> {
-    let stops_majority = |short: &[Space]| {
-        let spaces = leader.peers.iter().map(|peer| (peer.id, peer.space)).chain([(leader.id, leader.space)]);
-        let count = spaces.filter(|(id, space)| leader.voters.contains(id) && short.contains(space)).count();
-        count > 0 && 2 * count >= leader.voters.len()
-    };
-    let refused = if stops_majority(&[Space::Critical]) {
+    let own = (leader.id, leader.space);
+    let answering = leader.peers.iter().filter(|peer| peer.answers).map(|peer| (peer.id, peer.space));
+    let voters = answering.chain([own]).filter(|(id, _)| leader.voters.contains(id));
+    let spaces: Vec<Space> = voters.map(|(_, space)| space).collect();
+    let needed = majority(leader.voters.len());
+    // Without a majority that answers, disk space is not the reason.
+    if spaces.len() < needed {
+        return None;
+    }
+    let count_better_than = |limit: Space| spaces.iter().filter(|space| **space < limit).count();
+    let refused = if count_better_than(Space::Critical) < needed {
         "all commands"
-    } else if stops_majority(&[Space::Low, Space::Critical]) {
+    } else if count_better_than(Space::Low) < needed {
         "writes"
     } else {
         return None;
     };
-    Some(format!("{refused} are refused until a majority of voters has more disk space\n"))
+    let advice = if spaces.len() < leader.voters.len() {
+        "; those that are down count once you start them"
+    } else {
+        ""
+    };
+    Some(format!("{refused} are refused until a majority of voters has more disk space{advice}\n"))
 }
 
 /// Notes about unusual states, from the leader's status.
@@ -451,6 +461,16 @@ mod tests {
         assert_eq!(refused([Space::Ample, Space::Critical]), None);
         assert!(refused([Space::Low, Space::Critical]).unwrap().starts_with("writes are refused"));
         assert!(refused([Space::Critical; 2]).unwrap().starts_with("all commands are refused"));
+    }
+
+    #[test]
+    fn a_voter_that_is_down_does_not_make_up_for_a_full_one() {
+        let peer =
+            |id, space, answers| PeerReport { id, space, matched: 0, next: 1, silent_ticks: 0, answers };
+        let peers = vec![peer(2, Space::Low, true), peer(3, Space::Ample, false)];
+        let leader = NodeReport { id: 1, voters: vec![1, 2, 3], peers, ..NodeReport::default() };
+        let text = refused_for_space(&leader).unwrap();
+        assert!(text.starts_with("writes are refused") && text.contains("once you start them"), "{text}");
     }
 
     #[test]

@@ -196,6 +196,9 @@ impl Backups {
         if raft.leadership().borrow().leader.is_none() {
             return Ok(PAUSE_MIN);
         }
+        if *raft::internal::stranded(raft).borrow() {
+            return Err(failed("this member is behind the cluster; `raftkv status` says why"));
+        }
         let Some(_lock) = self.on_worker(folder, Folder::lock).await? else {
             *locked_since = Some(since);
             let waited = RealClock.now().since(since);

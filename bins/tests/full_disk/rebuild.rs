@@ -114,6 +114,9 @@ fn a_snapshot_that_does_not_fit_is_refused_with_the_numbers_and_changes_nothing(
         count(&cluster, "bytes of free disk space, but only") > 0
     }));
     assert_eq!(count(&cluster, "snapshot received"), 0);
+    run(eventually("the member does not count as having space", || async {
+        cluster.node_status(ID).is_some_and(|status| status["space"] == "low")
+    }));
     let files = std::fs::read_dir(cluster.data_dir(ID).join("store/values")).unwrap();
     assert!(files.map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>() >= KEYS * NOISE_BYTES);
     mount(&format!("remount,size={}", 2 * LARGE), &cluster.data_dir(ID));

@@ -142,7 +142,8 @@ impl fmt::Display for Danger {
             ),
             Self::NoQuorumAfter { silent } => write!(
                 f,
-                "the cluster would stop, because too few of its new voters answer and can store writes: bring back {} first",
+                "the cluster would stop, because too few of its new voters answer, reach each other and can store writes: \
+                 repair or bring back {} first; `raftkv status` says what is wrong",
                 list(silent)
             ),
             Self::NoVoters => write!(f, "no voter would be left: add or promote another member first"),

@@ -33,7 +33,8 @@ use std::time::Duration;
 use raft::blocking::run_on;
 use raft::clock::{self, Monotonic, SharedClock};
 use raft::disk::DirLock;
-use raft::node::{self, Environment, NodeOptions, RaftHandle, StartError};
+use raft::internal::start_when_space_allows;
+use raft::node::{Environment, NodeOptions, RaftHandle, StartError};
 use raft::state_machine::{StateMachine, StateMachineError};
 use raft::wal::WalOptions;
 
@@ -77,7 +78,7 @@ where
             opened
         }
     };
-    match Box::pin(node::start(options.clone(), environment.clone(), open_unless_old)).await {
+    match Box::pin(start_when_space_allows(options.clone(), environment.clone(), open_unless_old)).await {
         Err(_) if is_old.load(Ordering::Relaxed) => {}
         started => return started,
     }
@@ -150,7 +151,7 @@ where
 {
     let deadline = environment.clock.now() + RELEASE_TIMEOUT;
     loop {
-        match Box::pin(node::start(options.clone(), environment.clone(), open.clone())).await {
+        match Box::pin(start_when_space_allows(options.clone(), environment.clone(), open.clone())).await {
             Err(StartError::Listen { .. }) if environment.clock.now() < deadline => {}
             started => return started,
         }

@@ -8,7 +8,7 @@ use raft::identity::{self, IDENTITY_FILE, IdentityError};
 use raft::internal::{damaged_outlines, find_outdated_log, inspect_member_log};
 use raft::recovery::Damage;
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
-use raft::wal::{self, WalError};
+use raft::wal::{self, WalError, WalIdentity};
 
 use super::{DataDir, Progress, RecoveryError, scratch};
 use crate::backup::{self, DamagedVersion};
@@ -72,6 +72,7 @@ pub fn check(
         progress(format_args!("verifying the log"));
         let verified = check.log(&logs);
         check.unless_damaged(&logs, verified)?;
+        check.foreign_snapshots()?;
     }
     for folder in [dir.path.join("snapshots"), restore_dir(&dir.path)] {
         for path in snapshot::files(&dir.disk, &folder)? {
@@ -161,18 +162,38 @@ impl Check<'_> {
         // This is no witness of the log: an interrupted recovery may have taken its entries from other members.
         let staged = self.last_in_snapshots(&restore_dir(path))?;
         if seen.prev.index > store.index.max(snapshot.index).max(staged.index) {
-            self.found(
-                logs,
-                format!("it begins after entry {}, which no store or snapshot has reached", seen.prev.index),
-            );
+            let mut what =
+                format!("it begins after entry {}, which no store or snapshot has reached", seen.prev.index);
+            if store == LogId::ZERO {
+                what += "; if the member has discarded its state on a full disk, it only has to fetch another one";
+            }
+            self.found(logs, what);
         }
         if let Some(lost) = seen.lost {
             self.found(logs, format!("entries up to {} are lost, unless the store has them", lost.index));
         }
-        if let Ok(Some(identity)) = identity::load(&**disk, path)
-            && let Some(outdated) = find_outdated_log(&**disk, path, &identity, &seen, store, snapshot)
-        {
+        let Ok(Some(identity)) = identity::load(&**disk, path) else { return Ok(()) };
+        let WalIdentity { cluster, member, incarnation } = seen.identity;
+        if identity.cluster.as_ref().is_some_and(|record| record.cluster != cluster) {
+            self.found(logs, "it belongs to another cluster than the identity");
+        } else if (member, incarnation) != (identity.member, identity.incarnation) {
+            self.found(logs, "it belongs to another member than the identity");
+        } else if let Some(outdated) = find_outdated_log(&**disk, path, &identity, &seen, store, snapshot) {
             self.found(logs, format!("it is older than the other files: {outdated}"));
+        }
+        Ok(())
+    }
+
+    fn foreign_snapshots(&mut self) -> Result<(), RecoveryError> {
+        let DataDir { disk, path, .. } = self.dir;
+        let Some(record) = identity::load(&**disk, path).ok().flatten().and_then(|it| it.cluster) else {
+            return Ok(());
+        };
+        for file in snapshot::files(disk, &path.join("snapshots"))? {
+            if open_despite_damaged_links(disk, &file).is_ok_and(|(label, _)| label.cluster != record.cluster)
+            {
+                self.found(&file, "it belongs to another cluster than the identity");
+            }
         }
         Ok(())
     }

@@ -100,6 +100,9 @@ impl NewState {
             FirstState::begin(place, self.state.clone(), self.version, (bump, self.follow.clone()))?;
         let (mut values, mut last_file, mut rows) = (ValueReader::new(&self.versions.blocks), None, 0_u64);
         self.visit(|row, linked| {
+            if raft::mutant!("second-recovery-empty") && self.state.revision >= REVISION_BUMP {
+                return Ok(());
+            }
             rows += 1;
             if rows.is_multiple_of(REPORTED_ROWS) {
                 let (revision, newest) = (row.stamp.revision, self.state.revision);

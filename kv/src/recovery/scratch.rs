@@ -151,9 +151,8 @@ pub(super) fn read_store<T>(
     let (current, _on_panic) = (current(dir)?, note_panic(dir)?);
     let engine = TemporaryEngine::copy_of(dir, current, progress)?;
     progress(format_args!("verifying the store in {}", dir.path.display()));
-    // The store can be read without an intact identity.
-    let owner = raft::identity::load(&*dir.disk, &dir.path).ok().flatten();
-    let versions = open_read_only(dir.disk.clone(), &dir.kv.dir, current, &engine.kind, owner.as_ref())?;
+    let is_foreign = |its: &_, last| raft::internal::is_foreign_store(&dir.disk, &dir.path, its, last);
+    let versions = open_read_only(dir.disk.clone(), &dir.kv.dir, current, &engine.kind, &is_foreign)?;
     Ok(read(&versions, progress)?)
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft::blocking::{self, Worker};
-use raft::clock::{self, SharedClock};
+use raft::clock::{self, Monotonic, SharedClock};
 use raft::core::{Member, NodeId, Reason, RequestError, RoleName};
 use raft::net::SharedNet;
 use raft::node::{ClusterTime, Environment, Leadership, Membership, RaftHandle};
@@ -28,6 +28,9 @@ use super::worker_pool::WorkerPool;
 /// How long a request of a front end may take, including retries after a change of leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
+/// Clients wait for a start for this long. A longer one may be waiting for disk space, or for other members.
+const START_MAX: Duration = Duration::from_secs(5);
+
 /// Receives the response to a proposed command.
 pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
 
@@ -35,6 +38,7 @@ pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
 pub(crate) struct Local {
     pub(crate) options: ServerOptions,
     pub(crate) clock: SharedClock,
+    created_at: Monotonic,
     /// Reads the milliseconds since 1970. Only for what operators are told.
     pub(crate) wall_clock: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// The network for peers.
@@ -109,6 +113,7 @@ impl Local {
         Arc::new(Self {
             options,
             clock: Arc::clone(&environment.clock),
+            created_at: environment.clock.now(),
             wall_clock: OnceLock::new(),
             net: Arc::clone(&environment.net),
             listed: OnceLock::new(),
@@ -181,6 +186,14 @@ impl Local {
 
     pub(crate) fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
+    }
+
+    /// Whether clients should go to another member: this one is [stranded](raft::internal::stranded), or its start takes long.
+    pub(crate) fn is_stranded(&self) -> bool {
+        match self.node() {
+            Some(node) => *raft::internal::stranded(&node.raft).borrow(),
+            None => self.clock.now().since(self.created_at) >= START_MAX,
+        }
     }
 
     /// Tells when new requests are refused.

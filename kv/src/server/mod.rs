@@ -226,9 +226,9 @@ impl Server {
         }
         let (service, phase) = (Arc::downgrade(&self.service), Arc::downgrade(&self.phase));
         raft::internal::spawn(async move {
-            while let Some(PeerStream { remote, stream, .. }) = streams.recv().await {
+            while let Some(PeerStream { from, remote, stream, .. }) = streams.recv().await {
                 let (Some(service), Some(phase)) = (service.upgrade(), phase.upgrade()) else { return };
-                serve(native::serve(service, stream, Origin::Member, phase.subscribe()), remote);
+                serve(native::serve(service, stream, Origin::Member(from), phase.subscribe()), remote);
             }
         });
     }

@@ -1,7 +1,8 @@
 //! A whole node: starts and stops storage, consensus, state machine and server in order.
 
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -10,7 +11,7 @@ use raft::identity::Identity;
 use raft::internal::VoterTarget;
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::snapshot::{self, restore_dir};
-use raft::state_machine::StateMachine;
+use raft::state_machine::{StateMachine, StateMachineError};
 
 use tokio::sync::mpsc;
 
@@ -119,23 +120,15 @@ impl Node {
         server.service.local.listed.get_or_init(|| options.members.clone());
         server.service.local.free_low_bytes.get_or_init(|| options.space.low_bytes);
         options.observer = Some(server.service.usage.pipeline.observer(options.observer.take()));
-        let opened = Arc::new(OnceLock::new());
+        let opened = Arc::new(Mutex::new(None));
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
         let data_dir = options.data_dir.clone();
         server.service.local.snapshots.get_or_init(|| data_dir.join("snapshots"));
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
-            let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(&disk), kv)?;
-            let identity = raft::identity::load(&*disk, &data_dir).ok().flatten();
-            let had_joined = identity.as_ref().is_some_and(|identity| had_joined(&machine, identity));
-            if let Some(record) = identity.and_then(|identity| identity.cluster) {
-                machine.default_to_configuration(record.configuration());
-            }
-            machine.expect_repairs();
-            // The store is opened only once, so the slot is empty.
-            let _ = slot.set((reader, machine.lost().map(str::to_owned), had_joined));
-            Ok(machine)
+            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            open_state_machine(supported, &disk, &data_dir, kv, &mut slot)
         };
         // Only front ends pass requests on to other members.
         let streams = server.has_front_end().then(|| {
@@ -146,7 +139,9 @@ impl Node {
         let (calls_in, calls) = mpsc::channel(CALLS_WAITING_MAX);
         let other_requests = options.requests.replace(calls_in);
         let raft = migration::start(options, environment, migrated, open).await?;
-        let Some((reader, lost_store, had_joined)) = opened.get().cloned() else {
+        let Some(OpenedStore { reader, lost_store, had_joined }) =
+            opened.lock().unwrap_or_else(PoisonError::into_inner).take()
+        else {
             panic!("the node is running, but its state machine was never opened")
         };
         let watches = server.attach_with(raft.clone(), reader.clone(), election_timeout, had_joined);
@@ -281,6 +276,35 @@ impl Node {
         self.server.shutdown().await;
         self.raft.shutdown().await
     }
+}
+
+/// What a start learns when it opens the state machine.
+struct OpenedStore {
+    reader: KvReader,
+    /// Why the store was lost, if it was.
+    lost_store: Option<String>,
+    had_joined: bool,
+}
+
+/// Opens the state machine, and fills `slot`. A start that is repeated finds its last attempt there, whose store must be closed first.
+fn open_state_machine(
+    supported: ClusterVersion,
+    disk: &SharedDisk,
+    data_dir: &Path,
+    options: KvOptions,
+    slot: &mut Option<OpenedStore>,
+) -> Result<KvStateMachine, StateMachineError> {
+    let lost_before = slot.take().and_then(|opened| opened.lost_store);
+    let (mut machine, reader) = KvStateMachine::open_up_to(supported, Arc::clone(disk), options)?;
+    let identity = raft::identity::load(&**disk, data_dir).ok().flatten();
+    let had_joined = identity.as_ref().is_some_and(|identity| had_joined(&machine, identity));
+    if let Some(record) = identity.and_then(|identity| identity.cluster) {
+        machine.default_to_configuration(record.configuration());
+    }
+    machine.expect_repairs();
+    let lost_store = machine.lost().map(str::to_owned).or(lost_before);
+    *slot = Some(OpenedStore { reader, lost_store, had_joined });
+    Ok(machine)
 }
 
 /// Whether the member has formed its cluster, or its state is from after it joined.

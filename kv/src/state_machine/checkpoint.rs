@@ -22,6 +22,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use raft::core::LogId;
+use raft::internal::job_step;
 use raft::state_machine::{CheckpointJob, StateMachineError};
 
 use super::STORAGE;
@@ -86,6 +87,7 @@ impl Checkpoint {
             Stage::Rows(writer, at) => {
                 engine.reserve_for_load(writer.run_rows())?;
                 let written = writer.write_run()?;
+                job_step("checkpoint/rows-written");
                 self.shared.space().checkpoint_written(written);
                 if !fill(writer, at, &self.frozen) {
                     engine.flush()?;
@@ -100,7 +102,9 @@ impl Checkpoint {
                 Ok(ControlFlow::Continue(0))
             }
             Stage::Record => {
+                job_step("checkpoint/committed");
                 let durable = self.store_dir.advance(engine, self.meta.applied)?;
+                job_step("checkpoint/recorded");
                 self.publish();
                 self.shared.space().checkpoint_ended();
                 let (index, revision) = (self.meta.applied.index.0, self.meta.revision);

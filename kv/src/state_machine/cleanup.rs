@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use raft::internal::SpaceNeeds;
+use raft::internal::{SpaceNeeds, job_step};
 use raft::state_machine::{Cleanup, StateMachineError};
 
 use super::index_upkeep::IndexUpkeep;
@@ -62,6 +62,8 @@ pub(crate) struct StoreCleanup {
     shared: Arc<Shared>,
     step_bytes: usize,
     dead_bytes_min: u64,
+    /// The size of the value files of lost stores, at the start.
+    lost_value_bytes: u64,
     is_space_low: AtomicBool,
     progress: Mutex<Progress>,
     /// Stores that a snapshot has replaced since the last step. An installation must not wait for a step to end.
@@ -157,7 +159,9 @@ impl Cleanup for StoreCleanup {
 
     fn discardable_bytes(&self) -> Option<u64> {
         let blocks = Arc::clone(&self.shared.lock().versions.blocks);
-        Some(store_bytes(blocks.bytes()) + blocks.files().bytes())
+        // A store that is being rebuilt shares the files of the lost one.
+        let lost_bytes = if self.store_dir.has_lost() { self.lost_value_bytes } else { 0 };
+        Some(store_bytes(blocks.bytes()) + blocks.files().bytes().max(lost_bytes))
     }
 
     fn discard(&self) -> Result<(), StateMachineError> {
@@ -174,6 +178,10 @@ impl Cleanup for StoreCleanup {
         *self.shared.space() = SpaceCounts::default();
         self.remove_later(old);
         Ok(())
+    }
+
+    fn was_discarded(&self) -> bool {
+        self.store_dir.was_discarded()
     }
 }
 
@@ -192,6 +200,7 @@ impl StoreCleanup {
             Progress { blocks: Arc::downgrade(blocks), trimmed, index, ..Progress::default() }
         };
         Self {
+            lost_value_bytes: store_dir.values.lost_bytes(),
             store_dir,
             shared,
             step_bytes,
@@ -237,6 +246,7 @@ impl StoreCleanup {
             return Ok(Some(self.step_bytes as u64));
         }
         if !progress.index.is_saving() && (progress.trim.is_some() || progress.trimmed < floor) {
+            job_step("cleanup/trim-is-due");
             let bytes = progress.trim(&versions, floor);
             // A running copy keeps the tombstones, and accounts for them at its end.
             if progress.trim.is_none() && progress.copy.is_none() {
@@ -404,6 +414,7 @@ impl StoreCleanup {
             }
         };
         let (bytes, is_complete) = copy.step(versions, self.step_bytes as u64)?;
+        job_step("copy/rows-copied");
         if let Some(moved) = &mut copy.moved_bytes {
             if *moved == 0 || *moved % LOGGED_BYTES + bytes >= LOGGED_BYTES {
                 let (done_mib, total_mib) = (*moved >> 20, versions.blocks.sizes().live_bytes >> 20);
@@ -413,6 +424,7 @@ impl StoreCleanup {
         }
         if is_complete {
             copy.finish(&versions.blocks)?;
+            job_step("copy/sealed");
         }
         if let Some(copy) = progress.copy.take_if(|_| is_complete) {
             raft::sometimes!("store/copied");
@@ -442,8 +454,10 @@ impl StoreCleanup {
         // After some failures, either store may be the current one after a crash, so both must be kept.
         copy.is_kept = self.store_dir.values.is_frozen();
         let is_recorded = recorded?;
+        job_step("copy/recorded");
         let mut view = self.shared.lock();
-        copy.is_kept = is_recorded && Arc::ptr_eq(&view.versions.blocks, old);
+        copy.is_kept =
+            is_recorded && (Arc::ptr_eq(&view.versions.blocks, old) || raft::mutant!("copy-hides-snapshot"));
         if copy.is_kept {
             view.versions.blocks = copy.blocks.clone();
             old.engine().retire();

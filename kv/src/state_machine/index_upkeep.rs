@@ -81,6 +81,7 @@ impl IndexUpkeep {
             }
         };
         let (is_complete, bytes) = (writer.step(&versions.index, step_bytes)?, writer.bytes());
+        raft::internal::job_step("index/part-saved");
         if is_complete {
             raft::sometimes!("store/index-saved");
             writer.commit(versions.blocks.engine())?;

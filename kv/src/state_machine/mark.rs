@@ -27,6 +27,9 @@ pub(crate) struct VersionMark {
 
 impl VersionMark {
     pub(super) fn new(store_dir: &Arc<StoreDir>, supported: ClusterVersion) -> Self {
+        if raft::mutant!("marked-at-start") {
+            let _ = store_dir.mark(supported);
+        }
         let protocols = Protocols::up_to(supported.peer_protocol());
         protocols.require(store_dir.current().version.peer_protocol());
         Self { store_dir: Arc::downgrade(store_dir), protocols, supported }

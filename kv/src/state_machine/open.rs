@@ -6,10 +6,8 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft::core::LogId;
+use raft::core::{Configuration, LogId};
 use raft::disk::SharedDisk;
-use raft::identity::Identity;
-use raft::internal::is_of_another_cluster;
 
 use super::checkpoint;
 use super::leases::StoredLeases;
@@ -89,19 +87,19 @@ pub(super) fn open(
 }
 
 /// Opens the store in `dir` without changing a file there, and verifies all of its rows. An engine writes even when it is only read,
-/// so `copy` must have a copy of it.
+/// so `copy` must have a copy of it. `is_foreign` gets the store's configuration and its last entry.
 pub(crate) fn open_read_only(
     disk: SharedDisk,
     dir: &Path,
     current: Current,
     copy: &StoreKind,
-    owner: Option<&Identity>,
+    is_foreign: &dyn Fn(&Configuration, LogId) -> bool,
 ) -> Result<Versions, StoreError> {
     copy.prepare()?;
     let missing = || damaged(format!("store.{} is missing or damaged", current.number));
     let engine = copy.open(current.number)?.ok_or_else(missing)?;
     let meta = read_meta(&engine, ClusterVersion::NEWEST)?;
-    if meta.configuration.as_ref().zip(owner).is_some_and(|(its, owner)| is_of_another_cluster(its, owner)) {
+    if meta.configuration.as_ref().is_some_and(|its| is_foreign(its, meta.applied)) {
         return Err(damaged("it belongs to another cluster"));
     }
     Ok(load(&ValueDir::open(disk, dir, super::options::STEP_BYTES)?, current.durable, engine, meta, None)?

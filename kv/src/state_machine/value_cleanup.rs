@@ -15,6 +15,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft::internal::job_step;
 
 use super::space::Room;
 use super::{STORAGE, checkpoint};
@@ -230,6 +231,7 @@ impl ValueCleanup {
             return Ok(Some(bytes as u64));
         }
         let new = (!content.is_empty()).then(|| blocks.value_dir().write(content)).transpose();
+        job_step("rewrite/file-written");
         match new.and_then(|new| replace(blocks, group, new.as_slice())) {
             Err(error) if error.source.kind() == ErrorKind::StorageFull && blocks.is_unharmed() => {
                 tracing::warn!(%error, "stopped rewriting a value file; unused space is freed later");
@@ -266,9 +268,13 @@ fn replace(blocks: &Blocks, old: &[Arc<ValueFile>], new: &[Arc<ValueFile>]) -> R
     engine.reserve_for_write(&batch)?;
     let flush = |()| if raft::mutant!("value-freed-early") { Ok(()) } else { engine.flush() };
     engine.write(batch).and_then(flush).inspect_err(|_| blocks.value_dir().freeze())?;
+    job_step("rewrite/committed");
     blocks.set_files(blocks.files().changed(old, new));
     raft::sometimes!("values/files-replaced");
-    tracing::debug!(target: STORAGE, old = old.len(), new = new.len(), "replaced value files");
+    // The old files had values of the revisions after `after`, up to `revision`.
+    let after = old.iter().map(|file| file.table.first().revision.saturating_sub(1)).min();
+    let revision = old.iter().map(|file| file.table.last().revision).max();
+    tracing::debug!(target: STORAGE, old = old.len(), new = new.len(), after, revision, "replaced value files");
     if let Some(file) = old.iter().find(|file| file.is_damaged()) {
         raft::sometimes!("values/repaired");
         tracing::info!(file = %file.path().display(), "replaced a damaged value file");

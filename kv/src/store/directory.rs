@@ -148,6 +148,11 @@ impl StoreDir {
         *self.lost.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the files of a lost store are still kept.
+    pub(crate) fn has_lost(&self) -> bool {
+        self.lost().is_some()
+    }
+
     fn set_lost(&self, lost: Option<Lost>) {
         *self.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
         self.values.keep_through(lost.map_or(0, |lost| lost.last_value_file));
@@ -162,7 +167,9 @@ impl StoreDir {
     pub(crate) fn keep_as_lost(&self) -> Result<(), StoreError> {
         let last_store = self.kind.numbers()?.into_iter().max().unwrap_or(0);
         let last_value_file = self.values.last();
-        if (last_store, last_value_file) == (0, 0) || raft::mutant!("lost-store-removed") {
+        // Even if all its files are gone, the next store must not look like the result of a discard.
+        let never_had_store = last_store == 0 && last_value_file == 0 && self.current().number == 0;
+        if never_had_store || raft::mutant!("lost-store-removed") {
             return Ok(());
         }
         let until = self.current().durable.index.max(self.lost().map_or(Index(1), |earlier| earlier.until));
@@ -260,7 +267,7 @@ impl StoreDir {
     /// was done.
     pub(crate) fn replace(&self, old: &Engine, copy: &Engine) -> Result<bool, StoreError> {
         let mut current = self.lock();
-        if current.number != old.number() {
+        if current.number != old.number() && !raft::mutant!("copy-replaces-snapshot") {
             return Ok(false);
         }
         let next = Current { number: copy.number(), ..*current };

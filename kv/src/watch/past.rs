@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use raft::blocking::{self, Worker};
 use raft::clock::SharedClock;
+use raft::internal::task_step;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::WatchEvent;
@@ -142,7 +143,10 @@ impl Store {
         let store = Arc::clone(self);
         let worker = Arc::clone(&self.worker);
         let read = async move {
-            blocking::run_on(&*worker, move || job(&store)).await.unwrap_or(Err(WatchError::Stopped))
+            task_step("watch/history-is-due").await;
+            let read = blocking::run_on(&*worker, move || job(&store)).await;
+            task_step("watch/history-read").await;
+            read.unwrap_or(Err(WatchError::Stopped))
         };
         let Some(reads) = reads else { return read.await };
         let _of_stream = reads.stream.acquire().await;

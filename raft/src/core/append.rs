@@ -63,7 +63,8 @@ impl Raft {
         }
         self.take_entries(entries);
         self.shared.promise(from, MessageBody::AppendAccepted { matched: reaches });
-        self.shared.commit_to(commit.min(reaches));
+        let proven = if crate::mutant!("commit-own-end") { self.shared.log.last_index() } else { reaches };
+        self.shared.commit_to(commit.min(proven));
     }
 
     /// Appends new entries. Truncates the log first if an entry differs.

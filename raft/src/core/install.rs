@@ -87,7 +87,12 @@ impl Raft {
             crate::sometimes!("snapshot/replaces-later-configuration");
         }
         if !(has_later_configuration && crate::mutant!("snap-conf")) {
-            shared.configurations = Configurations::new(meta.last.index, meta.configuration.clone());
+            let configuration = if crate::mutant!("snap-old-members") {
+                shared.configurations.current()
+            } else {
+                &meta.configuration
+            };
+            shared.configurations = Configurations::new(meta.last.index, configuration.clone());
         }
         shared.commit = meta.last.index;
         self.load(meta, true);

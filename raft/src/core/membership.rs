@@ -158,7 +158,10 @@ impl Raft {
             catch_up.tick(matched, last, round_ticks_max);
         }
         let is_there = |id: &NodeId| leader.progress.get(id).is_some_and(|p| p.silent_ticks < timeout_ticks);
-        let ready = leader.catching_up.iter().filter(|(id, catch_up)| catch_up.is_close && is_there(id));
+        let ready = leader
+            .catching_up
+            .iter()
+            .filter(|(id, catch_up)| (catch_up.is_close || crate::mutant!("promoted-early")) && is_there(id));
         let changes: Vec<Change> = ready.map(|(id, _)| Change::Promote(*id)).collect();
         if !changes.is_empty() {
             // Refused during another change or a leadership transfer. The next tick tries again.

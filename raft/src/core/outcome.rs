@@ -222,12 +222,14 @@ fn leader_text(leader: Option<&NodeId>) -> String {
 fn no_space_text(growth: Growth, full: &BTreeSet<NodeId>) -> String {
     let members = full.iter().map(|id| format!("member {}", id.0)).collect::<Vec<_>>().join(", ");
     let (works, then) = match growth {
-        Growth::Grows => ("reads, deletes and compaction", "writes"),
-        Growth::Frees => ("reads", "commands"),
+        Growth::Grows => {
+            ("reads still work; so do deletes and compaction, unless the disks are nearly full", "writes")
+        }
+        Growth::Frees => ("reads still work", "commands"),
     };
     format!(
         "no space: too few voters have enough free disk space; free some on {members} to make {then} possible again \
-         ({works} still work)"
+         ({works})"
     )
 }
 

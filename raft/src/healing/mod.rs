@@ -158,7 +158,9 @@ impl<D: Recoverable> Healer<D> {
         {
             *founding = Founding::Never;
         }
-        self.on_disk(set_aside::finish).await?;
+        if !crate::mutant!("set-aside-unfinished") {
+            self.on_disk(set_aside::finish).await?;
+        }
         if self.identity().await?.is_none() {
             // Otherwise the node would ask for a new id, and the cluster would give up its member.
             self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;

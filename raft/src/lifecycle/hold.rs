@@ -48,7 +48,10 @@ impl Hold {
             let mut lines = text.strip_prefix("conflict 1 ")?.lines();
             let owner = u64::from_str_radix(lines.next()?, 16).ok()?;
             let addresses = lines.next()?.split_whitespace().map(str::to_owned).collect();
-            Some((owner == incarnation).then_some(Self { addresses, reason: lines.next()?.to_owned() }))
+            Some(
+                (owner == incarnation || crate::mutant!("hold-outlives-recovery"))
+                    .then_some(Self { addresses, reason: lines.next()?.to_owned() }),
+            )
         };
         let damaged =
             || Some(Self { addresses: Vec::new(), reason: format!("the file {HOLD_FILE} is damaged") });

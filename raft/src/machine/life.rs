@@ -23,7 +23,8 @@ use crate::blocking::run_on;
 use crate::core::SplitMix64;
 use crate::healing::{Guard, Healer, HealingError};
 use crate::identity;
-use crate::node::{Environment, NodeOptions, StartError, StopReason, start};
+use crate::internal::start_when_space_allows;
+use crate::node::{Environment, NodeOptions, StartError, StopReason};
 use crate::recovery;
 use crate::state_machine::StateMachineError;
 
@@ -228,7 +229,7 @@ impl Starter {
             };
             Ok(Replica::new(state, observer, position))
         };
-        let raft = start(options, environment.clone(), open).await?;
+        let raft = start_when_space_allows(options, environment.clone(), open).await?;
         if let Some(unix_ms) = wall_clock {
             let (dir, worker) = (self.options.raft.data_dir.clone(), environment.blocking.worker("journal"));
             raft.journal().keep_in(environment.disk, dir, worker, unix_ms());

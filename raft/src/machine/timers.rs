@@ -44,11 +44,15 @@ async fn lead(calls: &Arc<Calls>) {
             || (calls.raft.leadership().borrow().term.0 > 1 && crate::mutant!("machine-timer-first-leader"))
         {
             let wait = Duration::from_millis(due_ms.saturating_sub(now_ms).max(1));
+            let wait =
+                if crate::mutant!("machine-timer-late") { wait + Duration::from_secs(20) } else { wait };
+            tracing::debug!(deadline_ms, now_ms, ?wait, "the leader waits for a timer");
             // An error means that the deadline is the same.
             let _ = timeout(clock, wait, shared.deadline_changed.notified()).await;
             continue;
         }
         mark_pause = (clock.now().since(began) / 4).clamp(MARK_PAUSE_MIN, MARK_PAUSE_MAX);
+        tracing::debug!(deadline_ms, now_ms, "the leader writes the time for a timer");
         let Ok(entry) = pack_timer(now_ms, version) else { return };
         if calls.holds_writes() || calls.raft.propose(entry).await.is_err() {
             sleep(clock, PAUSE).await;

@@ -55,7 +55,10 @@ impl<S: StateMachine> EventLoop<S> {
         for read in ready.reads {
             let reads = &mut self.pending.reads;
             match read.index {
-                Some(index) => reads.confirmed(read.context, index, self.storage.applied().index),
+                Some(index) => {
+                    self.lag.read_confirmed(index);
+                    reads.confirmed(read.context, index, self.storage.applied().index);
+                }
                 None => reads.fail(read.context, &Reason::LeadershipLost),
             }
         }

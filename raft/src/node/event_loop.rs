@@ -29,6 +29,7 @@ use super::disk_health::{DiskMonitor, SharedDiskHealth};
 use super::divergence::Divergence;
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::intact_states::IntactStates;
+use super::lag::{LagMonitor, NoSpaceFor};
 use super::options::NodeOptions;
 use super::peers::Peers;
 use super::pending::changes::Membership;
@@ -79,6 +80,7 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) priorities: Arc<Priorities>,
     pub(super) intact_states: Arc<IntactStates>,
     disk: DiskMonitor,
+    pub(super) lag: LagMonitor,
     clock: SharedClock,
 }
 
@@ -90,6 +92,7 @@ pub(crate) struct Watched {
     pub(crate) priorities: Arc<Priorities>,
     pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) disk_health: SharedDiskHealth,
+    pub(crate) is_stranded: watch::Sender<bool>,
 }
 
 impl<S: StateMachine> EventLoop<S> {
@@ -121,6 +124,7 @@ impl<S: StateMachine> EventLoop<S> {
             priorities: watched.priorities,
             intact_states: watched.intact_states,
             disk: DiskMonitor::new(watched.disk_health, timeout_ticks),
+            lag: LagMonitor::new(watched.is_stranded, timeout_ticks),
             options,
             clock,
         }
@@ -210,7 +214,7 @@ impl<S: StateMachine> EventLoop<S> {
             let term = self.raft.hard_state().term;
             self.raft.matched_entries().for_each(|(follower, entry)| observer.matched(term, follower, entry));
         }
-        let behind = self.raft.is_state_behind();
+        let behind = self.lag.is_state_behind(&self.raft);
         self.leadership.send_if_modified(|now| std::mem::replace(&mut now.state_behind, behind) != behind);
         self.is_over()
     }
@@ -225,12 +229,16 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Whether the node was asked to stop or was removed, and nothing is left to wait for.
     fn is_over(&self) -> Option<StopReason> {
-        let follows = self.raft.leader().is_some_and(|leader| leader != self.options.core.id);
         let answered = self.pending.proposals.is_empty() && self.storage.is_idle();
-        if self.pending.transfers.is_time_to_stop(follows && answered) {
+        if self.pending.transfers.is_time_to_stop(self.follows() && answered) {
             return Some(StopReason::Shutdown);
         }
         self.is_removed().then_some(StopReason::Removed)
+    }
+
+    /// Whether another member leads.
+    fn follows(&self) -> bool {
+        self.raft.leader().is_some_and(|leader| leader != self.options.core.id)
     }
 
     fn on_tick(&mut self) {
@@ -255,7 +263,35 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.tick_loading();
         self.tick_discard();
+        self.tick_lag();
         self.storage.tick(self.unfinished.is_empty());
+    }
+
+    fn tick_lag(&mut self) {
+        // The transfer of a former leader goes on, even if the next one has brought the log up to date.
+        let has_current_term = self.storage.applied().term == self.raft.hard_state().term;
+        if self
+            .peers
+            .snapshot_sender()
+            .is_some_and(|sender| self.raft.leader() == Some(sender) || !has_current_term)
+        {
+            self.lag.snapshot_is_arriving();
+        }
+        let entries_wait = if self.raft.role() == RoleName::Leader {
+            // All members may wait for their checkpoints at once. The leader then still answers serializable reads.
+            self.storage.is_log_postponed()
+        } else {
+            self.storage.log_must_wait(self.raft.space()) || self.storage.applying_lacks_space()
+        };
+        let no_space = if self.storage.snapshot_lacks_space() {
+            Some(NoSpaceFor::Snapshot)
+        } else {
+            entries_wait.then_some(NoSpaceFor::Entries)
+        };
+        self.lag.tick(&self.raft, self.storage.applied(), no_space);
+        if self.lag.is_outrun() {
+            self.pending.reads.refuse_applying();
+        }
     }
 
     fn on_request(
@@ -348,7 +384,7 @@ impl<S: StateMachine> EventLoop<S> {
         if waiters.is_empty() {
             return;
         }
-        if self.raft.is_state_behind() {
+        if self.lag.is_state_behind(&self.raft) {
             let leader = self.raft.leader().filter(|leader| *leader != self.options.core.id);
             return Reads::refuse(waiters, &Reason::NotLeader { leader });
         }
@@ -361,6 +397,9 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn on_incoming(&mut self, incoming: Incoming) -> Option<StopReason> {
+        if matches!(incoming, Incoming::Snapshot { .. }) {
+            self.lag.snapshot_arrived();
+        }
         match incoming {
             Incoming::Message(message) if message.body.compares_states() => self.on_states(message),
             Incoming::Message(Message { from, body: MessageBody::SnapshotWanted { at_least }, .. }) => {
@@ -371,10 +410,7 @@ impl<S: StateMachine> EventLoop<S> {
                     self.storage.keep_log(after);
                 }
             }
-            // To the core this is a lost message, so the leader sends the entries again.
-            Incoming::Message(Message { body: MessageBody::AppendEntries { entries, .. }, .. })
-                if !entries.is_empty() && self.storage.log_must_wait(self.raft.space()) => {}
-            Incoming::Message(message) => self.step(message),
+            Incoming::Message(message) => self.on_message(message),
             // It may have been under way when the outlines were compared.
             Incoming::Snapshot { from, .. } if self.conflicts.history.strangers().contains_key(&from) => {}
             Incoming::Snapshot { from, term, file } => {
@@ -407,6 +443,20 @@ impl<S: StateMachine> EventLoop<S> {
             Incoming::Removed { by } => self.on_told_removed(by),
         }
         None
+    }
+
+    /// Passes a message to the core, without the entries that the disk has no space for. To the core, those are lost, so the leader
+    /// sends them again.
+    fn on_message(&mut self, mut message: Message) {
+        if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body
+            && !entries.is_empty()
+        {
+            entries.truncate(self.storage.take_entries(entries, self.raft.space()));
+            if entries.is_empty() {
+                return self.lag.dropped_append(*commit);
+            }
+        }
+        self.step(message);
     }
 
     fn step(&mut self, message: Message) {
@@ -489,7 +539,11 @@ impl<S: StateMachine> EventLoop<S> {
                 return self.on_loaded(file, &abort, result).err().map(StopReason::Failed);
             }
             Completion::Surveyed { survey } => self.storage.surveyed(survey, &self.raft.status()),
+            Completion::Discarded { through } => self.storage.discard_log(through),
             Completion::SpaceMeasured { free_bytes } => self.on_space_measured(free_bytes),
+            Completion::Failed(_) if crate::mutant!("stop-reason-lost") => {
+                return Some(StopReason::Failed("the node stops".to_owned()));
+            }
             Completion::Failed(reason) => return Some(StopReason::Failed(reason)),
         }
         None

@@ -91,6 +91,7 @@ pub(crate) struct HandleContext {
     pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) spare_space: SpareSpace,
     pub(crate) disk_health: SharedDiskHealth,
+    pub(crate) is_stranded: watch::Sender<bool>,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
@@ -117,6 +118,18 @@ pub fn spare_space<R>(node: &RaftHandle<R>) -> &SpareSpace {
 #[must_use]
 pub fn disk_health<R>(node: &RaftHandle<R>) -> DiskHealth {
     node.context.disk_health.get()
+}
+
+/// Tells whether a node is *stranded*: its state has been behind for some election timeouts, while another member leads. Its clients
+/// should then go to another member.
+#[must_use]
+pub fn stranded<R>(node: &RaftHandle<R>) -> watch::Receiver<bool> {
+    node.context.is_stranded.subscribe()
+}
+
+/// Whether the messages of an election would reach `peer` now, and its own could come back. The caller must limit the wait.
+pub async fn is_ping_answered<R>(node: &RaftHandle<R>, peer: NodeId) -> bool {
+    node.context.caller.is_ping_answered(peer).await
 }
 
 /// While a node is unfit to lead, it announces the priority 0 in place of its own. So it leads only if no other can.

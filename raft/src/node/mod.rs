@@ -9,6 +9,7 @@
 //! | `pending` | requests of clients that wait for a result |
 //! | `write_window.rs` | holds back proposals that could fill the disk before it is measured again |
 //! | `discarding.rs`, `intact_states.rs` | let a member with a full disk discard its state, if the voters confirm theirs |
+//! | `lag.rs` | notices that the state has fallen behind the cluster |
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
@@ -33,6 +34,7 @@ mod events;
 pub(crate) mod handle;
 mod holds;
 mod intact_states;
+mod lag;
 mod options;
 mod peers;
 mod pending;

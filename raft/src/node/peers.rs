@@ -75,6 +75,10 @@ impl Peers {
         self.transport.take_snapshot_progress()
     }
 
+    pub(crate) fn snapshot_sender(&self) -> Option<NodeId> {
+        self.transport.snapshot_sender()
+    }
+
     pub(crate) fn snapshot_delay(&self) -> Duration {
         self.transport.snapshot_delay()
     }

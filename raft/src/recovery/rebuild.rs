@@ -70,7 +70,7 @@ fn routes<D: Recoverable>(survivors: &[Survivor<D>]) -> Vec<Route> {
     routes.sort_by_key(|Route { owner, base, log, is_mended, holes, safe, last }| {
         (
             *safe,
-            *last,
+            if crate::mutant!("recover-longest") { LogId { term: safe.term, ..*last } } else { *last },
             Reverse((*holes, *is_mended, log.unwrap_or(*owner))),
             base.source != Source::Store,
             base.last,

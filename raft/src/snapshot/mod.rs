@@ -394,6 +394,16 @@ impl SnapshotDir {
         self.folder.remove_unused()
     }
 
+    /// Removes the links that an interrupted [`discard_all`](Self::discard_all) has left without their snapshot. If there is a
+    /// snapshot, it may have arrived since, so nothing changes.
+    pub(crate) fn finish_discard(&self) -> Result<(), SnapshotError> {
+        let has_no_file = {
+            let state = self.folder.lock();
+            state.newest.is_none() && state.unusable.is_empty()
+        };
+        if has_no_file && !crate::mutant!("discard-keeps-links") { self.discard_all() } else { Ok(()) }
+    }
+
     /// Renames all snapshots that contain the entry at `from`, durably, because the state is wrong there. They are never read
     /// again, and the next commit removes them. Those that are being written can no longer be committed.
     ///

@@ -536,6 +536,23 @@ fn the_links_of_a_damaged_snapshot_stay_until_the_next_one_is_committed() {
 }
 
 #[test]
+fn a_start_removes_the_links_that_a_discard_has_left_but_no_snapshot() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("snapshots");
+    let file = with_link(root.path()).0.newest().unwrap().path().to_owned();
+    let links_after_start = || {
+        SnapshotDir::open_despite_damage(Arc::new(RealDisk), &dir, CLUSTER)
+            .unwrap()
+            .finish_discard()
+            .unwrap();
+        names(&links_dir(&dir)).len()
+    };
+    assert_eq!(links_after_start(), 1);
+    std::fs::remove_file(file).unwrap();
+    assert_eq!(links_after_start(), 0);
+}
+
+#[test]
 fn only_an_unused_snapshot_is_replaced_by_one_of_the_same_entry() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = open(dir.path()).unwrap();

@@ -272,30 +272,30 @@ fn too_large(body: &Bytes, limit: u32) -> RequestError {
     Reason::TooLarge { bytes: body.len() as u64, limit: limit.into() }.into()
 }
 
-/// Returns when the stream broke, or when the other end has answered nothing for a while although requests wait.
+/// Returns when the stream broke, or when the other end has answered nothing for a while although requests wait. Those count even
+/// if their callers have given up: a caller with a short timeout would otherwise never get a new stream.
 async fn read_answers(
     shared: &Shared,
     mut reader: FrameReader<ReadHalf<BoxStream>>,
     waiting: &Mutex<BTreeMap<u64, Waiter>>,
 ) {
-    let mut oldest = None;
+    // Whether a request was waiting at the last timeout, and nothing has arrived since.
+    let mut is_overdue = false;
     loop {
         match timeout(&*shared.clock, shared.options.connect_timeout, reader.read::<(u64, Bytes)>()).await {
             Ok(Ok(Some((number, answer)))) => {
-                if let Some(waiter) = lock(waiting).remove(&number) {
+                let mut waiting = lock(waiting);
+                if let Some(waiter) = waiting.remove(&number) {
                     // Fails only if the caller has gone.
                     let _ = waiter.send(Ok(answer));
                 }
-            }
-            Ok(_) => return,
-            Err(_) => {
-                let mut waiting = lock(waiting);
-                waiting.retain(|_, waiter| !waiter.is_closed());
-                let before = std::mem::replace(&mut oldest, waiting.keys().next().copied());
-                if before.is_some() && before == oldest {
-                    return;
+                if std::mem::take(&mut is_overdue) {
+                    waiting.retain(|_, waiter| !waiter.is_closed());
                 }
             }
+            Ok(_) => return,
+            Err(_) if is_overdue => return,
+            Err(_) => is_overdue = !lock(waiting).is_empty(),
         }
     }
 }

@@ -63,6 +63,15 @@ impl Caller {
         };
         shared.routes.members().into_iter().map(state).collect()
     }
+
+    /// Whether `peer` answers a ping on the stream that carries votes and entries. A silent stream counts as connected for some
+    /// seconds, and a new connection may work although that one does not. The caller must limit the wait.
+    pub(crate) async fn is_ping_answered(&self, peer: NodeId) -> bool {
+        match self.shared().directory.outbox(peer) {
+            Some(outbox) => outbox.is_ping_answered().await,
+            None => false,
+        }
+    }
 }
 
 /// Asks the other `members` whether they can form a cluster with `own`, which is in none yet.

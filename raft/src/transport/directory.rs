@@ -199,10 +199,13 @@ impl Directory {
     /// Calls `act` with the queue to `peer`, if there is one.
     pub(super) fn with_outbox(&self, peer: NodeId, act: impl FnOnce(&Outbox)) {
         // Encoding a message takes time, so do it without the lock.
-        let outbox = self.lock().outboxes.get(&peer).cloned();
-        if let Some(outbox) = outbox {
+        if let Some(outbox) = self.outbox(peer) {
             act(&outbox);
         }
+    }
+
+    pub(super) fn outbox(&self, peer: NodeId) -> Option<Arc<Outbox>> {
+        self.lock().outboxes.get(&peer).cloned()
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {

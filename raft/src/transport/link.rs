@@ -244,6 +244,7 @@ impl Link {
     fn heard(&self, pong: Result<Option<Pong>, FrameError>, timeout: &mut PeerTimeout) -> Result<(), Ended> {
         let Some(Pong::Pong) = pong? else { return Err(Ended::Closed) };
         timeout.silent_ticks = 0;
+        self.outbox.heard_pong();
         if let Some(pinged) = timeout.pinged.take() {
             let took = self.shared.clock.now().since(pinged);
             self.shared.observe(self.to, PeerEvent::Answered(took));

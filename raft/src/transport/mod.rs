@@ -473,6 +473,11 @@ impl Transport {
         self.shared.receiving.has_progressed.swap(false, Ordering::Relaxed)
     }
 
+    /// The member whose snapshot is arriving, however slowly.
+    pub(crate) fn snapshot_sender(&self) -> Option<NodeId> {
+        self.shared.receiving.sender()
+    }
+
     /// How long the next part of a snapshot must wait, because all transfers share a rate limit.
     pub fn snapshot_delay(&self) -> Duration {
         self.shared.pace.free_at().since(self.shared.clock.now())

@@ -37,6 +37,8 @@ pub(super) struct Outbox {
     returned: Notify,
     /// Notified if the peer has a new address.
     redirected: Notify,
+    /// Notifies all waiters when the peer has answered a ping.
+    pongs: Notify,
     link_state: Mutex<LinkState>,
     appends_max: usize,
     append_bytes_max: usize,
@@ -106,6 +108,7 @@ impl Outbox {
             report_due: Notify::new(),
             returned: Notify::new(),
             redirected: Notify::new(),
+            pongs: Notify::new(),
             link_state: Mutex::default(),
             appends_max: options.queue_messages_max.max(1),
             append_bytes_max: options.queue_bytes_max.max(1),
@@ -135,6 +138,24 @@ impl Outbox {
     /// Queues a ping. If there is no space, the queued messages will show whether the stream works.
     pub(super) fn ping(&self) {
         self.push_control(&mut self.lock(), &Outgoing::Ping);
+    }
+
+    /// Sends a ping at once, and waits for an answer, however long that takes. Returns false if either stream with the peer is known to
+    /// be broken.
+    pub(super) async fn is_ping_answered(&self) -> bool {
+        if !self.is_connected() {
+            return false;
+        }
+        let pong = self.pongs.notified();
+        self.ping();
+        self.wake.notify_one();
+        pong.await;
+        true
+    }
+
+    /// The peer has answered a ping.
+    pub(super) fn heard_pong(&self) {
+        self.pongs.notify_waiters();
     }
 
     fn push_control(&self, state: &mut State, frame: &Outgoing<'_>) -> bool {

@@ -22,6 +22,7 @@ use super::{Incoming, PeerEvent, Shared};
 use crate::blocking::Worker;
 use crate::codec::{FrameError, encode_frame};
 use crate::core::{NodeId, Term};
+use crate::internal::task_step;
 use crate::mutant;
 use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotReceiver};
 
@@ -143,6 +144,7 @@ async fn stage(shared: &Shared, pipe: &mut Pipe, name: FileName) -> Result<Snaps
     let begun = pipe.staged;
     match staged.take(shared, pipe, &name).await {
         Ok(()) => {
+            task_step("transfer/all-received").await;
             let Some(receiver) = staged.receiver.take() else { return Err(Fault::Stopping) };
             let commit = run_on(&shared.worker, move || receiver.commit());
             Ok(pipe.during(shared, commit).await?.ok_or(Fault::Stopping)??)
@@ -167,6 +169,7 @@ async fn stage(shared: &Shared, pipe: &mut Pipe, name: FileName) -> Result<Snaps
 async fn deliver(shared: &Shared, pipe: &mut Pipe, term: Term, file: SnapshotFile) -> Result<(), Fault> {
     let from = pipe.accepted.from;
     tracing::info!(peer = %from, snapshot = %file.meta.last, bytes = file.bytes, "snapshot received");
+    task_step("transfer/file-committed").await;
     let passing_on = shared.inbox.send(Incoming::Snapshot { from, term, file }, 0);
     pipe.during(shared, passing_on).await?.map_err(|_| Fault::Stopping)?;
     pipe.reply(shared, &Reply::Delivered { transfer: pipe.transfer.unwrap_or(0) }).await
@@ -365,6 +368,10 @@ async fn closed(close: Option<&Notify>) {
 }
 
 impl Slot {
+    pub(super) fn sender(&self) -> Option<NodeId> {
+        self.holder.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|holder| holder.from)
+    }
+
     /// Removes the kept file of this transfer after a while, or once this node has a snapshot that is as new, unless
     /// another transfer has continued with it.
     async fn forget_later(&self, shared: &Shared, transfer: u64) {

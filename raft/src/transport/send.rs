@@ -15,6 +15,7 @@ use super::transfer::{DutyCycle, FileName, Frame, Reply, WINDOW};
 use super::{Incoming, PeerEvent, Shared};
 use crate::codec::{FrameError, FrameReader, encode_frame};
 use crate::core::{NodeId, SnapshotOutcome, Term};
+use crate::internal::task_step;
 use crate::net::BoxStream;
 use crate::snapshot::{SnapshotError, SnapshotFile};
 
@@ -153,6 +154,7 @@ async fn attempt(shared: &Shared, order: &Order) -> Result<(), Fault> {
         let (back, chunk) = pipe.during(read).await?.ok_or(Fault::Stopping)?;
         chunks = back;
         let Some(bytes) = chunk? else { break };
+        task_step("transfer/chunk-read").await;
         let ready = shared.clock.now();
         pipe.during(shared.pace.wait(&*shared.clock, bytes.len())).await?;
         cycle.paused += shared.clock.now().since(ready);

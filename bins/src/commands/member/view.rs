@@ -19,7 +19,7 @@ pub(super) struct View {
     pub(super) leader: NodeReport,
     /// The cluster's id in etcd's API, if it was asked for.
     pub(super) etcd_cluster: Option<u64>,
-    /// What the members report about their health, if it was asked for and the leader collects it.
+    /// What the members report about their health, if it was asked for and a member collects it.
     pub(super) reports: Option<Reports>,
 }
 
@@ -35,9 +35,12 @@ impl View {
         Self { reports: self.collect_reports(global).await, ..self }
     }
 
-    /// Asks the leader for the members' reports of their health.
+    /// Asks for the members' reports of their health.
     pub(super) async fn collect_reports(&self, global: &GlobalArgs) -> Option<Reports> {
-        health::reports(&self.addresses(NodeId(self.leader.id)).client, global).await
+        let followers = self.leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id);
+        let collectors = std::iter::once(self.leader.id).chain(followers);
+        let endpoints: Vec<String> = collectors.map(|id| self.addresses(NodeId(id)).client).collect();
+        health::reports(&endpoints, global).await
     }
 
     /// Adds what is needed to show the members' ids in etcd's API. The leader has just answered, so it is asked first.

@@ -112,6 +112,7 @@ pub(super) fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> 
         "raft/src/drawn.rs",
         "raft/src/mutants.rs",
         "raft/src/preemption.rs",
+        "raft/src/steps.rs",
         "raft/src/lib.rs",
     ]
     .contains(&name)

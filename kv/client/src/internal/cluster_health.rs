@@ -50,7 +50,9 @@ impl ClusterHealth {
         members.insert(NodeId(leader.id), own);
 
         // A follower that lacks entries of the leader's snapshot may have to load that snapshot first.
-        let matched_min = leader.snapshot.max(leader.commit.saturating_sub(LAG_ENTRIES_MAX));
+        // A leader that has dropped a damaged snapshot has no log for those entries either. Its checkpoint covers them.
+        let covered = if leader.snapshot == 0 { leader.checkpoint } else { leader.snapshot };
+        let matched_min = covered.max(leader.commit.saturating_sub(LAG_ENTRIES_MAX));
         for peer in leader.peers.iter().filter(|peer| peer.answers) {
             let mut health = report_of(peer.id);
             health.add_if(peer.space != Space::Ample, Obstacle::ShortOfSpace);
@@ -123,9 +125,12 @@ impl ClusterHealth {
         // merely slow to confirm must not lead to this exception, so here all count that answer.
         let writes_fail = storing(&QuorumState::of(configuration, &self.answering())).may_fail().is_none();
         let mut after = storing(&dry_run.after);
-        // Voters that do not reach each other go on under the leader that they have, but elect no other one.
+        // Voters that do not reach each other go on under the leader that they have, but elect no other one. If the reports
+        // were collected by one of them, the other's report is missing, so an unknown health counts as disconnected.
         if self.leader.is_some_and(|leader| !after.voters.contains(&leader)) {
-            after = self.restrict(&after, |health| !health.has(Obstacle::Disconnected));
+            let is_connected =
+                |health: &Health| !health.has(Obstacle::Disconnected) && !health.has(Obstacle::Unknown);
+            after = self.restrict(&after, is_connected);
         }
         if writes_fail || after.may_fail().is_some() || raft::mutant!("remove-beside-full") {
             return None;
@@ -241,6 +246,7 @@ mod tests {
         assert_eq!(why(|leader, _| leader.peers[0].matched = 8_000), None);
         assert_eq!(why(|leader, _| leader.peers[0].matched = 3_000), Some(Obstacle::Lagging));
         assert_eq!(why(|leader, _| leader.snapshot = 9_001), Some(Obstacle::Lagging));
+        assert_eq!(why(|leader, _| leader.checkpoint = 9_001), Some(Obstacle::Lagging), "no snapshot");
         assert_eq!(why(|leader, _| leader.peers[0].space = Space::Low), Some(Obstacle::ShortOfSpace));
         assert_eq!(why(|_, reports| _ = reports.remove(&NodeId(2))), Some(Obstacle::Unknown));
     }
@@ -275,9 +281,12 @@ mod tests {
     #[test]
     fn the_leader_is_not_removed_while_the_others_do_not_reach_each_other() {
         let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
-        let health = with_obstacle(Obstacle::Disconnected, &[2]);
-        let is_refused = |id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some();
-        assert_eq!([1, 2, 3].map(is_refused), [true, false, false]);
+        for obstacle in [Obstacle::Disconnected, Obstacle::Unknown] {
+            let health = with_obstacle(obstacle, &[2]);
+            let is_refused =
+                |id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some();
+            assert_eq!([1, 2, 3].map(is_refused), [true, false, false], "{obstacle:?}");
+        }
     }
 
     #[test]

@@ -149,6 +149,11 @@ impl Error {
 
 impl From<Error> for Status {
     fn from(Error(code, text): Error) -> Self {
+        let code = if raft::mutant!("refusal-wrong-code") && code == Code::InvalidArgument {
+            Code::OutOfRange
+        } else {
+            code
+        };
         Self::new(code, format!("etcdserver: {text}"))
     }
 }

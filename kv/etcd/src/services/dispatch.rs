@@ -142,8 +142,14 @@ async fn admit_and_dispatch(
 /// Waits until a call may begin. Returns the store as its caller sees it, and the room for its answer.
 async fn admit(api: &Api, request: &Parts, traffic: Traffic) -> Result<(Api, Option<Charge>), Status> {
     let (needs_leader, monitor) = (stream::needs_leader(&request.headers), api.monitor());
-    if needs_leader && monitor.member_state().leader.is_none() && !monitor.has_leader().await {
-        return Err(Error::NO_LEADER.into());
+    if needs_leader && monitor.member_state().leader.is_none() {
+        // After "no leader", a client would give up its watch, although the other members may have one.
+        if kv::internal::is_stranded(api) {
+            return Err(Error::LEADER_CHANGED.into());
+        }
+        if !monitor.has_leader().await {
+            return Err(Error::NO_LEADER.into());
+        }
     }
     let api = tokio::select! {
         biased;

@@ -56,6 +56,7 @@ impl Maintenance {
     /// A hash of all keys and their history up to a revision, or up to the newest.
     async fn hash_at(&self, revision: i64) -> Result<pb::HashKvResponse, Status> {
         let revision = Some(convert::number(revision)).filter(|revision| *revision > 0);
+        let revision = if raft::mutant!("hash-newest") { None } else { revision };
         let hash = self.0.data().hash(revision).await.map_err(|error| status(&error))?;
         Ok(pb::HashKvResponse {
             header: self.header(),
@@ -123,8 +124,10 @@ impl maintenance_server::Maintenance for Maintenance {
         if report.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
-        let alarmed = known_alarms(&self.0, &report).into_iter();
-        errors.extend(alarmed.map(|member| format!("memberID:{member} alarm:NOSPACE ")));
+        if !raft::mutant!("alarm-unreported") {
+            let alarmed = known_alarms(&self.0, &report).into_iter();
+            errors.extend(alarmed.map(|member| format!("memberID:{member} alarm:NOSPACE ")));
+        }
         let cluster = self.0.monitor().member_state().cluster;
         // Some clients divide by it.
         let bytes = signed(report.disk_bytes.unwrap_or_default().max(1));
@@ -134,7 +137,7 @@ impl maintenance_server::Maintenance for Maintenance {
             db_size: bytes,
             leader: report.leader.map_or(0, |leader| member_id(cluster, leader)),
             raft_index: report.commit,
-            raft_term: report.term,
+            raft_term: report.term + u64::from(raft::mutant!("status-term-ahead")),
             raft_applied_index: report.applied,
             errors,
             db_size_in_use: bytes,

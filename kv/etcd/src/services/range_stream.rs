@@ -45,7 +45,18 @@ pub(super) async fn answer(
         let (api, last) = (api.clone(), last.clone());
         async move {
             let Some(rest) = rest else { return Ok(None) };
-            let next = async move { encode(&api, rest.next().await.map_err(|error| status(&error))?, &last) };
+            let next = async move {
+                let page = match rest.next().await {
+                    Err(error)
+                        if raft::mutant!("stream-ends-at-compaction")
+                            && status(&error).code() == tonic::Code::OutOfRange =>
+                    {
+                        (RangeResult::default(), None)
+                    }
+                    page => page.map_err(|error| status(&error))?,
+                };
+                encode(&api, page, &last)
+            };
             pool::detach(next).await.map(|(message, rest)| Some((message, (rest, held))))
         }
     });

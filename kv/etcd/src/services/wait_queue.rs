@@ -12,6 +12,7 @@ use kv::command::{
     Compare, CompareTarget, DeleteRange, Direction, Filter, KeyRange, KeyValue, LeaseId, Operation,
     OperationResult, Order, OrderBy, Put, Range, Relation, Revision, Txn, TxnOperation, TxnResult,
 };
+use kv::internal::until_stranded;
 use kv::server::{Api, WatchEnd, WatchPermit};
 use kv::watch::{WatchError, WatchRequest};
 use tonic::Status;
@@ -82,7 +83,8 @@ pub(crate) async fn first(api: &Api, name: &[u8]) -> Result<(Option<KeyValue>, R
 }
 
 /// Waits for the next change of some keys after a revision. Returns the new pair; one without a version was deleted.
-/// Returns `None` if the history was compacted meanwhile. Fails as soon as the caller may not read the keys any more.
+/// Returns `None` if the history was compacted meanwhile. Fails as soon as the caller may not read the keys any more, or
+/// this member is stranded.
 pub(crate) async fn next_change(
     api: &Api,
     range: KeyRange,
@@ -90,7 +92,15 @@ pub(crate) async fn next_change(
     no_put: bool,
 ) -> Result<Option<KeyValue>, Status> {
     let request = WatchRequest { from: Some(after + 1), no_put, ..WatchRequest::new(range) };
-    match async { api.data().watch(&request)?.sharing(&api.quotas().past_reads()).next().await }.await {
+    let next = async { api.data().watch(&request)?.sharing(&api.quotas().past_reads()).next().await };
+    let next = tokio::select! {
+        biased;
+        next = next => next,
+        () = until_stranded(api), if !raft::mutant!("stranded-waiter-stays") => {
+            return Err(Error::LEADER_CHANGED.into());
+        }
+    };
+    match next {
         Ok(batch) => Ok(batch.events().next().map(|event| event.kv.clone())),
         Err(WatchEnd::Refused(error)) => Err(Error::of_auth(error).into()),
         Err(WatchEnd::Failed(WatchError::Compacted { .. })) => Ok(None),

@@ -96,14 +96,14 @@ impl Dispatcher {
         let api = Api::new(service).for_caller(Caller::Cluster);
         let quota = match &origin {
             Origin::Client(from) => api.quotas().connection_quota_of(from),
-            Origin::Member | Origin::InProcess => api.quotas().member_quota(),
+            Origin::Member(_) | Origin::InProcess => api.quotas().member_quota(),
         };
         let api = api.on_connection(quota);
         Self { source: api.sender().0.cloned(), api, origin }
     }
 
     pub(super) const fn is_for_member(&self) -> bool {
-        matches!(self.origin, Origin::Member)
+        matches!(self.origin, Origin::Member(_))
     }
 
     pub(super) fn account(&self) -> &Account {
@@ -183,7 +183,7 @@ impl Dispatcher {
         let Err(RequestError::NotDone(ServerReason::Raft(reason))) = outcome else { return None };
         match self.origin {
             Origin::Client(_) => self.api.service.client_of(reason.leader()?),
-            Origin::Member => Some(reason.leader()?.0.to_string()),
+            Origin::Member(_) => Some(reason.leader()?.0.to_string()),
             Origin::InProcess => None,
         }
     }
@@ -216,9 +216,15 @@ impl Dispatcher {
                 let (api, is_frame) = (self.api.clone(), matches!(body, RequestBody::BackupRead { .. }));
                 let (pool, bytes) =
                     if is_frame { (Pool::Small, SMALL_BYTES) } else { (Pool::Tiny, TINY_BYTES) };
+                let member = if let Origin::Member(member) = self.origin { Some(member) } else { None };
                 Running::new(async move {
                     let _room = api.account().reserve(pool, bytes).await;
                     let service = &api.service;
+                    if let Some(member) = member
+                        && let RequestBody::ChangeMembers { changes, expected: Some(_) } = &body
+                    {
+                        service.check_change_of(member, changes).await?;
+                    }
                     match body {
                         RequestBody::Members => Ok(Reply::Members(service.members())),
                         RequestBody::Status => Ok(Reply::Status(Box::new(service.report().await))),

@@ -17,7 +17,7 @@ pub(super) use connection::serve;
 pub(crate) enum Origin {
     Client(Remote),
     /// Another member, through the port for peers.
-    Member,
+    Member(raft::core::NodeId),
     /// The [client](super::Api::client) of a front end. Its requests are forwarded.
     InProcess,
 }

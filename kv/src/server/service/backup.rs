@@ -34,11 +34,12 @@ impl Service {
     /// Prepares a backup that a client reads frame by frame.
     pub(crate) async fn begin_backup(self: &Arc<Self>) -> Result<BackupBegun, ServerReason> {
         let busy = || ServerReason::Overloaded { what: format!("{BACKUPS_MAX} backups are being read") };
-        if self.backups.is_full() {
+        if self.backups.is_full() || raft::mutant!("backup-always-busy") {
             return Err(busy());
         }
         let node = self.local.ready()?;
         let file = node.raft.snapshot().await.map_err(ServerReason::Raft)?;
+        raft::internal::task_step("backup/snapshot-chosen").await;
         let (last, bytes) = (file.meta.last, file.bytes);
         let (raft, counted) = (node.raft.clone(), file.clone());
         let count = move || raft.snapshot_frames(&counted)?.count();
@@ -92,6 +93,7 @@ impl Service {
             frames.skip(frame)?;
             frames.next_chunk()
         };
+        raft::internal::task_step("backup/frame-is-due").await;
         let frame = run_on(&self.local.worker, read).await?.map_err(|error| {
             self.backups.remove(backup);
             unreadable(&error)

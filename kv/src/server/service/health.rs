@@ -11,7 +11,6 @@ use kv_client::internal::cluster_health::Reports;
 use kv_client::internal::health::{Health, Obstacle};
 use raft::clock;
 use raft::core::{NodeId, Space};
-use raft::transport::{PeerState, Reach};
 use serde::{Deserialize, Serialize};
 
 use super::survey::{NoAnswer, OBSTACLES};
@@ -20,6 +19,12 @@ use crate::wire::ServerReason;
 
 /// The pause before the leader is asked again how far a member has come.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// The time that a member which has just started gets to connect to the others.
+const CONNECT_PAUSE: Duration = Duration::from_millis(300);
+
+/// How often a stream looks whether its member has started.
+const START_PAUSE: Duration = Duration::from_millis(300);
 
 /// The health of the member behind `api`. It needs no I/O, and does not wait.
 #[must_use]
@@ -31,6 +36,26 @@ pub fn own_health(api: &Api) -> Health {
 /// checks no rights.
 pub async fn health_reports(api: &Api) -> Reports {
     api.service.health_reports().await
+}
+
+/// Whether the member behind `api` is [stranded](raft::internal::stranded), or takes long to start.
+#[must_use]
+pub fn is_stranded(api: &Api) -> bool {
+    api.service.local.is_stranded()
+}
+
+/// Completes when [`is_stranded`] holds. Whatever waits for the member's next change must then end.
+pub async fn until_stranded(api: &Api) {
+    let local = &api.service.local;
+    let node = loop {
+        match local.node() {
+            Some(node) => break node,
+            None if local.is_stranded() => return,
+            None => clock::sleep(&*local.clock, START_PAUSE).await,
+        }
+    };
+    // The node holds the sender, so this cannot fail.
+    let _ = raft::internal::stranded(&node.raft).wait_for(|is_stranded| *is_stranded).await;
 }
 
 /// Adds the obstacles of a member's front and source. It must not wait.
@@ -46,7 +71,7 @@ pub fn set_follower_health(api: &Api, add_obstacles: FollowerHealth) {
 struct Answer {
     /// Their names.
     obstacles: Vec<String>,
-    /// The other voters that it does not reach. Empty if it is no voter.
+    /// The other voters that it does not reach.
     unreached: Vec<NodeId>,
 }
 
@@ -67,7 +92,11 @@ fn names(health: &Health) -> Vec<String> {
 
 /// Two voters that both reach the leader may not reach each other, and then elect no successor. So one voter of each such pair does
 /// not count as healthy, and all that still count are connected. A voter that has not answered is down, and does not count anyway.
-fn mark_disconnected(reports: &mut Reports, unreached: &BTreeMap<NodeId, Vec<NodeId>>) {
+fn mark_disconnected(
+    reports: &mut Reports,
+    unreached: &BTreeMap<NodeId, Vec<NodeId>>,
+    leader: Option<NodeId>,
+) {
     // A member that is slow to answer still reaches the others, so a link counts for both of its ends.
     let mut broken_links: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
     for (member, others) in unreached {
@@ -76,9 +105,12 @@ fn mark_disconnected(reports: &mut Reports, unreached: &BTreeMap<NodeId, Vec<Nod
             broken_links.entry(*other).or_default().insert(*member);
         }
     }
-    // The member with the most broken links is the likely cause. Once it is marked, the others need not be.
+    // Once one end of a link is marked, the other need not be. Learners come first, because marking them costs no spare. Then
+    // the member with the most broken links is the likely cause, and a follower is likelier than a leader that still leads.
+    let is_voter = |member: &NodeId| reports.get(member).is_none_or(|health| !health.has(Obstacle::NotVoter));
     let mut broken_links = Vec::from_iter(&broken_links);
-    broken_links.sort_by_key(|(_, others)| Reverse(others.len()));
+    broken_links
+        .sort_by_key(|(member, others)| (is_voter(member), Reverse(others.len()), Some(**member) == leader));
     for (member, others) in broken_links {
         let counts =
             |other: &NodeId| reports.get(other).is_some_and(|health| health.why_unhealthy().is_none());
@@ -119,12 +151,29 @@ impl Service {
         if self.health().why_no_successor().is_some() || raft::mutant!("transfer-to-unfit") {
             return Ok(());
         }
-        // Without a report, the transfer itself shows whether the member is there.
-        let Ok(answer) = self.survey_one(to, OBSTACLES).await else { return Ok(()) };
-        match Answer::decode(&answer).health().why_no_successor() {
+        let mut why = self.why_no_successor(to).await;
+        if why == Some(Obstacle::Disconnected) {
+            clock::sleep(&*self.local.clock, CONNECT_PAUSE).await;
+            why = self.why_no_successor(to).await;
+        }
+        match why {
             Some(why) => Err(ServerReason::refused(&format!("member {} cannot lead: it {why}", to.0))),
             None => Ok(()),
         }
+    }
+
+    async fn why_no_successor(&self, member: NodeId) -> Option<Obstacle> {
+        // Without a report, the transfer itself shows whether the member is there.
+        let answer = Answer::decode(&self.survey_one(member, OBSTACLES).await.ok()?);
+        if let Some(why) = answer.health().why_no_successor() {
+            return Some(why);
+        }
+        // A voter that this member cannot reach either is simply down.
+        let node = self.local.node()?;
+        let runs =
+            |id: NodeId| async move { id == self.local.options.id || self.answers_ping(node, id).await };
+        let running = join_all(answer.unreached.into_iter().map(runs)).await;
+        (running.contains(&true) || raft::mutant!("successor-disconnected")).then_some(Obstacle::Disconnected)
     }
 
     pub(super) async fn encoded_obstacles(&self) -> Bytes {
@@ -133,18 +182,12 @@ impl Service {
         postcard::to_stdvec(&answer).unwrap_or_default().into()
     }
 
-    /// A connection that has fallen silent counts as open for some seconds. So each voter must also answer now.
     async fn unreached_voters(&self) -> Vec<NodeId> {
         let Some(node) = self.local.node() else { return Vec::new() };
         let configuration = Arc::clone(&node.membership.borrow().configuration);
-        if !configuration.is_voter(self.local.options.id) {
-            return Vec::new();
-        }
-        let if_unreached = |peer: PeerState| async move {
-            let is_reached = peer.reach == Reach::Reached && self.answers_ping(node, peer.id).await;
-            (!is_reached).then_some(peer.id)
-        };
-        let voters = node.raft.peer_states().into_iter().filter(|peer| configuration.is_voter(peer.id));
+        let is_other_voter = |id: &NodeId| *id != self.local.options.id && configuration.is_voter(*id);
+        let if_unreached = |id| async move { (!self.answers_ping(node, id).await).then_some(id) };
+        let voters = configuration.members().into_iter().filter(is_other_voter);
         join_all(voters.map(if_unreached)).await.into_iter().flatten().collect()
     }
 
@@ -168,7 +211,8 @@ impl Service {
             reports.insert(member, health);
         }
         reports.extend(self.not_keeping_up(older).await.into_iter().map(|id| (id, Obstacle::Unknown.into())));
-        mark_disconnected(&mut reports, &unreached);
+        let leader = self.local.node().and_then(|node| node.leadership.borrow().leader);
+        mark_disconnected(&mut reports, &unreached, leader);
         reports
     }
 
@@ -211,12 +255,21 @@ mod tests {
             for &(from, to) in broken {
                 unreached.entry(NodeId(from)).or_default().push(NodeId(to));
             }
-            mark_disconnected(&mut reports, &unreached);
+            mark_disconnected(&mut reports, &unreached, Some(NodeId(1)));
             reports.retain(|_, health| health.has(Obstacle::Disconnected));
             Vec::from_iter(reports.keys().map(|id| id.0))
         };
         assert_eq!(marked(3, &[(2, 3)]), [2]);
+        assert_eq!(marked(3, &[(1, 3)]), [3], "member 1 leads");
         assert_eq!(marked(5, &[(2, 5), (3, 5), (4, 5)]), [5]);
         assert!(marked(2, &[(1, 3), (2, 3)]).is_empty());
+    }
+
+    #[test]
+    fn a_learner_that_does_not_reach_a_voter_costs_no_spare() {
+        let mut reports =
+            Reports::from([(NodeId(1), Health::default()), (NodeId(4), Obstacle::NotVoter.into())]);
+        mark_disconnected(&mut reports, &[(NodeId(4), vec![NodeId(1)])].into(), None);
+        assert_eq!([1, 4].map(|id| reports[&NodeId(id)].has(Obstacle::Disconnected)), [false, true]);
     }
 }

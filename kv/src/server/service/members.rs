@@ -22,7 +22,8 @@ use crate::wire::{
 };
 
 use super::parts::Cluster;
-use super::quorum_check::MemberChangeError;
+use super::quorum_check::{MemberChangeError, is_risky};
+use super::survey::{NoAnswer, OBSTACLES};
 use super::{Running, Service, server_reason};
 use crate::client::{ClientError, Consistency, NewMember};
 use crate::server::forward::wrong_answer;
@@ -152,6 +153,30 @@ impl Service {
         let changed = node.raft.change_membership(changes).await;
         changed.map_err(|error| error.map(ServerReason::Raft))?;
         Ok(self.current_membership())
+    }
+
+    /// Checks a change that `member` has judged and passed on, unless that member knows the health of the others. One of an older
+    /// release knows only who answers.
+    pub(crate) async fn check_change_of(
+        &self,
+        member: NodeId,
+        changes: &[Change],
+    ) -> Result<(), ServerReason> {
+        self.local.leading()?;
+        if !is_risky(changes) {
+            return Ok(());
+        }
+        // A member that does not answer may be of any release.
+        let Err(no_answer) = self.survey_one(member, OBSTACLES).await else { return Ok(()) };
+        match self.check_quorum(changes).await {
+            Ok(_) => Ok(()),
+            Err(MemberChangeError::Unhealthy(danger)) if no_answer == NoAnswer::OlderRelease => {
+                tracing::warn!("refused a membership change that member {} passed on: {danger}", member.0);
+                // A member of 0.3.0 reports this reason to etcd's clients as "too few members", and any other as "invalid URLs".
+                Err(Reason::NoVoters.into())
+            }
+            Err(error) => Err(refusal(error)),
+        }
     }
 
     /// Makes a change that this leader has planned itself, for the configuration at `expected`.

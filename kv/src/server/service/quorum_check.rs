@@ -25,11 +25,15 @@ pub enum MemberChangeError {
     Failed(#[from] ClientError),
 }
 
+/// Whether these changes can leave the cluster without a majority.
+pub(super) fn is_risky(changes: &[Change]) -> bool {
+    changes.iter().any(|it| matches!(it, Change::Remove(_) | Change::Demote(_) | Change::Promote(_)))
+}
+
 impl Service {
     /// Returns the index of the configuration for which `changes` were checked, or `None` if they are safe in any.
     pub(super) async fn check_quorum(&self, changes: &[Change]) -> Result<Option<u64>, MemberChangeError> {
-        let is_risky = |it: &Change| matches!(it, Change::Remove(_) | Change::Demote(_) | Change::Promote(_));
-        if !changes.iter().any(is_risky) || raft::mutant!("remove-unchecked") {
+        if !is_risky(changes) || raft::mutant!("remove-unchecked") {
             return Ok(None);
         }
         let Membership { index, configuration, .. } = self.ask_about_members(RequestBody::Membership).await?;

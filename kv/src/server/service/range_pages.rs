@@ -46,6 +46,7 @@ impl RangePages {
     /// # Errors
     /// See [`ClientError`]. The revision may have been compacted, and the caller may have lost its right.
     pub async fn next(self) -> Result<(RangeResult, Option<Self>), ClientError> {
+        raft::internal::task_step("range-stream/page-sent").await;
         // Each page counts as a request, so the time that the client takes between them does not make one slow.
         let meter = Meter::of_range(self.api.sender(), &self.range.range);
         self.read(meter).await

@@ -92,6 +92,7 @@ impl Data<'_> {
             let room = self.room_for_parts(room, (&reader, &range), encoded_bytes).await?;
             meter.enter(Stage::Reading);
             let (result, bytes, pinned) = self.measure((&reader, &range), encoded_bytes).await?;
+            raft::internal::task_step("range/measured").await;
             if pinned.is_scattered() && 2 * bytes <= self.account().memory().answer_bytes_max() {
                 drop((room, pinned));
                 // In memory, a small pair takes more than on the network.

@@ -304,7 +304,10 @@ impl Api {
             let mut step = run_on(&local.worker, move || reader.begin(&caller, part, bytes_max)).await?;
             loop {
                 match step {
-                    Ok(Step::Next(reading)) => step = local.range_workers.run(|| reading.step()).await?,
+                    Ok(Step::Next(reading)) => {
+                        raft::internal::task_step("range/step-done").await;
+                        step = local.range_workers.run(|| reading.step()).await?;
+                    }
                     Ok(Step::Done(result)) => return Ok(Ok(Some(result))),
                     Ok(Step::TooLarge) => return Ok(Ok(None)),
                     Err(error) => return Ok(Err(error)),
@@ -350,7 +353,8 @@ impl Api {
         self.up_to_date(Consistency::Serializable).await
     }
 
-    /// Waits until this member may answer a read, also through an election.
+    /// Waits until this member may answer a read, also through an election. A stranded member fails at once, so that the client has
+    /// time to ask another one.
     pub(super) async fn up_to_date(&self, consistency: Consistency) -> Result<&Attached, ClientError> {
         let local = &self.service.local;
         let begun = local.clock.now();
@@ -364,7 +368,8 @@ impl Api {
                 Ok(node) => return Ok(node),
                 Err(reason) => reason,
             };
-            if !reason.is_temporary() || local.is_stopping() {
+            let is_stranded = local.is_stranded() && !raft::mutant!("stranded-reads-wait");
+            if !reason.is_temporary() || local.is_stopping() || is_stranded {
                 return Err(local.error(reason));
             }
             if local.clock.now().since(begun) >= REQUEST_TIMEOUT {

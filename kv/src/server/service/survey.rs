@@ -25,9 +25,6 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Asks a member for its obstacles, and for the voters that it does not reach.
 pub(super) const OBSTACLES: &[u8] = b"obstacles\x01";
 
-/// No release knows this question, so all answer it at once.
-const PING: &[u8] = b"";
-
 /// Why a member has not answered a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoAnswer {
@@ -67,13 +64,8 @@ impl Service {
 
     /// Whether another member answers soon enough that this one can still report its obstacles.
     pub(super) async fn answers_ping(&self, node: &Attached, id: NodeId) -> bool {
-        // 0.1.0 must not get requests that it does not know.
-        if node.reader.cluster_version() < ClusterVersion::V3 {
-            return true;
-        }
-        let ping = node.raft.ask(id, [MAGIC, PING].concat().into());
-        let answer = clock::timeout(&*self.local.clock, self.timeout_of(OBSTACLES) / 2, ping).await;
-        matches!(answer, Ok(Ok(_)))
+        let ping = raft::internal::is_ping_answered(&node.raft, id);
+        clock::timeout(&*self.local.clock, self.timeout_of(OBSTACLES) / 2, ping).await.unwrap_or(false)
     }
 
     async fn ask_member(&self, node: &Attached, id: NodeId, question: &[u8]) -> Result<Bytes, NoAnswer> {

@@ -282,7 +282,7 @@ impl Api {
             })?;
         let auth = if let OperationResult::AuthChanged { revision } = done.result { revision } else { 0 };
         let is_in = |reader: &KvReader| {
-            reader.revision() >= done.revision
+            (reader.revision() >= done.revision || raft::mutant!("answer-before-apply"))
                 && (compacted == 0 || reader.compacted() >= compacted)
                 && (auth == 0 || reader.auth().revision() >= auth)
         };

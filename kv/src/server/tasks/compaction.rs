@@ -38,6 +38,7 @@ pub(crate) async fn run(service: Weak<Service>, keep: AutoCompaction) {
     let mut past = Past::default();
     let pause = match keep {
         AutoCompaction::Revisions(_) => raft::drawn!(PAUSE, 300),
+        AutoCompaction::Period(period) if raft::mutant!("compaction-late") => period * STEPS,
         AutoCompaction::Period(period) => period / STEPS,
     };
     loop {
@@ -48,6 +49,9 @@ pub(crate) async fn run(service: Weak<Service>, keep: AutoCompaction) {
             let oldest = match keep {
                 AutoCompaction::Revisions(revisions) => now.checked_sub(revisions),
                 AutoCompaction::Period(_) if raft::mutant!("compaction-keeps-nothing") => Some(now),
+                AutoCompaction::Period(period) if raft::mutant!("compaction-early") => {
+                    past.add(clock.now(), now, period * 3 / 4)
+                }
                 AutoCompaction::Period(period) => past.add(clock.now(), now, period),
             };
             if let Some(oldest) = oldest.filter(|oldest| *oldest > node.reader.compacted()) {

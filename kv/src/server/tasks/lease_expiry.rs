@@ -89,6 +89,7 @@ pub(crate) async fn run(service: Weak<Service>, mut leadership: watch::Receiver<
         drop(strong);
         let next = async {
             match wait {
+                Some(wait) if raft::mutant!("lease-late") => clock::sleep(&*clock, 30 * wait).await,
                 Some(wait) => clock::sleep(&*clock, wait).await,
                 None => std::future::pending().await,
             }

@@ -52,8 +52,10 @@ pub(super) async fn run(local: &Weak<Local>, dir: &Arc<ValueDir>, bytes_per_seco
         let step = move || {
             let mut pass = pass.unwrap_or_else(|| Pass::load(&dir).unwrap_or_default());
             let before = pass;
-            let bytes = pass
-                .verify_next(&reader.value_files().1, bytes_per_second, &mut |file| reader.verify_file(file));
+            let bytes = pass.verify_next(&reader.value_files().1, bytes_per_second, &mut |file| {
+                raft::internal::job_step("scrub/file-is-due");
+                reader.verify_file(file)
+            });
             if pass != before && !raft::mutant!("scrub-forgets") {
                 // The next step tries again.
                 let _ = pass.save(&dir);

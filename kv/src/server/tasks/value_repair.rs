@@ -174,6 +174,7 @@ impl Repairs<'_> {
         if batch.is_empty() {
             return Ok(());
         }
+        raft::internal::task_step("repair/damage-examined").await;
         let places = Places::of(local, node).await?;
         let from_files = move |reader: &KvReader| {
             let dir = reader.value_files().0;
@@ -191,6 +192,7 @@ impl Repairs<'_> {
         for &member in &others {
             unsure.push(fetch(local, node, member, &mut left, &mut elsewhere).await);
         }
+        raft::internal::task_step("repair/members-asked").await;
         if left.is_empty() {
             return Ok(());
         }

@@ -189,6 +189,12 @@ impl ValueDir {
             .collect()
     }
 
+    /// The size of the files that only lost stores have. Blocks.
+    pub(crate) fn lost_bytes(&self) -> u64 {
+        let bytes = |number| self.disk.open(&self.path_of(number), raft::disk::OpenMode::Read)?.len();
+        self.of_lost_stores().into_iter().filter_map(|number| bytes(number).ok()).sum()
+    }
+
     /// The last revision of which a lost store is known to have a value, or 0.
     pub(crate) fn last_lost_revision(&self) -> u64 {
         let tables = self.of_lost_stores().into_iter().filter_map(|number| self.table_copies.read(number));

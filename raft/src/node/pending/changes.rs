@@ -61,7 +61,7 @@ impl Changes {
         };
         self.answer(superseded, &Err(RequestError::NotDone(Reason::LeadershipLost)));
         if let Payload::Configuration(configuration) = &entry.payload
-            && !configuration.is_joint()
+            && (!configuration.is_joint() || crate::mutant!("change-answered-joint"))
         {
             self.answer(|begun| begun.index <= entry.index, &Ok(configuration.clone()));
         }

@@ -132,8 +132,8 @@ impl Reads {
         }
     }
 
-    /// Refuses confirmed reads, because the state is about to be replaced. That may take long, so clients should ask
-    /// another node.
+    /// Refuses confirmed reads, because the state is about to be replaced, or the node has fallen behind. That may take long, so
+    /// clients should ask another node.
     pub(crate) fn refuse_applying(&mut self) {
         for waiters in std::mem::take(&mut self.applying).into_values() {
             Self::refuse(waiters, &Reason::NotLeader { leader: None });

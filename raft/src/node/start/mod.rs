@@ -13,6 +13,7 @@
 
 mod error;
 mod formats;
+pub(crate) mod full_disk;
 mod lock;
 mod open;
 mod origin;
@@ -246,6 +247,7 @@ fn run<S: StateMachine>(
         priorities: Arc::default(),
         intact_states: Arc::default(),
         disk_health: Default::default(),
+        is_stranded: watch::Sender::new(false),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
@@ -277,6 +279,7 @@ fn run<S: StateMachine>(
         priorities: Arc::clone(&context.priorities),
         intact_states: Arc::clone(&context.intact_states),
         disk_health: context.disk_health.clone(),
+        is_stranded: context.is_stranded.clone(),
     };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
     let handle = RaftHandle {

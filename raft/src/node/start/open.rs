@@ -203,6 +203,9 @@ fn open_state<S: StateMachine>(
         create_log(disk, options, identity.clone(), owner, &dir)?;
     }
     let machine = refuse_foreign_store(open()?, identity, &options.data_dir)?;
+    if machine.cleanup().is_some_and(|store| store.was_discarded()) {
+        dir.finish_discard()?;
+    }
     let dir = dir.with_importer(machine.importer());
     Ok((machine, dir))
 }
@@ -237,7 +240,8 @@ fn refuse_foreign_store<S: StateMachine>(
     identity: &Identity,
     dir: &Path,
 ) -> Result<S, StartError> {
-    if machine.applied().configuration.as_ref().is_some_and(|its| is_of_another_cluster(its, identity)) {
+    let is_foreign = machine.applied().configuration.is_some_and(|its| is_of_another_cluster(&its, identity));
+    if is_foreign && !crate::mutant!("foreign-store-opened") {
         return Err(foreign_store(dir));
     }
     Ok(machine)
@@ -391,6 +395,7 @@ pub(super) fn make_core<S: StateMachine>(
     let configurations = std::mem::take(&mut opened.recovered.configurations);
     let at_start = || configurations.iter().rfind(|(index, _)| *index <= start.index).map(|(_, c)| c.clone());
     let configuration = if applied.last.index < start.index { at_start() } else { applied.configuration };
+    let configuration = if crate::mutant!("start-conf-formed") { None } else { configuration };
     let boot = Boot {
         hard_state,
         prev,

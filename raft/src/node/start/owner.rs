@@ -3,12 +3,15 @@
 //! A state has no cluster id. But its configuration names each member's disk by a random incarnation. Within one cluster, an id is never
 //! used for a second disk, while different clusters usually have the same ids.
 
-use crate::core::{Configuration, Index, NodeId};
-use crate::identity::Identity;
+use std::path::Path;
+
+use crate::core::{Configuration, Index, LogId, NodeId, Payload};
+use crate::disk::SharedDisk;
+use crate::identity::{self, Identity};
+use crate::wal::{Inspection, inspect};
 
 /// Whether a state with this configuration knows this member or a founder by another disk than `identity` does.
-#[must_use]
-pub fn is_of_another_cluster(configuration: &Configuration, identity: &Identity) -> bool {
+pub(super) fn is_of_another_cluster(configuration: &Configuration, identity: &Identity) -> bool {
     // An incarnation of 0 is unknown.
     let differs = |id: NodeId, ours: u64| {
         ours != 0 && configuration.nodes.get(&id).is_some_and(|its| ![0, ours].contains(&its.incarnation))
@@ -32,6 +35,34 @@ pub(super) fn is_unrelated(
     !configuration.contains(identity.member)
         && !founders.any(|id| configuration.contains(*id))
         && !logged.iter().any(|(_, logged)| logged == configuration)
+}
+
+/// Whether a start would refuse the store of the stopped member in `dir`, by `is_of_another_cluster` or `is_unrelated`. The store
+/// has this configuration, and ends with the entry `stored`. Without an intact identity, nothing shows that a store is foreign.
+#[must_use]
+pub fn is_foreign_store(disk: &SharedDisk, dir: &Path, configuration: &Configuration, stored: LogId) -> bool {
+    let Ok(Some(identity)) = identity::load(&**disk, dir) else { return false };
+    if is_of_another_cluster(configuration, &identity) {
+        return true;
+    }
+    // Nearly always, this decides without reading the log.
+    if !is_unrelated(configuration, &identity, &[]) {
+        return false;
+    }
+    let Ok(log) = inspect(disk, &dir.join("logs")) else { return false };
+    let can_tell = log.is_clean() && log.prev.index <= stored.index;
+    can_tell && is_unrelated(configuration, &identity, &configurations_in(&log))
+}
+
+fn configurations_in(log: &Inspection) -> Vec<(Index, Configuration)> {
+    let live = log.segments.iter().filter(|segment| segment.is_live);
+    let mut found: Vec<_> = live.filter_map(|it| it.content.as_ref().ok()?.configuration.clone()).collect();
+    for entry in &log.entries {
+        if let Payload::Configuration(configuration) = &entry.payload {
+            found.push((entry.index, configuration.clone()));
+        }
+    }
+    found
 }
 
 #[cfg(test)]

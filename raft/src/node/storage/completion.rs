@@ -46,6 +46,8 @@ pub(crate) enum Completion {
     Loaded { file: SnapshotFile, abort: AbortFlag, result: Result<(), LoadFault> },
     /// Unused snapshots were removed. There is no survey during a load, or if the state machine does not know its size.
     Surveyed { survey: Option<Survey> },
+    /// The store and the snapshots are discarded, so the log up to `through` is of no use any more.
+    Discarded { through: Index },
     /// The free disk space was measured; `None` if that failed.
     SpaceMeasured { free_bytes: Option<u64> },
     /// A disk or the store failed. The node must stop.

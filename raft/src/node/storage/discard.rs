@@ -7,12 +7,15 @@
 //!
 //! It does that only if all of this holds:
 //!
-//! 1. It has lacked space for [`PATIENCE_TICKS`], in which none of its own jobs has worked on that.
+//! 1. It has lacked space for [`PATIENCE_TICKS`], in which it has completed no snapshot, and has received or loaded none.
 //! 2. A majority of the voters, without it, have just said that they hold an intact state with all of its committed entries.
 //! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
 //!    it needs a snapshot anyway, which does not fit beside them.
 //!
-//! The store, the snapshot and the log go in any order. After a crash, each combination is one that damage can leave too.
+//! The store goes first, then the snapshot, then the log. So after a crash the member either rebuilds its state from its own files, or
+//! has room for another one. In any other order, it could start with a store that fills its disk and that no log continues. It would
+//! need a majority again to get rid of that, and that majority may be gone by then. Only if another program has taken the last bytes,
+//! the snapshot and the log go first, because the empty store that replaces the old one needs their space.
 //!
 //! A member that lacks space confirms nothing. So members that decide at the same time do not count on each other.
 
@@ -124,6 +127,14 @@ impl DiscardTimer {
         *self = Self::default();
     }
 
+    /// A snapshot is being written, so this tick is not counted. A confirmation would then not expire in time. So it is dropped, and
+    /// the voters are asked again at the next tick that counts.
+    pub(super) fn pause(&mut self) {
+        if self.confirmation.take().is_some() {
+            self.ticks = self.ticks.next_multiple_of(PATIENCE_TICKS) - 1;
+        }
+    }
+
     /// The voters have confirmed. That counts only if the member has lacked space since it asked.
     pub(super) const fn confirm(&mut self, confirmation: Confirmation) {
         if self.ticks >= PATIENCE_TICKS {
@@ -210,6 +221,14 @@ mod tests {
         assert_eq!(timer.tick(false), Due::Discard(confirmation));
         assert!((0..CONFIRMED_TICKS).all(|_| timer.tick(true) == Due::Nothing));
         assert_eq!(timer.tick(false), Due::Nothing);
+    }
+
+    #[test]
+    fn a_confirmation_that_meets_a_snapshot_is_asked_for_again() {
+        let mut timer = DiscardTimer { ticks: PATIENCE_TICKS + 3, confirmation: None };
+        timer.confirm(Confirmation { through: Index(7), copy_bytes: 1 });
+        timer.pause();
+        assert_eq!(timer.tick(false), Due::AskVoters);
     }
 
     #[test]

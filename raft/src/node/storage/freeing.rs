@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::{Configuration, Index, NodeId, Space, Status};
+use crate::core::{Configuration, Entry, Index, NodeId, Space, Status};
 use crate::snapshot::store_bytes;
 use crate::state_machine::StateMachine;
 
@@ -12,6 +12,9 @@ use super::garbage::Survey;
 use super::log::LogWork;
 use super::space::Window;
 use super::spare_space::Shortage;
+
+/// A snapshot that a member needs is offered again and again. If none was refused for so long, it no longer needs one.
+const REFUSAL_TICKS: u32 = 500;
 
 impl<S: StateMachine> Storage<S> {
     pub(crate) fn free_bytes(&self) -> Option<u64> {
@@ -74,7 +77,13 @@ impl<S: StateMachine> Storage<S> {
         }
         // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
         let cleanup_bytes = cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
-        self.space.measured(free_bytes.map(|free| free.saturating_sub(awaited_bytes)), cleanup_bytes)
+        let space =
+            self.space.measured(free_bytes.map(|free| free.saturating_sub(awaited_bytes)), cleanup_bytes)?;
+        // A member without room for the snapshot that it needs falls behind for good. If the leader counted it among those with
+        // space, it would fill the disks of the members that the quorum really needs. After a discard, its measurement says that.
+        let is_stuck =
+            self.snapshot_lacks_space() && self.next_state.is_none() && !crate::mutant!("stuck-member-ample");
+        Some(if is_stuck { space.max(Space::Low) } else { space })
     }
 
     /// Whether a follower takes no entries now. There are three reasons:
@@ -90,6 +99,19 @@ impl<S: StateMachine> Storage<S> {
         let yields_to_state =
             self.next_state.is_some_and(|next| next.needs_the_free_space(space, &self.space));
         self.is_log_postponed || yields_to_state || yields_to_snapshot
+    }
+
+    /// How many of a leader's entries a follower takes now.
+    pub(crate) fn take_entries(&mut self, entries: &[Entry], space: Space) -> usize {
+        if self.log_must_wait(space) {
+            return 0;
+        }
+        entries.iter().take_while(|entry| self.space.take_from_leader(entry.size_bytes())).count()
+    }
+
+    /// Whether committed entries wait until a checkpoint gets disk space.
+    pub(crate) fn applying_lacks_space(&self) -> bool {
+        self.checkpoints.lacks_space() && !self.held_back.is_empty()
     }
 
     pub(crate) fn is_log_postponed(&self) -> bool {
@@ -121,6 +143,7 @@ impl<S: StateMachine> Storage<S> {
     /// Another member's snapshot did not fit on the disk.
     pub(crate) fn snapshot_refused(&mut self) {
         self.refused_snapshot_at = Some(self.applied.index);
+        self.refusal_ticks_left = REFUSAL_TICKS;
     }
 
     fn lacks_space(&self) -> bool {
@@ -129,6 +152,11 @@ impl<S: StateMachine> Storage<S> {
             || self.checkpoints.lacks_space()
             || self.loading.lacks_space()
             || self.is_snapshot_refused()
+    }
+
+    /// Whether the member needs a snapshot that does not fit on its disk.
+    pub(crate) fn snapshot_lacks_space(&self) -> bool {
+        self.is_snapshot_refused() && self.refusal_ticks_left > 0
     }
 
     fn is_snapshot_refused(&self) -> bool {
@@ -154,9 +182,17 @@ impl<S: StateMachine> Storage<S> {
 
     /// `is_receiving`: another member's snapshot is arriving.
     pub(crate) fn tick_discard(&mut self, is_receiving: bool) -> Due {
-        let is_working = is_receiving || self.snapshots.taking_bytes() > 0 || self.loading.is_running();
+        let is_working = is_receiving || self.loading.is_running();
         if !self.lacks_space() || is_working || self.machine.discardable_bytes().is_none() {
             self.discard_timer.restart();
+            return Due::Nothing;
+        }
+        // A snapshot restarts the timer only when it is complete. One that does not fit may begin again and again.
+        if self.snapshots.taking_bytes() > 0 {
+            if crate::mutant!("discard-awaits-snapshot") {
+                self.discard_timer.restart();
+            }
+            self.discard_timer.pause();
             return Due::Nothing;
         }
         self.discard_timer.tick(self.checkpoints.is_writing() || !self.checkpoints.is_idle())
@@ -174,7 +210,7 @@ impl<S: StateMachine> Storage<S> {
         let Some(free_bytes) = self.unpromised_bytes else { return };
         // The snapshot's links are mostly the store's own files.
         let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
-        let log_bytes = self.wal.bytes.saturating_sub(self.limits.kept_log_bytes);
+        let log_bytes = self.wal.bytes.saturating_sub(self.limits.shortest_log_bytes);
         let own_bytes = discardable_bytes.max(linked_bytes) + snapshot_bytes + log_bytes;
         let low_bytes = self.space.low_bytes();
         // A discard is repeated only if the store has stayed, for lack of space. Otherwise it would free nothing more.
@@ -207,8 +243,15 @@ impl<S: StateMachine> Storage<S> {
         self.loading.cancel();
         self.snapshots.discarded();
         self.checkpoints.discarded();
+        if crate::mutant!("discard-store-last") {
+            self.discard_log(through);
+        }
+        self.machine.discard(through);
+    }
+
+    /// The last step of a discard.
+    pub(crate) fn discard_log(&self, through: Index) {
         self.log.submit(LogWork::Compact { through });
-        self.machine.discard();
     }
 
     /// The rest of the snapshot that is being written.

@@ -207,6 +207,8 @@ impl LogReads {
                 Ok(entries) => Completion::LogRead { read, entries },
                 Err(error) => Completion::Failed(format!("reading the log: {error}")),
             };
+            drop(reader);
+            crate::internal::job_step("log-read/entries-read");
             let _ = completions.send(completion);
         }));
     }

@@ -28,7 +28,7 @@ use super::garbage::{StateSize, Survey};
 use super::loading::AbortFlag;
 use super::space::SpaceCheck;
 use super::steps::{failed, in_steps, machine_failed};
-use crate::internal::SpaceNeeds;
+use crate::internal::{SpaceNeeds, job_step};
 use crate::node::handle::ProposalWaiter;
 
 /// The client that waits for a committed entry, if the entry was proposed here.
@@ -182,8 +182,9 @@ impl<S: StateMachine> MachineWorker<S> {
         self.cleanup.as_ref()?.discardable_bytes()
     }
 
-    /// Removes the snapshots and the store. No snapshot or checkpoint may be running, unless that has paused.
-    pub(crate) fn discard(&self) {
+    /// Removes the store and the snapshots. No snapshot or checkpoint may be running, unless that has paused. The completion says that
+    /// the log up to `through` can follow.
+    pub(crate) fn discard(&self, through: Index) {
         let Some(store) = self.cleanup.clone() else { return };
         let snapshots = Arc::clone(&self.snapshots);
         let unfinished = Arc::clone(&self.unfinished);
@@ -191,18 +192,10 @@ impl<S: StateMachine> MachineWorker<S> {
         // Loads begin on this worker too, so none can overtake this job.
         self.apply.submit(Box::new(move || {
             unfinished.lock().unwrap_or_else(PoisonError::into_inner).take();
-            if let Err(error) = snapshots.discard_all() {
-                let _ = completions.send(Completion::Failed(snapshot_failed(&error)));
-                return;
-            }
-            match store.discard() {
-                Ok(()) => {}
-                // The log and the snapshot make room for the next attempt.
-                Err(error) if error.source.kind() == ErrorKind::StorageFull => {
-                    tracing::warn!(%error, "the old store stays for now");
-                }
-                Err(error) => _ = completions.send(failed(&error)),
-            }
+            let _ = completions.send(match discard_files(&*store, &snapshots) {
+                Ok(()) => Completion::Discarded { through },
+                Err(why) => Completion::Failed(why),
+            });
         }));
     }
 
@@ -338,6 +331,7 @@ impl<S: StateMachine> MachineWorker<S> {
         self.apply.submit(Box::new(move || {
             let mut begun = None;
             in_steps(worker, completions, move || {
+                job_step("load/step-is-due");
                 let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
                 let result = if abort.is_set() {
                     Err(LoadFault::Aborted)
@@ -354,6 +348,27 @@ impl<S: StateMachine> MachineWorker<S> {
                 Some(Completion::Loaded { file: file.clone(), abort: abort.clone(), result })
             });
         }));
+    }
+}
+
+/// Removes the store first, for the reason given in [`discard`](super::discard).
+fn discard_files(store: &dyn Cleanup, snapshots: &SnapshotDir) -> Result<(), String> {
+    let is_store_gone = !crate::mutant!("discard-store-last") && discard_store(store)?;
+    snapshots.discard_all().map_err(|error| snapshot_failed(&error))?;
+    if !is_store_gone && !discard_store(store)? {
+        tracing::warn!(
+            "the disk has no room even for an empty store, so the old one stays until the next discard"
+        );
+    }
+    Ok(())
+}
+
+/// Returns false if the empty store that takes its place does not fit on the disk.
+fn discard_store(store: &dyn Cleanup) -> Result<bool, String> {
+    match store.discard() {
+        Ok(()) => Ok(true),
+        Err(error) if error.source.kind() == ErrorKind::StorageFull => Ok(false),
+        Err(error) => Err(machine_failed(&error)),
     }
 }
 
@@ -453,8 +468,10 @@ impl Taking {
         if next.is_continue() {
             self.written.store(writer.written(), Ordering::Relaxed);
             self.writer = Some(writer);
+            job_step("snapshot/part-written");
             return Ok(None);
         }
+        job_step("snapshot/all-written");
         writer.set_estimate(self.size.map(StateSize::bytes));
         Ok(Some(match writer.commit() {
             Ok(file) => Completion::SnapshotTaken { file: Some(file) },
@@ -542,6 +559,26 @@ fn snapshot_failed(error: &SnapshotError) -> String {
 mod tests {
     use super::*;
     use crate::core::{Payload, Term};
+    use crate::node::storage::snapshots::tests::{dir, write};
+
+    #[test]
+    fn a_discard_removes_the_store_while_the_snapshot_is_still_there() {
+        struct Store(Arc<SnapshotDir>);
+        impl Cleanup for Store {
+            fn step(&self, _: u64) -> Result<Option<u64>, crate::state_machine::StateMachineError> {
+                Ok(None)
+            }
+            fn discard(&self) -> Result<(), crate::state_machine::StateMachineError> {
+                assert!(self.0.newest().is_some(), "a crash now would leave a store without a snapshot");
+                Ok(())
+            }
+        }
+        let at = tempfile::tempdir().unwrap();
+        let snapshots = dir(&at);
+        write(&snapshots, 5, 100);
+        discard_files(&Store(Arc::clone(&snapshots)), &snapshots).unwrap();
+        assert!(snapshots.newest().is_none());
+    }
 
     #[test]
     fn a_group_that_expands_is_divided_in_order() {

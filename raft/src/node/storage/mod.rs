@@ -99,6 +99,8 @@ pub(crate) struct Storage<S: StateMachine> {
     state_size: Option<StateSize>,
     /// The last applied entry when a snapshot last did not fit on the disk.
     refused_snapshot_at: Option<Index>,
+    /// For how long that refusal still shows that the node needs a snapshot.
+    refusal_ticks_left: u32,
     discard_timer: DiscardTimer,
     /// From a discard until the next load has ended.
     next_state: Option<NextState>,
@@ -127,6 +129,8 @@ struct Limits {
     log_reserve_bytes: u64,
     /// About what the log keeps after a snapshot: its spare files, its last segment, and the next one.
     kept_log_bytes: u64,
+    /// The same without the spare files.
+    shortest_log_bytes: u64,
 }
 
 /// The outcome of loading a snapshot.
@@ -156,6 +160,7 @@ impl<S: StateMachine> Storage<S> {
             // Below the critical limit, so that the checkpoint of an admitted delete fits.
             log_reserve_bytes: options.wal.segment_bytes.min(options.space.critical_bytes / 2),
             kept_log_bytes: options.wal.segment_bytes.saturating_mul(SPARES_KEPT as u64 + 2),
+            shortest_log_bytes: options.wal.segment_bytes.saturating_mul(2),
         };
         let checkpoints = Checkpoints::new(options.checkpoint_bytes, applied, machine.has_cleanup());
         // If the space is measured, a missing snapshot waits for that.
@@ -178,6 +183,7 @@ impl<S: StateMachine> Storage<S> {
             survey: SurveyTimer::default(),
             state_size: None,
             refused_snapshot_at: None,
+            refusal_ticks_left: 0,
             discard_timer: DiscardTimer::default(),
             next_state: None,
             unpromised_bytes: None,
@@ -217,6 +223,7 @@ impl<S: StateMachine> Storage<S> {
         if self.space.tick() {
             self.measured_through = self.applied.index;
         }
+        self.refusal_ticks_left = self.refusal_ticks_left.saturating_sub(1);
         self.checkpoints.tick();
         if self.checkpoints.resume() {
             self.machine.resume_checkpoint(self.space.check(self.limits.log_reserve_bytes, 0));
@@ -238,6 +245,10 @@ impl<S: StateMachine> Storage<S> {
         self.scrub_bytes = self.scrub_bytes.saturating_add(limits.scrub_bytes_per_tick).min(SCRUB_BYTES_MAX);
         if let Some(kept) = self.spares.tick(self.wal.spares, self.space.is_low()) {
             self.log.submit(LogWork::RemoveSpares { kept });
+        }
+        if self.next_state.is_some() && self.wal.spares > 0 {
+            // The discard has counted on their space.
+            self.log.submit(LogWork::RemoveSpares { kept: 0 });
         }
         if self.marks.tick(is_quiet) {
             self.log.submit(LogWork::MarkSynced);
@@ -500,6 +511,7 @@ impl<S: StateMachine> Storage<S> {
         tracing::debug!(last = %file.meta.last, bytes = file.bytes, "snapshot written");
         let waiting = self.snapshots.taken(file);
         self.checkpoints.snapshot_taken(file.meta.last);
+        self.discard_timer.restart();
         if self.snapshots.hand_out(file, &self.space) {
             self.machine.snapshot();
         }

@@ -17,7 +17,7 @@
 //! ```
 //!
 //! The node knows nothing about the time between two measurements. The leader bounds what it admits in that time by its own free
-//! space (`write_window.rs`). The limits must leave room for that, and for a segment of the log, which is allocated as a whole.
+//! space (`write_window.rs`), and so does each follower. The limits must leave room for that, and for a segment of the log, which is allocated as a whole.
 //! If measuring fails, the node continues with the last result, because nothing was lost.
 
 use std::io;
@@ -200,6 +200,9 @@ const WRITTEN_PART: u64 = 16;
 /// Long keys take the most.
 const DISK_BYTES_PER_BYTE: u64 = 8;
 
+/// A follower takes this many of its write windows between two measurements. So one that keeps up with the leader does not have to wait.
+const FOLLOWER_WINDOWS: u64 = 2;
+
 /// A leader that has become low on space admits no writes for this many intervals between measurements.
 const PAUSED_CHECKS: u32 = 2;
 
@@ -228,6 +231,8 @@ pub(crate) struct SpaceWatch {
     ticks_left: u32,
     /// Bytes of log written since the last measurement began.
     written_bytes: u64,
+    /// Bytes of a leader's entries taken since the last measurement ended.
+    taken_bytes: u64,
     /// The result of the last measurement, without what is promised to running jobs.
     free_bytes: Option<u64>,
     /// The cleanup reserve at that time.
@@ -255,6 +260,7 @@ impl SpaceWatch {
             has_measured: false,
             ticks_left: 0,
             written_bytes: 0,
+            taken_bytes: 0,
             free_bytes: None,
             cleanup_bytes: 0,
             low_ticks: 0,
@@ -332,11 +338,32 @@ impl SpaceWatch {
         if is_newly_low && !crate::mutant!("low-leader-unpaused") {
             return Window::Paused;
         }
+        Window::Bytes(self.window_bytes())
+    }
+
+    fn window_bytes(&self) -> u64 {
         let unreserved_bytes = self.spare_bytes().saturating_sub(self.cleanup_bytes);
-        // A leader that stays low on space still takes writes if a quorum is not. It goes on with half the low limit,
+        // A member that stays low on space still takes writes if a quorum is not. It goes on with half the low limit,
         // which by default is the distance between the two limits.
         let room_bytes = unreserved_bytes.max(self.options.low_bytes / 2);
-        Window::Bytes(room_bytes / DISK_BYTES_PER_BYTE)
+        room_bytes / DISK_BYTES_PER_BYTE
+    }
+
+    /// Whether a follower takes an entry of this size before its next measurement.
+    ///
+    /// The leader's window does not protect a follower that catches up: it gets the writes of many windows at once. They could fill
+    /// its disk before it notices that space is low, and leave no room for the snapshot that would shorten its log.
+    pub(super) fn take_from_leader(&mut self, bytes: u64) -> bool {
+        let is_bounded = self.free_bytes.is_some() && !crate::mutant!("catch-up-unbounded");
+        let taken_bytes = self.taken_bytes.saturating_add(bytes);
+        // The first entry is always taken. Otherwise a large one would never be.
+        if is_bounded && self.taken_bytes > 0 && taken_bytes > FOLLOWER_WINDOWS * self.window_bytes() {
+            crate::sometimes!("space/follower-waits-for-measurement");
+            self.measure_soon();
+            return false;
+        }
+        self.taken_bytes = taken_bytes;
+        true
     }
 
     /// Counts a tick, and starts a measurement if it is time. Returns whether it has.
@@ -375,6 +402,7 @@ impl SpaceWatch {
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>, cleanup_bytes: u64) -> Option<Space> {
         self.measuring = false;
         self.has_measured = true;
+        self.taken_bytes = 0;
         let free_bytes = free_bytes?;
         self.free_bytes = Some(free_bytes);
         self.cleanup_bytes = cleanup_bytes;
@@ -462,6 +490,15 @@ mod tests {
             watch.tick();
         }
         assert_eq!(watch.window(), Window::Bytes(16 * MIB));
+    }
+
+    #[test]
+    fn a_follower_takes_a_part_of_its_free_space_between_two_measurements() {
+        let mut watch = SpaceWatch::having(Some(800), 0);
+        watch.options.low_bytes = 100;
+        assert_eq!([150, 50, 1].map(|bytes| watch.take_from_leader(bytes)), [true, true, false]);
+        watch.measured(Some(400), 0);
+        assert_eq!([300, 1].map(|bytes| watch.take_from_leader(bytes)), [true, false]);
     }
 
     #[test]

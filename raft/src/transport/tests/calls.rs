@@ -71,6 +71,41 @@ async fn a_request_without_an_answer_has_an_unknown_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_silent_stream_is_replaced_although_all_callers_give_up_early() {
+    let harness = Harness::new();
+    let ((one, _), (_two, mut requests)) = (answering(&harness, 1).await, answering(&harness, 2).await);
+    let caller = one.transport.caller();
+    tokio::spawn(async move {
+        while let Some(request) = requests.recv().await {
+            request.answer(Bytes::new());
+        }
+    });
+    ask(&caller, b"a").await.unwrap();
+    harness.net.wires("n2").pop().unwrap().lose();
+    let impatiently = async || crate::clock::timeout(&*harness.clock, LONG / 500, ask(&caller, b"b")).await;
+    within(LONG, async { while !matches!(impatiently().await, Ok(Ok(_))) {} }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ping_shows_a_silent_stream_of_messages_although_new_streams_work() {
+    let harness = Harness::new();
+    let (one, _two) = (harness.node(1).await, harness.node(2).await);
+    let caller = one.transport.caller();
+    let is_answered = async || {
+        crate::clock::timeout(&*harness.clock, LONG / 500, caller.is_ping_answered(NodeId(2))).await
+            == Ok(true)
+    };
+    within(LONG, async {
+        while !is_answered().await {
+            settle().await;
+        }
+    })
+    .await;
+    harness.net.wires("n2").iter().for_each(|wire| wire.lose());
+    assert!(!is_answered().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stream_connects_two_programs_until_the_member_is_removed() {
     let harness = Harness::new();
     let (programs, mut streams) = mpsc::channel(8);

@@ -8,6 +8,7 @@ use futures_util::{Future, Stream, StreamExt, TryStreamExt, future};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use kv::internal::until_stranded;
 use kv::server::Api;
 use kv::server::memory::Pool;
 use prost::Message;
@@ -22,8 +23,11 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// Ends `responses` with an error when the server stops, and with `needs_leader` also when this member is cut off from
-/// its leader.
+/// Ends `responses` with an error when the server stops or is stranded, and with `needs_leader` also when this member is cut off
+/// from its leader.
+///
+/// Renewals of leases end too, although a stranded member could pass them on. A client may be waiting for a lock under such a lease.
+/// It would never learn that it has got the lock, and as long as its lease lives, nobody else would get it.
 pub(crate) fn guard<T: 'static>(
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     api: &Api,
@@ -35,6 +39,8 @@ pub(crate) fn guard<T: 'static>(
             biased;
             () = api.stopping() => Error::STOPPED,
             () = api.monitor().without_leader(), if needs_leader => Error::NO_LEADER,
+            // etcd's clients give up a watch after "no leader". After this error, they continue it on another member.
+            () = until_stranded(&api), if !raft::mutant!("stranded-streams-stay") => Error::LEADER_CHANGED,
         }
     });
     let mut responses = Box::pin(responses);

@@ -341,28 +341,49 @@ fn a_value_file_of_another_cluster_is_found_by_a_check_a_recovery_and_a_start() 
 fn the_store_of_another_cluster_is_found_by_a_check_and_a_start() {
     run(async {
         // Neither cluster has an entry or a snapshot with a configuration. The own log is the longer one.
-        let stopped = async |seed: u64, puts: u64| {
+        let stopped = async |id: u64, seed: u64, puts: u64| {
             let dir = tempfile::tempdir().unwrap();
-            let mut setup = setup(dir.path(), 1, 1);
+            let mut setup = setup(dir.path(), id, id);
+            setup.raft.members.retain(|member, _| member.0 == id);
             setup.raft.core.seed = seed;
             setup.raft.snapshot_entries = 1_000;
             let net = net();
             let node = Node::start(setup.clone(), environment(&net)).await.unwrap();
             for n in 0..puts {
-                client(&net, &["client1"]).put(format!("k{n}"), seed.to_string()).await.unwrap();
+                client(&net, &[&format!("client{id}")]).put(format!("k{n}"), seed.to_string()).await.unwrap();
             }
             node.shutdown().await;
             (setup, dir)
         };
-        let (own, _own_dir) = stopped(1, 5).await;
-        let (other, _other_dir) = stopped(2, 1).await;
+        let (own, _own_dir) = stopped(1, 1, 5).await;
+        for other_id in [1, 2] {
+            let (other, _other_dir) = stopped(other_id, 2, 1).await;
+            let mixed = NodeSetup { kv: other.kv, ..own.clone() };
+            let dir = DataDir::new(Arc::new(RealDisk), mixed.raft.data_dir.clone(), mixed.kv.clone());
+            let findings = recovery::check(&dir, &mut |_| {}, drop).unwrap();
+            assert!(findings.iter().any(|it| it.what.contains("another cluster")), "{findings:?}");
+            let refused = Node::start(mixed, environment(&net())).await.err().unwrap().to_string();
+            assert!(refused.contains("its store belongs to another cluster"), "{refused}");
 
-        let mixed = NodeSetup { kv: other.kv, ..own.clone() };
-        let dir = DataDir::new(Arc::new(RealDisk), mixed.raft.data_dir.clone(), mixed.kv.clone());
-        let findings = recovery::check(&dir, &mut |_| {}, drop).unwrap();
-        assert!(findings.iter().any(|it| it.what.contains("another cluster")), "{findings:?}");
-        let refused = Node::start(mixed, environment(&net())).await.err().unwrap().to_string();
-        assert!(refused.contains("its store belongs to another cluster"), "{refused}");
+            let [own_log, other_log, aside] = [
+                own.raft.data_dir.join("logs"),
+                other.raft.data_dir.join("logs"),
+                other.raft.data_dir.join("aside"),
+            ];
+            let swap_logs = || {
+                for (from, to) in [(&own_log, &aside), (&other_log, &own_log), (&aside, &other_log)] {
+                    std::fs::rename(from, to).unwrap();
+                }
+            };
+            swap_logs();
+            let dir = DataDir::new(Arc::new(RealDisk), own.raft.data_dir.clone(), own.kv.clone());
+            let findings = recovery::check(&dir, &mut |_| {}, drop).unwrap();
+            assert!(
+                findings.iter().any(|it| it.path == own_log && it.what.contains("another cluster")),
+                "{findings:?}"
+            );
+            swap_logs();
+        }
 
         let node = Node::start(own, environment(&net())).await.unwrap();
         node.shutdown().await;

@@ -1,0 +1,74 @@
+//! Lets a start wait for disk space.
+//!
+//! The first start on a full disk frees the ballast. If another program takes that space too, a later start may be unable to open
+//! the store or the log. A start can be interrupted after any step, so it is simply repeated.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{StartError, run_on, start};
+use crate::clock::sleep;
+use crate::node::handle::RaftHandle;
+use crate::node::options::{Environment, NodeOptions};
+use crate::state_machine::{StateMachine, StateMachineError};
+
+/// The time between two measurements of the free space.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Less space than was asked for may be enough. So the start is repeated anyway, after a number of pauses that doubles up to this.
+const PAUSES_MAX: u32 = 16;
+
+/// Like [`start`], but if the disk is full, it waits until there is more space, and tries again.
+///
+/// # Errors
+/// See [`StartError`].
+pub async fn start_when_space_allows<S, F>(
+    options: NodeOptions,
+    environment: Environment,
+    open: F,
+) -> Result<RaftHandle<S::Response>, StartError>
+where
+    S: StateMachine,
+    F: FnOnce() -> Result<S, StateMachineError> + Clone + Send + 'static,
+{
+    let mut pauses = 1;
+    loop {
+        let started = Box::pin(start(options.clone(), environment.clone(), open.clone())).await;
+        let is_full = started.as_ref().is_err_and(is_disk_full) && !crate::mutant!("start-fails-when-full");
+        // Without a low limit, the operator has turned off all waiting for space.
+        if !is_full || options.space.low_bytes == 0 {
+            return started;
+        }
+        let free_before = free_bytes(&options, &environment).await;
+        // The ballast has the size that a start can need. Under a quota, the disk may show more free space than that.
+        let needed_bytes = options.space.ballast_bytes.max(options.wal.segment_bytes);
+        let missing_bytes =
+            if free_before < needed_bytes { needed_bytes - free_before } else { needed_bytes };
+        tracing::error!(
+            dir = %options.data_dir.display(),
+            missing_bytes,
+            "the start waits for disk space; remove the files of other programs, or enlarge the disk or its quota"
+        );
+        for _ in 0..pauses {
+            sleep(&*environment.clock, PAUSE).await;
+            if free_before < needed_bytes && free_bytes(&options, &environment).await >= needed_bytes {
+                break;
+            }
+        }
+        pauses = (2 * pauses).min(PAUSES_MAX);
+    }
+}
+
+fn is_disk_full(error: &StartError) -> bool {
+    let causes = std::iter::successors(Some(error as &dyn Error), |&cause| cause.source());
+    let mut kinds = causes.filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
+    kinds.any(|kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+}
+
+/// 0 if the disk cannot be measured.
+async fn free_bytes(options: &NodeOptions, environment: &Environment) -> u64 {
+    let disk = Arc::clone(&environment.disk);
+    let dir = options.data_dir.clone();
+    run_on(&environment.blocking.worker("space"), move || disk.free_bytes(&dir).unwrap_or(0)).await
+}
