@@ -5,7 +5,7 @@ use crate::program::{Exits, json_lines, sim};
 /// The number of runs in memory. The costlier kinds have a part of it.
 fn seeds() -> u64 {
     let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
-    if text.is_empty() { 30 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
+    if text.is_empty() { 20 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
 }
 
 /// All runs must pass. Returns their summary.
@@ -65,12 +65,12 @@ fn other_modes() {
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
-    sweep("--seeds 15..200");
-    sweep_and_grade_explanations("30..200");
+    sweep("--seeds 10..200");
+    sweep_and_grade_explanations("20..200");
     sweep("--seeds 210..225 --leases safe --store memory");
-    sweep("--seeds 30..100 --harsh --store memory");
-    sweep("--seeds 108..200 --harsh");
-    sweep("--seeds 15..150 --operator --store memory");
+    sweep("--seeds 20..100 --harsh --store memory");
+    sweep("--seeds 105..200 --harsh");
+    sweep("--seeds 10..150 --operator --store memory");
     repeat_in_two_processes("102..112");
 }
 
