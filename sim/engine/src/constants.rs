@@ -2,7 +2,8 @@
 //!
 //! A constant that is the same in every run hides the bugs that need another value: a batch that is never full, or a timeout that
 //! never ends. So each one has a usual value and a few others. Each run gives a random share of them another one, for the whole run
-//! and on all nodes, and its timeline names those. The simulation asks with [`draw`], and the nodes with `raft::drawn!`.
+//! and on all nodes, and its timeline names those. The simulation asks with [`draw`], and the nodes with `raft::drawn!`. In an
+//! [extreme](crate::scenario::Scenario::extreme) run, each constant of the nodes has its smallest value.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -32,7 +33,7 @@ thread_local! {
 /// From now on, this thread draws the constants of a run. Those of an older plan stay as usual.
 pub(crate) fn begin(context: &RunContext, format: u32) {
     let share_per_mille = *Random::stream(context.seed, "constants").pick(&SHARES_PER_MILLE);
-    if format >= FORMAT_WITH_CONSTANTS && share_per_mille > 0 {
+    if format >= FORMAT_WITH_CONSTANTS && (share_per_mille > 0 || context.scenario.extreme) {
         RUN.set(Some(Run { context: context.clone(), share_per_mille, drawn: BTreeMap::new() }));
         raft::drawn::DRAW.set(Some(of_node));
     }
@@ -64,7 +65,14 @@ fn choose<T: Copy + Debug>(key: (u64, &'static str), usual: T, others: &[T]) -> 
         let Run { context, share_per_mille, drawn } = run.as_mut().filter(|_| !others.is_empty())?;
         let at = *drawn.entry(key).or_insert_with(|| {
             let mut random = Random::stream(context.seed ^ key.0, key.1);
-            let at = random.chance(*share_per_mille).then(|| random.range(0..others.len()))?;
+            // Only the constants of the nodes have a usual value in their key. Their other values begin with the smallest.
+            let (usual_value, _) = key;
+            let is_constant_of_nodes = usual_value > 0;
+            let at = if context.scenario.extreme && is_constant_of_nodes {
+                0
+            } else {
+                random.chance(*share_per_mille).then(|| random.range(0..others.len()))?
+            };
             context.note(&format!("constant: {} is {:?} instead of {usual:?}", key.1, others[at]));
             Some(at)
         });

@@ -9,6 +9,7 @@ use raft::core::NodeId;
 use crate::check::invariants::Invariants;
 use crate::cluster::releases::Releases;
 use crate::env::ambushes::Ambushes;
+use crate::env::fault_log::Condition;
 use crate::env::network::Network;
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Source, Trace};
@@ -56,6 +57,34 @@ impl RunContext {
             None => *node <= self.scenario.nodes,
         };
         nodes.iter().copied().filter(is_member).collect()
+    }
+
+    /// Counts something that has happened in a cluster of the operator, for the summary of a sweep.
+    pub fn count(&self, figure: &str) {
+        *self.invariants.rules().operator_figures.entry(figure.to_owned()).or_default() += 1;
+    }
+
+    /// Whether a fault since this time can have kept `node` from reaching another member.
+    pub fn may_be_disconnected(&self, node: u8, since_ns: u64) -> bool {
+        let explains = |condition| match condition {
+            Condition::Cut(from, to) | Condition::Disturbed(from, to) => from == node || to == node,
+            Condition::Crashed(_)
+            | Condition::ShutDown(_)
+            | Condition::DiskFailed(_)
+            | Condition::Paused(_) => true,
+            _ => false,
+        };
+        self.has_clock_faults || self.has_held(since_ns, explains)
+    }
+
+    /// Whether the disk of `node` has been limited at some time since this one.
+    pub fn may_be_full(&self, node: u8, since_ns: u64) -> bool {
+        self.has_held(since_ns, |condition| condition == Condition::FullDisk(node))
+    }
+
+    fn has_held(&self, since_ns: u64, is_meant: impl Fn(Condition) -> bool) -> bool {
+        let faults = self.network.faults().all();
+        faults.iter().any(|(condition, times)| is_meant(*condition) && *times.end() >= since_ns)
     }
 
     /// Adds a remark of the simulation to the trace.

@@ -6,6 +6,11 @@ use std::fmt;
 use raft::core::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
+/// The longest message of a failure. Of a longer one, the first lines stay, and so many last ones.
+const LINES_MAX: usize = 19;
+const LAST_LINES: usize = 4;
+const LINE_CHARS_MAX: usize = 400;
+
 /// The result of one run, as its process prints it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
@@ -23,6 +28,9 @@ pub struct Report {
     /// The coverage points that the run hit.
     #[serde(default)]
     pub coverage: Counts,
+    /// The [pairs](crate::plan::race) of a step and an event that the run reached.
+    #[serde(default, skip_serializing_if = "Counts::is_empty")]
+    pub pairs: Counts,
 }
 
 /// Counts by name, of one run or of many.
@@ -96,9 +104,32 @@ impl Witness {
     }
 }
 
+/// Keeps the start and the end of a long line.
+fn abridged_line(line: &str) -> String {
+    let chars: Vec<char> = line.chars().collect();
+    if chars.len() <= LINE_CHARS_MAX {
+        return line.to_owned();
+    }
+    let start = String::from_iter(&chars[..LINE_CHARS_MAX * 2 / 3]);
+    let end = String::from_iter(&chars[chars.len() - LINE_CHARS_MAX / 4..]);
+    format!("{start} … {end}")
+}
+
 impl Failure {
     pub fn new(rule: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { rule: rule.into(), detail: detail.into(), reason: None, witnesses: Vec::new() }
+    }
+
+    /// Shortens a message that nobody would read. The sites at its end stay.
+    pub(crate) fn abridged(mut self) -> Self {
+        let mut lines: Vec<String> = self.detail.lines().map(abridged_line).collect();
+        if lines.len() > LINES_MAX {
+            let left_out = LINES_MAX - LAST_LINES - 1..lines.len() - LAST_LINES;
+            let count = left_out.len();
+            lines.splice(left_out, [format!("  … {count} more lines")]);
+        }
+        self.detail = lines.join("\n");
+        self
     }
 
     /// Adds the reason.
@@ -111,5 +142,23 @@ impl Failure {
     pub fn seen_in(mut self, witnesses: impl IntoIterator<Item = Witness>) -> Self {
         self.witnesses.extend(witnesses);
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_message_keeps_its_start_and_its_site() {
+        let detail = format!("first\n{}on n2", format!("{}\n", "x".repeat(1_000)).repeat(40));
+        let short = Failure::new("rule", detail).abridged();
+        assert_eq!(short.detail.lines().count(), LINES_MAX);
+        assert!(
+            short.detail.starts_with("first\n")
+                && short.detail.ends_with("\non n2")
+                && short.detail.len() < 8_000
+        );
+        assert_eq!(short.clone().abridged(), short);
     }
 }

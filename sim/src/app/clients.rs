@@ -38,7 +38,7 @@ const READ_ALL_NUMBER: u32 = 1_000_000;
 /// The longest timeout of the reads of all keys at the end.
 const READ_ALL_TIMEOUT_NS_MAX: u64 = 20_000_000_000;
 
-pub(super) struct KvWorkload {
+pub(crate) struct KvWorkload {
     setup: WorkloadSetup,
     recorder: Recorder,
     model: Model,
@@ -81,10 +81,14 @@ pub(crate) fn steps<'a>(stage: Stage, simulation: &'a Simulation, healed: &'a BT
     if let Some(harsh) = workload.downcast_ref() {
         return Box::pin(HarshSteps { simulation, workload: harsh }.run(stage, healed));
     }
-    let Some(KvWorkload { model, steps, .. }) = workload.downcast_ref() else {
+    let Some(clients @ KvWorkload { model, steps, .. }) = workload.downcast_ref() else {
         panic!("the clients of another app")
     };
-    Box::pin(StoreSteps { simulation, model, state: steps }.run(stage, healed))
+    Box::pin(async move {
+        let judged_client = &|nodes| clients.client(1, endpoints(nodes), &clients.setup.over);
+        let etcd = clients.etcd.as_ref();
+        StoreSteps { simulation, etcd, judged_client, model, state: steps }.run(stage, healed).await
+    })
 }
 
 fn endpoints(nodes: impl IntoIterator<Item = u8>) -> Vec<String> {

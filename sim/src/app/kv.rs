@@ -21,6 +21,7 @@ use crate::constants::{draw, draw_ms};
 use crate::context::RunContext;
 use crate::harsh::HarshWorkload;
 use crate::harsh::deletes::Variant;
+use crate::harsh::stranded;
 use crate::scenario;
 use crate::workload::view::{FinishRequest, KvView, previous_release};
 use crate::workload::{etcd_api, grpc};
@@ -51,7 +52,8 @@ impl App for KvApp {
             Some(Variant::RareSnapshots) => options.snapshot_log_bytes = Variant::LONG_LOG_BYTES,
             Some(Variant::OldValues) | None => {}
         }
-        let has_etcd_api = context.has_etcd_api || variant == Some(Variant::OldValues);
+        let has_etcd_api =
+            context.has_etcd_api || variant == Some(Variant::OldValues) || stranded::is_checked(&context);
         server.front_end = has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
         server.auto_compaction = etcd_api::auto_compaction(&context);
         let setup = NodeSetup { raft: options, kv, server };

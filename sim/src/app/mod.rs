@@ -1,5 +1,6 @@
 //! The key-value store as an application of the engine ([`kv`]), and the engine's interface to applications.
 
+pub(crate) mod apart;
 mod clients;
 mod durable_store;
 pub mod kv;

@@ -189,6 +189,13 @@ fn judge_write(
         (KvOperation::Txn(txn), OperationResult::Txn { results, .. }) => {
             match (&txn.success[..], &results[..]) {
                 ([TxnOperation::Put(put)], [TxnResult::Put { prev_kv }]) => (put, prev_kv),
+                ([TxnOperation::Put(put)], [])
+                    if model.at(&put.key, *revision).is_some_and(|pair| pair.value == put.value) =>
+                {
+                    return Err("the comparison is said to have failed, but the model has its put"
+                        .to_owned()
+                        .into());
+                }
                 _ => return Ok(()),
             }
         }

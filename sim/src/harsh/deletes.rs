@@ -8,7 +8,7 @@ use etcd::proto::etcdserverpb::kv_client::KvClient;
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
-use raft::core::Reason;
+use raft::core::{Index, Reason};
 use raft::disk::Disk;
 
 use super::HarshSteps;
@@ -26,7 +26,7 @@ const RETURN: &str = "a full member returns";
 const ROOM: &str = "deletes make room";
 
 /// The step at which a member gives up its state for lack of space.
-const STATE_IS_DISCARDED: &str = "apply/state-discarded";
+pub(super) const STATE_IS_DISCARDED: &str = "apply/state-discarded";
 
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 150;
@@ -37,6 +37,9 @@ const DISK_PER_LOW_LIMIT: u64 = 9;
 const SMALL_DISK_PER_LOW_LIMIT: u64 = 3;
 /// How many of 1,000 runs have such a member, on top of [`CHECKED_PER_MILLE`].
 const SMALL_MEMBER_PER_MILLE: u32 = 80;
+/// In how many of 1,000 such runs it loses power while it discards its state, and about how many disk calls that takes.
+const INTERRUPTED_PER_MILLE: u32 = 600;
+const DISCARD_CALLS: u64 = 30;
 /// The keys and values of one transaction.
 const BATCH_BYTES: usize = 2_000;
 /// A burst has this many transactions at once. Their 300 KB are more than any low limit that is drawn.
@@ -160,9 +163,35 @@ impl HarshSteps<'_> {
         ));
         self.context.ambushes.record(LOG_IS_FULL);
         self.context.ambushes.record(STATE_IS_DISCARDED);
-        let outcome = filling.run(neighbour).await;
+        let outcome = tokio::select! {
+            biased;
+            outcome = filling.run(neighbour) => outcome,
+            Err(failure) = self.interrupt_discard(), if small_member.is_some() => Err(failure),
+        };
         // A log without space explains any other failure.
         filling.expect_no_full_log().and(outcome)
+    }
+
+    /// Cuts the power of the first member that discards its state. It must not return with a store that fills its disk and that its log
+    /// does not continue, because it would need a majority again to discard that.
+    async fn interrupt_discard(&self) -> Result<(), Failure> {
+        let mut random = Random::stream(self.context.seed, "an interrupted discard");
+        if !random.chance(INTERRUPTED_PER_MILLE) {
+            return Ok(());
+        }
+        let Some(node) = self.power_loss_after(STATE_IS_DISCARDED, random.below(DISCARD_CALLS)).await else {
+            return Ok(());
+        };
+        let Some(view) = self.cluster.view(node) else { return Ok(()) };
+        let Some(status) = view.raft().status().await else { return Ok(()) };
+        let (store, log) = (status.checkpoint.index, status.core.prev.index);
+        if Index::ZERO < store && store < log {
+            let text = format!(
+                "after an interrupted discard, the store of n{node} ends at {store}, and its log begins after {log}"
+            );
+            return Err(Failure::new(RETURN, text));
+        }
+        Ok(())
     }
 
     /// The other members must be a majority.
@@ -228,7 +257,7 @@ impl Filling<'_> {
             // The tombstones of a compaction's own revision stay until the next one.
             self.compact().await?;
             self.steps
-                .until_right(RETURN, || self.members.iter().find_map(|node| self.is_away(*node)))
+                .until_cleaned(RETURN, || self.members.iter().find_map(|node| self.is_away(*node)))
                 .await?;
         }
         Ok(())

@@ -5,16 +5,22 @@
 //! |---|---|
 //! | `client` | Each answer is the model's. |
 //! | `deletes` | *Deletes make room* on full disks, whatever the shape of the data, and *a full member returns*. |
+//! | `foreign_store` | *A foreign store is refused* by a check and by a start, which leaves the log as it is. |
+//! | `lost_values` | The rules of `served` still hold after snapshots, restarts and compactions. |
 //! | `recovery` | `raftkv recover` loses no key of which a copy is left. |
 //! | `served` | *Recovery*: every key of which a copy is left is served. *Honesty*: the others are named, and only they. |
 //! | `space` | *Space* comes back after deletes, also on a full disk, and a store is rebuilt on a disk that is 60 % full. |
+//! | `stranded` | *A stranded member sends its clients away*, if its log waits for space while the others go on. |
 //! | `vanishing_space` | *No node stops for lack of space*, even if the space goes in the middle of a job. |
 
 mod client;
 pub(crate) mod deletes;
+mod foreign_store;
+mod lost_values;
 mod recovery;
 mod served;
 mod space;
+pub(crate) mod stranded;
 mod vanishing_space;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +51,11 @@ const FIRST_OWN_ID: u32 = 1_000_000;
 
 /// The timeout of the steps' requests. It lasts for the slowest disks.
 const TIMEOUT_NS: u64 = 60 * SECOND;
+
+/// With all extremes, a step of the cleanup removes one version, and a full disk has thousands.
+const EXTREME_CLEANUP_NS_MAX: u64 = 10 * HEAL_NS_MAX;
+/// With the smallest batches, a step of a snapshot writes one row. One that has begun before the delete must end first.
+const SNAPSHOT_STEPS_MAX: u64 = 5_000;
 
 pub(crate) struct HarshWorkload {
     setup: WorkloadSetup,
@@ -166,9 +177,12 @@ impl HarshSteps<'_> {
             Stage::BeyondRepair => self.ready_members_serve().await,
             // The others keep their log for a member that is down, and ask it for their values.
             Stage::Checked if members.len() == self.cluster.machines().len() => {
+                Box::pin(self.foreign_store(members)).await?;
+                Box::pin(self.work_on_lost_values(members)).await?;
                 Box::pin(self.space(members)).await?;
                 Box::pin(self.deletes_on_full_disks(members)).await?;
-                Box::pin(self.space_vanishes(members)).await
+                Box::pin(self.space_vanishes(members)).await?;
+                Box::pin(self.stranded_member(members)).await
             }
             _ => Ok(()),
         }
@@ -204,10 +218,27 @@ impl HarshSteps<'_> {
 
     /// Waits until `fault` finds nothing. If it still does after a long time, that breaks the rule.
     async fn until_right(&self, rule: &str, fault: impl Fn() -> Option<String>) -> Result<(), Failure> {
-        let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        self.right_within(HEAL_NS_MAX, rule, fault).await
+    }
+
+    /// The same if that takes a cleanup of all keys.
+    async fn until_cleaned(&self, rule: &str, fault: impl Fn() -> Option<String>) -> Result<(), Failure> {
+        let scenario = &self.context.scenario;
+        let cleanup_ns = if scenario.extreme { EXTREME_CLEANUP_NS_MAX } else { HEAL_NS_MAX };
+        let snapshot_ns = SNAPSHOT_STEPS_MAX * scenario.job_delays.snapshot.typical_ns();
+        self.right_within(cleanup_ns + snapshot_ns, rule, fault).await
+    }
+
+    async fn right_within(
+        &self,
+        within_ns: u64,
+        rule: &str,
+        fault: impl Fn() -> Option<String>,
+    ) -> Result<(), Failure> {
+        let end_ns = self.context.time.now_ns() + within_ns;
         while let Some(text) = fault() {
             if self.context.time.now_ns() >= end_ns {
-                let stuck = self.stuck(&text, HEAL_NS_MAX).await;
+                let stuck = self.stuck(&text, within_ns).await;
                 return Err(Failure::new(rule, stuck.detail));
             }
             self.watch_until(self.context.time.now_ns() + SECOND / 2).await?;

@@ -23,6 +23,10 @@ impl HarshSteps<'_> {
         if !random.chance(CHECKED_PER_MILLE) {
             return Ok(());
         }
+        self.check_recovery(random)
+    }
+
+    pub(super) fn check_recovery(&self, mut random: Random) -> Result<(), Failure> {
         let dir = |node| {
             let remains = self.cluster.machine(node).remains(&self.context, random.next_u64())?;
             let kv =
@@ -46,11 +50,12 @@ impl HarshSteps<'_> {
             Err(error) => return Err(Failure::new(RULE, format!("there is no plan: {error}"))),
         };
         let entries = self.context.invariants.rules().committed_log.entries().to_vec();
-        let missing = entries.get(plan.last.entry.index.0 as usize..).unwrap_or_default();
-        if let Some(first) = missing.first() {
+        // A longer log of an earlier term lacks committed entries too.
+        let end = plan.last.entry;
+        if let Some(first) = entries.iter().find(|entry| entry.index > end.index || entry.term > end.term) {
             let is_admitted = !plan.is_complete || plan.destroyed.is_some();
             if 2 * sound > dirs.len() || !is_admitted {
-                let text = format!("it ends before the committed entry {}: {plan:?}", first.log_id());
+                let text = format!("it ends with {end}, and lacks the committed entry {}", first.log_id());
                 return Err(Failure::new(RULE, text));
             }
             return Ok(());

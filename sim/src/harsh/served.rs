@@ -51,6 +51,11 @@ impl HarshSteps<'_> {
 
     pub(super) async fn all_is_served(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         self.background_check_finds_all(members).await?;
+        self.all_is_served_now(members).await
+    }
+
+    /// The same without first leaving the search for damage to the members.
+    pub(super) async fn all_is_served_now(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         self.until_right(RECOVERY, || members.iter().find_map(|node| self.unserved(*node))).await?;
         if members.len() == self.cluster.machines().len() {
             self.until_right(RECOVERY, || members.iter().find_map(|node| self.unsettled(*node))).await?;

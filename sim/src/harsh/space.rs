@@ -7,7 +7,7 @@ use kv::command::KeyRange;
 
 use super::HarshSteps;
 use super::client::key_name;
-use super::deletes::Variant;
+use super::deletes::{STATE_IS_DISCARDED, Variant};
 use crate::app::Workload;
 use crate::cluster::{Unsynced, data_dir, low_space_bytes};
 use crate::constants::draw;
@@ -29,7 +29,7 @@ const REBUILT_BYTES: u32 = 400 << 10;
 const FILLED_BYTES: u64 = 100 << 10;
 
 /// The keys from here on belong to these steps.
-const FIRST_OWN_KEY: u16 = 1_000;
+pub(super) const FIRST_OWN_KEY: u16 = 1_000;
 
 impl HarshSteps<'_> {
     pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
@@ -54,7 +54,7 @@ impl HarshSteps<'_> {
             self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
         };
         futures_util::future::join(backup, self.delete_all()).await.1?;
-        self.until_right(RULE, || self.lacks_the_compaction(&filled)).await?;
+        self.until_cleaned(RULE, || self.lacks_the_compaction(&filled)).await?;
         if is_squeezed {
             self.squeeze(members);
         }
@@ -96,7 +96,7 @@ impl HarshSteps<'_> {
     async fn space_comes_back(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let used_bytes = |node: &u8| self.cluster.machine(*node).disk().used_bytes();
         let before: BTreeMap<u8, u64> = members.iter().map(|node| (*node, used_bytes(node))).collect();
-        let wait = || self.until_right(RULE, || members.iter().find_map(|node| self.excess(*node)));
+        let wait = || self.until_cleaned(RULE, || members.iter().find_map(|node| self.excess(*node)));
         let advances = |node: &u8| self.excess(*node).is_none() || used_bytes(node) < before[node];
         match wait().await {
             Err(failure) if failure.rule == RULE && members.iter().all(advances) => wait().await,
@@ -188,19 +188,30 @@ impl HarshSteps<'_> {
     async fn rebuild_on_a_small_disk(&self, members: &BTreeSet<u8>, node: u8) -> Result<(), Failure> {
         let keys = (REBUILT_BYTES / self.context.scenario.workload.value_bytes) as u16;
         self.put_all((FIRST_OWN_KEY..FIRST_OWN_KEY + keys).map(key_name)).await?;
+        let revision = self.workload.model.now().revision();
+        let is_behind = |node: &&u8| self.reader(**node).is_none_or(|reader| reader.revision() < revision);
         self.watch_until(self.context.time.now_ns() + 3 * SECOND).await?;
+        // The size of its disk follows from its files, so they must have all keys.
+        if is_behind(&&node) {
+            self.until_right(RULE, || is_behind(&&node).then(|| format!("n{node} catches up"))).await?;
+            self.watch_until(self.context.time.now_ns() + 3 * SECOND).await?;
+        }
         self.cluster.crash(node, false, Unsynced::Kept);
         self.cluster.decay_all(node, Part::Store, "store/CURRENT");
         self.cluster.decay_all(node, Part::Snapshot, "snapshots");
         let used_bytes = self.cluster.machine(node).disk().used_bytes();
         self.note(&format!("n{node} has {used_bytes} bytes, which fill 60 % of its disk"));
         self.cluster.machine(node).fill_disk(Some(used_bytes * 2 / 3));
+        self.context.ambushes.record(STATE_IS_DISCARDED);
         self.cluster.start(node);
-        let revision = self.workload.model.now().revision();
-        let is_behind = |node: &&u8| self.reader(**node).is_none_or(|reader| reader.revision() < revision);
         self.until_right(RULE, || {
             members.iter().find(is_behind).map(|node| format!("n{node} rebuilds its store"))
         })
-        .await
+        .await?;
+        // Its value files are still there, so only the rows need space.
+        if self.context.ambushes.nodes_at(STATE_IS_DISCARDED).contains(&node) {
+            return Err(Failure::new(RULE, format!("n{node} had to discard its files to rebuild its store")));
+        }
+        Ok(())
     }
 }

@@ -1,11 +1,14 @@
 //! The steps that a run of the key-value store has beside the engine's. Most of them happen in a part of the runs.
 
+mod calm;
 mod damaged_everywhere;
 mod damaged_values;
 mod forwarding;
 mod healing;
 mod invalid_frames;
 mod member_api;
+mod races;
+mod recovered;
 mod recovery;
 mod spare_members;
 mod takeover;
@@ -13,6 +16,7 @@ mod value_files;
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
+use std::sync::atomic::AtomicU32;
 
 use kv::server::memory::Pool;
 use kv::state_machine::KvReader;
@@ -22,7 +26,8 @@ use sim_engine::operator::{self, sites};
 use crate::plan::Act;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, Simulation, Stage};
-use crate::workload::etcd_api;
+use crate::workload::client::SimClient;
+use crate::workload::etcd_api::{self, EtcdClients};
 use crate::workload::model::Model;
 use crate::workload::view::KvView;
 
@@ -32,11 +37,16 @@ pub(crate) struct StepState {
     disaster: Mutex<Option<recovery::Disaster>>,
     /// The nodes whose value files a fault has damaged.
     damaged_values: Mutex<BTreeSet<u8>>,
+    /// How many numbers for operations the races have used.
+    race_operations: AtomicU32,
 }
 
 /// A run of the key-value store, as its steps see it.
 pub(crate) struct StoreSteps<'a> {
     pub(crate) simulation: &'a Simulation,
+    pub(crate) etcd: Option<&'a EtcdClients>,
+    /// Makes a client of these nodes whose operations are judged like those of the plan.
+    pub(crate) judged_client: &'a (dyn Fn(Vec<u8>) -> SimClient + Sync),
     pub(crate) model: &'a Model,
     pub(crate) state: &'a StepState,
 }
@@ -51,7 +61,13 @@ impl Deref for StoreSteps<'_> {
 
 impl StoreSteps<'_> {
     pub(crate) async fn run(self, stage: Stage, healed: &BTreeSet<u8>) -> Result<(), Failure> {
+        let only_node = || *healed.first().expect("this stage is about one node");
         match stage {
+            Stage::Provoke(step) => Box::pin(self.provoke(step, only_node())).await?,
+            Stage::Compete(rival) => Box::pin(self.compete(rival, only_node())).await?,
+            Stage::Diverged => self.disaster_beside_diverged(only_node()),
+            Stage::RaceEnded => Box::pin(self.end_race(healed)).await?,
+            Stage::Calm => Box::pin(self.calm(healed)).await?,
             Stage::FaultsEnd => *self.state.disaster.lock() = self.disaster(),
             Stage::Healed if etcd_api::is_used(&self.context) => {
                 Box::pin(self.invalid_frame()).await?;

@@ -1,43 +1,35 @@
 //! Checks `raftkv recover` ([`kv::recovery`]): afterwards only what the plan has named is missing, and old members that return
 //! do no harm.
 //!
-//! At the end of the faults, some runs copy what every machine would keep in a power loss. When the run is otherwise over,
+//! At the end of the faults, or beside a diverged log, some runs copy what every machine would keep in a power loss. When the run is otherwise over,
 //! a few of the copies are the survivors. They are recovered, with crashes in the middle. The new cluster and the remaining
 //! copies then start in a network of their own. So a disaster costs the run itself nothing.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 
 use kv::command::{KeyRange, Range};
 use kv::recovery::{self, DataDir, Plan, Recovery, RecoveryError};
-use kv::server::{Node, NodeError, NodeSetup, ServerOptions};
-use kv::state_machine::KvOptions;
-use kv::store::StoreKind;
+use kv::server::Node;
 use kv::watch::{WatchError, WatchRequest};
 use raft::core::{Entry, Index, LogId, NodeId, Payload};
 use raft::disk::SharedDisk;
-use raft::node::{Environment, StopReason};
+use raft::node::StopReason;
 use raft::wal::{Recovered, Salvage, WalIdentity};
 
 use super::StoreSteps;
-use crate::app::kv::kv_options;
+use crate::app::apart::{self, Remains};
 use crate::check::invariants::durability;
-use crate::cluster::{self, host};
-use crate::env::blocking::SimBlocking;
-use crate::env::clock::SimClock;
 use crate::env::network::Network;
-use crate::explain::Site;
-use crate::explain::trace::{Print, Trace};
-use crate::random::{Random, derive};
+use crate::explain::{Site, difference};
+use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, WATCH_NS};
 use crate::workload::model::{Replay, same};
 
-type Remains = cluster::Remains<StoreKind>;
-
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 200;
+/// The same for the runs in which a deposed leader has a longer log than its successor.
+const DIVERGED_PER_MILLE: u32 = 700;
 
 /// The disk calls around the one that commits a recovery are among so many last ones.
 const LAST_CALLS: u64 = 30;
@@ -49,7 +41,9 @@ const FENCED: &str = "old members stop when they reach a recovered cluster";
 /// The machines at the moment when the power fails everywhere.
 pub(super) struct Disaster {
     random: Random,
+    /// In the order in which they are taken as survivors.
     machines: Vec<Remains>,
+    survivors_min: usize,
     /// Everything that may have been acknowledged.
     committed: Vec<Entry>,
 }
@@ -76,27 +70,41 @@ impl StoreSteps<'_> {
     pub(super) fn disaster(&self) -> Option<Disaster> {
         let mut random = Random::stream(self.context.seed, "disaster");
         random.chance(CHECKED_PER_MILLE).then_some(())?;
+        self.copy_machines(random)
+    }
+
+    /// In some runs, the disaster comes now instead. The survivors are `deposed`, whose log is the longest, and the new leader.
+    pub(super) fn disaster_beside_diverged(&self, deposed: u8) {
+        let mut random = Random::stream(self.context.seed, "disaster beside a diverged log");
+        let Some(leader) = self.cluster.leader().filter(|leader| *leader != deposed) else { return };
+        if random.chance(DIVERGED_PER_MILLE)
+            && let Some(mut disaster) = self.copy_machines(random)
+        {
+            disaster.machines.sort_by_key(|it| ![deposed, leader].contains(&(id(it).0 as u8)));
+            disaster.survivors_min = disaster.machines.len().min(2);
+            self.note("all machines are copied, for a recovery at the end of the run");
+            *self.state.disaster.lock() = Some(disaster);
+        }
+    }
+
+    fn copy_machines(&self, mut random: Random) -> Option<Disaster> {
         let has_run = |machine: &Remains| {
             let identity = raft::identity::load(&machine.disk, &machine.options.data_dir);
             identity.ok().flatten().is_some_and(|identity| identity.log_created)
         };
-        let copy = |node| {
-            let cluster::Remains { disk, store, options, stored, is_damaged } =
-                self.cluster.machine(node).remains(&self.context, random.below(u64::MAX))?;
-            Some(Remains { disk, store: *store.downcast().ok()?, options, stored, is_damaged })
-        };
+        let copy = |node| apart::copy(&self.context, &self.cluster, node, random.below(u64::MAX));
         let mut machines: Vec<Remains> = self.cluster.machines().filter_map(copy).filter(has_run).collect();
         random.shuffle(&mut machines);
         let committed = self.context.invariants.rules().committed_log.entries().to_vec();
-        (!machines.is_empty()).then_some(Disaster { random, machines, committed })
+        (!machines.is_empty()).then_some(Disaster { random, machines, survivors_min: 1, committed })
     }
 
     pub(super) async fn recovery(&self, disaster: Disaster) -> Result<(), Failure> {
-        let Disaster { mut random, mut machines, committed } = disaster;
-        let count = 1 + random.below(machines.len() as u64 / 2 + 1) as usize;
+        let Disaster { mut random, mut machines, survivors_min, committed } = disaster;
+        let count = survivors_min.max(1 + random.below(machines.len() as u64 / 2 + 1) as usize);
         let (survivors, _) = machines.split_at_mut(count);
         let names: Vec<String> = survivors.iter().map(|it| id(it).to_string()).collect();
-        self.note(&format!("recovers from copies of {} at the end of the faults", names.join(" ")));
+        self.note(&format!("recovers from the copies of {}", names.join(" ")));
         let plan = match self.prepare(survivors) {
             Ok(recovery) => recovery.plan().clone(),
             Err(RecoveryError::Nothing { .. }) if survivors.iter().all(has_nothing) => return Ok(()),
@@ -111,38 +119,19 @@ impl StoreSteps<'_> {
         let expected = self.replay(&plan, &history, &committed)?;
         self.apply(&plan, survivors, &mut random)?;
 
-        let hosts = self.cluster.machines().map(|node| format!("n{node}")).collect();
-        let (time, scenario) = (self.context.time.clone(), self.context.scenario.network.clone());
-        let network = Network::new(
-            time,
-            Trace::new(Print::Nothing),
-            derive(self.context.seed, "recovered"),
-            scenario,
-            hosts,
-        );
-        let (chosen, old): (Vec<_>, Vec<_>) = machines.into_iter().partition(|it| id(it) == plan.chosen);
-        let started = Box::pin(self.start(&chosen[0], &network)).await;
+        let network = apart::network(&self.context);
+        let (mut chosen, old): (Vec<_>, Vec<_>) = machines.into_iter().partition(|it| id(it) == plan.chosen);
+        let started = Box::pin(apart::start(&self.context, &chosen[0], &network)).await;
         let node = started
             .map_err(|error| Failure::new(ONLY_NAMED, format!("the new cluster does not start: {error}")))?;
         self.check_state(&node, &plan, &expected).await?;
         Box::pin(self.old_members_return(&old, &chosen[0], &network)).await?;
-        self.check_state(&node, &plan, &expected).await
+        self.check_state(&node, &plan, &expected).await?;
+        Box::pin(self.work_on_recovered(node, &mut chosen[0], &network)).await
     }
 
-    fn kv_options(&self, machine: &Remains) -> KvOptions {
-        kv_options(&self.context, &machine.options, machine.store.clone())
-    }
-
-    fn data_dir(&self, machine: &Remains) -> DataDir {
-        DataDir::new(
-            Arc::new(machine.disk.clone()),
-            machine.options.data_dir.clone(),
-            self.kv_options(machine),
-        )
-    }
-
-    fn prepare(&self, survivors: &[Remains]) -> Result<Recovery, RecoveryError> {
-        let dirs: Vec<DataDir> = survivors.iter().map(|it| self.data_dir(it)).collect();
+    pub(super) fn prepare(&self, survivors: &[Remains]) -> Result<Recovery, RecoveryError> {
+        let dirs: Vec<DataDir> = survivors.iter().map(|it| apart::data_dir(&self.context, it)).collect();
         Recovery::prepare(&dirs, &mut |_| {})
     }
 
@@ -178,7 +167,7 @@ impl StoreSteps<'_> {
             };
             let again = recovery.as_ref().map_or(plan, Recovery::plan);
             require(ONLY_NAMED, again == plan, || {
-                format!("after a crash, the plan is {again:?} instead of {plan:?}")
+                format!("after a crash, the plan is another one: {}", difference(again, plan))
             })?;
             if crashes_now {
                 let is_late = random.chance(600);
@@ -192,7 +181,7 @@ impl StoreSteps<'_> {
                     recovery.accept_loss();
                     recovery.apply(random.below(u64::MAX), &mut |_| {}).map(drop)
                 }
-                None => recovery::finish(&self.data_dir(&survivors[at])).map(drop),
+                None => recovery::finish(&apart::data_dir(&self.context, &survivors[at])).map(drop),
             };
             done.or_else(|error| if disk.is_off() { Ok(()) } else { Err(failed(error)) })?;
             survivors[at].disk = if attempt == 0 {
@@ -205,26 +194,6 @@ impl StoreSteps<'_> {
             };
         }
         Ok(())
-    }
-
-    /// Starts a node that has no faults, and is not a part of the simulated cluster.
-    async fn start(&self, machine: &Remains, network: &Network) -> Result<Node, NodeError> {
-        let (context, node) = (&self.context, id(machine).0 as u8);
-        let (time, delays) = (context.time.clone(), context.scenario.job_delays.clone());
-        let (trace, slowness) = (Trace::new(Print::Nothing), Arc::new(AtomicU32::new(1)));
-        let seed = derive(context.seed, &format!("recovered n{node}"));
-        let environment = Environment {
-            clock: Arc::new(SimClock::new(time.clone(), 0, 0)),
-            net: Arc::new(network.of_host(host(node))),
-            disk: Arc::new(machine.disk.clone()),
-            blocking: Arc::new(SimBlocking::new(time, trace, node, seed, delays, slowness, Arc::new(|_| {}))),
-        };
-        let server = ServerOptions::new(id(machine), format!("n{node}:client"), BTreeMap::new());
-        Node::start(
-            NodeSetup { raft: machine.options.clone(), kv: self.kv_options(machine), server },
-            environment,
-        )
-        .await
     }
 
     /// The new cluster must serve the expected keys and users, and end every watch of the old one.
@@ -266,7 +235,7 @@ impl StoreSteps<'_> {
     ) -> Result<(), Failure> {
         let mut nodes = Vec::new();
         for machine in old {
-            match Box::pin(self.start(machine, network)).await {
+            match Box::pin(apart::start(&self.context, machine, network)).await {
                 Ok(node) => nodes.push(node),
                 Err(_) if machine.is_damaged => {}
                 Err(error) => {
@@ -371,15 +340,25 @@ fn check_losses(
         require(
             ONLY_NAMED,
             missing.len() as u64 == report.dropped && (missing.is_empty() || may_miss),
-            || format!("{} has {missing:?}, which are not kept: {plan:?}", report.member),
+            || {
+                let (count, member, dropped) = (missing.len(), report.member, report.dropped);
+                let first = missing.first().map(|first| format!(", from {first} on")).unwrap_or_default();
+                format!(
+                    "the plan keeps the log of {} up to {}, and counts {dropped} dropped entries of {member}. That log ends with \
+                     {last}, and has {count} entries that are not kept{first}",
+                    plan.chosen, plan.last.entry
+                )
+            },
         )?;
     }
     // Damage to the last write of a log cannot be told from a crash before it.
     let is_claimed = plan.is_complete && survivors.iter().all(|machine| !machine.is_damaged);
     require(ONLY_NAMED, !is_claimed || kept.starts_with(&ids(committed)), || {
         format!(
-            "the plan says that nothing is lost, but {} entries were committed: {plan:?}",
-            committed.len()
+            "the plan says that nothing is lost, and keeps the log of {} up to {}, but {:?} was committed",
+            plan.chosen,
+            plan.last.entry,
+            committed.last().map(Entry::log_id)
         )
     })
 }

@@ -85,7 +85,7 @@ fn detects_different_configurations_at_one_index() {
     safety.committed(A, LogId::new(2, 2)).unwrap();
     safety.booted(B, Index::ZERO, &simple([1, 2, 3]));
     safety.changed(B, Index(2), &joint([1, 3], [1, 2, 3])).unwrap();
-    broken(safety.committed(B, LogId::new(2, 2)), "at 2 n1 committed");
+    broken(safety.committed(B, LogId::new(2, 2)), "at 2, n2 committed another configuration than n1");
     let forgetful = SnapshotMeta { last: LogId::new(2, 5), configuration: simple([1, 2, 3]) };
     broken(safety.snapshot(B, &forgetful), "the snapshot of 5@2");
 }

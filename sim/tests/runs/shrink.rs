@@ -42,6 +42,7 @@ fn plan() -> Plan {
     let fault = |number, at_ns, fault| ScheduledFault { number, at_ns, fault };
     Plan {
         operator: Vec::new(),
+        races: Vec::new(),
         format: FORMAT,
         seed: 4,
         violates: None,

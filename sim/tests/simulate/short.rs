@@ -17,6 +17,8 @@ fn short_plan(seed: u64) -> Plan {
     plan.scenario.chaos_ns = CHAOS_NS;
     plan.faults.retain(|fault| fault.at_ns < CHAOS_NS);
     plan.operator.clear();
+    // They would double the length of a run. The sweeps have them.
+    plan.races.clear();
     plan
 }
 

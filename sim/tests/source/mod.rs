@@ -3,6 +3,7 @@
 mod coverage;
 mod invariants;
 mod planted;
+mod steps;
 
 use std::path::{Path, PathBuf};
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use raft::core::{Entry, Index, LogId, NodeId, Term};
+use raft::core::{Configuration, Entry, Index, LogId, NodeId, Payload, Term};
 
+use crate::explain::difference;
 use crate::report::{Failure, Witness};
 
 /// The committed log of a cluster.
@@ -28,12 +29,39 @@ impl CommittedLog {
             let committed = self.entries.get(entry.index.0 as usize - 1).filter(|it| it.term == entry.term);
             let known = committed.or_else(|| self.written.get(&(entry.index, entry.term)));
             if let Some(known) = known.filter(|known| *known != entry) {
-                let (id, found, known) = (entry.log_id(), &entry.payload, &known.payload);
-                let text = format!("{node} has the entry {id} as {found:?}, but it was written as {known:?}");
+                let how = difference(&entry.payload, &known.payload);
+                let text = format!("{node} has another entry {} than was written: {how}", entry.log_id());
                 return Err(Failure::new("committed logs agree", text).seen_in([Witness::last_of(node)]));
             }
         }
         Ok(())
+    }
+
+    /// Checks a configuration that a node has for a committed position, in `place`. It must be that of the last entry up to there.
+    pub fn compare_configuration(
+        &self,
+        node: NodeId,
+        place: &str,
+        at: Index,
+        found: &Configuration,
+    ) -> Result<(), Failure> {
+        let up_to_there = self.entries.get(..at.0 as usize).unwrap_or_default();
+        let expected = up_to_there.iter().rev().find_map(|entry| match &entry.payload {
+            Payload::Configuration(configuration) => Some((entry.index, configuration)),
+            _ => None,
+        });
+        match expected {
+            Some((index, expected)) if expected != found => {
+                let how = difference(found, expected);
+                let text = format!(
+                    "{place} of {node} at {at} differs from the configuration committed at {index}: {how}"
+                );
+                let witnesses =
+                    [Witness::last_of(node), Witness::Snapshot { node: Witness::node_number(node) }];
+                Err(Failure::new("membership safety", text).seen_in(witnesses))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Records that a node writes these entries to its log.

@@ -316,12 +316,12 @@ impl Machine {
         Some(damaged)
     }
 
-    /// Reads the newest snapshot, unless it has the damage of a fault.
-    pub fn verify_snapshot(&self) -> Result<(), SnapshotError> {
+    /// Reads the newest snapshot, unless it has the damage of a fault. Returns what it says about itself.
+    pub fn verify_snapshot(&self) -> Result<Option<raft::core::SnapshotMeta>, SnapshotError> {
         let disk: SharedDisk = Arc::new(self.disk.process_crash_image());
         let newest = snapshot::files(&disk, &self.dir().join("snapshots"))?.pop();
         let newest = newest.filter(|path| !self.marks.iter().any(|mark| mark.is_in(&self.disk, path)));
-        newest.map_or(Ok(()), |path| snapshot::verify_backup(&disk, &path).map(drop))
+        newest.map(|path| snapshot::verify_backup(&disk, &path).map(|label| label.meta)).transpose()
     }
 
     /// Whether its newest snapshot has the damage of a fault, and an older one is there.
@@ -399,6 +399,10 @@ impl Machine {
     /// How long the process stays down after it stopped because of its disk: a call failed, or it found damage while it
     /// ran. `None` if the disk is not the reason.
     pub(crate) fn disk_failed(&self, ended: &Ended) -> Option<u64> {
+        // No disk explains why a node says that it was removed.
+        if matches!(ended, Ended::ByItself(reason) if **reason == StopReason::Removed) {
+            return None;
+        }
         let stopped = matches!(ended, Ended::ByItself(reason) if matches!(**reason, StopReason::Failed(_)));
         let is_to_blame = !self.disk.failed().is_empty() || (self.has_damage() && stopped);
         let may_refuse = self.was_hit(Part::Log) || self.was_hit(Part::Other) || self.may_lack_state();
@@ -490,6 +494,12 @@ impl Machine {
         // Paused tasks are dropped in order only after they were resumed.
         runtime.resume(process.handle.id());
         runtime.kill(process.handle.id());
+    }
+
+    pub(super) fn spawn(&self, task: raft::clock::BoxFuture<'static, ()>) {
+        if let Some(process) = &self.process {
+            process.handle.spawn(task);
+        }
     }
 
     /// Asks the process to shut down gracefully.

@@ -15,6 +15,7 @@ mod options;
 pub(crate) mod probes;
 mod reads;
 pub mod releases;
+mod stops;
 mod triggers;
 mod witnesses;
 
@@ -29,7 +30,7 @@ pub use observer::{SnapshotTransfer, Watch};
 pub(crate) use options::recycled_max;
 pub use options::{data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
-pub use probes::{LoggedError, take_errors};
+pub use probes::{LoggedError, other_process, take_errors};
 use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
 use raft::node::StopReason;
 use reads::Reads;
@@ -227,6 +228,12 @@ impl Cluster {
             && let Some(log) = machine.log()
         {
             context.invariants.check(|rules| rules.committed_log.compare(id, &log.entries));
+            if let Some((_, configuration)) = log.start_configuration() {
+                let (place, at) = ("the start of the log", log.start.index);
+                context
+                    .invariants
+                    .check(|rules| rules.committed_log.compare_configuration(id, place, at, configuration));
+            }
             context.invariants.restarted(id, &log.into(), machine.has_damage());
         }
         self.shared.watch.started(node);
@@ -327,6 +334,16 @@ impl Cluster {
             Some((*membership.configuration).clone())
         }));
         in_play
+    }
+
+    /// Runs a task in the process of a node, as its server would. Does nothing if the node is down.
+    pub fn spawn_on(&self, node: u8, task: impl Future<Output = ()> + Send + 'static) {
+        self.machine(node).spawn(Box::pin(task));
+    }
+
+    /// See [`App::has_store`].
+    pub(crate) fn has_store(&self) -> bool {
+        self.shared.app.has_store()
     }
 
     /// How many processes were killed.
@@ -452,9 +469,12 @@ impl Cluster {
         if off {
             return self.on_signal(Signal::PowerLost { node, start });
         }
-        if matches!(ended, Ended::ByItself(_)) && reason.contains(&ErrorKind::StorageFull.to_string()) {
+        if !matches!(ended, Ended::OnRequest(_)) && reason.contains(&ErrorKind::StorageFull.to_string()) {
             let text = format!("n{node} did not wait for disk space: {reason}");
             self.shared.context.invariants.fail(Failure::new("no node stops for lack of space", text));
+        }
+        if let Err(failure) = stops::check_reason(node, &self.machine(node), ended, state) {
+            self.shared.context.invariants.fail(failure);
         }
         if let (Some(down_ns), MachineState::InUse) = (failed, state) {
             // This is expected. Unsynced data is lost.
@@ -490,7 +510,8 @@ impl Cluster {
             }
         } else {
             let text = format!("n{node} stopped without a request or a disk error: {reason}");
-            self.shared.context.invariants.fail(Failure::new("no node stops unexpectedly", text));
+            let failure = Failure::new("no node stops unexpectedly", text);
+            self.shared.context.invariants.fail(stops::with_site(failure, node, &reason));
         }
     }
 }

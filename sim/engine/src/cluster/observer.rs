@@ -164,6 +164,17 @@ impl Watch {
         (seen.view, seen.was_ready) = (Some(view), true);
         drop(seen);
         let id = NodeId(u64::from(node));
+        if membership.committed {
+            let place = "the configuration after a start";
+            self.context.invariants.check(|rules| {
+                rules.committed_log.compare_configuration(
+                    id,
+                    place,
+                    membership.index,
+                    &membership.configuration,
+                )
+            });
+        }
         self.context.invariants.booted(id, membership.index, &membership.configuration);
     }
 

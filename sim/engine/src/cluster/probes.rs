@@ -2,28 +2,34 @@
 //!
 //! Both are steps at which a [fault can strike](crate::env::ambushes). The messages are also copied into the trace, where they
 //! [explain](crate::explain::storage) failures. So they must not contain anything that can differ between two runs of a seed.
+//!
+//! A run that is being explained also prints the coverage points and the other log messages. They are no part of its trace.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
+use madsim::runtime::{Handle, NodeHandle};
 use madsim::task::NodeId as ProcessId;
-use tracing::Level;
 use tracing::field::Field;
+use tracing::{Level, Metadata};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::context::RunContext;
+use crate::explain::WARNS;
 use crate::explain::storage::PREFIX;
-use crate::explain::trace::{Event, Source};
+use crate::explain::trace::{Event, Print, Source};
 
 const TARGET: &str = "kv::storage";
 
 thread_local! {
     /// The run and the node of each simulated process.
     static PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8)>> = RefCell::default();
+    /// The same for the processes of an operator's clusters, with their names.
+    static OTHER_PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, String)>> = RefCell::default();
     /// The errors that the nodes have logged, until they are taken.
     static ERRORS: RefCell<Vec<LoggedError>> = RefCell::default();
 }
@@ -41,11 +47,15 @@ pub fn take_errors() -> Vec<LoggedError> {
 }
 
 /// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
-pub(crate) fn install(keeps_errors: bool) {
+pub(crate) fn install(keeps_errors: bool, print: Print) {
     let storage = StorageLog.with_filter(filter_fn(|metadata| metadata.target() == TARGET));
     let errors =
         ErrorLog.with_filter(filter_fn(move |metadata| keeps_errors && *metadata.level() == Level::ERROR));
-    let subscriber = tracing_subscriber::registry().with(storage).with(errors);
+    let is_printed = move |metadata: &Metadata<'_>| print == Print::WithLogs && explains(metadata);
+    let subscriber = tracing_subscriber::registry()
+        .with(storage)
+        .with(errors)
+        .with(PrintedLog.with_filter(filter_fn(is_printed)));
     // Fails only if a test has installed its own subscriber.
     if std::env::var_os("RUST_LOG").is_some() {
         let print = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
@@ -55,16 +65,57 @@ pub(crate) fn install(keeps_errors: bool) {
     }
 }
 
+/// Whether a log message can help to explain a failure. Those about storage are in the trace already.
+fn explains(metadata: &Metadata<'_>) -> bool {
+    let target = metadata.target();
+    let is_detailed = ["etcd::follow", "raft::machine"].iter().any(|module| target.starts_with(module));
+    metadata.is_event() && target != TARGET && (*metadata.level() <= Level::INFO || is_detailed)
+}
+
 /// Attributes the messages of a simulated process to `node`.
 pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8) {
-    raft::ON_COVERAGE_POINT
-        .set(Some(|point| in_process(|context, node| _ = context.ambushes.reached(node, point))));
+    raft::ON_COVERAGE_POINT.set(Some(on_coverage_point));
     PROCESSES.with_borrow_mut(|processes| processes.insert(process, (context.clone(), node)));
+}
+
+/// Creates a process that is no node of the run's cluster. No fault waits for its steps, but its log messages explain failures.
+pub fn other_process(context: &RunContext, name: String) -> NodeHandle {
+    raft::ON_COVERAGE_POINT.set(Some(on_coverage_point));
+    let process = Handle::current().create_node().name(&name).build();
+    OTHER_PROCESSES.with_borrow_mut(|processes| processes.insert(process.id(), (context.clone(), name)));
+    process
+}
+
+fn on_coverage_point(point: &'static str) {
+    in_process(|context, node| _ = context.ambushes.reached(node, point));
+    print_logged(point, || format!("reached {point}"));
+}
+
+/// Prints something that the current process has logged, if the run is being explained.
+fn print_logged(topic: &str, text: impl Fn() -> String) {
+    in_process(|context, node| context.trace.log(context.time.now_ns(), Source::Node(node), topic, &text));
+    OTHER_PROCESSES.with_borrow(|processes| {
+        if !processes.is_empty()
+            && let Some((context, name)) = processes.get(&madsim::plugin::node())
+        {
+            context
+                .trace
+                .log(context.time.now_ns(), Source::Simulation, topic, || format!("{name} {}", text()));
+        }
+    });
 }
 
 /// Forgets the processes of a run that has ended.
 pub(crate) fn forget() {
     drop(PROCESSES.take());
+    drop(OTHER_PROCESSES.take());
+}
+
+/// The node whose process runs now, if it is a node's.
+pub(crate) fn current_node() -> Option<u8> {
+    let mut current = None;
+    in_process(|_, node| current = Some(node));
+    current
 }
 
 /// Calls `visit` with the run and the node of the current process, if it is a node's.
@@ -97,6 +148,25 @@ impl<S: tracing::Subscriber> Layer<S> for StorageLog {
                 };
             });
             context.record(Source::Node(node), &Event::Note { text: &text });
+        });
+    }
+}
+
+struct PrintedLog;
+
+impl<S: tracing::Subscriber> Layer<S> for PrintedLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        let target = event.metadata().target();
+        print_logged(target, || {
+            let verb = if *event.metadata().level() <= Level::WARN { WARNS } else { "logs" };
+            let mut text = format!("{verb} in {target}:");
+            event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+                let _ = match field.name() {
+                    "message" => write!(text, " {value:?}"),
+                    name => write!(text, " {name}={value:?}"),
+                };
+            });
+            text
         });
     }
 }

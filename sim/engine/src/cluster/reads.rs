@@ -68,6 +68,14 @@ impl Cluster {
                 let failure = Failure::new("reads see everything that was committed", text);
                 return context.invariants.fail(failure.seen_in(witnesses));
             }
+            if view.applied().index < index {
+                let text = format!(
+                    "n{node} confirmed a read at index {index}, but has applied only {}",
+                    view.applied()
+                );
+                let failure = Failure::new("reads see everything that was committed", text);
+                return context.invariants.fail(failure.seen_in([Witness::Node { node }]));
+            }
             context.time.sleep(PAUSE_NS).await;
             let is_replaced = self.watch().role(leader).0 > term;
             if role != RoleName::Leader || !is_replaced || self.watch().role(node) != (term, role) {

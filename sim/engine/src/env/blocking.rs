@@ -5,17 +5,19 @@
 //! unacknowledged. [`SimDisk`](crate::env::disk::SimDisk) simulates crashes between two disk calls of one job.
 //!
 //! Real workers are threads, so their jobs overlap. In some processes, a job that reaches a
-//! [preemption point](raft::blocking::preemption_point) is interrupted there, and waiting jobs of other workers run first.
+//! [preemption point](raft::blocking::preemption_point) is interrupted there, and waiting jobs of other workers run first. A race
+//! can also [hold](super::holds) a job at one of its steps.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use raft::blocking::{Blocking, Job, PREEMPT, Worker};
 use tokio::sync::mpsc;
 
 use crate::env::fault_log::{Condition, FaultLog, LATE_NS};
+use crate::env::holds;
 use crate::env::time::VirtualTime;
 use crate::explain::trace::{Event, Source, Trace};
 use crate::random::{Delay, Random};
@@ -62,6 +64,8 @@ struct Queue {
     name: &'static str,
     /// Each job has its number, from 1.
     jobs: Mutex<VecDeque<(u64, Job)>>,
+    /// Whether the worker stands still in the middle of a job.
+    is_held: AtomicBool,
 }
 
 /// How many jobs a worker may be behind those that have run already.
@@ -119,6 +123,16 @@ impl SimBlocking {
         (self.after_job)(worker);
     }
 
+    /// Runs a job until it ends, or until a race holds it.
+    fn run_to_hold(&self, worker: &'static str, job: (u64, Job)) -> Option<holds::Release> {
+        if !holds::is_step_awaited() {
+            self.run(worker, job);
+            return None;
+        }
+        let workers = self.clone();
+        holds::run(move || workers.run(worker, job))
+    }
+
     /// Interrupts a job of the worker `running`, and may run jobs of other workers. Returns whether it did.
     fn preempt(&self, running: &str) -> bool {
         let Some(preemption) = &self.preemption else { return false };
@@ -126,6 +140,7 @@ impl SimBlocking {
         let can_run = |queue: &&Arc<Queue>| {
             queue.name != running
                 && (running, queue.name) != ("snapshot", "apply")
+                && !queue.is_held.load(Ordering::Relaxed)
                 && !queue.jobs.lock().is_empty()
         };
         let mut has_run = false;
@@ -140,7 +155,7 @@ impl SimBlocking {
             let Some(job) = queue.jobs.lock().pop_front() else { break };
             let text = format!("a job of the worker {} interrupts one of {running}", queue.name);
             self.trace.record(self.time.now_ns(), Source::Node(self.node), &Event::Note { text: &text });
-            self.run(queue.name, job);
+            holds::run_nested(|| self.run(queue.name, job));
             has_run = true;
         }
         has_run
@@ -160,7 +175,7 @@ impl SimBlocking {
 impl Blocking for SimBlocking {
     fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
         let (submitted, mut numbers) = mpsc::unbounded_channel();
-        let queue = Arc::new(Queue { name, jobs: Mutex::default() });
+        let queue = Arc::new(Queue { name, jobs: Mutex::default(), is_held: AtomicBool::new(false) });
         let preemption = self.preemption.as_ref().filter(|_| OF_STORE.contains(&name));
         let is_preempted =
             preemption.map(|preemption| preemption.lock().queues.push(Arc::clone(&queue))).is_some();
@@ -196,8 +211,14 @@ impl Blocking for SimBlocking {
                     let workers = workers.clone();
                     PREEMPT.set(Some(Box::new(move || workers.preempt(name))));
                 }
-                workers.run(name, job);
+                let held = workers.run_to_hold(name, job);
                 PREEMPT.set(None);
+                if let Some(released) = held {
+                    own.0.is_held.store(true, Ordering::Relaxed);
+                    let _ = released.await;
+                    holds::finish_held_job();
+                    own.0.is_held.store(false, Ordering::Relaxed);
+                }
             }
         });
         Arc::new(SimWorker { queue, count: AtomicU64::new(0), submitted })

@@ -11,6 +11,8 @@ pub mod disk;
 #[cfg(madsim)]
 pub(crate) mod fault_log;
 #[cfg(madsim)]
+pub mod holds;
+#[cfg(madsim)]
 pub mod network;
 #[cfg(madsim)]
 mod no_sync;

@@ -4,6 +4,8 @@
 //! A run prints its events as data ([`Record`]). A [`Timeline`] contains all of them, and connects the two ends of each
 //! message. [`why`] selects the events that matter, and [`page`] shows them.
 
+mod difference;
+mod features;
 mod links;
 pub mod page;
 mod site;
@@ -15,10 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::{Event as CoreEvent, Index, RoleName, Term};
 
+pub use difference::difference;
 pub use site::Site;
 
 use crate::explain::trace::{Fact, Record, Source};
 use crate::report::{Failure, Witness};
+
+/// The word before a warning or an error that a node has logged.
+pub(crate) const WARNS: &str = "warns";
 
 /// The events of one run.
 #[derive(Clone, Debug, Default)]

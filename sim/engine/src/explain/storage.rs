@@ -88,14 +88,16 @@ impl<'a> Before<'a> {
 
     /// What happened to the history of the node, and above all to this revision.
     fn history(self, revision: Option<u64>) -> Vec<usize> {
-        let last = ["compacted the history", "removed compacted history", "copied the store"];
+        let last =
+            ["compacted the history", "removed compacted history", "copied the store", "began a snapshot"];
         let mut causes: Vec<usize> = last.iter().filter_map(|what| self.logged(what).next_back()).collect();
         let Some(revision) = revision else { return causes };
         let reaches = |at: &usize| self.field(*at, "revision") >= Some(revision);
+        causes.extend(self.logged("watchers must read the history").next_back());
         causes.extend(self.logged("wrote a checkpoint").find(reaches));
         causes.extend(self.logged("compacted the history").find(reaches));
         let covers = |at: &usize| reaches(at) && self.field(*at, "after") < Some(revision);
-        for what in ["read history from disk", "watchers must read the history"] {
+        for what in ["read history from disk", "watchers must read the history", "replaced value files"] {
             causes.extend(self.logged(what).rfind(covers));
         }
         causes

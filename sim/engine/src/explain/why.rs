@@ -7,7 +7,8 @@
 //! of the nodes involved, and the writes that were lost in those crashes.
 //!
 //! A failure of the store, a watch or a lease names a [`Site`]. Consensus has worked then, so the search ends at the
-//! direct causes of the witnesses, and [`storage`] adds what the node did with its store.
+//! direct causes of the witnesses, and [`storage`] adds what the node did with its store. In both cases, `features` adds the
+//! last events of the feature that the rule is about.
 //!
 //! The selection is a heuristic, not a proof: an event that is left out may still matter.
 
@@ -15,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::{Event as CoreEvent, Index, RoleName, Term};
 
-use super::{Site, Timeline, storage};
+use super::{Site, Timeline, features, storage};
 use crate::explain::trace::{Fact, MessageRecord, Source};
 
 /// The events that matter, with their causes.
@@ -28,12 +29,17 @@ pub struct Why {
 impl Why {
     /// Selects the events that the violation of `timeline` depends on. Returns none if there is no violation.
     pub fn of(timeline: &Timeline) -> Self {
+        let Some((violation, failure)) = timeline.violation() else { return Self::default() };
+        let mut why = match &Site::all_of(failure)[..] {
+            [] => Self::of_witnesses(timeline, violation),
+            sites => Self::of_sites(timeline, violation, sites),
+        };
+        features::events(timeline, violation, failure).into_iter().for_each(|at| why.note(at));
+        why
+    }
+
+    fn of_witnesses(timeline: &Timeline, violation: usize) -> Self {
         let mut why = Self::default();
-        let Some((violation, failure)) = timeline.violation() else { return why };
-        let sites = Site::all_of(failure);
-        if !sites.is_empty() {
-            return Self::of_sites(timeline, violation, &sites);
-        }
         let witnesses = timeline.witnesses();
         // Each event is explained either itself, or only the commit index in it.
         let mut open: Vec<(usize, bool)> = witnesses.iter().map(|at| (*at, false)).collect();

@@ -49,10 +49,19 @@ pub(super) fn recovery_keeps_all(simulation: &Simulation, reference: &Reference)
         Err(error) => return Err(Failure::new(RULE, format!("there is no plan: {error}"))),
     };
     let (plan, committed) = (kept.plan(), context.invariants.rules().committed);
-    let is_short = plan.last.index < committed;
+    // A longer log of an earlier term lacks committed entries too.
+    let last_committed =
+        context.invariants.rules().committed_log.entries().last().map(raft::core::Entry::log_id);
+    let is_short = plan.last.index < committed || Some(plan.last) < last_committed;
     let has_hole = plan.skipped.first().is_some_and(|first| *first <= committed);
     if (is_short && plan.is_complete) || ((is_short || has_hole) && 2 * sound > dirs.len()) {
-        return Err(Failure::new(RULE, format!("it lacks committed entries up to {committed}: {plan:?}")));
+        return Err(Failure::new(
+            RULE,
+            format!(
+                "entries up to {committed} are committed, but it ends with {}, and skips {:?}",
+                plan.last, plan.skipped
+            ),
+        ));
     }
     // The reference knows the states up to the last command that a member has applied.
     let log = reference.log();

@@ -7,7 +7,7 @@ use super::server::Server;
 use crate::env::time::VirtualTime;
 use crate::random::Random;
 use crate::report::Failure;
-use crate::simulation::{HEAL_NS_MAX, MILLISECOND, Simulation};
+use crate::simulation::{HEAL_NS_MAX, MILLISECOND, Simulation, WATCH_NS};
 
 const WORK: &str = "the leader's work runs once in each term, and ends with it";
 const FIRES: &str = "a timer fires without commands";
@@ -54,14 +54,26 @@ pub(super) async fn check(
             .map_err(|it| as_rule(WORK, it))
     };
     begins().await?;
-    let Some((due_ms, _)) =
+    let Some((due_ms, now_ms)) =
         reference.deadline().filter(|(due_ms, now_ms)| *due_ms <= now_ms + AWAITED_MS_MAX)
     else {
         return Ok(());
     };
     let (mut random, end_ns) = (Random::stream(context.seed, "timers"), context.time.now_ns() + HEAL_NS_MAX);
     let changes_leaders = random.chance(500) && context.scenario.leaders_can_last();
-    while reference.deadline().is_some_and(|(next_ms, _)| next_ms == due_ms) {
+    let is_pending = || reference.deadline().is_some_and(|(next_ms, _)| next_ms == due_ms);
+    if let Some(leader) = cluster.leader().filter(|_| !changes_leaders && !context.has_clock_faults) {
+        let fired = async {
+            while is_pending() {
+                context.time.sleep(WATCH_NS).await;
+            }
+        };
+        let what = format!("the timer with the deadline at {due_ms} ms fires");
+        // The leader's clock can be a tenth slow.
+        let wait_ns = due_ms.saturating_sub(now_ms) * MILLISECOND * 10 / 9;
+        simulation.promptly(leader, &what, wait_ns, fired).await?;
+    }
+    while is_pending() {
         if context.time.now_ns() >= end_ns {
             let stuck =
                 simulation.stuck(&format!("the deadline at {due_ms} ms is reached"), HEAL_NS_MAX).await;

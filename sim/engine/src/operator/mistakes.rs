@@ -263,7 +263,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     pub(super) async fn force_one(&mut self) -> Result<(), Failure> {
-        let (pod, before) = (self.random.range(0..self.size), self.voters());
+        let (pod, before) = (self.random.range(0..self.size), self.voters_of_first_pod());
         self.pods.stop(pod);
         self.pods.allow_exit("majority");
         self.pods.configure(pod, |it| it.is_forced = true);
@@ -303,7 +303,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     pub(super) async fn misspell_list(&mut self) -> Result<(), Failure> {
-        let (order, before, mut list) = (self.shuffled(), self.voters(), pods::list(self.size));
+        let (order, before, mut list) = (self.shuffled(), self.voters_of_first_pod(), pods::list(self.size));
         match self.random.below(3) {
             0 => list.remove(&pods::name(order[0])),
             1 => list.insert(pods::name(order[0]), "nowhere:peer".to_owned()),
@@ -318,7 +318,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     pub(super) async fn copy_name(&mut self) -> Result<(), Failure> {
-        let (order, before) = (self.shuffled(), self.voters());
+        let (order, before) = (self.shuffled(), self.voters_of_first_pod());
         let restart = |name| {
             self.pods.stop(order[0]);
             self.pods.configure(order[0], |it| it.name = name);

@@ -31,6 +31,8 @@ pub use ledger::Keys;
 use pods::PODS;
 pub use pods::{Pod, Pods, Service, Volume, name};
 
+const NO_LOSS: &str = "healing loses no acknowledged write";
+
 /// Longer than a leader waits before it removes a silent member, and a member before it asks whether it was removed.
 const PATIENCE_NS: u64 = 6 * SECOND;
 
@@ -74,12 +76,25 @@ impl<S: Service> Operator<'_, S> {
                 self.settle().await?;
             }
             self.pods.note(&format!("the operator's step: {act:?}"));
+            self.context.count("steps_of_the_operator");
             let cluster = self.pods.cluster(0);
             Box::pin(self.act(act)).await?;
             self.settle().await?;
             self.pods.expect_no_exit();
             if self.pods.cluster(0) != cluster {
                 (self.size..PODS).for_each(|pod| drop(self.pods.swap_volume(pod, None)));
+            }
+        }
+        self.all_pods_have_the_writes().await
+    }
+
+    /// Between the steps, only the first pod is read.
+    async fn all_pods_have_the_writes(&self) -> Result<(), Failure> {
+        let expected = self.pods.ledger(|ledger| ledger.owed());
+        for pod in 1..self.size {
+            let Some(found) = self.pods.confirmed_keys(pod).await else { continue };
+            if let Some(lost) = expected.difference(&found).next() {
+                return Err(Failure::new(NO_LOSS, format!("k{lost} is missing on p{pod}")));
             }
         }
         Ok(())
@@ -172,7 +187,7 @@ impl<S: Service> Operator<'_, S> {
 
     /// A listed member is down for long, and keeps its place.
     async fn outage(&mut self) -> Result<(), Failure> {
-        let (pod, before) = (self.random.range(0..self.size), self.voters());
+        let (pod, before) = (self.random.range(0..self.size), self.voters_of_first_pod());
         self.pods.stop(pod);
         self.pass(PATIENCE_NS).await?;
         self.pods.start(pod);
@@ -194,7 +209,7 @@ impl<S: Service> Operator<'_, S> {
     /// The list changes before or after the pods stop.
     async fn shrink(&mut self) -> Result<(), Failure> {
         if self.random.chance(700) {
-            let before = self.voters();
+            let before = self.voters_of_first_pod();
             self.spread_list(3).await?;
             self.pass(2 * SECOND).await?;
             self.expect_voters(before, "a member that answers is not removed")?;
@@ -259,9 +274,12 @@ impl<S: Service> Operator<'_, S> {
         members.iter().all(agrees).then(|| ids.clone())
     }
 
+    fn voters_of_first_pod(&self) -> Option<BTreeSet<NodeId>> {
+        self.pods.raft(0).map(|raft| raft.membership().borrow().configuration.voters.clone())
+    }
+
     fn expect_voters(&self, before: Option<BTreeSet<NodeId>>, rule: &str) -> Result<(), Failure> {
-        let voters = self.pods.raft(0).map(|raft| raft.membership().borrow().configuration.voters.clone());
-        if voters == before {
+        if self.voters_of_first_pod() == before {
             return Ok(());
         }
         Err(Failure::new(rule, format!("the voters were {before:?}; now {}", self.describe())))
@@ -284,10 +302,7 @@ impl<S: Service> Operator<'_, S> {
             self.pods.take_stock();
             let Some(found) = self.pods.confirmed_keys(0).await else { continue };
             if let Some(lost) = expected.difference(&found).next() {
-                return Err(Failure::new(
-                    "healing loses no acknowledged write",
-                    format!("k{lost} is missing"),
-                ));
+                return Err(Failure::new(NO_LOSS, format!("k{lost} is missing")));
             }
             self.pods.ledger(|ledger| ledger.check_set_aside())?;
             self.pods

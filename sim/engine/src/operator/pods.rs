@@ -21,6 +21,7 @@ use raft::node::{Environment, RaftHandle};
 
 use super::ledger::{Keys, Ledger};
 use super::small_node::{self, DATA_DIR};
+use crate::cluster::probes;
 use crate::context::RunContext;
 use crate::env::clock::SimClock;
 use crate::env::disk::SimDisk;
@@ -61,6 +62,9 @@ pub trait Service: Clone + Send + Sync + 'static {
 }
 
 pub(super) const PODS: usize = 5;
+
+/// The name of the folder for the files of a removed member, until all of them are in it.
+const INTERRUPTED_MOVE: &str = "removed.new";
 
 /// The time until a process that has exited is started again.
 const RESTART_NS: u64 = 2 * SECOND;
@@ -103,6 +107,11 @@ impl<S: Service> Volume<S> {
         self.disk.power_off();
         S::cut_power(&self.store);
         self.disk = image;
+    }
+
+    /// The names in its data directory.
+    fn names(&self) -> Vec<String> {
+        self.disk.process_crash_image().list(DATA_DIR.as_ref()).unwrap_or_default()
     }
 
     pub fn identity(&self) -> Option<Identity> {
@@ -254,6 +263,7 @@ impl<S: Service> Pods<S> {
     }
 
     pub fn acknowledge(&self, cluster: u128, key: u32, sent_ns: u64) {
+        self.context.count("acknowledged_writes");
         let state = &mut *self.state.lock();
         if let Err(failure) = state.ledger.acknowledge(cluster, key, sent_ns, !state.is_apart) {
             self.context.invariants.fail(failure);
@@ -341,6 +351,7 @@ impl<S: Service> Pods<S> {
             "the operator recovers from {:?}",
             pods.iter().map(|pod| name(*pod)).collect::<Vec<_>>()
         ));
+        self.context.count("recoveries");
         let mut is_armed = false;
         let applied = S::recover(self, pods, seed, || {
             is_armed = calls.is_some();
@@ -369,6 +380,7 @@ impl<S: Service> Pods<S> {
             "p{pod} gets {} volume",
             if volume.is_some() { "an earlier" } else { "an empty" }
         ));
+        self.context.count("replaced_volumes");
         let state = &mut *self.state.lock();
         let volume = volume.unwrap_or_else(|| Volume::empty(&mut state.random));
         std::mem::replace(&mut state.pods[pod].volume, volume)
@@ -400,6 +412,7 @@ impl<S: Service> Pods<S> {
         drop((state, handles));
         if loses_power {
             self.note(&format!("p{pod} loses power"));
+            self.context.count("crashes");
         }
         Handle::current().kill(process.id());
         self.network.crash(pod, is_silent && loses_power);
@@ -420,7 +433,7 @@ impl<S: Service> Pods<S> {
             if state.pods[pod].is_forced { " with --force-new-cluster" } else { "" }
         ));
         self.network.boot(pod);
-        let process = Handle::current().create_node().name(name(pod)).build();
+        let process = probes::other_process(&self.context, name(pod));
         let (pods, seed, disk) = (self.clone(), state.random.next_u64(), state.pods[pod].volume.disk.clone());
         process.spawn(async move {
             let exit = Box::pin(S::serve(&pods, pod, seed, &disk)).await.err();
@@ -433,15 +446,33 @@ impl<S: Service> Pods<S> {
 
     fn exited(&self, pod: usize, error: Option<String>) {
         let state = &mut *self.state.lock();
-        let text = error.unwrap_or_else(|| "it is not listed".to_owned());
+        let Pod { list, heals, name: own, .. } = &state.pods[pod];
+        let may_leave = error.is_none() && !(*heals && list.contains_key(&name(*own)));
+        let text = error.unwrap_or_else(|| "it takes itself for not listed".to_owned());
         self.note(&format!("p{pod} exits: {text}"));
-        if !state.allowed_exit.is_some_and(|allowed| text.contains(allowed)) && text != "it is not listed" {
-            let files: Vec<_> =
-                state.pods[pod].volume.disk.files().into_iter().map(|(path, _)| path).collect();
-            self.fail("no node stops unexpectedly", format!("p{pod}: {text}; its files are {files:?}"));
+        if !state.allowed_exit.is_some_and(|allowed| text.contains(allowed)) && !may_leave {
+            let names = state.pods[pod].volume.names().join(", ");
+            self.fail(
+                "no node stops unexpectedly",
+                format!("p{pod}: {text}\n  its data directory has {names}"),
+            );
         }
+        self.context.count("exits");
+        self.expect_no_interrupted_move(pod, &state.pods[pod]);
         state.pods[pod].last_exit = Some(text);
         state.pods[pod].restart_ns = Some(self.context.time.now_ns() + RESTART_NS);
+    }
+
+    /// A self-healing start first finishes a move of old files. Whatever it says about half of them is no true reason.
+    fn expect_no_interrupted_move(&self, pod: usize, Pod { volume, heals, is_forced, .. }: &Pod<S>) {
+        let names = volume.names();
+        if *heals && !is_forced && names.iter().any(|name| name == INTERRUPTED_MOVE) {
+            let text = format!(
+                "p{pod} has gone on beside old files that are only partly moved: {}",
+                names.join(", ")
+            );
+            self.fail("a start finishes moving old files aside", text);
+        }
     }
 
     /// Restarts the pods that have exited, or whose disks have lost power between two calls. Notes new leaders.
@@ -464,6 +495,7 @@ impl<S: Service> Pods<S> {
             let former = self.configure(pod, |it| std::mem::replace(&mut it.leader, leadership.leader));
             if former != leadership.leader && leadership.leader == Some(raft.id()) {
                 self.note(&format!("p{pod} leads in term {}", leadership.term));
+                self.context.count("elections");
             }
         }
     }
@@ -482,6 +514,7 @@ impl<S: Service> Pods<S> {
         } else if *state.volumes.entry((raft.cluster(), id)).or_insert(volume) != volume {
             self.fail("an empty disk is a new identity", format!("p{pod} runs as {id} with another disk"));
         }
+        self.expect_no_interrupted_move(pod, &state.pods[pod]);
         state.pods[pod].member = Some((raft.clone(), reader));
         state.pods[pod].last_exit = None;
         state.take_stock(pod);

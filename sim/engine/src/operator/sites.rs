@@ -73,6 +73,8 @@ struct Sites<'a> {
 
 /// Starts such a cluster, and disturbs it.
 pub async fn run(context: &RunContext, seed: u64) -> Result<(), Failure> {
+    context.note("the operator's step: CutSites");
+    context.count("steps_of_the_operator");
     let mut sites = Sites::start(context, Random::new(seed)).await?;
     let result = Box::pin(sites.disturb()).await;
     sites.members.iter().for_each(|member| Handle::current().kill(member.process.id()));

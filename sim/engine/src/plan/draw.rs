@@ -13,6 +13,17 @@ impl Plan {
             }
         };
         let operator = super::operator::steps(seed, &scenario);
-        Self { format: FORMAT, seed, violates: None, mutant: None, scenario, faults, operations, operator }
+        let races = super::race::races(seed, &scenario);
+        Self {
+            format: FORMAT,
+            seed,
+            violates: None,
+            mutant: None,
+            scenario,
+            races,
+            faults,
+            operations,
+            operator,
+        }
     }
 }

@@ -9,6 +9,7 @@ mod draw;
 mod fault;
 pub mod operations;
 mod operator;
+pub mod race;
 mod text;
 
 use std::collections::BTreeSet;
@@ -57,6 +58,9 @@ pub struct Plan {
     pub mutant: Option<String>,
     /// The options of the run.
     pub scenario: Scenario,
+    /// What happens before the faults, one after the other.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub races: Vec<race::Race>,
     /// The faults, ordered by time.
     pub faults: Vec<ScheduledFault>,
     /// The clients' operations. Each client runs its own operations one after the other.
@@ -201,6 +205,14 @@ impl Plan {
             }
             if let Some(id) = fault.nodes().iter().find(|id| unknown(id)) {
                 return Err(format!("fault {number} names node {id} of {machines}"));
+            }
+        }
+        for race::Race { step, rivals, .. } in &self.races {
+            if race::steps().all(|known| known != step) {
+                return Err(format!("a race waits for the step {step:?}, which the source does not have"));
+            }
+            if rivals.iter().rev().skip(1).any(|rival| rival.ends_process()) {
+                return Err(format!("in the race at {step}, another event follows a restart or a shutdown"));
             }
         }
         let numbers: BTreeSet<u32> = self.faults.iter().map(|scheduled| scheduled.number).collect();

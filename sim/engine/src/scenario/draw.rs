@@ -11,6 +11,9 @@ const MICROSECOND: u64 = 1_000;
 const MILLISECOND: u64 = 1_000 * MICROSECOND;
 const SECOND: u64 = 1_000 * MILLISECOND;
 
+/// How many of 1,000 runs take all extremes at once.
+const EXTREME_PER_MILLE: u32 = 40;
+
 impl Scenario {
     pub fn draw(seed: u64, fixed: Fixed) -> Self {
         let mut random = Random::stream(seed, "scenario");
@@ -48,6 +51,7 @@ impl Scenario {
             store: fixed.store,
             harsh: false,
             operator: fixed.operator,
+            extreme: false,
             chaos_from_birth: random.chance(200),
             chaos_ns: random.between(4, 12) * SECOND,
             faults,
@@ -60,7 +64,34 @@ impl Scenario {
             storage,
             workload,
         };
+        let is_extreme = Random::stream(seed, "extremes").chance(EXTREME_PER_MILLE);
+        let scenario = if is_extreme { scenario.made_extreme() } else { scenario };
         if fixed.harsh { scenario.made_harsh(&mut Random::stream(seed, "harsh"), fixed) } else { scenario }
+    }
+
+    /// Takes the smallest of the sizes that are drawn below. The nodes' own constants follow when they are asked for.
+    fn made_extreme(mut self) -> Self {
+        self.extreme = true;
+        self.raft = RaftScenario {
+            append_bytes_max: 256,
+            inflight_messages_max: 1,
+            inflight_bytes_max: 1 << 10,
+            log_bytes_max: 16 << 10,
+            peer_queue_messages: 4,
+            peer_queue_bytes: 16 << 10,
+            uncommitted_bytes_max: 4 << 10,
+            unapplied_bytes_max: 4 << 10,
+            ..self.raft
+        };
+        self.storage = StorageScenario {
+            segment_bytes: 2 << 10,
+            checkpoint_bytes: 512,
+            snapshot_entries: 5,
+            retain_log_bytes: 0,
+            ..self.storage
+        };
+        self.network.buffer_bytes = 2 << 10;
+        self
     }
 
     /// The members and the clocks stay as they are. The clients write large values to many keys, so that some get old.

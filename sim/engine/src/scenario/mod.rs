@@ -32,6 +32,9 @@ pub struct Scenario {
     /// Whether the run consists only of the operator's steps.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub operator: bool,
+    /// Whether every batch, page and window of the nodes has its smallest size.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub extreme: bool,
     /// Whether faults and clients start together with the nodes, and not only when the cluster has formed.
     pub chaos_from_birth: bool,
     /// How long the chaos phase lasts.

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use madsim::task::JoinHandle;
 use raft::core::{Change, Index, Lease, NodeId};
 
-use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
+use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, Stage, Steps, WATCH_NS};
 use crate::cluster::healed_nodes::is_enough;
 use crate::cluster::{Unsynced, host};
 use crate::random::Random;
@@ -40,13 +40,13 @@ const LOST_CHANGE_PER_MILLE: u32 = 700;
 
 impl Simulation {
     /// Writes until every healed member has caught up.
-    pub(super) async fn catch_up(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
+    pub(super) async fn catch_up(&self, healed: &BTreeSet<u8>, steps: Steps) -> Result<(), Failure> {
         let mut random = Random::stream(self.context.seed, "load");
         // Only a leader that lasts keeps its log for a member until the snapshot has arrived.
         if !self.context.scenario.leaders_can_last() {
             return Ok(());
         }
-        let late = self.leave_behind(&mut random, healed).await?;
+        let late = self.leave_behind(&mut random, healed, steps).await?;
         if late.is_none() && !random.chance(CHECKED_PER_MILLE) {
             return Ok(());
         }
@@ -87,7 +87,12 @@ impl Simulation {
     }
 
     /// Cuts off a member while the others write, if they can do without it. Returns that member.
-    async fn leave_behind(&self, random: &mut Random, healed: &BTreeSet<u8>) -> Result<Option<u8>, Failure> {
+    async fn leave_behind(
+        &self,
+        random: &mut Random,
+        healed: &BTreeSet<u8>,
+        steps: Steps,
+    ) -> Result<Option<u8>, Failure> {
         let (leader, in_play) = (self.cluster.leader(), self.cluster.configurations_in_play());
         let damaged = self.cluster.damaged_nodes().into_iter().collect();
         let without =
@@ -116,6 +121,7 @@ impl Simulation {
         links().for_each(|(from, to)| network.cut(from, to));
         if is_leader {
             self.lose_writes(late).await?;
+            steps(Stage::Diverged, self, &[late].into()).await?;
         }
         let away_ns = random.below(AWAY_NS_MAX);
         self.write_for(random, &others, away_ns, if still_hears { HEARD_ENTRIES_MAX } else { u64::MAX })

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use raft::core::{NodeId, SnapshotMeta};
+
 use super::{HEAL_NS_MAX, Simulation};
 use crate::random::Random;
 use crate::report::{Failure, Witness};
@@ -33,14 +35,19 @@ impl Simulation {
         self.wait(&format!("n{late} catches up without writes"), HEAL_NS_MAX, has_caught_up).await
     }
 
-    /// The newest snapshot of each member must be whole, with the files that it links, unless it has a fault's damage.
+    /// The newest snapshot of each member must be whole, with the files that it links, unless it has a fault's damage. It must
+    /// name a committed entry, and the configuration in force there.
     pub(super) fn snapshots_are_intact(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
         self.members_of(healed).into_iter().filter(|node| self.cluster.view(*node).is_some()).try_for_each(
             |node| {
-                self.cluster.machine(node).verify_snapshot().map_err(|error| {
+                let newest = self.cluster.machine(node).verify_snapshot().map_err(|error| {
                     Failure::new("a snapshot keeps its files", format!("n{node}: {error}"))
                         .seen_in([Witness::Node { node }])
-                })
+                })?;
+                let Some(SnapshotMeta { last, configuration }) = newest else { return Ok(()) };
+                let (id, rules) = (NodeId(node.into()), &mut *self.context.invariants.rules());
+                rules.log_agreement.committed(id, last)?;
+                rules.committed_log.compare_configuration(id, "the snapshot", last.index, &configuration)
             },
         )
     }
@@ -55,9 +62,15 @@ impl Simulation {
         let node = *random.pick(&members);
         let Some(view) = self.cluster.view(node) else { return Ok(()) };
         let (index, backup) = (view.applied().index, |index| view.raft().read_snapshot(index));
-        // A refusal is no violation: the disk may be short of space.
-        if !matches!(self.answer(HEAL_NS_MAX, backup(index)).await, Some(Ok(Ok(())))) {
-            return Ok(());
+        match self.answer(HEAL_NS_MAX, backup(index)).await {
+            Some(Ok(Ok(()))) => {}
+            // The file may have the damage of an earlier fault.
+            Some(_) => return Ok(()),
+            None => {
+                return Err(self
+                    .stuck(&format!("n{node} answers a request for a snapshot"), HEAL_NS_MAX)
+                    .await);
+            }
         }
         self.cluster.damage_idle_snapshot(node, &mut random);
         let text = match self.answer(HEAL_NS_MAX, backup(index)).await {

@@ -1,6 +1,7 @@
 //! One simulated run from beginning to end.
 //!
-//! 1. *Start*: the nodes form a cluster, without faults unless the scenario says otherwise.
+//! 1. *Start*: the nodes form a cluster, without faults unless the scenario says otherwise. Some runs then have `races`, and check that
+//!    the `calm` cluster is prompt.
 //! 2. *Chaos*: faults and client operations, for as long as the scenario says. Some runs also upgrade the nodes.
 //!    Only safety is checked.
 //! 3. *Heal*: faults end, and a random set of nodes is healed ([`healed_nodes`](crate::cluster::healed_nodes)). It includes a
@@ -34,16 +35,20 @@ use crate::cluster::releases::Releases;
 use crate::cluster::{Cluster, Unsynced, host, probes};
 use crate::constants;
 use crate::context::RunContext;
+use crate::env::holds;
 use crate::env::network::Network;
 use crate::env::time::VirtualTime;
+use crate::explain::Site;
 use crate::explain::trace::{Event, Print, Source, Trace};
 use crate::faults::Nemesis;
+use crate::plan::race::Rival;
 use crate::plan::{FORMAT_WITH_ETCD_API, FORMAT_WITH_PRIORITIES, Fault, Lost, Operation, Plan};
 use crate::random::{Random, derive};
 use crate::report::{Failure, Report};
 use crate::scenario::StoreKind;
 
 mod bounded;
+mod calm;
 mod catch_up;
 mod damaged_snapshots;
 mod full_disks;
@@ -51,6 +56,7 @@ mod harsh;
 mod joining;
 mod lost_tail;
 mod moves;
+mod races;
 mod removal;
 mod settled;
 mod slow;
@@ -59,6 +65,7 @@ mod upgrade;
 mod why;
 
 pub use full_disks::LOG_IS_FULL;
+pub use races::RIVAL_NS_MAX;
 
 pub const MILLISECOND: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000 * MILLISECOND;
@@ -83,6 +90,17 @@ pub enum Stage {
     Operator,
     /// The cluster of a harsh run has formed, and has had no fault yet.
     Formed,
+    /// A race waits for this step. The application does once what makes its job run, on the one node that it is given.
+    Provoke(&'static str),
+    /// A job is held on the one node that the application is given. It lets this event happen, and tells
+    /// [`Simulation::has_completed`].
+    Compete(Rival),
+    /// The job goes on again, and all nodes run.
+    RaceEnded,
+    /// No fault has happened yet, and the cluster is idle. See [`Simulation::promptly`].
+    Calm,
+    /// The one node that the application is given was the leader. It is cut off, and its log is longer than that of its successor.
+    Diverged,
     /// The faults are about to end, and nothing is healed yet. In a harsh run they have just ended.
     FaultsEnd,
     /// The healed members have caught up, and agree.
@@ -115,7 +133,7 @@ pub struct Options {
 
 /// Runs a simulation in this process. Call it once per process, because some libraries have global state.
 pub fn run_app(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options) -> Report {
-    probes::install(plan.scenario.harsh);
+    probes::install(plan.scenario.harsh, options.print);
     let scratch = match program::scratch_directory() {
         Ok(directory) => directory,
         Err(error) => panic!("no directory for the stores: {error}"),
@@ -134,12 +152,16 @@ fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scrat
         let is_supported = !(plan.scenario.harsh || plan.scenario.operator) || app.has_harsh_runs();
         assert!(is_supported, "the test of an upgrade has no harsh runs and no operator");
         let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
-        let failure =
-            simulation.run(plan, steps).await.err().map(|failure| simulation.with_differences(failure));
+        let failure = simulation
+            .run(plan, steps)
+            .await
+            .err()
+            .map(|failure| simulation.with_differences(failure).abridged());
         if let Some(failure) = &failure {
             simulation.note_violation(failure);
         }
         probes::forget();
+        holds::end();
         constants::end();
         simulation.report(failure, &options)
     })
@@ -156,6 +178,7 @@ pub struct Simulation {
     elections_before: AtomicU64,
     grades: parking_lot::Mutex<why::Grades>,
     harshness: parking_lot::Mutex<harsh::Harshness>,
+    races: parking_lot::Mutex<races::RaceState>,
 }
 
 impl Simulation {
@@ -217,6 +240,7 @@ impl Simulation {
             elections_before: AtomicU64::new(0),
             grades: Default::default(),
             harshness: Default::default(),
+            races: Default::default(),
         }
     }
 
@@ -261,6 +285,7 @@ impl Simulation {
         if plan.scenario.harsh {
             steps(Stage::Formed, self, &self.cluster.machines().collect()).await?;
         }
+        Box::pin(self.races(&plan.races, steps)).await?;
         self.phase("chaos");
         self.nemesis.start(plan.faults);
         self.nemesis.start_upgrade();
@@ -287,7 +312,7 @@ impl Simulation {
         })
         .await?;
         self.progress(&healed).await?;
-        self.catch_up(&healed).await?;
+        self.catch_up(&healed, steps).await?;
         if let Some(newcomer) = newcomer {
             self.joining(newcomer, &healed).await?;
         }
@@ -415,6 +440,19 @@ impl Simulation {
         }
     }
 
+    /// Waits until a node of a healed cluster reaches a step, and cuts its power after this many more disk calls. Returns the node once it
+    /// runs again, or `None` if the wait was cancelled.
+    pub async fn power_loss_after(&self, step: &str, calls: u64) -> Option<u8> {
+        let node = self.context.ambushes.wait_for(step).await?;
+        self.note(&format!("n{node} loses power {calls} disk calls after the step {step}"));
+        let crashes = self.cluster.crashes();
+        self.cluster.machine(node).crash_after_calls(calls, WATCH_NS);
+        while self.cluster.crashes() == crashes || self.cluster.view(node).is_none() {
+            self.context.time.sleep(WATCH_NS).await;
+        }
+        Some(node)
+    }
+
     /// Describes all nodes in one line.
     pub fn describe(&self) -> String {
         let node = |id| {
@@ -501,14 +539,20 @@ impl Simulation {
             states.first().is_some_and(|first| first.is_some() && states.iter().all(|state| state == first))
         };
         self.wait("all nodes have the same state", HEAL_NS_MAX, same).await?;
-        let audits = self.members_of(healed).into_iter().filter_map(|node| {
-            let audit = self.cluster.view(node)?.audit();
-            Some(audit.map_err(|error| Failure::new("the store is readable", format!("n{node}: {error}"))))
-        });
-        let audits = audits.collect::<Result<Vec<_>, _>>()?;
-        if audits.windows(2).any(|pair| pair[0] != pair[1]) {
-            let text = format!("the state hashes are equal, but the rows differ: {audits:x?}");
-            return Err(Failure::new(state_hash::RULE, text));
+        let mut first = None;
+        for node in self.members_of(healed) {
+            let Some(view) = self.cluster.view(node) else { continue };
+            let audit = view.audit();
+            let audit =
+                audit.map_err(|error| Failure::new("the store is readable", format!("n{node}: {error}")))?;
+            let (first_node, first_audit) = *first.get_or_insert((node, audit));
+            if audit != first_audit {
+                let text = format!(
+                    "at {}, n{first_node} and n{node} have equal state hashes, but other stored versions, deletions, leases or users",
+                    audit.0
+                );
+                return Err(Failure::new(state_hash::RULE, text).at(Site::on(first_node)).at(Site::on(node)));
+            }
         }
         Ok(())
     }
@@ -540,17 +584,20 @@ impl Simulation {
             ("operations_not_done", not_done),
             ("operations_unknown", unknown),
         ];
+        let figures =
+            figures.into_iter().chain(self.harsh_figures()).map(|(name, count)| (name.to_owned(), count));
         Report {
             failure,
             virtual_ns: self.context.time.now_ns(),
             events,
             trace_hash: format!("{hash:016x}"),
-            figures: figures
-                .into_iter()
-                .chain(self.harsh_figures())
-                .map(|(name, count)| (name.to_owned(), count))
-                .collect(),
+            figures: if self.context.scenario.operator {
+                rules.operator_figures.clone()
+            } else {
+                figures.collect()
+            },
             coverage: coverage::of_this_process(),
+            pairs: self.races.lock().pairs.iter().map(|pair| (pair.clone(), 1)).collect(),
         }
     }
 }

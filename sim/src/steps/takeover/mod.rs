@@ -26,8 +26,12 @@ use etcd::proto::etcdserverpb::{self as pb};
 use etcd::proto::raftkvpb::follow_client::FollowClient;
 use etcd::proto::raftkvpb::switch_request::Action;
 use etcd::proto::raftkvpb::switch_response::Outcome;
-use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, SwitchRequest, SwitchResponse};
+use etcd::proto::raftkvpb::upgrade_client::UpgradeClient;
+use etcd::proto::raftkvpb::{
+    FinishRequest, FollowReport, FollowReportRequest, SwitchRequest, SwitchResponse,
+};
 use kv::follow::Phase;
+use kv::version::ClusterVersion;
 use madsim::runtime::Handle;
 
 use crate::context::RunContext;
@@ -61,10 +65,11 @@ pub(super) async fn run(
         is_local: has_fronts && random.chance(400),
     };
     context.note(&format!("the operator's step: {act:?}, with {layout:?}"));
+    context.count("steps_of_the_operator");
     let sites = Sites::new(context, layout, Random::new(random.next_u64()));
     let client = Client { sites: sites.clone(), ledger: Arc::default(), is_over: Arc::default(), random };
     let (mut operator, host) =
-        (Operator { sites, client, users: 0 }, Handle::current().create_node().name("c").build());
+        (Operator { sites, client, users: Vec::new() }, Handle::current().create_node().name("c").build());
     let result = Box::pin(operator.run(&host)).await;
     Handle::current().kill(host.id());
     ALL.for_each(|host| operator.sites.stop(host));
@@ -74,8 +79,8 @@ pub(super) async fn run(
 struct Operator {
     sites: Sites,
     client: Client,
-    /// How many users the operator has added, besides `root`.
-    users: usize,
+    /// The users that the operator has added, besides `root`.
+    users: Vec<String>,
 }
 
 impl Operator {
@@ -118,6 +123,7 @@ impl Operator {
     async fn run(&mut self, host: &madsim::runtime::NodeHandle) -> Result<(), Failure> {
         OLD.for_each(|host| self.sites.start(host));
         self.fill().await?;
+        self.finish_upgrade().await?;
         let backups: Vec<_> = OLD.map(|host| self.sites.copy_volume(host)).collect();
         OLD.filter(|_| !self.sites.layout.has_fronts).for_each(|host| self.sites.restart_with_source(host));
         NEW.for_each(|host| self.sites.start(host));
@@ -214,6 +220,23 @@ impl Operator {
         .map(drop)
     }
 
+    /// A new cluster raises its version by itself, unless all members stop before that. `raftkv status` then advises this command.
+    /// Below version 4, the old cluster has another hash function than the new one.
+    async fn finish_upgrade(&mut self) -> Result<(), Failure> {
+        self.until(SUCCEEDS, async |this| {
+            if OLD.into_iter().any(|host| this.sites.cluster_version(host) == Some(ClusterVersion::NEWEST)) {
+                return Ok(());
+            }
+            let mut client = UpgradeClient::new(this.member_of(OLD));
+            this.client
+                .call(client.finish(FinishRequest {}))
+                .await
+                .map(drop)
+                .map_err(|status| status.to_string())
+        })
+        .await
+    }
+
     async fn write_and_compact(&mut self, site: Range<usize>) {
         for _ in 0..self.random().between(1, 15) {
             let channel = self.member_of(site.clone());
@@ -276,6 +299,7 @@ impl Operator {
         phases: &[&str],
         has_faults: bool,
     ) -> Result<FollowReport, Failure> {
+        self.sites.context.count("switches_between_clusters");
         if has_faults && self.sites.layout.has_fronts && self.random().chance(150) {
             self.cut_off_during(action).await?;
         } else if has_faults {
@@ -372,12 +396,14 @@ impl Operator {
                 let added = self
                     .client
                     .call(auth.user_add(pb::AuthUserAddRequest {
-                        name,
+                        name: name.clone(),
                         password: "-".into(),
                         ..Default::default()
                     }))
                     .await;
-                self.users += usize::from(added.is_ok());
+                if added.is_ok() {
+                    self.users.push(name);
+                }
             }
             3 => self.expect_refusal(copy, Action::Back, "there was no cut").await?,
             _ => {}
@@ -481,11 +507,9 @@ impl Operator {
                     .map_err(|status| status.to_string())
             })
             .await?;
-        let found = listed.users.iter().filter(|name| *name != "root").count();
-        if found < self.users {
-            Err(Failure::new(EQUAL, format!("{} users were added, but {found} are left", self.users)))
-        } else {
-            Ok(())
+        match self.users.iter().find(|name| !listed.users.contains(name)) {
+            Some(name) => Err(Failure::new(EQUAL, format!("the user {name} was added, but is gone"))),
+            None => Ok(()),
         }
     }
 

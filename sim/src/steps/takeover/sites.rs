@@ -9,6 +9,7 @@ use kv::recovery::{DataDir, Recovery, RecoveryError};
 use kv::server::{Api, FollowView, Node, NodeSetup, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{MemoryDisk, StoreKind};
+use kv::version::ClusterVersion;
 use kv::wire::Contact;
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
@@ -124,6 +125,11 @@ impl Sites {
         api.follow().view()
     }
 
+    pub(super) fn cluster_version(&self, host: usize) -> Option<ClusterVersion> {
+        let api = self.state.lock().1[host].api.clone()?;
+        api.cluster().cluster_version()
+    }
+
     pub(super) fn leader(&self, site: Range<usize>) -> Option<usize> {
         site.filter_map(|host| Some((self.view(host)?.leads?, host))).max().map(|(_, host)| host)
     }
@@ -135,7 +141,8 @@ impl Sites {
         }
         self.context.note(&format!("{} starts", name(host)));
         self.network.boot(host);
-        let (process, sites) = (Handle::current().create_node().name(name(host)).build(), self.clone());
+        let (process, sites) =
+            (crate::cluster::other_process(&self.context, name(host).to_string()), self.clone());
         let (volume, seed) = (machines[host].volume.clone(), random.next_u64());
         process.spawn(async move {
             let why = Box::pin(sites.serve(host, seed, &volume)).await;

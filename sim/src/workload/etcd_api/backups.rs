@@ -10,6 +10,7 @@ use etcd::proto::etcdserverpb::SnapshotRequest;
 use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::auth::Auth;
 use kv::backup::{self, State};
+use kv::client::ClientError;
 use kv::command::{KeyRange, KeyValue, Range};
 use kv::server::{Node, NodeSetup, ServerOptions};
 use kv::state_machine::KvOptions;
@@ -22,7 +23,7 @@ use raft::snapshot::{NO_CLUSTER, SnapshotDir, restore_dir};
 use tokio::sync::mpsc;
 use tonic::{Code, Response};
 
-use super::errand::{Errand, MILLISECOND, SECOND};
+use super::errand::{Errand, MILLISECOND, Process, SECOND};
 use super::leases::{self, LONG_TTL};
 use crate::env::clock::SimClock;
 use crate::env::disk::SimDisk;
@@ -57,12 +58,33 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
     let pause_ns = *errand.random.pick(&[0, 0, 30 * MILLISECOND]);
     let patience_ns =
         if errand.random.chance(200) { errand.random.below(100 * MILLISECOND) } else { READ_NS_MAX };
-    Box::pin(back_up(&mut errand, pause_ns, patience_ns)).await.map(drop)
+    let is_etcd = errand.random.chance(600);
+    Box::pin(back_up_as(&mut errand, is_etcd, pause_ns, patience_ns)).await.map(drop)
+}
+
+/// A healed member must hand out a backup in the end. Only a slow network, or a change of its process or its leader, excuses it.
+async fn back_up_at_last(errand: &mut Errand, process: &Process) -> Option<Restored> {
+    let is_etcd = errand.random.chance(600);
+    loop {
+        if let Some(restored) = Box::pin(back_up_as(errand, is_etcd, 0, READ_NS_MAX)).await {
+            return Some(restored);
+        }
+        let network = &errand.context().scenario.network;
+        if network.bandwidth > 0 || network.loss_per_mille > 0 || errand.steady(process).is_none() {
+            return None;
+        }
+        errand.sleep(SECOND).await;
+    }
+}
+
+/// A backup in raftkv's own protocol, whose client is patient.
+pub(super) async fn native(mut errand: Errand) -> Option<()> {
+    Box::pin(back_up_as(&mut errand, false, 0, 10 * READ_NS_MAX)).await.map(drop)
 }
 
 /// Reads a backup with a pause after each part, restores it, and claims that it is right.
-async fn back_up(errand: &mut Errand, pause_ns: u64, patience_ns: u64) -> Option<Restored> {
-    let (is_etcd, oldest, process) = (errand.random.chance(600), errand.committed(), errand.process());
+async fn back_up_as(errand: &mut Errand, is_etcd: bool, pause_ns: u64, patience_ns: u64) -> Option<Restored> {
+    let (oldest, process) = (errand.committed(), errand.process());
     errand.timeout_ns = READ_NS_MAX;
     let file = tokio::select! {
         biased;
@@ -129,9 +151,11 @@ async fn read_etcd(errand: &Errand, pause_ns: u64) -> Option<Vec<u8>> {
 
 async fn read_native(errand: &Errand, pause_ns: u64) -> Option<Vec<u8>> {
     let client = connect(errand.context(), errand.client, vec![format!("n{}:client", errand.node)]);
-    let (mut frames, mut file) =
-        (Box::pin(client.backup(Duration::from_nanos(READ_NS_MAX))).await.ok()?, Vec::new());
-    while let Some(frame) = Box::pin(frames.next()).await.ok()? {
+    let note = |error: &ClientError| errand.note(&format!("the native backup fails: {error}"));
+    let mut frames =
+        Box::pin(client.backup(Duration::from_nanos(READ_NS_MAX))).await.inspect_err(note).ok()?;
+    let mut file = Vec::new();
+    while let Some(frame) = Box::pin(frames.next()).await.inspect_err(note).ok()? {
         file.extend(frame);
         errand.step("a frame of a backup").await;
         errand.sleep(pause_ns).await;
@@ -201,7 +225,7 @@ fn users(auth: &Auth) -> String {
 pub(super) async fn restore_and_start(errand: &mut Errand) -> Option<()> {
     let (lease, process) = (leases::grant(errand, LONG_TTL).await?, errand.process());
     let before = errand.inspect(&process, |view| view.reader.auth())?;
-    let Restored { disk, state } = Box::pin(back_up(errand, 0, READ_NS_MAX)).await?;
+    let Restored { disk, state } = Box::pin(back_up_at_last(errand, &process)).await?;
     if errand.steady(&process).is_some()
         && errand.inspect(&process, |view| view.reader.auth().revision()) == Some(before.revision())
     {

@@ -21,6 +21,8 @@ use crate::workload::grpc::{self, Channel};
 use crate::workload::model::{Difference, Model, Replay};
 use crate::workload::view::KvView;
 
+pub(super) const VALID: &str = "valid requests are not refused";
+
 pub(super) const COMPACTED: &str = "required revision has been compacted";
 pub(super) const MILLISECOND: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1_000 * MILLISECOND;
@@ -179,8 +181,16 @@ impl Errand {
         let text = format!("{method} fails with {:?}: {}", status.code(), status.message());
         self.note(&text);
         if !is_transient(status) && !allowed.iter().any(|allowed| status.message().ends_with(allowed)) {
-            self.fail("valid requests are not refused", &text);
+            self.fail(VALID, &text);
         }
+    }
+
+    /// A request for `revision` has failed. If the error says that it is compacted, that must be so.
+    pub(super) fn check_compacted(&self, status: &Status, revision: Revision) {
+        let compacted = self.shared.model.now().compacted();
+        self.require(VALID, revision <= compacted || !status.message().ends_with(COMPACTED), || {
+            format!("revision {revision} is called compacted, but only {compacted} is")
+        });
     }
 
     fn report(&self, rule: &str, difference: Difference, site: Site) {

@@ -129,7 +129,8 @@ async fn operate(
         }
         Operation::Compact { revision } => {
             let request = pb::CompactionRequest { revision: revision.cast_signed(), physical: false };
-            let response = errand.try_call("Compact", &[COMPACTED], client.compact(request)).await?;
+            let response = errand.try_call("Compact", &[COMPACTED], client.compact(request)).await;
+            let response = response.inspect_err(|status| errand.check_compacted(status, revision))?;
             (response.header, OperationResult::Compacted)
         }
         other => panic!("the KV service has no {other:?}"),
@@ -187,15 +188,30 @@ pub(super) async fn large_read(mut errand: Errand) -> Option<()> {
     Some(())
 }
 
+/// Reads all keys with one call.
+pub(super) async fn whole_range(errand: Errand) -> Option<()> {
+    let range = KeyRange::Prefix("".into());
+    let response = errand.call("Range", KvClient::new(errand.channel()).range(range_request(&range))).await?;
+    claim_range(&errand, range, response);
+    Some(())
+}
+
 /// Reads keys as a stream, slowly, while they change or their leases end.
-pub(super) async fn range_stream(mut errand: Errand) -> Option<()> {
-    let range = KeyRange::Prefix((*errand.random.pick(&["k", "k", "", "", "leased", "m/"])).into());
+pub(super) async fn range_stream(mut errand: Errand, prefix: &'static str) -> Option<()> {
+    let range = KeyRange::Prefix(prefix.into());
     let (request, oldest) = (range_request(&range), errand.committed());
     let mut stream = errand.call("RangeStream", etcd::proto::range_stream(errand.channel(), request)).await?;
     let mut kvs = Vec::new();
     loop {
         let next = async { stream.message().await.map(tonic::Response::new) };
-        let part = errand.try_call("RangeStream", &[COMPACTED], next).await.ok()?;
+        let part = errand.try_call("RangeStream", &[COMPACTED], next).await;
+        if part.as_ref().is_err_and(|status| status.message().ends_with(COMPACTED)) {
+            let compacted = errand.shared.model.now().compacted();
+            errand.require(RANGES, compacted > oldest, || {
+                format!("a stream after revision {oldest} ends as compacted, but the history begins at {compacted}")
+            });
+        }
+        let part = part.ok()?;
         let part = part.and_then(|part| part.range_response);
         errand.require(RANGES, part.is_some(), || "a stream ends without a header".to_owned());
         let part = part?;
@@ -203,7 +219,8 @@ pub(super) async fn range_stream(mut errand: Errand) -> Option<()> {
         if part.header.is_some() {
             let is_whole = revision(part.header) >= oldest && part.count == kvs.len() as i64 && !part.more;
             errand.require(RANGES, is_whole, || {
-                format!("a stream after revision {oldest} has {} pairs, and ends with {part:?}", kvs.len())
+                let (pairs, count, more, at) = (kvs.len(), part.count, part.more, revision(part.header));
+                format!("a stream after revision {oldest} has {pairs} pairs, and ends with revision={at} count={count} more={more}")
             });
             claim_range(&errand, range, pb::RangeResponse { kvs, ..part });
             return Some(());

@@ -276,6 +276,13 @@ async fn ask_for_leader(errand: &Errand, name: Bytes) -> Option<()> {
     let (request, oldest) = (LeaderRequest { name: name.clone() }, errand.committed());
     let response =
         errand.try_call("Leader", &[NO_LEADER], ElectionClient::new(errand.channel()).leader(request)).await;
+    if response.as_ref().is_err_and(|status| status.message().ends_with(NO_LEADER)) {
+        let newest = errand.committed();
+        errand.claim(ELECTION, newest, |model| {
+            let was_vacant = (oldest..=newest).any(|at| self::oldest(model, &name, at).is_none());
+            if was_vacant { Ok(()) } else { Err(format!("{name:?} has had a leader during the whole call")) }
+        });
+    }
     claim_leader(errand, &name, response.ok()?, oldest);
     Some(())
 }

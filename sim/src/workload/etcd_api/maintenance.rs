@@ -16,13 +16,18 @@ use kv::version::ClusterVersion;
 use raft::core::{NodeId, Term};
 use tonic::Response;
 
-use super::errand::{COMPACTED, Errand, revision};
+use super::errand::{COMPACTED, Errand, SECOND, VALID, is_transient, revision};
 use crate::workload::grpc::Channel;
 use crate::workload::model::put_request;
 
 const RULE: &str = "a member reports its state";
 const HASHES: &str = "equal histories have equal hashes";
 const ALARMS: &str = "an alarm stops writes until it is cleared";
+
+const DISCONNECTED: &str = "does not reach all other voters that run";
+const FULL: &str = "has too little disk space for writes";
+/// Members are connected again, and have measured their disks, this long after a fault.
+const AFTERMATH_NS_MAX: u64 = 3 * SECOND;
 
 /// The machine of a member in etcd's API.
 pub fn node_of(member: &pb::Member) -> Option<u8> {
@@ -104,7 +109,9 @@ async fn hashes(errand: &mut Errand) -> Option<()> {
         let (request, allowed) =
             (pb::HashKvRequest { revision: wanted }, [COMPACTED, "is a future revision"]);
         let before = hashes_like_etcd(errand);
-        let found = errand.try_call("HashKV", &allowed, client(errand).hash_kv(request)).await.ok()?;
+        let found = errand.try_call("HashKV", &allowed, client(errand).hash_kv(request)).await;
+        let found =
+            found.inspect_err(|status| errand.check_compacted(status, wanted.cast_unsigned())).ok()?;
         let (compacted, at) = (found.compact_revision, found.hash_revision);
         errand
             .require(HASHES, wanted == 0 || at == wanted, || format!("revision {wanted} is hashed as {at}"));
@@ -152,8 +159,12 @@ async fn release(errand: &Errand) -> Option<()> {
     });
     if before == ClusterVersion::NEWEST.get() {
         // Nothing is left to do, but the member may be unable to confirm that.
-        let finished =
-            errand.try_call("Finish", &[""], client.finish(FinishRequest {})).await.ok()?.cluster_version;
+        let answer = errand.try_call("Finish", &[""], client.finish(FinishRequest {})).await;
+        if let (Err(status), Some(_)) = (&answer, version()) {
+            let is_true = is_transient(status) || status.message().contains("cannot be finished now");
+            errand.require(VALID, is_true, || format!("a finished upgrade is refused: {}", status.message()));
+        }
+        let finished = answer.ok()?.cluster_version;
         errand.require(RULE, finished == before, || {
             format!("an upgrade from version {before} ends with {finished}")
         });
@@ -168,11 +179,21 @@ async fn move_leader(errand: &mut Errand) -> Option<()> {
     if errand.random.chance(800) {
         errand.node = u8::try_from(leadership.leader?.0).ok()?;
     }
-    let (request, allowed) = (
-        pb::MoveLeaderRequest { target_id: target.id },
-        ["not leader", "bad leader transferee", "member not found"],
-    );
-    errand.try_call("MoveLeader", &allowed, client(errand).move_leader(request)).await.ok()?;
+    let request = pb::MoveLeaderRequest { target_id: target.id };
+    let allowed = ["not leader", "bad leader transferee", "member not found", DISCONNECTED, FULL];
+    let since_ns = errand.now_ns().saturating_sub(AFTERMATH_NS_MAX);
+    let moved = errand.try_call("MoveLeader", &allowed, client(errand).move_leader(request)).await;
+    if let Err(status) = &moved {
+        let context = errand.context();
+        let node = node_of(&target)?;
+        let is_true = match status.message() {
+            why if why.ends_with(DISCONNECTED) => context.may_be_disconnected(node, since_ns),
+            why if why.ends_with(FULL) => context.may_be_full(node, since_ns),
+            _ => true,
+        };
+        errand.require(VALID, is_true, || format!("no fault explains this refusal: {}", status.message()));
+    }
+    moved.ok()?;
     let (target, before) = (NodeId(node_of(&target)?.into()), Term(leadership.term.0 - 1));
     errand.context().invariants.check(|rules| rules.election_safety.led_after(target, before));
     Some(())

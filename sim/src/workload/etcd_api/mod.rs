@@ -42,8 +42,9 @@ const ERRANDS_MAX: usize = 10;
 /// The operation number of the errands at the end. It is higher than any number in a plan.
 const LAST_NUMBER: u32 = 3_000_000;
 
+/// The kinds of errands.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+pub enum Kind {
     Watch,
     Lease,
     Lock,
@@ -55,6 +56,10 @@ enum Kind {
     LargeRead,
     Undo,
     RangeStream,
+    /// These two read all keys.
+    WholeRange,
+    WholeRangeStream,
+    NativeBackup,
 }
 
 /// The clients of one run. Clones share their state.
@@ -118,6 +123,20 @@ impl EtcdClients {
             return;
         }
         let kind = *errand.random.pick(&self.kinds);
+        Self::spawn(kind, errand);
+    }
+
+    /// Starts an errand that waits for its answers even while a race holds its request.
+    pub fn start_patient_errand(&self, kind: Kind, number: u32, node: u8) {
+        let mut errand = Errand::new(&self.shared, number, 1);
+        errand.node = node;
+        errand.timeout_ns = 30 * SECOND;
+        if self.shared.errands() <= ERRANDS_MAX / 2 {
+            Self::spawn(kind, errand);
+        }
+    }
+
+    fn spawn(kind: Kind, mut errand: Errand) {
         errand.note(&format!("begins an errand: {kind:?}"));
         let run: BoxFuture<'static, Option<()>> = match kind {
             Kind::Watch => Box::pin(watches::run(errand)),
@@ -130,7 +149,13 @@ impl EtcdClients {
             Kind::Refusal => Box::pin(refusals::run(errand)),
             Kind::LargeRead => Box::pin(kv::large_read(errand)),
             Kind::Undo => Box::pin(undo::run(errand)),
-            Kind::RangeStream => Box::pin(kv::range_stream(errand)),
+            Kind::RangeStream => {
+                let prefix = *errand.random.pick(&["k", "k", "", "", "leased", "m/"]);
+                Box::pin(kv::range_stream(errand, prefix))
+            }
+            Kind::NativeBackup => Box::pin(backups::native(errand)),
+            Kind::WholeRange => Box::pin(kv::whole_range(errand)),
+            Kind::WholeRangeStream => Box::pin(kv::range_stream(errand, "")),
         };
         tokio::spawn(run);
     }

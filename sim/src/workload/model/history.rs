@@ -387,7 +387,13 @@ impl<'a> Check<'a> {
             .iter()
             .take(3)
             .map(|(index, it)| format!("\n  the model after entry {index}: {}", show(it)));
-        let text = format!("is answered with {}{why}{}", show(answer), lines.collect::<String>());
+        let mut text = format!("is answered with {}{why}{}", show(answer), lines.collect::<String>());
+        if let Some((index, predicted)) = predictions.last().filter(|(_, predicted)| predicted != answer) {
+            text += &format!(
+                "\n  it differs from the one after entry {index} in {}",
+                crate::explain::difference(answer, predicted)
+            );
+        }
         let revision = answer.as_ref().ok().and_then(|(_, revision)| *revision);
         self.broken(rule, &text, revision.unwrap_or(self.state(*self.during.start()).revision))
     }

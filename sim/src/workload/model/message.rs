@@ -24,7 +24,7 @@ pub(super) fn steps(txn: &pb::TxnRequest) -> impl Iterator<Item = &Step> {
 }
 
 /// Longer descriptions of a message are cut off.
-const TEXT_BYTES_MAX: usize = 4_000;
+const TEXT_BYTES_MAX: usize = 300;
 
 #[derive(Clone, Debug)]
 pub(super) enum Request {

@@ -1,6 +1,7 @@
 //! Automatic compaction keeps as much history as the operator has asked for (docs/settings.md).
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use kv::command::Revision;
 use kv::server::AutoCompaction;
@@ -9,7 +10,9 @@ use super::message::Request;
 use super::replay::Replay;
 use super::users::Caller;
 use crate::app::WorkloadSetup;
+use crate::context::RunContext;
 use crate::report::Failure;
+use crate::simulation::MILLISECOND;
 use crate::workload::etcd_api::auto_compaction;
 
 /// What is known about the age of the revisions.
@@ -37,11 +40,10 @@ impl Retention {
             let is_early = match keep {
                 AutoCompaction::Revisions(revisions) => revision + revisions > newest,
                 AutoCompaction::Period(_) if context.has_clock_faults => false,
-                // No clock runs twice as fast as it should.
-                AutoCompaction::Period(period) => self
-                    .seen
-                    .iter()
-                    .any(|(at_ns, seen)| *seen < revision && at_ns + period.as_nanos() as u64 / 2 > now_ns),
+                AutoCompaction::Period(period) => {
+                    let kept_ns = shortest_ns(context, period);
+                    self.seen.iter().any(|(at_ns, seen)| *seen < revision && at_ns + kept_ns > now_ns)
+                }
             };
             if is_early {
                 let text =
@@ -51,4 +53,10 @@ impl Retention {
         }
         Ok(())
     }
+}
+
+/// How long a period lasts on the fastest clock of the run, less a millisecond for rounding.
+fn shortest_ns(context: &RunContext, period: Duration) -> u64 {
+    let drift_ppm = context.scenario.clocks.iter().map(|clock| clock.drift_ppm).fold(0, i64::max);
+    period.as_nanos() as u64 * 1_000_000 / (1_000_000 + drift_ppm.unsigned_abs()) - MILLISECOND
 }

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::{Configuration, Index, LogId, NodeId, RoleName, SnapshotMeta, Term};
 
+use crate::explain::difference;
 use crate::report::{Failure, Witness};
 
 const RULE: &str = "membership safety";
@@ -98,9 +99,13 @@ impl MembershipSafety {
         configuration: &Configuration,
     ) -> Result<(), Failure> {
         let known = self.nodes.entry(node).or_default();
-        if let Some(end) = known.restarted_at.take().filter(|end| *end != index) {
+        if let Some(end) = known.restarted_at.take()
+            && let Some((_, of_snapshot)) = known.configurations.first()
+            && (end, of_snapshot) != (index, configuration)
+        {
+            let how = difference(&(index, configuration), &(end, of_snapshot));
             let text = format!(
-                "a snapshot up to {end} replaced the log of {node}, but it uses the configuration at {index}"
+                "a snapshot up to {end} replaced the log of {node}, but it uses another configuration: {how}"
             );
             return Err(
                 Failure::new(RULE, text).seen_in([Witness::Snapshot { node: Witness::node_number(node) }])
@@ -171,11 +176,10 @@ impl MembershipSafety {
         if let Some((index, (configuration, first))) = at
             && *configuration != meta.configuration
         {
+            let how = difference(&meta.configuration, configuration);
             let text = format!(
-                "the snapshot of {} that {node} takes has {}, {first} committed {} at {index}",
-                meta.last,
-                show(&meta.configuration),
-                show(configuration)
+                "the snapshot of {} that {node} takes has another configuration than {first} committed at {index}: {how}",
+                meta.last
             );
             return Err(Failure::new(RULE, text).seen_in([Witness::last_of(node)]));
         }
@@ -188,8 +192,8 @@ impl MembershipSafety {
         if there == configuration {
             return Ok(());
         }
-        let text =
-            format!("at {index} {first} committed {}, and {node} {}", show(there), show(configuration));
+        let how = difference(configuration, there);
+        let text = format!("at {index}, {node} committed another configuration than {first}: {how}");
         let both = [Witness::committed(*first, index), Witness::committed(node, index)];
         Err(Failure::new(RULE, text).seen_in(both))
     }

@@ -27,7 +27,7 @@ pub use exactly_once::ExactlyOnce;
 pub use stable_storage::FoundLog;
 
 use super::committed_log::CommittedLog;
-use crate::report::Failure;
+use crate::report::{Counts, Failure};
 
 /// All invariants of one cluster. Clones share their state.
 #[derive(Clone, Default)]
@@ -60,6 +60,8 @@ pub struct Rules {
     pub committed: Index,
     /// How many snapshots were installed.
     pub installs: u64,
+    /// How often things have happened in the clusters of an operator.
+    pub operator_figures: Counts,
     /// The nodes that lost their store and newest snapshot, and had an older one. A crash can bring back a removed snapshot
     /// without the files that it linked.
     pub fell_back: std::collections::BTreeSet<u8>,
@@ -68,7 +70,7 @@ pub struct Rules {
 /// Records a violation, unless there was one before.
 fn note(broken: &mut Option<Failure>, result: Result<(), Failure>) {
     if let Err(failure) = result {
-        broken.get_or_insert(failure);
+        broken.get_or_insert_with(|| failure.abridged());
     }
 }
 

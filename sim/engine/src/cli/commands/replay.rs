@@ -48,7 +48,12 @@ pub fn run(arguments: &Arguments) -> Ended {
         _ => Print::Timeline,
     };
     let is_analysed = *why || html.is_some();
-    let mut command = child::command(run, if is_analysed { Print::Everything } else { show });
+    let printed = match (*why, is_analysed) {
+        (true, _) => Print::WithLogs,
+        (false, true) => Print::Everything,
+        (false, false) => show,
+    };
+    let mut command = child::command(run, printed);
     if let Some(path) = history {
         command.arg("--history").arg(path);
     }

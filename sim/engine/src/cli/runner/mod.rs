@@ -7,6 +7,7 @@ mod arguments;
 pub(crate) mod budget;
 pub mod case;
 pub mod child;
+mod pairs;
 
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,8 @@ pub struct Sweep {
     /// Stop after this many failures.
     #[arg(long)]
     pub failures_max: Option<NonZeroUsize>,
-    /// Print how many runs hit each coverage point; without this, only the points that no run hit.
+    /// Print how many runs hit each coverage point; without this, only the points that no run hit. Also list the pairs of a step and an
+    /// event that no run reached.
     #[arg(long)]
     pub coverage: bool,
     /// Where to write the plan and a page of the first runs that fail [default: `sim-failures` in cargo's target
@@ -81,6 +83,7 @@ pub struct Totals {
     process_ms: u64,
     figures: Counts,
     coverage: Counts,
+    pairs: Counts,
 }
 
 #[expect(clippy::disallowed_methods, reason = "the runner is outside every simulated run")]
@@ -175,8 +178,10 @@ impl Totals {
         }
         self.virtual_ns += line.report.virtual_ns;
         self.process_ms += line.wall_ms;
-        let Report { figures, coverage, .. } = &line.report;
-        for (sums, counts) in [(&mut self.figures, figures), (&mut self.coverage, coverage)] {
+        let Report { figures, coverage, pairs, .. } = &line.report;
+        for (sums, counts) in
+            [(&mut self.figures, figures), (&mut self.coverage, coverage), (&mut self.pairs, pairs)]
+        {
             counts.iter().for_each(|(name, count)| *sums.entry(name.clone()).or_default() += count);
         }
     }
@@ -194,8 +199,11 @@ impl Totals {
         let (done, failed, seconds) = (self.done, self.failed(), took.as_secs_f64());
         let per_process = self.virtual_ns / 1_000_000 / self.process_ms.max(1);
         let figures = self.figures.iter().map(|(name, count)| format!("{count} {}", name.replace('_', " ")));
+        // A test of another crate has only the steps of `raft`.
+        let has_pairs = !self.pairs.is_empty() && !program::is_test();
+        let pairs = if has_pairs { pairs::summary(&self.pairs, all_coverage) } else { String::new() };
         format!(
-            "{done} runs: {} passed, {failed} failed in {seconds:.1} s ({}, {per_process} per process)\n    {}{}",
+            "{done} runs: {} passed, {failed} failed in {seconds:.1} s ({}, {per_process} per process)\n    {}{}{pairs}",
             done - failed,
             self.speed(took),
             figures.collect::<Vec<_>>().join(", "),

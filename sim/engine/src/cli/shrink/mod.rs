@@ -28,7 +28,7 @@ use crate::plan::{Operation, Plan};
 /// The size of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size {
-    /// With the steps of the operator.
+    /// With the races, and the steps of the operator.
     pub faults: usize,
     pub operations: usize,
     /// Machines, including spares.
@@ -42,7 +42,7 @@ pub struct Size {
 impl Size {
     pub fn of(plan: &Plan) -> Self {
         Self {
-            faults: plan.faults.len() + plan.operator.len(),
+            faults: plan.faults.len() + plan.races.len() + plan.operator.len(),
             operations: plan.operations.len(),
             machines: plan.scenario.machines(),
             clients: plan.operations.iter().map(|operation| operation.client).collect::<BTreeSet<_>>().len(),
@@ -75,6 +75,9 @@ pub enum Part {
     Operations,
     /// The steps of the operator.
     Operator,
+    Races,
+    /// The events of all races.
+    Rivals,
 }
 
 impl Part {
@@ -85,6 +88,8 @@ impl Part {
             Self::Clients => "fewer clients",
             Self::Operations => "fewer operations",
             Self::Operator => "fewer steps of the operator",
+            Self::Races => "fewer races",
+            Self::Rivals => "fewer events in races",
         }
     }
 
@@ -94,6 +99,8 @@ impl Part {
             Self::Clients => clients(plan).len(),
             Self::Operations => plan.operations.len(),
             Self::Operator => plan.operator.len(),
+            Self::Races => plan.races.len(),
+            Self::Rivals => plan.races.iter().map(|race| race.rivals.len()).sum(),
         }
     }
 
@@ -103,6 +110,13 @@ impl Part {
         match self {
             Self::Faults => drop(smaller.faults.drain(gone)),
             Self::Operator => drop(smaller.operator.drain(gone)),
+            Self::Races => drop(smaller.races.drain(gone)),
+            Self::Rivals => {
+                let mut numbers = 0..;
+                for race in &mut smaller.races {
+                    race.rivals.retain(|_| numbers.next().is_some_and(|number| !gone.contains(&number)));
+                }
+            }
             Self::Clients => {
                 let gone: BTreeSet<u16> =
                     clients(plan).into_iter().skip(gone.start).take(gone.len()).collect();

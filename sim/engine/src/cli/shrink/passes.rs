@@ -45,7 +45,8 @@ impl Shrinking<'_> {
         self.remove_unstarted();
         self.pin();
         self.cut_the_end();
-        for part in [Part::Operator, Part::Clients, Part::Faults, Part::Operations] {
+        for part in [Part::Operator, Part::Races, Part::Clients, Part::Faults, Part::Operations, Part::Rivals]
+        {
             self.reduce(part);
         }
         self.fewer_machines();

@@ -66,7 +66,7 @@ const fn kind(fact: &Fact) -> Option<u8> {
         Fact::Core(CoreEvent::Truncated { .. }) => 10,
         Fact::Core(CoreEvent::ConfigurationChanged { .. }) => 11,
         Fact::Core(CoreEvent::SnapshotAccepted { .. }) | Fact::SnapshotTransfer { .. } => 12,
-        Fact::Core(_) | Fact::Note => 0,
+        Fact::Core(_) | Fact::Note | Fact::Logged { .. } => 0,
         Fact::Applied { .. } => 13,
         Fact::Writes { .. } => 14,
         Fact::Durable { .. } => 15,

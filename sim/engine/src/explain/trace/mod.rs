@@ -43,6 +43,8 @@ pub enum Print {
     /// The timeline: roles, faults, operations.
     Timeline,
     Everything,
+    /// Also what the nodes log.
+    WithLogs,
 }
 
 impl Print {
@@ -50,7 +52,7 @@ impl Print {
         match self {
             Self::Nothing => false,
             Self::Timeline => !fact.is_detail(),
-            Self::Everything => true,
+            Self::Everything | Self::WithLogs => true,
         }
     }
 }
@@ -72,6 +74,16 @@ impl Trace {
         }
         let record = Record::new(at_ns, source, event);
         if self.print.includes(&record.fact) {
+            println!("{}", serde_json::to_string(&record).expect("an event is JSON"));
+        }
+    }
+
+    /// Prints something that a node has logged, with [`Print::WithLogs`]. It is no event of the trace, so it may differ between two
+    /// runs of a seed.
+    pub fn log(&self, at_ns: u64, source: Source, topic: &str, text: impl FnOnce() -> String) {
+        if self.print == Print::WithLogs {
+            let record =
+                Record { at_ns, source, fact: Fact::Logged { topic: topic.to_owned() }, text: text() };
             println!("{}", serde_json::to_string(&record).expect("an event is JSON"));
         }
     }

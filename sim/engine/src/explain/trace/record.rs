@@ -44,6 +44,8 @@ pub enum Fact {
     // An event that matters only as a part of the whole trace.
     Detail,
     Note,
+    // A log message with its module, or a coverage point.
+    Logged { topic: String },
 }
 
 /// A message, as recorded by its sender or its receiver.
@@ -91,6 +93,7 @@ impl Fact {
             Self::Segment { .. }
                 | Self::Connected { .. }
                 | Self::Detail
+                | Self::Logged { .. }
                 | Self::Sent(_)
                 | Self::Received(_)
                 | Self::Writes { .. }

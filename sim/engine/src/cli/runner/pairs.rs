@@ -1,0 +1,47 @@
+//! Says which [pairs](crate::plan::race) of a step and a competing event the runs of a sweep have reached.
+
+use std::collections::BTreeMap;
+
+use clap::ValueEnum as _;
+
+use crate::plan::race::{Rival, pair_name, steps};
+use crate::report::Counts;
+
+/// The share of the possible pairs that was reached. With `all`, also the other pairs, and why each is impossible.
+pub(super) fn summary(reached: &Counts, all: bool) -> String {
+    let mut possible = 0;
+    let mut missed: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
+    for step in steps() {
+        for &rival in Rival::value_variants() {
+            let why_impossible = rival.why_impossible(step);
+            possible += usize::from(why_impossible.is_none());
+            if !reached.contains_key(&pair_name(step, rival)) {
+                missed.entry((why_impossible.unwrap_or(NOT_REACHED), step)).or_default().push(rival.name());
+            }
+        }
+    }
+    let mut text = format!("\n    pairs of a step and an event: {} of {possible} reached", reached.len());
+    if all {
+        for ((why, step), rivals) in missed {
+            text += &format!("\n      {step} + {}: {why}", rivals.join(", "));
+        }
+    }
+    text
+}
+
+const NOT_REACHED: &str = "possible, but not reached";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_pair_that_was_not_reached_has_a_reason() {
+        let text = summary(&[(pair_name("snapshot/part-written", Rival::Leader), 3)].into(), true);
+        assert!(text.contains("pairs of a step and an event: 1 of "), "{text}");
+        assert!(text.contains("snapshot/part-written + snapshot, install: one thread writes"), "{text}");
+        assert!(text.contains(
+            "snapshot/part-written + compaction, users, repair, members, restart, shutdown: possible"
+        ));
+    }
+}

@@ -1,0 +1,63 @@
+//! Checks that a node which stops with an error names a cause that is true.
+//!
+//! A fault on a node's disk makes a stop expected. That alone would also excuse a stop for any other reason.
+
+use std::io::ErrorKind;
+
+use raft::node::StopReason;
+
+use super::Ended;
+use super::machine::{Machine, MachineState};
+use crate::explain::Site;
+use crate::report::{Failure, Witness};
+
+const RULE: &str = "a stop has a true reason";
+
+/// The text of a call that the simulated disk has failed.
+const FAILED_CALL: &str = "os error 5";
+/// One of these words is in each message about damaged, missing or outdated files.
+const DAMAGE: [&str; 8] =
+    ["damaged", "missing", "lost", "no log", " older", "does not exist", "identity", "no snapshot"];
+
+/// If the state machine has stopped the node, `--why` should show what happened to its store, and to the revision that it names.
+pub(super) fn with_site(failure: Failure, node: u8, reason: &str) -> Failure {
+    if !reason.contains("the state machine") {
+        return failure;
+    }
+    let revision = reason.split_once("revision: ").and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
+    failure.at(revision.into_iter().fold(Site::on(node), Site::revision))
+}
+
+pub(super) fn check_reason(
+    node: u8,
+    machine: &Machine,
+    ended: &Ended,
+    state: MachineState,
+) -> Result<(), Failure> {
+    let why = match ended {
+        Ended::DidNotStart(why) => why,
+        Ended::ByItself(reason) | Ended::OnRequest(reason) => match &**reason {
+            StopReason::Failed(why) => why,
+            _ => return Ok(()),
+        },
+    };
+    let is_on_request = matches!(ended, Ended::OnRequest(_));
+    // Other rules judge a stop without a fault, and that of a node which is no member any more.
+    if state != MachineState::InUse || (machine.disk_failed(ended).is_none() && !is_on_request) {
+        return Ok(());
+    }
+    let has_failed_call = !machine.disk().failed().is_empty();
+    let is_damaged = machine.has_damage() || machine.hits() > 0 || machine.may_lack_state();
+    let names_call = why.contains(FAILED_CALL) && (has_failed_call || is_damaged);
+    let names_damage = is_damaged && DAMAGE.iter().any(|word| why.contains(word));
+    // The last checkpoint of a shutdown does not wait for space. The next start applies its entries again.
+    let names_full_disk = is_on_request
+        && has_failed_call
+        && machine.disk().capacity_bytes().is_some()
+        && why.contains(&ErrorKind::StorageFull.to_string());
+    if names_call || names_damage || names_full_disk {
+        return Ok(());
+    }
+    let text = format!("no fault on the disk of n{node} explains why it stops: {why}");
+    Err(Failure::new(RULE, text).seen_in([Witness::Node { node }]))
+}

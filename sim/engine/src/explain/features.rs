@@ -1,0 +1,138 @@
+//! Selects the events of the feature that a violation is about: a switch between clusters, leases, reads, the saved index or timers.
+//!
+//! Most of them are [logged](Fact::Logged): log messages and coverage points of the nodes, which a run prints only for this purpose.
+
+use std::collections::BTreeMap;
+
+use super::trace::{Fact, Record, Source};
+use super::{Site, Timeline, WARNS};
+use crate::report::{Failure, Witness};
+
+/// The most events that are selected for one feature. They are the last ones.
+const EVENTS_MAX: usize = 12;
+/// The same for the steps of an operator, whose clusters have no other events in the timeline.
+const OPERATOR_EVENTS_MAX: usize = 60;
+const OPERATOR_REPETITIONS_MAX: usize = 3;
+
+/// The start of the note with which a step of the operator begins.
+const OPERATOR_STEP: &str = "the operator's step";
+/// The start of the notes about races.
+const RACE: &str = "race: ";
+/// How many different warnings are selected.
+const WARNINGS_MAX: usize = 4;
+
+/// A word in the name of a rule or in its message, and the starts of the topics that belong to it.
+const FEATURES: [(&str, &[&str]); 4] = [
+    ("lease", &["leases/", "kv::server::tasks::lease", "kv::server::service::lease"]),
+    ("read", &["reads/"]),
+    ("timer", &["raft::machine"]),
+    ("deadline", &["raft::machine::timers"]),
+];
+
+/// A wrong answer of the store may come from the index that its start has loaded.
+const SAVED_INDEX: &[&str] = &["store/index-", "kv::store::saved_index"];
+
+/// What decides which cluster takes writes, and which members it has.
+const OF_OPERATOR: &[&str] = &[
+    "follow/",
+    "etcd::follow",
+    "kv::follow",
+    "healing/",
+    "raft::healing",
+    "raft::lifecycle",
+    "raft::recovery",
+];
+
+/// The events before `violation` that belong to its feature.
+pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -> Vec<usize> {
+    let before = Before(&timeline.records[..violation]);
+    if let Some(step) = before.0.iter().rposition(|record| record.text.starts_with(OPERATOR_STEP)) {
+        let mut events = before.last_varied(OPERATOR_EVENTS_MAX, OPERATOR_REPETITIONS_MAX, |it| {
+            it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
+        });
+        events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
+        events.retain(|at| *at > step);
+        events.push(step);
+        return events;
+    }
+    let sites = Site::all_of(failure);
+    let on_sites = sites.iter().filter_map(|site| site.node);
+    let witnesses = failure.witnesses.iter().filter_map(|witness| match witness {
+        Witness::Node { node } | Witness::Snapshot { node } => Some(*node),
+        _ => None,
+    });
+    let nodes: Vec<Source> = on_sites.chain(witnesses).map(Source::Node).collect();
+    let is_involved = |record: &Record| nodes.is_empty() || nodes.contains(&record.source);
+
+    let mut events = before.last_race();
+    events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && is_involved(it)));
+    // The reason of a stop is the node's own text, in which "read" means another thing.
+    let first_line = failure.to_string().lines().next().unwrap_or_default().to_owned();
+    let first_line = first_line.split("stopped:").next().unwrap_or_default();
+    let mentions = |start: &str| first_line.split_whitespace().any(|word| word.starts_with(start));
+    for (_, topics) in FEATURES.iter().filter(|(word, _)| mentions(word)) {
+        events.extend(before.last(EVENTS_MAX, |it| has_topic(it, topics) && is_involved(it)));
+    }
+    if failure.rule.contains("read") {
+        events.extend(before.last(EVENTS_MAX, |it| is_involved(it) && confirms_read(&it.fact)));
+    }
+    if !sites.is_empty() {
+        events.extend(before.last(EVENTS_MAX / 4, |it| has_topic(it, SAVED_INDEX) && is_involved(it)));
+    }
+    events
+}
+
+struct Before<'a>(&'a [Record]);
+
+impl Before<'_> {
+    fn last(&self, count: usize, is: impl Fn(&Record) -> bool) -> Vec<usize> {
+        (0..self.0.len()).rev().filter(|at| is(&self.0[*at])).take(count).collect()
+    }
+
+    /// The same with at most so many `repetitions` of each kind. A node that tries something again and again would crowd out all other events.
+    fn last_varied(&self, count: usize, repetitions: usize, is: impl Fn(&Record) -> bool) -> Vec<usize> {
+        let mut events = self.last(usize::MAX, is);
+        // Texts that differ only in their numbers count as equal, but not the hosts at their starts.
+        let kind = |text: &str| {
+            let (first_word, rest) = text.split_once(' ').unwrap_or((text, ""));
+            first_word.to_owned() + &rest.replace(|it: char| it.is_ascii_digit(), "")
+        };
+        let mut seen: BTreeMap<String, usize> = BTreeMap::new();
+        events.retain(|at| {
+            let times = seen.entry(kind(&self.0[*at].text)).or_default();
+            *times += 1;
+            *times <= repetitions
+        });
+        events.truncate(count);
+        events
+    }
+
+    /// The hold of the last race, and the events that completed during it.
+    fn last_race(&self) -> Vec<usize> {
+        let mut events =
+            self.last(EVENTS_MAX, |it| it.text.starts_with(RACE) && !it.text.ends_with(" begins"));
+        if let Some(hold) = events.iter().position(|at| self.0[*at].text.contains(" is held ")) {
+            events.truncate(hold + 1);
+        }
+        events
+    }
+}
+
+fn is_warning(record: &Record) -> bool {
+    matches!(record.fact, Fact::Logged { .. }) && record.text.contains(&format!("{WARNS} in "))
+}
+
+fn has_topic(record: &Record, topics: &[&str]) -> bool {
+    matches!(&record.fact, Fact::Logged { topic } if topics.iter().any(|start| topic.starts_with(start)))
+}
+
+/// A follower asks the leader for a read index, and a leader confirms one with a round of heartbeats.
+fn confirms_read(fact: &Fact) -> bool {
+    match fact {
+        Fact::Sent(message) => message.kind == "ReadIndex",
+        Fact::Received(message) => {
+            ["ReadIndexResponse", "HeartbeatResponse"].contains(&message.kind.as_str())
+        }
+        fact => fact.role().is_some(),
+    }
+}

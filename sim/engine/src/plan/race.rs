@@ -1,0 +1,142 @@
+//! Races in a plan: a job or a stream is held at one of its [steps], while competing events complete.
+//!
+//! A step and one such event are a *pair*. Steps are marked in the source of the nodes, so a new one joins all pairs by itself.
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use crate::random::Random;
+use crate::scenario::Scenario;
+
+/// How many races a run has, if it has any.
+const RACES: usize = 9;
+/// With slower steps, a snapshot takes many seconds.
+const SNAPSHOT_STEP_NS_MAX: u64 = 20_000_000;
+/// How many of 1,000 races have each rival that can be combined with others.
+const RIVAL_PER_MILLE: u32 = 550;
+/// In how many of 1,000 races the events come in a random order.
+const SHUFFLED_PER_MILLE: u32 = 300;
+
+/// The names of all steps, as `job/what-has-happened`.
+pub fn steps() -> impl Iterator<Item = &'static str> {
+    include_str!("../../steps.txt").lines()
+}
+
+/// The job or stream that a step belongs to.
+pub fn job_of(step: &str) -> &str {
+    step.split_once('/').map_or(step, |(job, _)| job)
+}
+
+/// One hold, and what happens meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Race {
+    /// The first node that reaches this step is held there.
+    pub step: String,
+    /// So often, the step passes before that.
+    pub skips: u8,
+    /// These complete one after the other.
+    pub rivals: Vec<Rival>,
+    /// For the choices of this race, so that it stays the same when others are removed.
+    pub seed: u64,
+}
+
+/// An event that competes with a held job on its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Rival {
+    /// Keys are overwritten and deleted, and the whole history is compacted.
+    Compaction,
+    /// The node writes a snapshot.
+    Snapshot,
+    /// The node falls behind, and replaces its state by the leader's snapshot.
+    Install,
+    /// The node gets the leadership, or gives it up.
+    Leader,
+    /// A role changes.
+    Users,
+    /// One of the node's values is damaged, and fetched again.
+    Repair,
+    /// Another voter becomes a learner.
+    Members,
+    /// The node loses power, and starts again.
+    Restart,
+    /// The node is asked to stop. It waits for the job, so the hold ends soon afterwards.
+    Shutdown,
+}
+
+impl Rival {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Compaction => "compaction",
+            Self::Snapshot => "snapshot",
+            Self::Install => "install",
+            Self::Leader => "leader",
+            Self::Users => "users",
+            Self::Repair => "repair",
+            Self::Members => "members",
+            Self::Restart => "restart",
+            Self::Shutdown => "shutdown",
+        }
+    }
+
+    /// Whether it ends the node's process, and so must come last.
+    pub const fn ends_process(self) -> bool {
+        matches!(self, Self::Restart | Self::Shutdown)
+    }
+
+    /// Why this event cannot complete while a job is held at `step`, if that is so.
+    pub fn why_impossible(self, step: &str) -> Option<&'static str> {
+        match (job_of(step), self) {
+            ("snapshot" | "load", Self::Snapshot | Self::Install) => {
+                Some("one thread writes and loads all snapshots")
+            }
+            ("transfer", Self::Install) if step == "transfer/all-received" => {
+                Some("a node receives one snapshot at a time")
+            }
+            ("repair", Self::Repair) => Some("one task repairs all values"),
+            ("scrub", Self::Repair) => Some("one thread checks the values and searches for their copies"),
+            ("repair", Self::Snapshot) => Some("a node writes no snapshot while a value is damaged"),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a node that is held at this step needs a snapshot before it can apply another entry.
+pub fn awaits_snapshot(step: &str) -> bool {
+    job_of(step) == "load" || ["transfer/all-received", "transfer/file-committed"].contains(&step)
+}
+
+/// The name of a pair in reports.
+pub fn pair_name(step: &str, rival: Rival) -> String {
+    format!("{step} + {}", rival.name())
+}
+
+/// The races of a seed. They need a cluster that has formed, and whose leader stays unless a race changes it. They are cheap
+/// only if a few writes lead to a snapshot, and to the removal of the log before it.
+pub(super) fn races(seed: u64, scenario: &Scenario) -> Vec<Race> {
+    let mut random = Random::stream(seed, "races");
+    let is_ordinary = !scenario.harsh && !scenario.operator;
+    let is_calm = !scenario.chaos_from_birth && scenario.leaders_can_last();
+    let has_safe_clocks = scenario.lease.is_none_or(|lease| !lease.exceeds_drift_max);
+    let has_short_log = scenario.storage.retain_log_bytes == 0;
+    let is_cheap = has_short_log && scenario.job_delays.snapshot.typical_ns() <= SNAPSHOT_STEP_NS_MAX;
+    if !is_ordinary || !is_calm || !has_safe_clocks || !is_cheap {
+        return Vec::new();
+    }
+    let mut all: Vec<&str> = steps().collect();
+    random.shuffle(&mut all);
+    all.into_iter().take(RACES).map(|step| draw(step, &mut random)).collect()
+}
+
+fn draw(step: &str, random: &mut Random) -> Race {
+    let mut rivals = Rival::value_variants().to_vec();
+    rivals.retain(|rival| !rival.ends_process() && rival.why_impossible(step).is_none());
+    rivals.retain(|_| random.chance(RIVAL_PER_MILLE));
+    // In the order of their type, no event hinders a later one. Other orders reach fewer pairs, but other states.
+    if random.chance(SHUFFLED_PER_MILLE) {
+        random.shuffle(&mut rivals);
+    }
+    rivals.extend(*random.pick(&[None, None, Some(Rival::Restart), Some(Rival::Shutdown)]));
+    let skips = *random.pick(&[0, 0, 0, 1, 2, 4]);
+    Race { step: step.to_owned(), skips, rivals, seed: random.next_u64() }
+}

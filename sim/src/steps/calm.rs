@@ -1,0 +1,84 @@
+//! What a calm cluster of the store must do [promptly](crate::simulation::Simulation::promptly): wake up a watcher, end a lease,
+//! compact its history, and change its leader.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kv::client::{Client, Writer};
+use kv::command::KeyRange;
+use kv::server::AutoCompaction;
+use kv::watch::WatchRequest;
+use raft::core::NodeId;
+
+use super::StoreSteps;
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, MILLISECOND, WATCH_NS};
+use crate::workload::client::connect;
+use crate::workload::etcd_api::auto_compaction;
+use crate::workload::view::KvView;
+
+const LEASE_TTL: Duration = Duration::from_millis(300);
+/// The leader looks for expired leases every 100 ms, and its clock can be a tenth slow.
+const LEASE_END_NS_MAX: u64 = 450 * MILLISECOND;
+
+const KEY: &str = "calm";
+
+impl StoreSteps<'_> {
+    pub(super) async fn calm(&self, all: &BTreeSet<u8>) -> Result<(), Failure> {
+        let Some(leader) = self.cluster.leader() else { return Ok(()) };
+        let client = connect(&self.context, 1, vec![format!("n{leader}:client")]);
+        for &node in all {
+            let Some(view) = self.cluster.view(node) else { continue };
+            let mut watcher = KvView::of(&*view).watches.watch(&WatchRequest::new(KeyRange::Key(KEY.into())));
+            if !matches!(self.answer(HEAL_NS_MAX, client.put(KEY, "")).await, Some(Ok(_))) {
+                continue;
+            }
+            let reported = async {
+                loop {
+                    match watcher.next().await {
+                        Ok(batch) if batch.events().any(|event| event.kv.key == KEY) => break,
+                        Ok(_) => {}
+                        // A watch that has failed reports nothing.
+                        Err(_) => std::future::pending().await,
+                    }
+                }
+            };
+            self.promptly(node, "a watch reports a put", 0, reported).await?;
+        }
+        let Some(Ok(lease)) = self.answer(HEAL_NS_MAX, client.grant_lease(None, LEASE_TTL)).await else {
+            return Ok(());
+        };
+        let ended = async {
+            while !client.leases().await.is_ok_and(|leases| !leases.contains(&lease)) {
+                self.context.time.sleep(WATCH_NS).await;
+            }
+        };
+        self.promptly(leader, &format!("the lease {lease} of {LEASE_TTL:?} ends"), LEASE_END_NS_MAX, ended)
+            .await?;
+        self.history_is_compacted(leader).await?;
+        self.leadership_is_transferred(&client, all).await
+    }
+
+    async fn leadership_is_transferred(&self, client: &Client, all: &BTreeSet<u8>) -> Result<(), Failure> {
+        let Some(leader) = self.cluster.leader() else { return Ok(()) };
+        let Some(&successor) = all.iter().find(|node| **node != leader) else { return Ok(()) };
+        let transferred = async {
+            while client.transfer_leader(Some(NodeId(successor.into()))).await.is_err() {
+                self.context.time.sleep(WATCH_NS).await;
+            }
+        };
+        self.promptly(leader, &format!("n{successor} gets the leadership"), 0, transferred).await
+    }
+
+    /// The leader measures the period in steps of a tenth, and its clock can be a tenth slow.
+    async fn history_is_compacted(&self, leader: u8) -> Result<(), Failure> {
+        let Some(AutoCompaction::Period(period)) = auto_compaction(&self.context) else { return Ok(()) };
+        let revision = self.model.now().revision();
+        let compacted = async {
+            while self.model.now().compacted() < revision {
+                self.context.time.sleep(WATCH_NS).await;
+            }
+        };
+        self.promptly(leader, "the history is compacted", period.as_nanos() as u64 * 3 / 2, compacted).await
+    }
+}

@@ -1,0 +1,271 @@
+//! The store's part of a [race](sim_engine::plan::race): the clients that make its jobs run, and the events that need to know about keys.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use kv::client::{Client, Writer};
+use kv::command::{KeyRange, KeyValue};
+use kv::watch::WatchRequest;
+use madsim::task::JoinHandle;
+
+use super::StoreSteps;
+use crate::cluster::Unsynced;
+use crate::explain::Site;
+use crate::plan::OperationKind;
+use crate::plan::race::{Rival, awaits_snapshot, job_of};
+use crate::random::Random;
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, MILLISECOND, RIVAL_NS_MAX, SECOND};
+use crate::workload::client::connect;
+use crate::workload::etcd_api::Kind;
+use crate::workload::view::KvView;
+
+const WATCHES: &str = "watches report every change once and in order";
+
+/// The operations of races are numbered from here. No plan has such numbers.
+const FIRST_NUMBER: u32 = 5_000_000;
+
+/// A few keys have this prefix, and values that are large enough for value files and for several pages.
+const PREFIX: &str = "raced/";
+const KEYS: u32 = 3;
+const VALUE_BYTES: usize = 600;
+/// Such a value stays in its row.
+const ROW_VALUE_BYTES: usize = 400;
+
+const JOBS_OF_CHECKPOINT_THREAD: [&str; 5] = ["checkpoint", "cleanup", "copy", "index", "rewrite"];
+
+/// The time that a node gets to clean up after a compaction, if that job is not the one that is held.
+const CLEANUP_NS: u64 = 100 * MILLISECOND;
+/// The background check takes a step each second. The attempts together wait a little longer.
+const SCRUB_PAUSE_NS: u64 = 300 * MILLISECOND;
+
+impl StoreSteps<'_> {
+    /// Does once what leads to `step` on `node`.
+    pub(super) async fn provoke(&self, step: &str, node: u8) -> Result<(), Failure> {
+        let errand = match job_of(step) {
+            "range" => Some(Kind::WholeRange),
+            "range-stream" => Some(Kind::WholeRangeStream),
+            "backup" => Some(Kind::NativeBackup),
+            _ => None,
+        };
+        if let Some(kind) = errand {
+            let Some(etcd) = self.etcd else { return Ok(()) };
+            self.put_values_once().await;
+            for node in self.cluster.nodes() {
+                etcd.start_patient_errand(kind, self.next_number(), node);
+            }
+            return Ok(());
+        }
+        // The index is saved when the rows have grown.
+        let value_bytes = if job_of(step) == "index" { ROW_VALUE_BYTES } else { VALUE_BYTES };
+        self.finish(self.put_values(value_bytes)).await;
+        match job_of(step) {
+            "index" => {}
+            "scrub" => self.context.time.sleep(SCRUB_PAUSE_NS).await,
+            "watch" => self.watch_history(node),
+            "repair" => _ = self.damage_large_value(node).await?,
+            // The jobs of the store itself follow from writes and compactions, and so may one that is new.
+            _ => self.finish(self.overwrite_and_compact()).await,
+        }
+        Ok(())
+    }
+
+    /// Lets an event happen while a job is held on `node`.
+    pub(super) async fn compete(&self, rival: Rival, node: u8) -> Result<(), Failure> {
+        let is_complete = match rival {
+            Rival::Compaction => self.compact_on(node).await?,
+            Rival::Users => {
+                // The number decides whether a role is added, changed or removed.
+                let before = self.context.invariants.rules().committed;
+                self.finish(self.perform(vec![OperationKind::Role { role: 0 }; 3])).await;
+                let has_new_commits = self.context.invariants.rules().committed > before;
+                self.settles_on(node).await? && has_new_commits
+            }
+            Rival::Repair => {
+                self.put_values_once().await;
+                let is_stored = || self.large_values().iter().any(|pair| self.has_value(node, &pair.value));
+                self.within(CLEANUP_NS, is_stored).await?;
+                let is_fetched =
+                    || self.kv_reader(node).is_some_and(|it| it.value_stats().damaged_values == 0);
+                self.damage_large_value(node).await? && self.within(RIVAL_NS_MAX, is_fetched).await?
+            }
+            _ => unreachable!("{rival:?} is an event of the engine"),
+        };
+        if is_complete {
+            self.has_completed(rival);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `node` has applied a compaction.
+    async fn compact_on(&self, node: u8) -> Result<bool, Failure> {
+        let before = self.model.now().compacted();
+        if self.held_step().is_some_and(|step| JOBS_OF_CHECKPOINT_THREAD.contains(&job_of(step))) {
+            // The node writes no checkpoint now, so it applies only a few more bytes.
+            let compact = OperationKind::Compact { keep: 0 };
+            self.finish(self.perform(vec![OperationKind::Delete { key: 0 }, compact])).await;
+        } else {
+            self.finish(self.delete_large_values()).await;
+            self.finish(self.overwrite_and_compact()).await;
+        }
+        let has_settled = self.settles_on(node).await?;
+        self.context.time.sleep(CLEANUP_NS).await;
+        Ok(has_settled && self.model.now().compacted() > before)
+    }
+
+    /// Leaves a small state without damage to the faults of the plan.
+    pub(super) async fn end_race(&self, all: &BTreeSet<u8>) -> Result<(), Failure> {
+        let damaged = self.state.damaged_values.lock().clone();
+        for node in damaged {
+            self.survives_repair(node, all).await?;
+        }
+        if !self.large_values().is_empty() {
+            self.finish(self.delete_large_values()).await;
+        }
+        self.finish(self.perform(vec![OperationKind::Compact { keep: 0 }])).await;
+        Ok(())
+    }
+
+    /// Waits until a node has repaired its files, and cuts its power. From then on, nothing excuses a damaged value there.
+    async fn survives_repair(&self, node: u8, all: &BTreeSet<u8>) -> Result<(), Failure> {
+        let has_intact_values = || {
+            self.kv_reader(node)
+                .is_some_and(|it| it.verify_values().is_ok() && it.value_stats().damaged_files == 0)
+        };
+        // A snapshot that it has yet to load may link the damaged file.
+        let committed = self.context.invariants.rules().committed;
+        let is_current = || self.cluster.view(node).is_some_and(|view| view.applied().index >= committed);
+        self.wait(&format!("n{node} catches up"), HEAL_NS_MAX, is_current).await?;
+        self.wait(&format!("n{node} repairs its values"), HEAL_NS_MAX, has_intact_values).await?;
+        // The snapshot may link a damaged file that the store has given up. The next one does not.
+        self.answer(HEAL_NS_MAX, self.workload.write_through(node)).await;
+        self.convergence(all).await?;
+        if let Some(view) = self.cluster.view(node) {
+            self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
+        }
+        let has_intact_snapshot = || self.cluster.machine(node).verify_snapshot().is_ok();
+        self.wait(&format!("n{node} replaces its snapshot"), HEAL_NS_MAX, has_intact_snapshot).await?;
+        self.cluster.crash(node, false, Unsynced::Lost);
+        self.state.damaged_values.lock().remove(&node);
+        self.cluster.start(node);
+        self.wait(&format!("n{node} starts with intact values"), HEAL_NS_MAX, has_intact_values).await
+    }
+
+    fn client(&self) -> Client {
+        connect(
+            &self.context,
+            1,
+            self.cluster.nodes().into_iter().map(|node| format!("n{node}:client")).collect(),
+        )
+    }
+
+    fn next_number(&self) -> u32 {
+        FIRST_NUMBER + self.state.race_operations.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Waits for a client. It goes on by itself if the wait ends first, so that its operation is recorded whole.
+    async fn finish(&self, client: JoinHandle<()>) {
+        self.answer(RIVAL_NS_MAX, client).await;
+    }
+
+    /// Gives `node` a moment to apply what is committed. If it awaits a snapshot, the commit is all that can happen.
+    async fn settles_on(&self, node: u8) -> Result<bool, Failure> {
+        if self.held_step().is_some_and(awaits_snapshot) {
+            return Ok(true);
+        }
+        let committed = self.context.invariants.rules().committed;
+        self.within(SECOND / 2, || {
+            self.cluster.view(node).is_some_and(|view| view.applied().index >= committed)
+        })
+        .await
+    }
+
+    fn put_values(&self, bytes: usize) -> JoinHandle<()> {
+        let client = self.client();
+        let mut random = Random::stream(self.context.seed, &format!("large values {}", self.next_number()));
+        tokio::spawn(async move {
+            for key in 0..KEYS {
+                // Random bytes are stored as they are.
+                let value: Vec<u8> = (0..bytes).map(|_| random.below(256) as u8).collect();
+                let _ = client.put(format!("{PREFIX}{key}"), value).await;
+            }
+        })
+    }
+
+    fn delete_large_values(&self) -> JoinHandle<()> {
+        let client = self.client();
+        tokio::spawn(async move { _ = client.delete(KeyRange::Prefix(PREFIX.into()), false).await })
+    }
+
+    /// Changes the keys of the plan, and compacts the whole history.
+    fn overwrite_and_compact(&self) -> JoinHandle<()> {
+        let mut random =
+            Random::stream(self.context.seed, &format!("overwritten keys {}", self.next_number()));
+        let change =
+            |key| if random.chance(300) { OperationKind::Delete { key } } else { OperationKind::Put { key } };
+        let changes = (0..self.context.scenario.workload.keys).map(change);
+        self.perform(changes.chain([OperationKind::Compact { keep: 0 }]).collect())
+    }
+
+    fn perform(&self, operations: Vec<OperationKind>) -> JoinHandle<()> {
+        let numbered: Vec<_> = operations.into_iter().map(|kind| (self.next_number(), kind)).collect();
+        let mut client = (self.judged_client)(self.cluster.nodes());
+        tokio::spawn(async move {
+            for (number, kind) in numbered {
+                client.perform(number, &kind).await;
+            }
+        })
+    }
+
+    async fn put_values_once(&self) {
+        if self.large_values().is_empty() {
+            self.finish(self.put_values(VALUE_BYTES)).await;
+        }
+    }
+
+    fn large_values(&self) -> Vec<KeyValue> {
+        let model = self.model.now();
+        model.pairs(&KeyRange::Prefix(PREFIX.into()), model.revision())
+    }
+
+    /// Watches all keys on `node`, from the start of its history to the newest revision. The model judges the events.
+    fn watch_history(&self, node: u8) {
+        let Some(view) = self.cluster.view(node) else { return };
+        let KvView { reader, watches, .. } = KvView::of(&*view);
+        let (mut next, last) = (reader.compacted() + 1, reader.revision());
+        let request = WatchRequest { from: Some(next), ..WatchRequest::new(KeyRange::Prefix("".into())) };
+        let mut watcher = watches.watch(&request);
+        let (context, model) = (self.context.clone(), self.model.clone());
+        self.cluster.spawn_on(node, async move {
+            while next <= last
+                && let Ok(batch) = watcher.next().await
+            {
+                let events: Vec<_> = batch.events().cloned().collect();
+                if let Err(difference) = model.now().check_events(&request, next..=batch.through, &events, 0)
+                {
+                    context.invariants.fail(difference.failure(WATCHES, Site::on(node).revision(next)));
+                }
+                next = batch.through + 1;
+            }
+        });
+    }
+
+    /// Damages a large value that `node` has in a file, and has the node find that. Returns whether there was one.
+    async fn damage_large_value(&self, node: u8) -> Result<bool, Failure> {
+        let stored = || {
+            self.large_values().into_iter().map(|pair| pair.value).find(|value| self.has_value(node, value))
+        };
+        // Only one node is damaged, so that the others have the value.
+        let has_others = self.cluster.nodes().len() > 1;
+        let is_first = self.state.damaged_values.lock().iter().all(|damaged| *damaged == node);
+        let Some(value) = (if is_first && has_others { stored() } else { None }) else { return Ok(false) };
+        // The model reads each new value once, and must find it intact.
+        self.check_safety()?;
+        self.flip_value(node, &value);
+        let Some(reader) = self.kv_reader(node) else { return Ok(false) };
+        // It reports only what cannot be read at all.
+        let _ = reader.verify_values();
+        self.check_safety()?;
+        Ok(reader.value_stats().damaged_values > 0)
+    }
+}
