@@ -166,13 +166,7 @@ impl Cleanup for StoreCleanup {
 
     fn discard(&self) -> Result<(), StateMachineError> {
         let empty = Blocks::empty(Arc::new(self.store_dir.create()?), self.store_dir.values.clone());
-        if let Err(error) = begin_store(&self.store_dir, &empty, &Meta::default()) {
-            // After any other error, the empty store may be the current one.
-            if error.source.kind() == io::ErrorKind::StorageFull {
-                empty.engine().retire();
-            }
-            return Err(error.into());
-        }
+        begin_store(&self.store_dir, &empty, &Meta::default())?;
         let old =
             std::mem::replace(&mut self.shared.lock().versions.blocks, Arc::new(empty.into_discarded()));
         *self.shared.space() = SpaceCounts::default();

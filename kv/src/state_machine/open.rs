@@ -129,9 +129,16 @@ pub(super) fn begin_store(store_dir: &StoreDir, blocks: &Blocks, meta: &Meta) ->
     let (engine, mut batch) = (blocks.engine(), Vec::new());
     checkpoint::meta_rows(engine, meta, &mut batch)?;
     summary::add(blocks, &mut batch)?;
-    engine.write(batch)?;
-    engine.seal()?;
-    store_dir.switch(engine, meta.applied)
+    let begun = engine
+        .write(batch)
+        .and_then(|()| engine.seal())
+        .and_then(|()| store_dir.switch(engine, meta.applied));
+    // Each attempt on a full disk would leave a store behind. If the values are frozen, this one may be the current one.
+    let is_full = begun.as_ref().is_err_and(|error| error.source.kind() == std::io::ErrorKind::StorageFull);
+    if is_full && !store_dir.values.is_frozen() {
+        engine.retire();
+    }
+    begun
 }
 
 fn damaged(what: impl Into<String>) -> StoreError {

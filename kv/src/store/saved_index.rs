@@ -202,7 +202,9 @@ impl IndexWriter {
     pub(crate) fn commit(self, engine: &Engine) -> Result<(), StoreError> {
         let IndexFile { disk, dir } = &self.file;
         self.file.remove_on_failure(engine);
-        engine.write(vec![(rows::INDEX_SEAL.to_vec(), Some(self.seal.encode()))])?;
+        let seal = vec![(rows::INDEX_SEAL.to_vec(), Some(self.seal.encode()))];
+        engine.reserve_for_write(&seal)?;
+        engine.write(seal)?;
         engine.flush()?;
         // A rename would free all of it at once, which delays the syncs of the log.
         self.file.remove()?;

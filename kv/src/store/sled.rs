@@ -455,15 +455,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let options = SledOptions::new(root.path());
         options.prepare().unwrap();
-        let store = options.create(1).unwrap();
+        let store = crate::store::StoreKind::Sled(options.clone()).create(1).unwrap();
         let file = || std::fs::metadata(options.dir(1).join("db")).unwrap();
         let mut allocated_bytes = 0;
         for run in 0..4_u64 {
             let rows = Vec::from_iter(
                 (0..150).map(|n| ((run << 32 | n).to_be_bytes().to_vec(), Some(vec![1; 6_000]))),
             );
-            store.await_writes().unwrap();
-            store.reserve(store_bytes(crate::store::added_bytes(&rows))).unwrap();
+            store.reserve_for_load(&rows).unwrap();
             allocated_bytes = file().blocks() * 512;
             store.load(rows).unwrap();
             assert!(file().len() <= allocated_bytes, "run {run}: {} of {allocated_bytes}", file().len());

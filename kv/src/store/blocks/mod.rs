@@ -187,7 +187,11 @@ impl Blocks {
         if let Some(damage) = damage {
             return Err(damaged(damage));
         }
-        engine.load(scan.leftovers)?;
+        if !scan.leftovers.is_empty() {
+            engine.load(scan.leftovers)?;
+            // A start can wait for disk space. A running member would stop if the engine wrote these changes later, without space.
+            engine.flush()?;
+        }
         let (index, dropped) = match saved {
             Some(index) => {
                 raft::sometimes!("store/index-restored");
