@@ -220,6 +220,21 @@ fn a_member_whose_log_waits_sends_its_clients_away() {
 }
 
 #[test]
+fn a_disk_without_inodes_counts_as_full() {
+    if !in_a_namespace("a_disk_without_inodes_counts_as_full") {
+        return;
+    }
+    let cluster = on_disks_of(SMALL, SMALL_LIMITS);
+    run(cluster.client(2).put("key", "value")).unwrap();
+    mount("remount,nr_inodes=200", &cluster.data_dir(1));
+    (0..200).for_each(|n| drop(std::fs::write(cluster.data_dir(1).join(format!("other{n}")), "")));
+    run(eventually("node 1 is short of space", || async {
+        cluster.node_status(1).is_some_and(|status| status["space"] == "critical")
+    }));
+    assert!(cluster.log(1).contains("out of inodes"));
+}
+
+#[test]
 fn a_start_waits_for_disk_space() {
     if !in_a_namespace("a_start_waits_for_disk_space") {
         return;

@@ -219,8 +219,37 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
+        let is_out_of_inodes = match stat.f_favail {
+            // File systems without a limit report 0 too.
+            0 => stat.f_files > 0 && refuses_new_files(path),
+            free => free < FREE_INODES_MIN,
+        };
+        static WAS_OUT_OF_INODES: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+        let is_news = !WAS_OUT_OF_INODES.swap(is_out_of_inodes, std::sync::atomic::Ordering::Relaxed);
+        if is_out_of_inodes {
+            if is_news {
+                tracing::error!(dir = %path.display(), "the file system is out of inodes, so it counts as full; see `df -i`");
+            }
+            return Ok(0);
+        }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
+}
+
+/// A segment, a checkpoint and a snapshot each need a few new files.
+const FREE_INODES_MIN: u64 = 16;
+
+/// Tries to create a file without a name, which is gone when it is closed.
+#[cfg(target_os = "linux")]
+fn refuses_new_files(dir: &Path) -> bool {
+    use rustix::fs::{Mode, OFlags};
+    let created = rustix::fs::open(dir, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+    created.is_err_and(|error| error == rustix::io::Errno::NOSPC)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn refuses_new_files(_: &Path) -> bool {
+    false
 }
 
 #[cfg(test)]
