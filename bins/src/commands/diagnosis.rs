@@ -281,7 +281,7 @@ impl Facts<'_> {
             None => format!(
                 "member {id} runs, but member {from} does not reach it at {address} ({reason}); if members have moved, \
                  restart them with their new peer URLs in --initial-cluster or in their configuration files; otherwise \
-                 check the network"
+                 check the network, and whether its log says that its start waits for disk space"
             ),
         })
     }

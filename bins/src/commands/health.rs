@@ -17,7 +17,7 @@ const COLLECTION_TIME: Duration = Duration::from_secs(1);
 
 /// The reports of the first member whose release collects them. Name the leader first, because it reaches the most members.
 ///
-/// Returns `None` if no member does, or if the first that might cannot be asked, as a server without etcd's API.
+/// Returns `None` if no member does.
 pub(crate) async fn reports(endpoints: &[String], global: &GlobalArgs) -> Option<Reports> {
     let timeout = global.timeout.saturating_add(COLLECTION_TIME);
     for endpoint in endpoints {
@@ -29,13 +29,12 @@ pub(crate) async fn reports(endpoints: &[String], global: &GlobalArgs) -> Option
                     reports.map(|it| (NodeId(it.member), Health::from_names(it.obstacles))).collect(),
                 );
             }
-            // It runs a release before 0.4.0.
-            Err(Code::Unimplemented) => {}
             // It knows the call, but is too slow or too busy. So the health of all members is unknown.
             Err(Code::Cancelled | Code::DeadlineExceeded | Code::ResourceExhausted) => {
                 return Some(Reports::new());
             }
-            Err(_) => return None,
+            // It runs a release before 0.4.0, has just stopped, or lacks etcd's API.
+            Err(_) => {}
         }
     }
     None

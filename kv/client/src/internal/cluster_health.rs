@@ -86,7 +86,12 @@ impl ClusterHealth {
     }
 
     fn tolerance_of(&self, quorum: QuorumState) -> Tolerance {
-        let healthy = self.restrict(&quorum, |health| health.why_unhealthy().is_none());
+        // If fewer than a majority have intact values, the member that fails may have the only copies.
+        let is_intact = |health: &Health| !health.has(Obstacle::ValuesDamaged);
+        let has_enough_copies = self.restrict(&quorum, is_intact).may_fail().is_some();
+        let healthy = self.restrict(&quorum, |health| {
+            health.why_unhealthy().is_none() && (has_enough_copies || is_intact(health))
+        });
         Tolerance { quorum, healthy }
     }
 
@@ -233,6 +238,7 @@ mod tests {
             assert_eq!(may_fail(obstacle), Some(0), "{obstacle:?}");
         }
         assert_eq!(may_fail(ValuesDamaged), Some(1));
+        assert_eq!(with_obstacle(ValuesDamaged, &[2, 3]).tolerance_by(&leader()).may_fail(), Some(0));
     }
 
     #[test]
