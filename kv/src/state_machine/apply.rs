@@ -59,7 +59,7 @@ impl KvStateMachine {
         for entry in entries {
             let before = (self.meta.chain, self.meta.cluster_time_ms);
             match self.apply_entry(&versions, entry, ranges_bytes_max) {
-                Err(error) if error.is_damaged_value() && self.expects_repairs => {
+                Err(error) if self.can_wait_out(&error) => {
                     if raft::mutant!("blocked-condemns") {
                         return self.store_dir.condemn(&error.to_string()).and(Err(error));
                     }
@@ -85,6 +85,15 @@ impl KvStateMachine {
         }
         self.shared.announce();
         Ok(())
+    }
+
+    /// Whether the entry can be applied again later. The only thing that applying writes is the mark of a new cluster version, which
+    /// comes before any change too.
+    fn can_wait_out(&self, error: &StoreError) -> bool {
+        let mark_lacks_space = error.source.kind() == std::io::ErrorKind::StorageFull
+            && !self.store_dir.values.is_frozen()
+            && !raft::mutant!("mark-stops-when-full");
+        self.expects_repairs && (error.is_damaged_value() || mark_lacks_space)
     }
 
     fn apply_entry(
