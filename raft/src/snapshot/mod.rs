@@ -314,6 +314,8 @@ impl SnapshotDir {
         } else if folder.lock().newest.is_none() && !crate::mutant!("orphaned-links-removed") {
             let older = folder.links.all().into_iter().filter(|link| **link <= last_older_link).collect();
             folder.lock().kept_links = older;
+        } else if missing_links == DamagedLinks::PassOn {
+            folder.keep_links_of_later_snapshot(last_older_link);
         }
         folder.links.remove_unused()?;
         for (path, by) in unneeded {
@@ -392,6 +394,19 @@ impl SnapshotDir {
             state.replaced.extend(state.newest.take().map(|file| file.path));
         }
         self.folder.remove_unused()
+    }
+
+    /// The log begins after `log_start`. If it continues the newest snapshot, no later one is missed, so the links that were kept for
+    /// that case are removed.
+    pub(crate) fn release_links_if_continued(&self, log_start: LogId) -> Result<(), SnapshotError> {
+        let mut state = self.folder.lock();
+        let is_continued = state.newest.as_ref().is_some_and(|it| it.meta.last.index >= log_start.index);
+        if !is_continued || !state.unusable.is_empty() || state.kept_links.is_empty() {
+            return Ok(());
+        }
+        state.kept_links.clear();
+        drop(state);
+        self.folder.links.remove_unused()
     }
 
     /// Removes the links that an interrupted [`discard_all`](Self::discard_all) has left without their snapshot. If there is a
@@ -519,6 +534,18 @@ impl Folder {
     fn keep_links(&self) {
         let links = self.links.all();
         self.lock().kept_links = links;
+    }
+
+    /// A crash can bring back an old snapshot. If damage has taken the file of a later one, its links may have last copies.
+    fn keep_links_of_later_snapshot(&self, last_link: u64) {
+        let mut links = self.links.all();
+        let mut state = self.lock();
+        let Some(newest) = &state.newest else { return };
+        let last_named = newest.links.iter().max();
+        links.retain(|link| {
+            Some(link) > last_named && **link <= last_link && !crate::mutant!("later-links-removed")
+        });
+        state.kept_links = links;
     }
 
     fn has_all_links(&self, file: &SnapshotFile) -> Result<bool, SnapshotError> {

@@ -166,6 +166,9 @@ pub(super) fn open_storage<S: StateMachine>(
     let configuration = newest(recovered.newest_configuration());
     let end = outdated::end_of(&recovered, is_only_voter(&configuration, identity.member));
     let outdated = outdated::check(&**disk, &options.data_dir, &identity, end, applied.last, &dir)?;
+    if outdated.is_none() {
+        dir.release_links_if_continued(recovered.start)?;
+    }
     if !configuration.members().iter().any(is_other) {
         refuse_gap(applied.last, recovered.start, &dir)?;
     }
