@@ -7,7 +7,9 @@ pub use crate::disk::real::quota_as_full;
 pub use crate::healing::growth::{VoterTarget, voter_target};
 pub use crate::history::damaged_outlines;
 pub use crate::node::disk_health::DiskHealth;
-pub use crate::node::handle::{disk_health, is_ping_answered, set_unfit_to_lead, spare_space, stranded};
+pub use crate::node::handle::{
+    disk_health, is_ping_answered, set_can_lead, set_unfit_to_lead, spare_space, stranded,
+};
 pub use crate::node::start::full_disk::start_when_space_allows;
 pub use crate::node::start::owner::is_foreign_store;
 pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};

@@ -205,7 +205,12 @@ impl Server {
         had_joined: bool,
     ) -> WatchHub {
         let (local, leadership) = (&self.service.local, raft.leadership());
-        let watches = local.attach(raft, reader, election_timeout);
+        let watches = local.attach(raft.clone(), reader, election_timeout);
+        let service = Arc::downgrade(&self.service);
+        raft::internal::set_can_lead(
+            &raft,
+            Box::new(move || service.upgrade().is_some_and(|it| it.can_lead())),
+        );
         raft::internal::spawn(rights_gate::run(Arc::downgrade(local), had_joined));
         raft::internal::spawn(cluster_time::follow_leaders(Arc::downgrade(local), leadership.clone()));
         raft::internal::spawn(lease_expiry::run(Arc::downgrade(&self.service), leadership));

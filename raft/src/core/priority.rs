@@ -45,6 +45,8 @@ pub(super) struct Priorities {
     asked: Option<NodeId>,
     /// Whether this node has refused a last resort since it knew a leader.
     has_refused: bool,
+    /// Whether this node's health says that it cannot lead.
+    declines_handover: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -116,6 +118,21 @@ impl Raft {
             }
             raft.shared.priorities.last_leader = leader.or(raft.shared.priorities.last_leader);
         });
+    }
+
+    #[cfg(feature = "node")]
+    pub(crate) const fn set_declines_handover(&mut self, declines: bool) {
+        self.shared.priorities.declines_handover = declines;
+    }
+
+    /// Whether `leader` would hand over to this follower for its priority, and must be told not to. It knows about disk space already,
+    /// and may need a member with a full disk as its last successor.
+    pub(super) fn declines_handover_from(&self, leader: NodeId) -> bool {
+        let priorities = &self.shared.priorities;
+        priorities.declines_handover
+            && priorities.of(self.shared.id()) > priorities.of(leader)
+            && self.shared.space == Space::Ample
+            && !crate::mutant!("priority-ignores-health")
     }
 
     /// Whether this leader is handing over to a voter with a higher priority, for that reason.
@@ -249,7 +266,7 @@ impl Raft {
 /// Whether a follower could take over at once, and would be a sound leader.
 ///
 /// These are the facts of a member's health that a leader's core sees: disk space, a state that is behind, and a stalled disk or a
-/// lagging log, which both delay its acknowledgements. A member with damaged values announces the priority 0 instead.
+/// lagging log, which both delay its acknowledgements. The member reports any other obstacle as `state_behind` too.
 fn is_fit(progress: &Progress, timeout_ticks: u32) -> bool {
     let keeps_up =
         progress.state == ProgressState::Replicate && progress.latency.waiting_ticks() <= timeout_ticks / 2;

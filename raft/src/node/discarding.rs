@@ -2,16 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::oneshot;
 
 use super::event_loop::EventLoop;
 use super::handle::{RaftHandle, Request};
 use super::intact_states::{self, QUESTION};
-use super::storage::discard::{Due, IntactState};
+use super::storage::discard::{Due, IntactState, VERIFIED_TICKS};
 use crate::clock::timeout;
-use crate::core::NodeId;
+use crate::core::{Index, NodeId};
 use crate::state_machine::StateMachine;
 
 /// How long a voter may take to answer.
@@ -24,6 +27,18 @@ impl<R: Send + 'static> RaftHandle<R> {
             self.context.intact_states.are_wanted.notified().await;
             let mut others = self.membership.borrow().configuration.members();
             others.remove(&self.id);
+            let unverified =
+                self.context.intact_states.unverified.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some(through) = unverified {
+                let request = intact_states::request_to_verify(through);
+                join_all(
+                    others
+                        .into_iter()
+                        .map(|id| timeout(&*self.context.clock, TIMEOUT, self.survey(id, &request))),
+                )
+                .await;
+                continue;
+            }
             let ask = async |id| {
                 let answer =
                     timeout(&*self.context.clock, TIMEOUT, self.survey(id, QUESTION)).await.ok()??;
@@ -33,6 +48,39 @@ impl<R: Send + 'static> RaftHandle<R> {
             // If the node is too busy, it asks again later.
             let _ = self.requests.try_send(Request::IntactStates(states));
         }
+    }
+
+    /// Verifies this member's snapshot whenever another one asks for that. A result counts until the next one, if that is asked for soon.
+    pub(super) async fn verify_for_others(&self, tick: Duration) -> Infallible {
+        let states = &self.context.intact_states;
+        loop {
+            let mut wanted = Some(states.next_verification().await);
+            while let Some(through) = wanted {
+                states.is_verified.store(self.has_intact_snapshot(through).await, Ordering::Relaxed);
+                wanted = timeout(
+                    &*self.context.clock,
+                    tick.saturating_mul(VERIFIED_TICKS),
+                    states.next_verification(),
+                )
+                .await
+                .ok();
+            }
+            states.is_verified.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// A new snapshot links value files without reading them. So it is read here in any case.
+    async fn has_intact_snapshot(&self, through: Index) -> bool {
+        let Ok(file) = self.snapshot_from(through).await else { return false };
+        let (waiter, read) = oneshot::channel();
+        let (read_whole, mut was_read_whole) = oneshot::channel();
+        // If the node is too busy, the waiter is dropped.
+        let _ = self.requests.try_send(Request::VerifySnapshot {
+            file: Box::new(file.clone()),
+            waiter,
+            read_whole,
+        });
+        matches!(read.await, Ok(Ok(_))) && was_read_whole.try_recv().is_ok() && !file.is_damaged()
     }
 }
 
@@ -63,6 +111,9 @@ impl<S: StateMachine> EventLoop<S> {
         // Those members have committed other entries than this one.
         states.retain(|id, _| !self.conflicts.history.strangers().contains_key(id));
         let commit = self.raft.status().commit;
-        self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), &states);
+        if self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), &states) {
+            *self.intact_states.unverified.lock().unwrap_or_else(PoisonError::into_inner) = Some(commit);
+            self.intact_states.are_wanted.notify_one();
+        }
     }
 }

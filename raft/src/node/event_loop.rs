@@ -249,6 +249,9 @@ impl<S: StateMachine> EventLoop<S> {
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);
         }
+        self.raft.set_declines_handover(
+            self.priorities.declines_handover.load(std::sync::atomic::Ordering::Relaxed),
+        );
         self.raft.tick();
         if self.pending.tick(self.raft.role() == RoleName::Leader) {
             self.storage.give_up_waiting();
@@ -322,6 +325,9 @@ impl<S: StateMachine> EventLoop<S> {
                 Err(reason) => _ = waiter.send(Err(reason.into())),
             },
             Request::Snapshot { at_least, waiter } => self.storage.want_snapshot(at_least, waiter),
+            Request::VerifySnapshot { file, waiter, read_whole } => {
+                self.storage.verify_snapshot(*file, waiter, read_whole)
+            }
             Request::IntactStates(states) => self.on_intact_states(states),
             Request::Shutdown => return self.on_shutdown(),
         }
@@ -451,7 +457,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body
             && !entries.is_empty()
         {
-            entries.truncate(self.storage.take_entries(entries, self.raft.space()));
+            entries.truncate(self.storage.admit_entries(entries, self.raft.space()));
             if entries.is_empty() {
                 return self.lag.dropped_append(*commit);
             }

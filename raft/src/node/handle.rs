@@ -73,6 +73,7 @@ pub(crate) enum Request<R> {
     Change { changes: Vec<Change>, waiter: ChangeWaiter },
     Transfer { to: Option<NodeId>, waiter: TransferWaiter },
     Snapshot { at_least: Index, waiter: SnapshotWaiter },
+    VerifySnapshot { file: Box<SnapshotFile>, waiter: SnapshotWaiter, read_whole: oneshot::Sender<()> },
     IntactStates(BTreeMap<NodeId, IntactState>),
     Shutdown,
 }
@@ -130,6 +131,11 @@ pub fn stranded<R>(node: &RaftHandle<R>) -> watch::Receiver<bool> {
 /// Whether the messages of an election would reach `peer` now, and its own could come back. The caller must limit the wait.
 pub async fn is_ping_answered<R>(node: &RaftHandle<R>, peer: NodeId) -> bool {
     node.context.caller.is_ping_answered(peer).await
+}
+
+/// A follower gets the leadership for its priority only while `can_lead` returns true. That must not wait. Only the first call counts.
+pub fn set_can_lead<R>(node: &RaftHandle<R>, can_lead: Box<dyn Fn() -> bool + Send + Sync>) {
+    node.context.priorities.can_lead.get_or_init(|| can_lead);
 }
 
 /// While a node is unfit to lead, it announces the priority 0 in place of its own. So it leads only if no other can.

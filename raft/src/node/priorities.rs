@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
@@ -18,6 +18,10 @@ pub(crate) struct Priorities {
     /// Without those that are the default.
     known: Mutex<BTreeMap<NodeId, u8>>,
     own: Mutex<OwnPriority>,
+    /// Whether this member's health lets it lead. It is asked before each exchange, because each tick would be too costly.
+    pub(super) can_lead: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Whether its last answer was no.
+    pub(super) declines_handover: AtomicBool,
     has_changed: AtomicBool,
     /// Notified when the other members should be asked at once.
     pub(super) news: Notify,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -41,6 +42,8 @@ impl<R: Send + 'static> RaftHandle<R> {
             if priorities.known().is_empty() {
                 priorities.news.notified().await;
             }
+            let declines = priorities.can_lead.get().is_some_and(|can_lead| !can_lead());
+            priorities.declines_handover.store(declines, Ordering::Relaxed);
             let configuration = Arc::clone(&self.membership.borrow().configuration);
             priorities.known().retain(|id, _| *id == self.id || !configuration.removed.contains(id));
             let exchange = async |id: NodeId| {

@@ -36,12 +36,12 @@ impl<R: Send + 'static> RaftHandle<R> {
     }
 
     /// Asks a member a question that begins with `raftkv/survey/`, unless its release is too old for those.
-    pub(super) async fn survey(&self, id: NodeId, question: &'static [u8]) -> Option<Bytes> {
+    pub(super) async fn survey(&self, id: NodeId, question: &[u8]) -> Option<Bytes> {
         let requires_it = self.context.caller.required_protocol() >= Some(PROTOCOL);
         if !requires_it && !self.supports_protocol(id, PROTOCOL).await.ok()? {
             return None;
         }
-        self.ask(id, Bytes::from_static(question)).await.ok()
+        self.ask(id, Bytes::copy_from_slice(question)).await.ok()
     }
 
     /// Explains the recent elections and stalls from the [`journals`](Self::journals). `unix_ms` is the current time.

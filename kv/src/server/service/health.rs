@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kv_client::internal::cluster_health::Reports;
-use kv_client::internal::health::{Health, Obstacle};
+use kv_client::internal::health::{Ability, Health, Obstacle};
 use raft::clock;
 use raft::core::{NodeId, Space};
 use serde::{Deserialize, Serialize};
@@ -146,6 +146,10 @@ impl Service {
         health
     }
 
+    pub(crate) fn can_lead(&self) -> bool {
+        self.health().can(Ability::Lead)
+    }
+
     /// Refuses to give the leadership to a member that could not keep it. If this member could not either, nothing gets worse.
     pub(super) async fn check_successor(&self, to: NodeId) -> Result<(), ServerReason> {
         if self.health().why_no_successor().is_some() || raft::mutant!("transfer-to-unfit") {
@@ -165,6 +169,9 @@ impl Service {
     async fn why_no_successor(&self, member: NodeId) -> Option<Obstacle> {
         // Without a report, the transfer itself shows whether the member is there.
         let answer = Answer::decode(&self.survey_one(member, OBSTACLES).await.ok()?);
+        if raft::mutant!("successor-full") {
+            return Some(Obstacle::ShortOfSpace);
+        }
         if let Some(why) = answer.health().why_no_successor() {
             return Some(why);
         }

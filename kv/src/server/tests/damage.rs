@@ -390,3 +390,26 @@ fn a_member_announces_the_lowest_priority_while_its_values_stay_damaged() {
         eventually("it is preferred again", || members.node(1).raft().priority_of(damaged) == 3).await;
     });
 }
+
+#[test]
+fn a_handover_passes_over_a_preferred_member_that_cannot_lead() {
+    run(async {
+        let members = Members::new(3).await;
+        let raft = |at: usize| members.node(at % 3).raft();
+        let leads = |at: usize| raft(at).leadership().borrow().leader == Some(raft(at).id());
+        eventually("a member leads", || (0..3).any(leads)).await;
+        let leader = (0..3).find(|at| leads(*at)).unwrap();
+        let (preferred, healthy) = ((leader + 1) % 3, leader + 2);
+        crate::internal::set_follower_health(
+            &members.api(preferred),
+            Box::new(|health| health.add_if(true, crate::internal::health::Obstacle::SourceFailing)),
+        );
+        raft(preferred).set_priority(3);
+        eventually("the leader knows its priority", || raft(leader).priority_of(raft(preferred).id()) == 3)
+            .await;
+
+        raft(leader).set_priority(0);
+        eventually("it hands over", || leads(preferred) || leads(healthy)).await;
+        assert!(leads(healthy));
+    });
+}

@@ -318,7 +318,8 @@ fn spawn<S: StateMachine>(
             .or_else(|| intact_states.answer(request))
     }));
     let options = &event_loop.options;
-    let interval = options.tick.saturating_mul(options.core.election_timeout_ticks);
+    let tick = options.tick;
+    let interval = tick.saturating_mul(options.core.election_timeout_ticks);
     crate::internal::spawn(async move {
         let (close_failed, mut close_error) = mpsc::unbounded_channel();
         let running = Box::pin(event_loop.run(inputs, close_failed));
@@ -327,6 +328,7 @@ fn spawn<S: StateMachine>(
                 biased;
                 never = handle.spread_priorities(interval) => never,
                 never = handle.collect_intact_states() => never,
+                never = handle.verify_for_others(tick) => never,
             }
         });
         let reason = tokio::select! {

@@ -9,13 +9,16 @@
 //!
 //! 1. It has lacked space for [`PATIENCE_TICKS`], in which it has completed no snapshot, and has received or loaded none.
 //! 2. A majority of the voters, without it, have just said that they hold an intact state with all of its committed entries.
+//!    Each has lately read its snapshot, with all values. Otherwise unnoticed damage could leave this member with the last copy.
 //! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
 //!    it needs a snapshot anyway, which does not fit beside them.
 //!
-//! The store goes first, then the snapshot, then the log. So after a crash the member either rebuilds its state from its own files, or
-//! has room for another one. In any other order, it could start with a store that fills its disk and that no log continues. It would
-//! need a majority again to get rid of that, and that majority may be gone by then. Only if another program has taken the last bytes,
-//! the snapshot and the log go first, because the empty store that replaces the old one needs their space.
+//! The store goes first, then the snapshot, then the log. In any other order, a crash could leave a store that fills the disk and that
+//! no log continues. Only if another program has taken the last bytes, the snapshot and the log go first, because the empty store that
+//! replaces the old one needs their space.
+//!
+//! After a crash, the confirmation has expired, and a snapshot, a log or a lost store that is left may hold the last copies. So they
+//! stay. If the next state does not fit beside them, the member asks the voters again.
 //!
 //! A member that lacks space confirms nothing. So members that decide at the same time do not count on each other.
 
@@ -27,6 +30,8 @@ use super::space::SpaceWatch;
 
 /// How long a member lacks space before it asks the voters, and again between two questions.
 const PATIENCE_TICKS: u32 = 500;
+/// For how long a verified snapshot counts. The member that has asked for it asks again meanwhile.
+pub(crate) const VERIFIED_TICKS: u32 = 3 * PATIENCE_TICKS;
 /// For how long a confirmation is valid.
 const CONFIRMED_TICKS: u32 = 50;
 /// A discard must free at least this part of the member's files. Otherwise the next few writes would fill the disk again.
@@ -40,6 +45,8 @@ pub(crate) struct IntactState {
     pub(crate) copy_bytes: u64,
     /// The cleanup reserve that comes with it.
     pub(crate) cleanup_bytes: u64,
+    /// Whether it has lately read its whole snapshot, and found no damage.
+    pub(crate) is_verified: bool,
 }
 
 /// The member that lacks space.
@@ -175,7 +182,8 @@ impl NextState {
 mod tests {
     use super::*;
 
-    const SMALL: IntactState = IntactState { applied: Index(20), copy_bytes: 100, cleanup_bytes: 50 };
+    const SMALL: IntactState =
+        IntactState { applied: Index(20), copy_bytes: 100, cleanup_bytes: 50, is_verified: true };
 
     const MEMBER: FullMember = FullMember {
         id: NodeId(1),

@@ -102,7 +102,7 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// How many of a leader's entries a follower takes now.
-    pub(crate) fn take_entries(&mut self, entries: &[Entry], space: Space) -> usize {
+    pub(crate) fn admit_entries(&mut self, entries: &[Entry], space: Space) -> usize {
         if self.log_must_wait(space) {
             return 0;
         }
@@ -177,6 +177,7 @@ impl<S: StateMachine> Storage<S> {
             applied: self.applied.index,
             copy_bytes: state.bytes() + store_bytes(state.own_bytes),
             cleanup_bytes: self.space.cleanup_bytes(),
+            is_verified: false,
         })
     }
 
@@ -198,16 +199,17 @@ impl<S: StateMachine> Storage<S> {
         self.discard_timer.tick(self.checkpoints.is_writing() || !self.checkpoints.is_idle())
     }
 
-    /// These members hold their states intact. This one is `id`, and has committed up to `commit`.
+    /// These members hold their states intact. This one is `id`, and has committed up to `commit`. Returns whether they should verify
+    /// their snapshots. That is costly, so it waits until nothing else is missing.
     pub(crate) fn voters_answered(
         &mut self,
         id: NodeId,
         commit: Index,
         voters: &Configuration,
         states: &BTreeMap<NodeId, IntactState>,
-    ) {
-        let Some(discardable_bytes) = self.machine.discardable_bytes() else { return };
-        let Some(free_bytes) = self.unpromised_bytes else { return };
+    ) -> bool {
+        let Some(discardable_bytes) = self.machine.discardable_bytes() else { return false };
+        let Some(free_bytes) = self.unpromised_bytes else { return false };
         // The snapshot's links are mostly the store's own files.
         let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
         let log_bytes = self.wal.bytes.saturating_sub(self.limits.shortest_log_bytes);
@@ -217,8 +219,16 @@ impl<S: StateMachine> Storage<S> {
         let is_store_gone = self.next_state.is_some() && discardable_bytes == 0;
         let needs_snapshot = self.is_snapshot_refused() && !is_store_gone;
         let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
-        match member.confirmation(voters, states) {
+        let mut verified = states.clone();
+        verified.retain(|_, state| state.is_verified || crate::mutant!("discard-unverified"));
+        match member.confirmation(voters, &verified) {
             Some(confirmation) => self.discard_timer.confirm(confirmation),
+            None if member.confirmation(voters, states).is_some() => {
+                tracing::info!(
+                    "this member's old data fills its disk; it waits until the voters have verified their snapshots"
+                );
+                return true;
+            }
             None if self.discard_timer.has_asked_once() => tracing::warn!(
                 own_bytes,
                 free_bytes,
@@ -227,6 +237,7 @@ impl<S: StateMachine> Storage<S> {
             ),
             None => {}
         }
+        false
     }
 
     /// Removes the store, the snapshots, and the log up to `through`.

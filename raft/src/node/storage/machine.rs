@@ -269,12 +269,25 @@ impl<S: StateMachine> MachineWorker<S> {
         }));
     }
 
-    /// Reads a snapshot file for a client, so that damage shows before the client gets the file.
-    pub(crate) fn verify(&self, file: SnapshotFile, at_least: Index, waiter: SnapshotWaiter) {
+    /// Reads a snapshot file for a client, so that damage shows before the client gets the file. `read_whole` is sent only if nothing
+    /// has failed. Not every failure is damage: the process may be out of file descriptors.
+    pub(crate) fn verify(
+        &self,
+        file: SnapshotFile,
+        at_least: Index,
+        waiter: SnapshotWaiter,
+        mut read_whole: Option<tokio::sync::oneshot::Sender<()>>,
+    ) {
         let (snapshots, mut chunks, mut waiter) = (Arc::clone(&self.snapshots), None, Some(waiter));
         in_steps(Arc::clone(&self.snapshot), self.completions.clone(), move || {
             let chunks = chunks.get_or_insert_with(|| snapshots.chunks(&file).ok());
-            let has_more = chunks.as_mut().is_some_and(|chunks| matches!(chunks.next_chunk(), Ok(Some(_))));
+            let next = chunks.as_mut().map(|chunks| chunks.next_chunk());
+            if matches!(next, Some(Ok(None)))
+                && let Some(read_whole) = read_whole.take()
+            {
+                let _ = read_whole.send(());
+            }
+            let has_more = matches!(next, Some(Ok(Some(_))));
             let waiter = waiter.take_if(|waiter| !has_more || waiter.is_closed())?;
             Some(Completion::SnapshotVerified { at_least, waiter })
         });

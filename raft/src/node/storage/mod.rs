@@ -368,7 +368,7 @@ impl<S: StateMachine> Storage<S> {
         if std::mem::replace(&mut self.applied, last) != last || self.blocked.is_none() {
             crate::sometimes!("apply/blocked");
             let entry = last.index.next();
-            tracing::error!(%entry, "an entry needs damaged data; this member serves no clients until that is repaired");
+            tracing::error!(%entry, "an entry needs damaged data, or a page of disk space; this member serves no clients until it has that");
             self.blocked = Some(Blocked::default());
         }
         self.blocked.iter_mut().for_each(Blocked::tried);
@@ -533,12 +533,22 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn want_snapshot(&mut self, at_least: Index, waiter: SnapshotWaiter) {
         // The file of an idle node can be months old. Verifying it costs less than writing one, as a busy node must.
         match self.snapshots.newest().filter(|file| file.meta.last.index >= at_least) {
-            Some(file) => self.machine.verify(file, at_least, waiter),
+            Some(file) => self.machine.verify(file, at_least, waiter, None),
             None => self.hand_out_snapshot(at_least, waiter),
         }
     }
 
-    /// Does the same without verifying the newest file.
+    /// Reads `file`, and marks it if it is damaged. `waiter` then gets any snapshot.
+    pub(crate) fn verify_snapshot(
+        &self,
+        file: SnapshotFile,
+        waiter: SnapshotWaiter,
+        read_whole: tokio::sync::oneshot::Sender<()>,
+    ) {
+        self.machine.verify(file, Index::ZERO, waiter, Some(read_whole));
+    }
+
+    /// Like [`want_snapshot`](Self::want_snapshot), without verifying the newest file.
     pub(crate) fn hand_out_snapshot(&mut self, at_least: Index, waiter: SnapshotWaiter) {
         if self.snapshots.wanted(at_least, waiter, &self.space) {
             self.machine.snapshot();
