@@ -25,6 +25,8 @@ const STATUS_NS: u64 = 200 * MILLISECOND;
 const CHECKED_PER_MILLE: u32 = 500;
 /// A member has caught up when it has applied what another one had applied this long ago.
 const BEHIND_NS_MAX: u64 = SECOND;
+/// With so many elections while a member tries to catch up, a leader lasts three seconds on average.
+const FREQUENT_ELECTIONS: u64 = 40;
 /// How many writes are in progress at a time.
 const WRITES: usize = 4;
 /// How long a member is cut off. Meanwhile, some snapshots are written.
@@ -52,6 +54,7 @@ impl Simulation {
         }
         let applied = |node: u8| self.cluster.view(node).map_or(Index::ZERO, |view| view.applied().index);
         let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        let elections_before = self.context.invariants.rules().elections;
         let mut writes = Vec::new();
         let mut newest: VecDeque<(u64, Index)> = VecDeque::new();
         let mut behind = healed.clone();
@@ -65,6 +68,10 @@ impl Simulation {
                 behind.retain(|node| members.contains(node) && applied(*node) < *index);
             }
             if behind.is_empty() || members.is_empty() {
+                break;
+            }
+            if now_ns >= end_ns && self.have_stalls_changed_leaders(elections_before) {
+                self.note("stalled disks keep changing the leader, so the members catch up without writes");
                 break;
             }
             if now_ns >= end_ns {
@@ -84,6 +91,15 @@ impl Simulation {
             self.hand_over(late).await;
         }
         Ok(())
+    }
+
+    /// A leader hands over if a write takes an election timeout. Under load, some scenarios have such writes every few seconds.
+    /// Each new leader sends its snapshot from the start, which takes longer than that if its rate is limited.
+    fn have_stalls_changed_leaders(&self, elections_before: u64) -> bool {
+        let scenario = &self.context.scenario;
+        scenario.job_delays.wal.longest_ns() > scenario.raft.election_timeout_ns()
+            && scenario.storage.snapshot_bytes_per_second > 0
+            && self.context.invariants.rules().elections >= elections_before + FREQUENT_ELECTIONS
     }
 
     /// Cuts off a member while the others write, if they can do without it. Returns that member.
