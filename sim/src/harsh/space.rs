@@ -28,6 +28,8 @@ const REBUILT_BYTES: u32 = 400 << 10;
 /// What clients can write until the disks are full.
 const FILLED_BYTES: u64 = 100 << 10;
 
+const CHECKPOINT_WAITS: &str = "store/checkpoint-postponed";
+
 /// The keys from here on belong to these steps.
 pub(super) const FIRST_OWN_KEY: u16 = 1_000;
 
@@ -58,7 +60,13 @@ impl HarshSteps<'_> {
         if is_squeezed {
             self.squeeze(members);
         }
-        self.space_comes_back(members).await?;
+        self.context.ambushes.record(CHECKPOINT_WAITS);
+        match self.space_comes_back(members).await {
+            Err(failure) if is_squeezed && failure.rule == RULE && self.help_waiting_checkpoints() => {
+                self.space_comes_back(members).await?;
+            }
+            ended => ended?,
+        }
         members.iter().filter(|_| is_squeezed).for_each(|node| self.cluster.machine(*node).fill_disk(None));
         let written = self.answer(HEAL_NS_MAX, self.workload.write_through(1)).await;
         if written.is_none() {
@@ -116,6 +124,17 @@ impl HarshSteps<'_> {
         self.note("other data takes most of what is left");
         let free_bytes = low_space_bytes(&self.context.scenario) * 2 / 5;
         members.iter().for_each(|node| self.cluster.machine(*node).fill_disk(Some(free_bytes)));
+    }
+
+    /// The other data may have taken the space for the checkpoint of the last writes. The member then asks for more, and gets as
+    /// much as the critical reserve. Returns whether one has asked.
+    fn help_waiting_checkpoints(&self) -> bool {
+        let waiting = self.context.ambushes.nodes_at(CHECKPOINT_WAITS);
+        for node in &waiting {
+            self.note(&format!("n{node} gets space for its checkpoint"));
+            self.cluster.machine(*node).fill_disk(Some(low_space_bytes(&self.context.scenario) / 2));
+        }
+        !waiting.is_empty()
     }
 
     /// Does what the message about a lost value advises too.
