@@ -8,7 +8,7 @@ use etcd::proto::etcdserverpb::kv_client::KvClient;
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
-use raft::core::{Index, Reason};
+use raft::core::{Index, MachineState, Reason};
 use raft::disk::Disk;
 
 use super::HarshSteps;
@@ -185,7 +185,9 @@ impl HarshSteps<'_> {
         let Some(view) = self.cluster.view(node) else { return Ok(()) };
         let Some(status) = view.raft().status().await else { return Ok(()) };
         let (store, log) = (status.checkpoint.index, status.core.prev.index);
-        if Index::ZERO < store && store < log {
+        // It may already be loading the leader's snapshot, which has replaced its log.
+        let is_loading = matches!(status.core.machine, MachineState::Loading { .. });
+        if Index::ZERO < store && store < log && !is_loading {
             let text = format!(
                 "after an interrupted discard, the store of n{node} ends at {store}, and its log begins after {log}"
             );
