@@ -43,9 +43,21 @@ pub(crate) fn end() {
     drop(RUN.take());
 }
 
+/// Whether at least three in ten constants of this run have other values than usual.
+pub fn are_many_unusual() -> bool {
+    RUN.with_borrow(|run| {
+        run.as_ref().is_some_and(|run| run.share_per_mille >= 300 || run.context.scenario.extreme)
+    })
+}
+
 /// The value of a constant in this run: `usual`, or one of `others`.
 pub fn draw<T: Copy + Debug>(name: &'static str, usual: T, others: &[T]) -> T {
-    choose((0, name), usual, others)
+    choose((0, name), usual, others, Kind::Other)
+}
+
+/// The same for the size of a batch, a page or a window. `smaller` begins with the smallest.
+pub fn draw_size<T: Copy + Debug>(name: &'static str, usual: T, smaller: &[T]) -> T {
+    choose((0, name), usual, smaller, Kind::Size)
 }
 
 /// The same for a duration in milliseconds.

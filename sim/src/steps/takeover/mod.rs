@@ -67,7 +67,13 @@ pub(super) async fn run(
     context.note(&format!("the operator's step: {act:?}, with {layout:?}"));
     context.count("steps_of_the_operator");
     let sites = Sites::new(context, layout, Random::new(random.next_u64()));
-    let client = Client { sites: sites.clone(), ledger: Arc::default(), is_over: Arc::default(), random };
+    let client = Client {
+        sites: sites.clone(),
+        ledger: Arc::default(),
+        is_over: Arc::default(),
+        is_throttled: Arc::default(),
+        random,
+    };
     let (mut operator, host) =
         (Operator { sites, client, users: Vec::new() }, Handle::current().create_node().name("c").build());
     let result = Box::pin(operator.run(&host)).await;
@@ -116,6 +122,14 @@ impl Operator {
                     return Err(Failure::new(rule, why));
                 }
                 Err(_) => self.pass(200 * MILLISECOND).await?,
+            }
+            // With many tiny batches, a copy can be slower than the clients, and would never catch up.
+            let is_late = self.sites.context.time.now_ns() + HEAL_NS_MAX / 2 >= end_ns;
+            if is_late
+                && crate::constants::are_many_unusual()
+                && !self.client.is_throttled.swap(true, Ordering::Relaxed)
+            {
+                self.note("the clients slow down");
             }
         }
     }
