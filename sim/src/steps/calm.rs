@@ -11,6 +11,7 @@ use kv::watch::WatchRequest;
 use raft::core::NodeId;
 
 use super::StoreSteps;
+use crate::explain::Site;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, WATCH_NS};
 use crate::workload::client::connect;
@@ -54,7 +55,8 @@ impl StoreSteps<'_> {
             }
         };
         self.promptly(leader, &format!("the lease {lease} of {LEASE_TTL:?} ends"), LEASE_END_NS_MAX, ended)
-            .await?;
+            .await
+            .map_err(|failure| failure.at(Site::on(leader).lease(lease.get())))?;
         self.history_is_compacted(leader).await?;
         self.leadership_is_transferred(&client, all).await
     }

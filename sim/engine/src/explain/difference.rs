@@ -10,18 +10,28 @@ const CONTEXT_CHARS: usize = 24;
 
 /// The fields in which `found` differs from `expected`, as `path: found instead of expected`.
 pub fn difference(found: &impl Debug, expected: &impl Debug) -> String {
-    let (found, expected) = (leaves(found), leaves(expected));
+    let mut found_leaves = leaves(found);
+    let mut expected_leaves = leaves(expected);
+    if found_leaves == expected_leaves {
+        // Only the name of a variant can differ.
+        found_leaves = [(String::new(), format!("{found:?}"))].into();
+        expected_leaves = [(String::new(), format!("{expected:?}"))].into();
+    }
+    describe(&found_leaves, &expected_leaves)
+}
+
+fn describe(found: &BTreeMap<String, String>, expected: &BTreeMap<String, String>) -> String {
     let paths: BTreeSet<&String> = found.keys().chain(expected.keys()).collect();
     let differing: Vec<_> =
         paths.into_iter().filter(|path| found.get(*path) != expected.get(*path)).collect();
-    let describe = |path: &&String| {
+    let of_field = |path: &&String| {
         let [found, expected] =
-            [&found, &expected].map(|side| side.get(*path).map_or("nothing", String::as_str));
+            [found, expected].map(|side| side.get(*path).map_or("nothing", String::as_str));
         let same = found.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
         let name = if path.is_empty() { String::new() } else { format!("{path}: ") };
         format!("{name}{} instead of {}", around(found, same), around(expected, same))
     };
-    let mut parts: Vec<String> = differing.iter().take(FIELDS_MAX).map(describe).collect();
+    let mut parts: Vec<String> = differing.iter().take(FIELDS_MAX).map(of_field).collect();
     if differing.len() > FIELDS_MAX {
         parts.push(format!("{} more fields", differing.len() - FIELDS_MAX));
     }
@@ -77,6 +87,11 @@ mod tests {
         let after = Configuration { removed: [NodeId(7)].into(), ..before.clone() };
         let text = difference(&after, &before);
         assert!(text.starts_with("removed: ") && text.contains('7') && !text.contains("voters"), "{text}");
+    }
+
+    #[test]
+    fn another_variant_with_the_same_content_is_named() {
+        assert_eq!(difference(&Ok::<u8, u8>(1), &Err::<u8, u8>(1)), "Ok(1) instead of Err(1)");
     }
 
     #[test]

@@ -29,6 +29,22 @@ const FEATURES: [(&str, &[&str]); 4] = [
     ("deadline", &["raft::machine::timers"]),
 ];
 
+/// The same for events of the trace, which have no topic, with words in their texts.
+const NOTES: [(&str, &[&str]); 3] = [
+    (
+        "lease",
+        &[
+            "granted a lease",
+            "checkpointed a lease",
+            "a lease expired",
+            "a lease ended",
+            "began to time leases",
+        ],
+    ),
+    ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
+    ("storage", &["copied the store", "loaded a snapshot", "opened the store"]),
+];
+
 /// A wrong answer of the store may come from the index that its start has loaded.
 const SAVED_INDEX: &[&str] = &["store/index-", "kv::store::saved_index"];
 
@@ -51,7 +67,10 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
             it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
         });
         events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
-        events.retain(|at| *at > step);
+        // After a failure, the step stops all its machines.
+        let end_ns = timeline.records[violation].at_ns;
+        let is_teardown = |it: &Record| it.at_ns == end_ns && it.text.ends_with(" loses power");
+        events.retain(|at| *at > step && !is_teardown(&before.0[*at]));
         events.push(step);
         return events;
     }
@@ -65,13 +84,25 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     let is_involved = |record: &Record| nodes.is_empty() || nodes.contains(&record.source);
 
     let mut events = before.last_race();
+    // The harm of an earlier race may show much later.
+    events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(RACE) && it.text.contains(" is held ")));
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && is_involved(it)));
     // The reason of a stop is the node's own text, in which "read" means another thing.
-    let first_line = failure.to_string().lines().next().unwrap_or_default().to_owned();
+    let text = failure.to_string();
+    let first_line = text.lines().next().unwrap_or_default();
     let first_line = first_line.split("stopped:").next().unwrap_or_default();
-    let mentions = |start: &str| first_line.split_whitespace().any(|word| word.starts_with(start));
+    let subject = format!("{first_line} {}", failure.reason.as_deref().unwrap_or_default());
+    let mentions = |start: &str| subject.split_whitespace().any(|word| word.starts_with(start));
     for (_, topics) in FEATURES.iter().filter(|(word, _)| mentions(word)) {
         events.extend(before.last(EVENTS_MAX, |it| has_topic(it, topics) && is_involved(it)));
+    }
+    for (_, words) in NOTES.iter().filter(|(word, _)| mentions(word)) {
+        let is_about = |it: &Record| words.iter().any(|word| it.text.contains(word));
+        events.extend(
+            before.last(EVENTS_MAX / 2, |it| {
+                is_about(it) && (it.source == Source::Simulation || is_involved(it))
+            }),
+        );
     }
     if failure.rule.contains("read") {
         events.extend(before.last(EVENTS_MAX, |it| is_involved(it) && confirms_read(&it.fact)));

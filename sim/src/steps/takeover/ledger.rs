@@ -41,7 +41,10 @@ impl Ledger {
         if *known != changes {
             return Err(Failure::new(
                 ONE_HISTORY,
-                format!("revision {revision} is both {known:?} and {changes:?}"),
+                format!(
+                    "revision {revision} has other changes than before: {}",
+                    crate::explain::difference(&changes, known)
+                ),
             ));
         }
         Ok(())

@@ -116,11 +116,15 @@ impl Replay {
         let expected = (state.revision, state.compacted, state.alarms.clone());
         let auth = reader.auth();
         let has_passwords = auth.users().values().map(|user| user.password().is_some());
-        let are_users_equal = have_same_rights(&auth, &state.users)
-            && auth.revision() == state.users.revision
+        let are_users_equal = auth.revision() == state.users.revision
             && has_passwords.eq(state.users.users.values().map(|user| user.password.is_some()));
         let text = if found != expected {
             format!("its revision, compaction and alarms are {found:?}, and the model's {expected:?}")
+        } else if !have_same_rights(&auth, &state.users) {
+            format!(
+                "its rights differ from the model's: {}",
+                crate::explain::difference(&Rights::of_node(&auth), &Rights::of_model(&state.users))
+            )
         } else if !are_users_equal {
             format!("it has {}, and the model {}", show(&auth), show(&state.users))
         } else {
@@ -186,11 +190,34 @@ impl Replay {
 }
 
 fn have_same_rights(found: &Auth, model: &Users) -> bool {
-    let users = found.users().iter().map(|(name, user)| (name, user.roles()));
-    let roles = found.roles().iter().map(|(name, role)| {
-        (name.clone(), role.permissions().iter().cloned().map(commands::permission).collect::<Vec<_>>())
-    });
-    found.is_enabled() == model.enabled_at.is_some()
-        && users.eq(model.users.iter().map(|(name, user)| (name, &user.roles)))
-        && roles.eq(model.roles.clone())
+    Rights::of_node(found) == Rights::of_model(model)
+}
+
+/// Who may do what, in one form for a node and for the model.
+#[derive(Debug, PartialEq)]
+struct Rights<'a> {
+    is_enabled: bool,
+    roles_of_users: Vec<(&'a String, &'a std::collections::BTreeSet<String>)>,
+    roles: Vec<(&'a String, Vec<etcd::proto::authpb::Permission>)>,
+}
+
+impl<'a> Rights<'a> {
+    fn of_node(auth: &'a Auth) -> Self {
+        let roles = auth.roles().iter().map(|(name, role)| {
+            (name, role.permissions().iter().cloned().map(commands::permission).collect())
+        });
+        Self {
+            is_enabled: auth.is_enabled(),
+            roles_of_users: auth.users().iter().map(|(name, user)| (name, user.roles())).collect(),
+            roles: roles.collect(),
+        }
+    }
+
+    fn of_model(model: &'a Users) -> Self {
+        Self {
+            is_enabled: model.enabled_at.is_some(),
+            roles_of_users: model.users.iter().map(|(name, user)| (name, &user.roles)).collect(),
+            roles: model.roles.iter().map(|(name, permissions)| (name, permissions.clone())).collect(),
+        }
+    }
 }

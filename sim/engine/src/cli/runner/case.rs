@@ -22,7 +22,10 @@ pub fn write(run: &Run, timeout: Duration, directory: &Path) -> Result<PathBuf, 
         SeedOrPlan::Seed(seed) => seed.to_string(),
         SeedOrPlan::Plan(path) => path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
     };
-    run.plan()?.save(&directory.join(format!("{name}.plan.json")))?;
+    let mut plan = run.plan()?;
+    // Without its planted bug, the plan would pass.
+    plan.mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok().filter(|id| !id.is_empty()));
+    plan.save(&directory.join(format!("{name}.plan.json")))?;
     let end = child::run(child::command(run, Print::Everything), timeout, Print::Nothing);
     let page = directory.join(format!("{name}.html"));
     write_page(&page, run, &end.timeline())?;

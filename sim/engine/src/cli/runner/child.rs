@@ -16,6 +16,9 @@ use crate::report::{Failure, Report};
 
 /// How many of its last lines are kept to explain a failed process.
 const LAST_LINES_MAX: usize = 40;
+/// How many functions of a backtrace a failure names, and how the other lines of a backtrace begin.
+const CALLERS_MAX: usize = 3;
+const BACKTRACE_LINES: [&str; 3] = ["stack backtrace:", "             at ", "note: Some details are omitted"];
 /// How many events are kept. A run that hangs may repeat the same ones endlessly.
 const RECORDS_MAX: usize = 2_000_000;
 
@@ -58,6 +61,14 @@ struct Output {
     records: Vec<Record>,
     /// The last of the other lines.
     last_lines: Vec<String>,
+    /// The innermost functions of a panic's backtrace, without those of the standard library.
+    callers: Vec<String>,
+}
+
+/// The function in a line of a backtrace, such as `  7: kv::watch::next`.
+fn function_in_frame(line: &str) -> Option<&str> {
+    let (number, function) = line.strip_prefix(' ')?.trim_start().split_once(": ")?;
+    number.parse::<u32>().is_ok().then_some(function)
 }
 
 impl Output {
@@ -82,17 +93,30 @@ impl Output {
                 if show != Print::Nothing {
                     println!("{line}");
                 }
-                if self.last_lines.len() == LAST_LINES_MAX {
-                    self.last_lines.remove(0);
-                }
-                self.last_lines.push(line.into_owned());
+                self.keep(&line);
             }
+        }
+    }
+
+    /// Keeps what may explain a failed process.
+    fn keep(&mut self, line: &str) {
+        if let Some(function) = function_in_frame(line) {
+            let path = function.trim_start_matches('<');
+            let is_standard = ["std::", "core::", "alloc::", "__rust"].iter().any(|it| path.starts_with(it));
+            if !is_standard && self.callers.len() < CALLERS_MAX {
+                self.callers.push(function.to_owned());
+            }
+        } else if !BACKTRACE_LINES.iter().any(|start| line.starts_with(start)) {
+            if self.last_lines.len() == LAST_LINES_MAX {
+                self.last_lines.remove(0);
+            }
+            self.last_lines.push(line.to_owned());
         }
     }
 
     /// The end of the process. `timed_out` if it had to be killed.
     fn end(self, timed_out: Option<Duration>, status: &str) -> End {
-        let Self { report, records, last_lines } = self;
+        let Self { report, records, last_lines, callers } = self;
         let words = |from: usize, count: usize| {
             let lines: Vec<&str> = last_lines.iter().skip(from).take(count).map(String::as_str).collect();
             format!("{status}: {}", lines.join("\n    "))
@@ -105,7 +129,10 @@ impl Output {
             }
             (_, Some(Report { failure: None, .. }), _) => (Outcome::Passed, None),
             (_, Some(report), _) => (Outcome::Violation, report.failure.clone()),
-            (_, None, Some(at)) => (Outcome::Violation, Some(Failure::new("panic", words(at, 4)))),
+            (_, None, Some(at)) => {
+                let text = callers.iter().fold(words(at, 4), |text, function| text + "\n    in " + function);
+                (Outcome::Violation, Some(Failure::new("panic", text).abridged()))
+            }
             (_, None, None) => (Outcome::Harness, Some(Failure::new("no result", words(0, 12)))),
         };
         End { outcome, failure, report, records }
@@ -150,10 +177,8 @@ pub fn reproduce(run: &Run) -> String {
 /// Runs `command` until it ends, and kills it after `timeout`. Prints its messages and the events that `show` includes,
 /// as soon as they happen.
 pub fn run(mut command: Command, timeout: Duration, show: Print) -> End {
-    if show == Print::Nothing {
-        // One line is enough for a panic; `replay` shows more.
-        command.env("RUST_BACKTRACE", "0");
-    }
+    // The place of a panic may be in the standard library. Only its callers then lead to the bug.
+    command.env("RUST_BACKTRACE", "1").env("RUST_LIB_BACKTRACE", "0");
     let mut output = Output::default();
     let (reader, mut child) = match start(command) {
         Ok(started) => started,
@@ -190,4 +215,21 @@ fn start(mut command: Command) -> std::io::Result<(std::io::PipeReader, Child)> 
     // `command` holds the writing ends of the pipe. Drop it, so that the pipe closes when the child ends.
     drop(command);
     Ok((reader, child))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_in_the_standard_library_names_its_caller() {
+        let frames = "   5: kv::outer\n             at outer.rs:1\n".repeat(LAST_LINES_MAX);
+        let printed = format!(
+            "panicked at index.rs\nstack backtrace:\n   0: core::slice::index\n   1: kv::save\n{frames}"
+        );
+        let mut output = Output::default();
+        printed.lines().for_each(|line| output.keep(line));
+        let detail = output.end(None, "101").failure.unwrap().detail;
+        assert!(detail.starts_with("101: panicked at index.rs\n    in kv::save\n"), "{detail}");
+    }
 }
