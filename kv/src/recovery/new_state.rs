@@ -68,7 +68,9 @@ impl NewState {
                 self.versions.index.get(row.key, revision) == Some(row.stamp) && !row.stamp.is_deletion();
             if is_current && !matches!(state, Some(Repair::Lost)) {
                 let is_usable = |file: &&ValueFile| {
-                    self.is_local && !file.is_damaged() && self.version >= ClusterVersion::V3
+                    self.is_local
+                        && (!file.is_damaged() || raft::mutant!("recover-links-damage"))
+                        && self.version >= ClusterVersion::V3
                 };
                 visit(row, self.files.covering(position, position).map(|file| &**file).filter(is_usable))?;
             }

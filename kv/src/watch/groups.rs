@@ -276,7 +276,9 @@ impl Groups {
     ) -> Wakers {
         let mut wakers = Vec::new();
         // Newer groups may lack some events too. The watchers of all these read the revision from the history.
-        let is_complete = |id: &GroupId| *id <= last_id && !overflowed.contains(id);
+        let is_complete = |id: &GroupId| {
+            (*id <= last_id || raft::mutant!("late-watch-complete")) && !overflowed.contains(id)
+        };
         for (id, group) in self.groups.iter_mut().filter(|(id, _)| !is_complete(id)) {
             group.skip(*id, self.through, revision, &mut wakers);
         }

@@ -233,6 +233,7 @@ impl Inner {
             Ok(ControlFlow::Continue(()))
         })?;
         let found = shared(found).collect();
+        raft::internal::job_step("watch-hub/events-collected");
         let mut state = self.lock();
         // All watchers may have been replaced by newer ones meanwhile.
         if state.groups.through() == after {

@@ -3,7 +3,7 @@
 //! A constant that is the same in every run hides the bugs that need another value: a batch that is never full, or a timeout that
 //! never ends. So each one has a usual value and a few others. Each run gives a random share of them another one, for the whole run
 //! and on all nodes, and its timeline names those. The simulation asks with [`draw`], and the nodes with `raft::drawn!`. In an
-//! [extreme](crate::scenario::Scenario::extreme) run, each constant of the nodes has its smallest value.
+//! [extreme](crate::scenario::Scenario::extreme) run, each size and each constant of the nodes has its smallest value.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,6 +18,13 @@ use crate::random::Random;
 const SHARES_PER_MILLE: [u32; 5] = [0, 100, 100, 300, 600];
 /// The values for the nodes' own constants, as numbers, bytes or milliseconds. A run's small states reach them.
 const SMALL: [u64; 7] = [1, 2, 3, 8, 40, 300, 2_000];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// An extreme run takes the first of its other values.
+    Size,
+    Other,
+}
 
 struct Run {
     context: RunContext,
@@ -69,18 +76,15 @@ pub fn draw_ms(name: &'static str, usual_ms: u64, others_ms: &[u64]) -> Duration
 /// A node's constant can only become smaller. Several can have one name.
 fn of_node(name: &'static str, usual: u64, least: u64) -> u64 {
     let below = |bound| SMALL.partition_point(|small| *small < bound);
-    choose((usual, name), usual, SMALL.get(below(least)..below(usual)).unwrap_or_default())
+    choose((usual, name), usual, SMALL.get(below(least)..below(usual)).unwrap_or_default(), Kind::Size)
 }
 
-fn choose<T: Copy + Debug>(key: (u64, &'static str), usual: T, others: &[T]) -> T {
+fn choose<T: Copy + Debug>(key: (u64, &'static str), usual: T, others: &[T], kind: Kind) -> T {
     RUN.with_borrow_mut(|run| {
         let Run { context, share_per_mille, drawn } = run.as_mut().filter(|_| !others.is_empty())?;
         let at = *drawn.entry(key).or_insert_with(|| {
             let mut random = Random::stream(context.seed ^ key.0, key.1);
-            // Only the constants of the nodes have a usual value in their key. Their other values begin with the smallest.
-            let (usual_value, _) = key;
-            let is_constant_of_nodes = usual_value > 0;
-            let at = if context.scenario.extreme && is_constant_of_nodes {
+            let at = if context.scenario.extreme && kind == Kind::Size {
                 0
             } else {
                 random.chance(*share_per_mille).then(|| random.range(0..others.len()))?

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::clients::KvWorkload;
 use super::durable_store::{MemoryStore, SledImages};
 use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
-use crate::constants::{draw, draw_ms};
+use crate::constants::{draw, draw_ms, draw_size};
 use crate::context::RunContext;
 use crate::harsh::HarshWorkload;
 use crate::harsh::deletes::Variant;
@@ -50,6 +50,7 @@ impl App for KvApp {
         match variant {
             Some(Variant::Rewrites) => server.requests.request_bytes_max = 12 << 10,
             Some(Variant::RareSnapshots) => options.snapshot_log_bytes = Variant::LONG_LOG_BYTES,
+            Some(Variant::LastCopy) => options.scrub_bytes_per_second = 0,
             Some(Variant::OldValues) | None => {}
         }
         let has_etcd_api =
@@ -167,14 +168,14 @@ fn server_options(context: &RunContext, node: u8) -> ServerOptions {
         (ServerLimits::default(), usize::from(node) + draw("the turn of watch_bytes_max", 0, &[1, 2]));
     server.limits = ServerLimits {
         connections_max: draw("connections_max", usual.connections_max, &[64]),
-        requests_per_connection_max: draw(
+        requests_per_connection_max: draw_size(
             "requests_per_connection_max",
             usual.requests_per_connection_max,
             &[2, 16],
         ),
-        proposals_max: draw("proposals_max", 64, &[2, 8]),
-        proposal_bytes_max: draw("proposal_bytes_max", usual.proposal_bytes_max, &[64 << 10, 2 << 20]),
-        reads_max: draw("reads_max", usual.reads_max, &[2, 16]),
+        proposals_max: draw_size("proposals_max", 64, &[2, 8]),
+        proposal_bytes_max: draw_size("proposal_bytes_max", usual.proposal_bytes_max, &[64 << 10, 2 << 20]),
+        reads_max: draw_size("reads_max", usual.reads_max, &[2, 16]),
         // On some nodes, watchers must often read the history.
         watch_bytes_max: WATCH_BYTES_MAX[turn % WATCH_BYTES_MAX.len()],
     };

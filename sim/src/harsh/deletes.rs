@@ -90,6 +90,8 @@ pub(crate) enum Variant {
     Rewrites,
     /// An eighth of the large values is deleted. Snapshots are so rare that the rewrite of one value file is not worth one.
     RareSnapshots,
+    /// The member with a small disk has the last intact copy of a value. No background check tells the others of their damage.
+    LastCopy,
 }
 
 impl Variant {
@@ -105,6 +107,7 @@ impl Variant {
             0..30 => Some(Self::OldValues),
             30..45 => Some(Self::Rewrites),
             45..60 => Some(Self::RareSnapshots),
+            60..90 => Some(Self::LastCopy),
             _ => None,
         }
     }
@@ -115,7 +118,7 @@ impl HarshSteps<'_> {
         let scenario = &self.context.scenario;
         let mut random = Random::stream(self.context.seed, "deletes on full disks");
         let variant = Variant::of(&self.context);
-        let small_member = if variant.is_none() { self.draw_small_member(members) } else { None };
+        let small_member = self.draw_small_member(members, variant);
         let is_drawn = random.chance(CHECKED_PER_MILLE) || variant.is_some() || small_member.is_some();
         // The size of sled's files differs between two runs of a seed, so they cannot count against the simulated disk.
         if !is_drawn || scenario.store != StoreKind::Memory || !scenario.leaders_can_last() {
@@ -197,9 +200,11 @@ impl HarshSteps<'_> {
     }
 
     /// The other members must be a majority.
-    fn draw_small_member(&self, members: &BTreeSet<u8>) -> Option<u8> {
+    fn draw_small_member(&self, members: &BTreeSet<u8>, variant: Option<Variant>) -> Option<u8> {
         let mut random = Random::stream(self.context.seed, "a small member");
-        if members.len() < 3 || !random.chance(SMALL_MEMBER_PER_MILLE) {
+        let is_drawn =
+            variant.map_or_else(|| random.chance(SMALL_MEMBER_PER_MILLE), |it| it == Variant::LastCopy);
+        if members.len() < 3 || !is_drawn {
             return None;
         }
         Some(*random.pick(&Vec::from_iter(members.iter().copied())))
@@ -217,6 +222,9 @@ fn delete(range: KeyRange) -> Operation {
 impl Filling<'_> {
     async fn run(&self, neighbour: Neighbour) -> Result<(), Failure> {
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
+        if self.variant == Some(Variant::LastCopy) {
+            self.steps.put_all([super::client::key_name(0)].into_iter()).await?;
+        }
         self.set_equal_disks(DISK_PER_LOW_LIMIT * low_bytes);
         self.set_free(&self.small_member.into_iter().collect(), Some(SMALL_DISK_PER_LOW_LIMIT * low_bytes));
         if self.batches > 1 || self.variant == Some(Variant::Rewrites) {
@@ -258,6 +266,7 @@ impl Filling<'_> {
         if self.deleted == PREFIX {
             // The tombstones of a compaction's own revision stay until the next one.
             self.compact().await?;
+            self.leave_last_copy_to_small_member();
             self.steps
                 .until_cleaned(RETURN, || self.members.iter().find_map(|node| self.is_away(*node)))
                 .await?;
@@ -274,6 +283,16 @@ impl Filling<'_> {
         let free_bytes = self.steps.cluster.machine(node).disk().free_bytes(&data_dir(node)).unwrap_or(0);
         let low_bytes = low_space_bytes(&self.steps.context.scenario);
         (free_bytes < low_bytes).then(|| format!("n{node} has {low_bytes} bytes free; it has {free_bytes}"))
+    }
+
+    /// The others do not know of their damage, so they take their states for intact.
+    fn leave_last_copy_to_small_member(&self) {
+        let Some(small) = self.small_member else { return };
+        let has_discarded = self.steps.context.ambushes.nodes_at(STATE_IS_DISCARDED).contains(&small);
+        if !has_discarded && self.variant == Some(Variant::LastCopy) {
+            self.steps
+                .damage_one_value(&self.members.iter().copied().filter(|node| *node != small).collect());
+        }
     }
 
     /// Equal free space would not do. A member with less garbage would then have a smaller disk than the others.

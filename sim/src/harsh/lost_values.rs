@@ -29,7 +29,7 @@ enum Chore {
     OverwriteLost,
     /// A member loses its store and its snapshot, and gets the holes with another member's snapshot.
     Rejoin,
-    /// Plans a recovery from copies of all disks.
+    /// Recovers a cluster from copies of all disks.
     Recovery,
 }
 
@@ -92,7 +92,11 @@ impl HarshSteps<'_> {
                 self.cluster.decay_all(node, Part::Snapshot, "snapshots");
                 self.cluster.start(node);
             }
-            Chore::Recovery => self.check_recovery(Random::stream(self.context.seed, "a later recovery"))?,
+            Chore::Recovery => {
+                let random = Random::stream(self.context.seed, "a later recovery");
+                self.check_recovery(random.clone())?;
+                Box::pin(self.recover_and_read(random)).await?;
+            }
         }
         Ok(())
     }

@@ -1,21 +1,31 @@
-//! The plan of `raftkv recover`, for copies of all disks at the end of the faults.
+//! Runs `raftkv recover` on copies of all disks, and judges its plan.
 
-use std::sync::Arc;
-
-use kv::recovery::{DataDir, Recovery};
-use kv::store::StoreKind;
+use kv::command::{KeyRange, Range};
+use kv::recovery::{DataDir, Plan, Recovery, RecoveryError};
 use raft::core::Entry;
 
 use super::HarshSteps;
-use crate::app::kv::kv_options;
+use crate::app::apart;
 use crate::plan::Part;
 use crate::random::Random;
 use crate::report::Failure;
+use crate::simulation::HEAL_NS_MAX;
 
 const RULE: &str = "a recovery keeps what has a copy";
 
 /// How many of 1,000 runs check this.
 const CHECKED_PER_MILLE: u32 = 400;
+
+fn failed(error: RecoveryError) -> Failure {
+    Failure::new(RULE, format!("the recovery fails: {error}"))
+}
+
+fn carry_out(mut recovery: Recovery, random: &mut Random) -> Result<Plan, Failure> {
+    let plan = recovery.plan().clone();
+    recovery.accept_loss();
+    recovery.apply(random.next_u64(), &mut |_| {}).map_err(failed)?;
+    Ok(plan)
+}
 
 impl HarshSteps<'_> {
     pub(super) fn recovery_keeps_all(&self) -> Result<(), Failure> {
@@ -26,12 +36,39 @@ impl HarshSteps<'_> {
         self.check_recovery(random)
     }
 
+    /// Carries out a recovery from copies of the disks of a cluster that works. The result must have each value that its plan keeps.
+    pub(super) async fn recover_and_read(&self, mut random: Random) -> Result<(), Failure> {
+        let copy = |node| apart::copy(&self.context, &self.cluster, node, random.next_u64());
+        let machines: Vec<_> = self.cluster.machines().filter_map(copy).collect();
+        let pairs = self.workload.pairs();
+        let dirs: Vec<DataDir> = machines.iter().map(|it| apart::data_dir(&self.context, it)).collect();
+        let plan = carry_out(Recovery::prepare(&dirs, &mut |_| {}).map_err(failed)?, &mut random)?;
+
+        let chosen =
+            machines.iter().find(|it| it.options.core.id == plan.chosen).expect("a survivor is chosen");
+        let started = Box::pin(apart::start(&self.context, chosen, &apart::network(&self.context))).await;
+        let node = started
+            .map_err(|error| Failure::new(RULE, format!("the new cluster does not start: {error}")))?;
+        let is_loaded = || node.reader().revision() >= plan.new_revision();
+        self.wait("the recovered cluster loads its state", HEAL_NS_MAX, is_loaded).await?;
+        for pair in pairs.iter().filter(|pair| plan.lost.iter().all(|lost| lost.key != pair.key)) {
+            let found = node.reader().range(&Range::of(KeyRange::Key(pair.key.clone())));
+            if !found.is_ok_and(|found| found.kvs.first() == Some(pair)) {
+                let text = format!(
+                    "the plan keeps {}, but the new cluster does not serve it",
+                    pair.key.escape_ascii()
+                );
+                return Err(Failure::new(RULE, text));
+            }
+        }
+        node.shutdown().await;
+        Ok(())
+    }
+
     pub(super) fn check_recovery(&self, mut random: Random) -> Result<(), Failure> {
         let dir = |node| {
-            let remains = self.cluster.machine(node).remains(&self.context, random.next_u64())?;
-            let kv =
-                kv_options(&self.context, &remains.options, *remains.store.downcast::<StoreKind>().ok()?);
-            Some(DataDir::new(Arc::new(remains.disk), remains.options.data_dir, kv))
+            let machine = apart::copy(&self.context, &self.cluster, node, random.next_u64())?;
+            Some(apart::data_dir(&self.context, &machine))
         };
         let dirs: Vec<DataDir> = self.cluster.machines().filter_map(dir).collect();
         let was_hit = |node, part| self.cluster.machine(node).was_hit(part);
@@ -42,7 +79,7 @@ impl HarshSteps<'_> {
         };
         let sound = self.cluster.machines().filter(is_sound).count();
         let plan = match Recovery::prepare(&dirs, &mut |_| {}) {
-            Ok(recovery) => recovery.plan().clone(),
+            Ok(recovery) => carry_out(recovery, &mut random)?,
             Err(error) if sound == 0 => {
                 self.note(&format!("a recovery would find nothing: {error}"));
                 return Ok(());

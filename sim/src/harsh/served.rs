@@ -6,6 +6,7 @@ use kv::command::{KeyRange, KeyValue, Range};
 use kv::state_machine::KvReader;
 
 use super::HarshSteps;
+use super::deletes::Variant;
 use crate::cluster::take_errors;
 use crate::constants::draw;
 use crate::random::Random;
@@ -66,7 +67,8 @@ impl HarshSteps<'_> {
 
     /// Nobody reads a value for a while. Afterwards no damage may be left to find.
     async fn background_check_finds_all(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
-        let is_usual = draw("scrub_bytes_per_second", u64::MAX, &[0, 4 << 10]) == u64::MAX;
+        let is_usual = draw("scrub_bytes_per_second", u64::MAX, &[0, 4 << 10]) == u64::MAX
+            && Variant::of(&self.context) != Some(Variant::LastCopy);
         if !is_usual || !Random::stream(self.context.seed, "scrubbed").chance(SCRUBBED_PER_MILLE) {
             return Ok(());
         }

@@ -7,6 +7,8 @@ mod forwarding;
 mod healing;
 mod invalid_frames;
 mod member_api;
+mod race_rights;
+mod race_watches;
 mod races;
 mod recovered;
 mod recovery;
@@ -16,7 +18,6 @@ mod value_files;
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::atomic::AtomicU32;
 
 use kv::server::memory::Pool;
 use kv::state_machine::KvReader;
@@ -37,8 +38,7 @@ pub(crate) struct StepState {
     disaster: Mutex<Option<recovery::Disaster>>,
     /// The nodes whose value files a fault has damaged.
     damaged_values: Mutex<BTreeSet<u8>>,
-    /// How many numbers for operations the races have used.
-    race_operations: AtomicU32,
+    races: Mutex<races::RaceClients>,
 }
 
 /// A run of the key-value store, as its steps see it.
@@ -65,10 +65,16 @@ impl StoreSteps<'_> {
         match stage {
             Stage::Provoke(step) => Box::pin(self.provoke(step, only_node())).await?,
             Stage::Compete(rival) => Box::pin(self.compete(rival, only_node())).await?,
+            Stage::Held(step) => self.start_bystanders(step, only_node()).await,
+            Stage::LogEmptied => self.disaster_with_emptied_log(only_node()),
             Stage::Diverged => self.disaster_beside_diverged(only_node()),
             Stage::RaceEnded => Box::pin(self.end_race(healed)).await?,
             Stage::Calm => Box::pin(self.calm(healed)).await?,
-            Stage::FaultsEnd => *self.state.disaster.lock() = self.disaster(),
+            Stage::FaultsEnd => {
+                if let Some(disaster) = self.disaster() {
+                    *self.state.disaster.lock() = Some(disaster);
+                }
+            }
             Stage::Healed if etcd_api::is_used(&self.context) => {
                 Box::pin(self.invalid_frame()).await?;
                 Box::pin(self.forwarding(healed)).await?;

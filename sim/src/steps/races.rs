@@ -1,26 +1,23 @@
 //! The store's part of a [race](sim_engine::plan::race): the clients that make its jobs run, and the events that need to know about keys.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use kv::client::{Client, Writer};
-use kv::command::{KeyRange, KeyValue};
-use kv::watch::WatchRequest;
+use kv::command::{KeyRange, KeyValue, Operation, Put, Txn, TxnOperation};
 use madsim::task::JoinHandle;
 
 use super::StoreSteps;
+use super::race_rights::Lockout;
+use super::race_watches::RaceWatch;
 use crate::cluster::Unsynced;
-use crate::explain::Site;
 use crate::plan::OperationKind;
-use crate::plan::race::{Rival, awaits_snapshot, job_of};
+use crate::plan::race::{Rival, awaits_snapshot, checks_each_part, job_of};
 use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, RIVAL_NS_MAX, SECOND};
 use crate::workload::client::connect;
-use crate::workload::etcd_api::Kind;
-use crate::workload::view::KvView;
-
-const WATCHES: &str = "watches report every change once and in order";
+use crate::workload::etcd_api::{Kind, auto_compaction};
 
 /// The operations of races are numbered from here. No plan has such numbers.
 const FIRST_NUMBER: u32 = 5_000_000;
@@ -32,6 +29,9 @@ const VALUE_BYTES: usize = 600;
 /// Such a value stays in its row.
 const ROW_VALUE_BYTES: usize = 400;
 
+const MANY_PREFIX: &str = "many/";
+const MANY_KEYS: u32 = 41;
+
 const JOBS_OF_CHECKPOINT_THREAD: [&str; 5] = ["checkpoint", "cleanup", "copy", "index", "rewrite"];
 
 /// The time that a node gets to clean up after a compaction, if that job is not the one that is held.
@@ -39,20 +39,45 @@ const CLEANUP_NS: u64 = 100 * MILLISECOND;
 /// The background check takes a step each second. The attempts together wait a little longer.
 const SCRUB_PAUSE_NS: u64 = 300 * MILLISECOND;
 
+/// The first check of the snapshot follows this long after a start.
+const SNAPSHOT_SCRUB_NS: u64 = 2_300 * MILLISECOND;
+
+/// How many of 1,000 holds have a watch of the history beside them, and how many a lease.
+const BYSTANDER_PER_MILLE: u32 = 400;
+const LEASE_TTL: Duration = Duration::from_millis(300);
+
+/// The clients of the race that is under way.
+#[derive(Default)]
+pub(super) struct RaceClients {
+    /// How many numbers for operations all races have used.
+    numbers: u32,
+    /// One of these may be held.
+    errands: Vec<JoinHandle<Option<()>>>,
+    pub(super) watches: Vec<RaceWatch>,
+    pub(super) lockout: Lockout,
+}
+
 impl StoreSteps<'_> {
     /// Does once what leads to `step` on `node`.
     pub(super) async fn provoke(&self, step: &str, node: u8) -> Result<(), Failure> {
+        if job_of(step) == "compaction" && auto_compaction(&self.context).is_none() {
+            return Ok(());
+        }
         let errand = match job_of(step) {
             "range" => Some(Kind::WholeRange),
             "range-stream" => Some(Kind::WholeRangeStream),
             "backup" => Some(Kind::NativeBackup),
+            "etcd-backup" => Some(Kind::EtcdBackup),
+            "hash" => Some(Kind::Hashes),
+            "lock" => Some(Kind::PatientLock),
             _ => None,
         };
         if let Some(kind) = errand {
             let Some(etcd) = self.etcd else { return Ok(()) };
             self.put_values_once().await;
             for node in self.cluster.nodes() {
-                etcd.start_patient_errand(kind, self.next_number(), node);
+                let errand = etcd.start_patient_errand(kind, self.next_number(), node);
+                self.state.races.lock().errands.extend(errand);
             }
             return Ok(());
         }
@@ -61,8 +86,21 @@ impl StoreSteps<'_> {
         self.finish(self.put_values(value_bytes)).await;
         match job_of(step) {
             "index" => {}
-            "scrub" => self.context.time.sleep(SCRUB_PAUSE_NS).await,
+            "lease" => {
+                self.finish(self.put_with_lease()).await;
+                self.context.time.sleep(LEASE_TTL.as_nanos() as u64).await;
+            }
+            "snapshot-scrub" => {
+                self.cluster.crash(node, false, Unsynced::Kept);
+                self.cluster.start(node);
+                self.context.time.sleep(SNAPSHOT_SCRUB_NS).await;
+            }
+            "compaction" | "scrub" => self.context.time.sleep(SCRUB_PAUSE_NS).await,
             "watch" => self.watch_history(node),
+            "watch-hub" => {
+                self.watch_history(node);
+                self.finish(self.put_many_at_once()).await;
+            }
             "repair" => _ = self.damage_large_value(node).await?,
             // The jobs of the store itself follow from writes and compactions, and so may one that is new.
             _ => self.finish(self.overwrite_and_compact()).await,
@@ -70,16 +108,34 @@ impl StoreSteps<'_> {
         Ok(())
     }
 
+    /// A race can also harm a watch or a lease that merely exists meanwhile.
+    pub(super) async fn start_bystanders(&self, step: &str, node: u8) {
+        let mut random = Random::stream(self.context.seed, &format!("bystanders of {step}"));
+        self.watch_newest(node);
+        if random.chance(BYSTANDER_PER_MILLE) {
+            self.watch_history(node);
+        }
+        if random.chance(BYSTANDER_PER_MILLE) {
+            self.finish(self.put_with_lease()).await;
+        }
+    }
+
     /// Lets an event happen while a job is held on `node`.
     pub(super) async fn compete(&self, rival: Rival, node: u8) -> Result<(), Failure> {
         let is_complete = match rival {
             Rival::Compaction => self.compact_on(node).await?,
+            Rival::Users if self.held_step().is_some_and(checks_each_part) => self.lock_out(node).await?,
             Rival::Users => {
                 // The number decides whether a role is added, changed or removed.
-                let before = self.context.invariants.rules().committed;
+                let users_revision = || {
+                    self.cluster
+                        .machines()
+                        .filter_map(|node| Some(self.kv_reader(node)?.auth().revision()))
+                        .max()
+                };
+                let before = users_revision();
                 self.finish(self.perform(vec![OperationKind::Role { role: 0 }; 3])).await;
-                let has_new_commits = self.context.invariants.rules().committed > before;
-                self.settles_on(node).await? && has_new_commits
+                self.settles_on(node).await? && users_revision() > before
             }
             Rival::Repair => {
                 self.put_values_once().await;
@@ -115,6 +171,12 @@ impl StoreSteps<'_> {
 
     /// Leaves a small state without damage to the faults of the plan.
     pub(super) async fn end_race(&self, all: &BTreeSet<u8>) -> Result<(), Failure> {
+        let errands = std::mem::take(&mut self.state.races.lock().errands);
+        self.wait("the calls of a race end", HEAL_NS_MAX, || errands.iter().all(JoinHandle::is_finished))
+            .await?;
+        let results = futures_util::future::join_all(errands).await;
+        self.end_lockout(results.iter().all(|result| matches!(result, Ok(Some(()))))).await?;
+        self.end_watches().await?;
         let damaged = self.state.damaged_values.lock().clone();
         for node in damaged {
             self.survives_repair(node, all).await?;
@@ -160,7 +222,9 @@ impl StoreSteps<'_> {
     }
 
     fn next_number(&self) -> u32 {
-        FIRST_NUMBER + self.state.race_operations.fetch_add(1, Ordering::Relaxed)
+        let mut races = self.state.races.lock();
+        races.numbers += 1;
+        FIRST_NUMBER + races.numbers - 1
     }
 
     /// Waits for a client. It goes on by itself if the wait ends first, so that its operation is recorded whole.
@@ -189,6 +253,29 @@ impl StoreSteps<'_> {
                 let value: Vec<u8> = (0..bytes).map(|_| random.below(256) as u8).collect();
                 let _ = client.put(format!("{PREFIX}{key}"), value).await;
             }
+        })
+    }
+
+    /// In runs with small batches, that is a large revision.
+    fn put_many_at_once(&self) -> JoinHandle<()> {
+        let client = self.client();
+        let put = |key| TxnOperation::Put(Put::new(format!("{MANY_PREFIX}{key}"), ""));
+        let txn = Txn { compares: vec![], success: (0..MANY_KEYS).map(put).collect(), failure: vec![] };
+        tokio::spawn(async move {
+            let _ = client.txn(txn).await;
+            let _ = client.delete(KeyRange::Prefix(MANY_PREFIX.into()), false).await;
+        })
+    }
+
+    /// Renews the lease once, and leaves it to expire.
+    fn put_with_lease(&self) -> JoinHandle<()> {
+        let client = self.client();
+        tokio::spawn(async move {
+            let Ok(lease) = client.grant_lease(None, LEASE_TTL).await else { return };
+            let _ = client
+                .operate(Operation::Put(Put { lease: Some(lease), ..Put::new("raced-lease", "") }))
+                .await;
+            let _ = client.keep_lease_alive(lease).await;
         })
     }
 
@@ -226,28 +313,6 @@ impl StoreSteps<'_> {
     fn large_values(&self) -> Vec<KeyValue> {
         let model = self.model.now();
         model.pairs(&KeyRange::Prefix(PREFIX.into()), model.revision())
-    }
-
-    /// Watches all keys on `node`, from the start of its history to the newest revision. The model judges the events.
-    fn watch_history(&self, node: u8) {
-        let Some(view) = self.cluster.view(node) else { return };
-        let KvView { reader, watches, .. } = KvView::of(&*view);
-        let (mut next, last) = (reader.compacted() + 1, reader.revision());
-        let request = WatchRequest { from: Some(next), ..WatchRequest::new(KeyRange::Prefix("".into())) };
-        let mut watcher = watches.watch(&request);
-        let (context, model) = (self.context.clone(), self.model.clone());
-        self.cluster.spawn_on(node, async move {
-            while next <= last
-                && let Ok(batch) = watcher.next().await
-            {
-                let events: Vec<_> = batch.events().cloned().collect();
-                if let Err(difference) = model.now().check_events(&request, next..=batch.through, &events, 0)
-                {
-                    context.invariants.fail(difference.failure(WATCHES, Site::on(node).revision(next)));
-                }
-                next = batch.through + 1;
-            }
-        });
     }
 
     /// Damages a large value that `node` has in a file, and has the node find that. Returns whether there was one.

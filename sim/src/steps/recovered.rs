@@ -15,10 +15,12 @@ use raft::core::{Member, NodeId};
 use super::StoreSteps;
 use crate::app::apart::{self, NEWCOMER, Remains};
 use crate::env::network::Network;
-use crate::explain::difference;
+use crate::explain::{Site, difference};
 use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND, WATCH_NS};
+use crate::workload::etcd_api::describe_users;
+use crate::workload::model::same;
 
 const RULE: &str = "a recovered cluster goes on";
 
@@ -58,6 +60,7 @@ struct Recovered<'a> {
     network: &'a Network,
     random: Random,
     keys: Keys,
+    users: String,
     has_newcomer: bool,
 }
 
@@ -71,7 +74,15 @@ impl StoreSteps<'_> {
     ) -> Result<(), Failure> {
         let random = Random::stream(self.context.seed, "a recovered cluster");
         let keys = keys_of(&node)?;
-        let mut recovered = Recovered { steps: self, machine, network, random, keys, has_newcomer: false };
+        let mut recovered = Recovered {
+            steps: self,
+            machine,
+            network,
+            random,
+            keys,
+            users: describe_users(&node.reader().auth()),
+            has_newcomer: false,
+        };
         for _ in 0..CHORES {
             use Chore::{Compact, Idle, Join, Recover, Restart, Write};
             let chore = *recovered.random.pick(&[Write, Write, Compact, Idle, Restart, Join, Recover]);
@@ -95,6 +106,8 @@ impl Recovered<'_> {
             Chore::Restart | Chore::Recover => {
                 let revision = node.reader().revision();
                 node.shutdown().await;
+                // No process ends here, so a read that is still queued keeps sled's lock. A start cannot wait for it in virtual time.
+                self.steps.context.time.sleep(SECOND).await;
                 if matches!(chore, Chore::Recover) {
                     self.recover()?;
                 }
@@ -109,18 +122,18 @@ impl Recovered<'_> {
                 }
             }
         }
-        self.compare(&node, &format!("after {chore:?}, it"))?;
+        self.compare(&node, &format!("the cluster after {chore:?}"))?;
         Ok(node)
     }
 
     fn compare(&self, node: &Node, who: &str) -> Result<(), Failure> {
-        let found = keys_of(node)?;
-        if found == self.keys {
-            return Ok(());
+        let users = describe_users(&node.reader().auth());
+        if users != self.users {
+            return Err(failure(format!("{who} has other users: {}", difference(&users, &self.users))));
         }
-        let texts =
-            |keys: &Keys| Vec::from_iter(keys.iter().map(|(key, value)| format!("{key:?} = {value:?}")));
-        Err(failure(format!("{who} has other keys: {}", difference(&texts(&found), &texts(&self.keys)))))
+        let found = keys_of(node)?;
+        let pairs = |keys: &Keys| Vec::from_iter(keys.values().cloned());
+        same(&pairs(&found), &pairs(&self.keys)).map_err(|it| it.of(who).failure(RULE, Site::everywhere()))
     }
 
     async fn catch_up(&self, node: &Node) {

@@ -87,6 +87,16 @@ impl StoreSteps<'_> {
         }
     }
 
+    /// Unless a later disaster is drawn, the run ends with a recovery in which `node` survives as it is now.
+    pub(super) fn disaster_with_emptied_log(&self, node: u8) {
+        let random = Random::stream(self.context.seed, "disaster with an emptied log");
+        if let Some(mut disaster) = self.copy_machines(random) {
+            disaster.machines.sort_by_key(|it| id(it) != NodeId(node.into()));
+            self.note("all machines are copied, for a recovery at the end of the run");
+            *self.state.disaster.lock() = Some(disaster);
+        }
+    }
+
     fn copy_machines(&self, mut random: Random) -> Option<Disaster> {
         let has_run = |machine: &Remains| {
             let identity = raft::identity::load(&machine.disk, &machine.options.data_dir);
@@ -343,6 +353,12 @@ fn check_losses(
             || {
                 let (count, member, dropped) = (missing.len(), report.member, report.dropped);
                 let first = missing.first().map(|first| format!(", from {first} on")).unwrap_or_default();
+                if count as u64 == dropped {
+                    return format!(
+                        "the plan chooses {}, and ends with {}. But the log of {member} is more up to date: it ends with {last}",
+                        plan.chosen, plan.last.entry
+                    );
+                }
                 format!(
                     "the plan keeps the log of {} up to {}, and counts {dropped} dropped entries of {member}. That log ends with \
                      {last}, and has {count} entries that are not kept{first}",

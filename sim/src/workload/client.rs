@@ -24,7 +24,7 @@ use super::view::KvView;
 use super::{key_name, suffix_of, value_of};
 use crate::app::{Views, WorkloadSetup};
 use crate::check::history::{Answer, Request};
-use crate::constants::{draw, draw_ms};
+use crate::constants::{draw_ms, draw_size};
 use crate::context::RunContext;
 use crate::env::clock::SimClock;
 use crate::explain::Site;
@@ -563,7 +563,7 @@ fn connect_with(
         backoff_min: draw_ms("the clients' backoff_min", 5, &[1, 20]),
         backoff_max: draw_ms("the clients' backoff_max", 100, &[20, 500]),
         idle_max: draw_ms("the clients' idle_max", options.idle_max.as_millis() as u64, &[30, 1_000]),
-        session_window_max: draw("session_window_max", options.session_window_max, &[1, 2]),
+        session_window_max: draw_size("session_window_max", options.session_window_max, &[1, 2]),
         watch_wait: draw_ms("watch_wait", options.watch_wait.as_millis() as u64, &[40, 300]),
         seed: derive(derive(context.seed, "client"), &number.to_string()),
         ..options

@@ -124,8 +124,9 @@ impl Follower {
         let (marks, theirs): (BTreeSet<_>, BTreeSet<_>) =
             session.leases().await?.into_iter().partition(|it| is_mark(*it));
         // An id can be granted again with another time to live. A batch tells that only with the lease's first key.
+        let asks_again = is_last && !raft::mutant!("regranted-lease-stale");
         let is_unsure =
-            |lease: &LeaseId| own.get(lease).is_none_or(|it| it.ttl_ms == 0 || (is_last && !it.has_keys));
+            |lease: &LeaseId| own.get(lease).is_none_or(|it| it.ttl_ms == 0 || (asks_again && !it.has_keys));
         let mut changes = times_to_live(session, theirs.iter().copied().filter(is_unsure).collect()).await?;
         changes.retain(|(lease, ttl_ms)| *ttl_ms != own.get(lease).map(|it| it.ttl_ms));
         for (lease, facts) in own.iter().filter(|(lease, _)| !theirs.contains(lease)) {

@@ -40,6 +40,7 @@ pub(super) async fn stream(
         }
         _ => status(&error),
     })?;
+    raft::internal::task_step("etcd-backup/state-chosen").await;
     let export =
         resources.backups.run(move || Export::new(state, saved_at_ms)).await?.map_err(ended_early)?;
     let remaining = export.bytes();
@@ -63,7 +64,9 @@ pub(super) async fn stream(
         });
     let api = api.clone();
     let while_root = move |part: Result<SnapshotResponse, Status>| {
-        api.access().check_here(|rights| rights.root()).map_err(Error::of_auth)?;
+        if !raft::mutant!("backup-keeps-right") {
+            api.access().check_here(|rights| rights.root()).map_err(Error::of_auth)?;
+        }
         part
     };
     Ok(parts.map(while_root).boxed())
@@ -81,6 +84,7 @@ async fn read(
         let part;
         (part, export) = resources.backups.run(move || (export.next_part(part_bytes), export)).await?;
         let Some(part) = part.map_err(ended_early)? else { return Ok(()) };
+        raft::internal::task_step("etcd-backup/part-read").await;
         let sent = tokio::select! {
             biased;
             sent = parts.send(part.into()) => sent.map_err(|_| "the client has left"),

@@ -171,6 +171,7 @@ impl Waiter {
             };
             let found = self.api.data().range(older, Consistency::Linearizable).await;
             let mut found = found.map_err(|error| status(&error))?;
+            raft::internal::task_step("lock/queue-read").await;
             let Some(next) = found.kvs.pop() else { return Ok(()) };
             next_change(&self.api, KeyRange::Key(next.key), found.revision, true).await?;
             if raft::mutant!("lock-overtakes") {

@@ -89,6 +89,7 @@ impl Service {
         let before = *node.leadership.borrow();
         if before.role == RoleName::Leader && !raft::mutant!("ttl-unconfirmed") {
             node.raft.read_index().await.map_err(ServerReason::Raft)?;
+            raft::internal::task_step("lease/leadership-confirmed").await;
         }
         let now = *node.leadership.borrow();
         // A leader of the same term has led all the time.

@@ -89,6 +89,7 @@ impl Data<'_> {
                 room = room.grow(self.0).await.map_err(|reason| self.local_error(reason))?;
             }
             raft::sometimes!("reads/range-in-parts");
+            raft::internal::task_step("range/confirmed").await;
             let room = self.room_for_parts(room, (&reader, &range), encoded_bytes).await?;
             meter.enter(Stage::Reading);
             let (result, bytes, pinned) = self.measure((&reader, &range), encoded_bytes).await?;

@@ -189,6 +189,7 @@ impl Data<'_> {
     /// See [`ClientError`].
     pub async fn hash(self, revision: Option<Revision>) -> Result<HistoryHash, ClientError> {
         let reader = self.newest().await?.reader.clone();
+        raft::internal::task_step("hash/read-confirmed").await;
         // A call that is given up before its turn costs no pass over the store.
         let waits = Arc::new(());
         let caller = Arc::downgrade(&waits);

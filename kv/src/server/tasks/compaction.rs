@@ -71,6 +71,7 @@ async fn compact(service: &Service, revision: Revision) {
         return;
     };
     service.delay_compaction(node, revision).await;
+    raft::internal::task_step("compaction/revision-chosen").await;
     let (caller, operation) = (Caller::Cluster, Operation::Compact { revision });
     match local.propose_at(local.stamp(), &CommandBody::Operate { stamp: None, caller, operation }) {
         // If it fails, the next one deletes more.

@@ -35,6 +35,7 @@ impl Service {
             Ok(answer) => answer.await.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))).map(drop),
             Err(reason) => Err(RequestError::NotDone(reason)),
         };
+        raft::internal::task_step("lease/checkpoint-answered").await;
         // An entry that was appended in a later term has no effect.
         let is_same_term = node.leadership.borrow().term == leadership.term;
         let outcome = if is_same_term { outcome } else { Err(RequestError::Unknown(Reason::LeadershipLost)) };

@@ -42,6 +42,7 @@ impl Service {
         let answers: Vec<_> =
             expired.into_iter().map(|lease| (lease, self.revoke(node, lease, now_ms))).collect();
         for (lease, answer) in answers {
+            raft::internal::task_step("lease/expiry-proposed").await;
             let outcome = match answer {
                 Ok((answer, _space)) => answer.await.unwrap_or(Err(RequestError::Unknown(Reason::Stopped))),
                 Err(reason) => Err(RequestError::NotDone(reason)),

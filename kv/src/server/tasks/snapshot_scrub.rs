@@ -51,6 +51,7 @@ pub(super) async fn run(
 fn step(disk: &SharedDisk, dir: &Path, pass: Option<Pass>, bytes: u64) -> io::Result<Option<Pass>> {
     let newest = || snapshot::files(disk, dir).ok()?.pop();
     let Some(path) = newest() else { return Ok(None) };
+    raft::internal::job_step("snapshot-scrub/file-chosen");
     let read = || {
         let mut rest = match pass.filter(|pass| pass.path == path) {
             Some(pass) => pass.rest,

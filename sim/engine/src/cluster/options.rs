@@ -10,7 +10,7 @@ use raft::transport::PeerOptions;
 use raft::wal::WalOptions;
 
 use super::host;
-use crate::constants::{draw, draw_ms};
+use crate::constants::{draw, draw_ms, draw_size};
 use crate::context::RunContext;
 use crate::scenario::Scenario;
 
@@ -49,7 +49,7 @@ pub(super) fn of_node(context: &RunContext, node: u8, seed: u64) -> NodeOptions 
         ballast_bytes: draw("segments of ballast", 2, &[0, 8]) * storage.segment_bytes,
         check_ticks: draw("check_ticks", 5, &[1, 2]),
     };
-    raft.requests_max = draw("requests_max", 256, &[2, 16]);
+    raft.requests_max = draw_size("requests_max", 256, &[2, 16]);
     raft.checkpoint_bytes = storage.checkpoint_bytes;
     raft.snapshot_entries = storage.snapshot_entries;
     raft.snapshot_log_bytes = draw("snapshot_log_bytes", 0, &[1, 4 << 10]);
@@ -89,7 +89,7 @@ fn core_config(scenario: &Scenario, id: NodeId, seed: u64) -> Config {
         uncommitted_bytes_max: raft.uncommitted_bytes_max,
         unapplied_bytes_max: raft.unapplied_bytes_max,
         failover_ticks: raft.hurried_election_ticks,
-        reads_pending_max: draw("reads_pending_max", 64, &[2, 8]),
+        reads_pending_max: draw_size("reads_pending_max", 64, &[2, 8]),
         seed,
     }
 }
@@ -105,7 +105,7 @@ fn peer_options(scenario: &Scenario) -> PeerOptions {
         backoff_max: draw_ms("backoff_max", 200, &[20, 1_000]),
         frame_bytes_max: usual.frame_bytes_max,
         read_idle_max: draw_ms("read_idle_max", 3_000, &[1_500, 8_000]),
-        incoming_messages_max: draw("incoming_messages_max", usual.incoming_messages_max, &[1, 8]),
+        incoming_messages_max: draw_size("incoming_messages_max", usual.incoming_messages_max, &[1, 8]),
         incoming_bytes_max: usual.incoming_bytes_max,
         handshakes_max: draw("handshakes_max", usual.handshakes_max, &[8]),
         snapshot_bytes_per_second: scenario.storage.snapshot_bytes_per_second,

@@ -9,6 +9,7 @@ use raft::node::StopReason;
 use super::Ended;
 use super::machine::{Machine, MachineState};
 use crate::explain::Site;
+use crate::plan::Part;
 use crate::report::{Failure, Witness};
 
 const RULE: &str = "a stop has a true reason";
@@ -26,6 +27,22 @@ pub(super) fn with_site(failure: Failure, node: u8, reason: &str) -> Failure {
     }
     let revision = reason.split_once("revision: ").and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
     failure.at(revision.into_iter().fold(Site::on(node), Site::revision))
+}
+
+/// Whether a message names paths, but none in which a fault has changed anything.
+fn blames_intact_files(machine: &Machine, why: &str) -> bool {
+    let was_hit = |parts: &[Part]| parts.iter().any(|part| machine.was_hit(*part));
+    let places = [
+        ("/identity", was_hit(&[Part::Other])),
+        ("/logs", machine.was_damaged() || was_hit(&[Part::Log, Part::Other])),
+        (
+            "/snapshots",
+            machine.was_damaged() || was_hit(&[Part::Snapshot, Part::Values, Part::Record, Part::Other]),
+        ),
+    ];
+    let named: Vec<bool> =
+        places.into_iter().filter(|(path, _)| why.contains(path)).map(|(_, was_hit)| was_hit).collect();
+    !named.is_empty() && !named.contains(&true)
 }
 
 pub(super) fn check_reason(
@@ -49,7 +66,8 @@ pub(super) fn check_reason(
     let has_failed_call = !machine.disk().failed().is_empty();
     let is_damaged = machine.has_damage() || machine.hits() > 0 || machine.may_lack_state();
     let names_call = why.contains(FAILED_CALL) && (has_failed_call || is_damaged);
-    let names_damage = is_damaged && DAMAGE.iter().any(|word| why.contains(word));
+    let names_damage =
+        is_damaged && DAMAGE.iter().any(|word| why.contains(word)) && !blames_intact_files(machine, why);
     // The last checkpoint of a shutdown does not wait for space. The next start applies its entries again.
     let names_full_disk = is_on_request
         && has_failed_call

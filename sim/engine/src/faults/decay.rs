@@ -18,7 +18,7 @@ impl Nemesis {
         Fault::Decay { nodes, part, harm: *random.pick(Harm::value_variants()) }
     }
 
-    pub(super) fn decay(&self, number: u32, nodes: &BTreeSet<u8>, part: Part, harm: Harm) {
+    pub(crate) fn decay(&self, number: u32, nodes: &BTreeSet<u8>, part: Part, harm: Harm) {
         let mut random = Random::stream(self.cluster.context().seed, &format!("decay {number}"));
         let all = self.cluster.machines().collect();
         let (before, records) = (self.census(&all), self.workload.records());

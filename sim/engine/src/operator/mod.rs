@@ -88,11 +88,23 @@ impl<S: Service> Operator<'_, S> {
         self.all_pods_have_the_writes().await
     }
 
+    /// An election may delay the read.
+    async fn keys_of(&self, pod: usize) -> Result<Keys, Failure> {
+        let end_ns = self.context.time.now_ns() + 2 * PATIENCE_NS;
+        while self.context.time.now_ns() < end_ns {
+            match self.pods.confirmed_keys(pod).await {
+                Some(keys) => return Ok(keys),
+                None => self.pass(SECOND / 10).await?,
+            }
+        }
+        Err(Failure::new("liveness", format!("p{pod} confirms no read; {}", self.describe())))
+    }
+
     /// Between the steps, only the first pod is read.
     async fn all_pods_have_the_writes(&self) -> Result<(), Failure> {
         let expected = self.pods.ledger(|ledger| ledger.owed());
         for pod in 1..self.size {
-            let Some(found) = self.pods.confirmed_keys(pod).await else { continue };
+            let found = self.keys_of(pod).await?;
             if let Some(lost) = expected.difference(&found).next() {
                 return Err(Failure::new(NO_LOSS, format!("k{lost} is missing on p{pod}")));
             }

@@ -9,7 +9,7 @@ use raft::core::{Config, Member, NodeId};
 use raft::node::{Environment, NodeOptions, SpaceOptions};
 use raft::wal::WalOptions;
 
-use crate::constants::draw;
+use crate::constants::{draw, draw_size};
 use crate::context::RunContext;
 use crate::env::blocking::SimBlocking;
 use crate::env::clock::SimClock;
@@ -48,7 +48,7 @@ pub fn options(id: NodeId, seed: u64, peer: String, members: BTreeMap<NodeId, Me
     raft.peer.read_idle_max = Duration::from_secs(3);
     // New members soon need a snapshot.
     (raft.checkpoint_bytes, raft.snapshot_entries, raft.snapshot_log_bytes) = (
-        draw("the pods' checkpoint_bytes", 2 << 10, &[512]),
+        draw_size("the pods' checkpoint_bytes", 2 << 10, &[512]),
         draw("the pods' snapshot_entries", 50, &[5, 500]),
         0,
     );
@@ -61,8 +61,8 @@ fn core_config(id: NodeId, seed: u64) -> Config {
         id,
         election_timeout_ticks: 10,
         heartbeat_ticks: 2,
-        append_bytes_max: draw("the pods' append_bytes_max", 8 << 10, &[256]),
-        inflight_messages_max: draw("the pods' inflight_messages_max", 8, &[1]),
+        append_bytes_max: draw_size("the pods' append_bytes_max", 8 << 10, &[256]),
+        inflight_messages_max: draw_size("the pods' inflight_messages_max", 8, &[1]),
         inflight_bytes_max: 64 << 10,
         log_bytes_max: 1 << 20,
         uncommitted_bytes_max: u64::MAX,

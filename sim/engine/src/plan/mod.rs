@@ -207,6 +207,9 @@ impl Plan {
                 return Err(format!("fault {number} names node {id} of {machines}"));
             }
         }
+        if !self.races.is_empty() && (self.scenario.operator || self.scenario.harsh) {
+            return Err("harsh runs and those of an operator cannot have races".to_owned());
+        }
         for race::Race { step, rivals, .. } in &self.races {
             if race::steps().all(|known| known != step) {
                 return Err(format!("a race waits for the step {step:?}, which the source does not have"));

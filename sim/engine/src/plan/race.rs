@@ -9,7 +9,7 @@ use crate::random::Random;
 use crate::scenario::Scenario;
 
 /// How many races a run has, if it has any.
-const RACES: usize = 9;
+const RACES: usize = 10;
 /// With slower steps, a snapshot takes many seconds.
 const SNAPSHOT_STEP_NS_MAX: u64 = 20_000_000;
 /// How many of 1,000 races have each rival that can be combined with others.
@@ -52,7 +52,7 @@ pub enum Rival {
     Install,
     /// The node gets the leadership, or gives it up.
     Leader,
-    /// A role changes.
+    /// A role changes. If a stream is held, authentication is enabled instead, so its anonymous caller loses the right to it.
     Users,
     /// One of the node's values is damaged, and fetched again.
     Repair,
@@ -93,9 +93,13 @@ impl Rival {
             ("transfer", Self::Install) if step == "transfer/all-received" => {
                 Some("a node receives one snapshot at a time")
             }
+            (_, Self::Snapshot) if awaits_snapshot(step) => {
+                Some("a node that awaits a snapshot applies no entries")
+            }
             ("repair", Self::Repair) => Some("one task repairs all values"),
-            ("scrub", Self::Repair) => Some("one thread checks the values and searches for their copies"),
-            ("repair", Self::Snapshot) => Some("a node writes no snapshot while a value is damaged"),
+            ("scrub" | "snapshot-scrub", Self::Repair) => {
+                Some("one thread checks the files and searches for copies of values")
+            }
             _ => None,
         }
     }
@@ -104,6 +108,11 @@ impl Rival {
 /// Whether a node that is held at this step needs a snapshot before it can apply another entry.
 pub fn awaits_snapshot(step: &str) -> bool {
     job_of(step) == "load" || ["transfer/all-received", "transfer/file-committed"].contains(&step)
+}
+
+/// Whether a stream that is held at this step must check its caller's rights before it sends anything more.
+pub fn checks_each_part(step: &str) -> bool {
+    ["range-stream", "etcd-backup"].contains(&job_of(step))
 }
 
 /// The name of a pair in reports.
@@ -135,6 +144,10 @@ fn draw(step: &str, random: &mut Random) -> Race {
     // In the order of their type, no event hinders a later one. Other orders reach fewer pairs, but other states.
     if random.chance(SHUFFLED_PER_MILLE) {
         random.shuffle(&mut rivals);
+    }
+    if checks_each_part(step) {
+        // Authentication would lock out the clients of later events.
+        rivals.sort_by_key(|rival| *rival == Rival::Users);
     }
     rivals.extend(*random.pick(&[None, None, Some(Rival::Restart), Some(Rival::Shutdown)]));
     let skips = *random.pick(&[0, 0, 0, 1, 2, 4]);

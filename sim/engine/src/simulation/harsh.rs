@@ -82,6 +82,12 @@ impl Simulation {
         self.nemesis.conservation.lock().is_owed(id)
     }
 
+    /// Flips a bit of the same current value on each of these nodes.
+    pub fn damage_one_value(&self, nodes: &BTreeSet<u8>) {
+        // No fault of a plan has this number.
+        self.nemesis.decay(u32::MAX, nodes, crate::plan::Part::Record, crate::plan::Harm::Flip);
+    }
+
     /// Waits until each member has caught up with a new write, or cannot start. Returns the former, or `None` if the cluster is beyond
     /// repair.
     async fn recovers(&self) -> Result<Option<BTreeSet<u8>>, Failure> {

@@ -92,6 +92,10 @@ pub enum Stage {
     Formed,
     /// A race waits for this step. The application does once what makes its job run, on the one node that it is given.
     Provoke(&'static str),
+    /// The one node that the application is given has just been held at this step.
+    Held(&'static str),
+    /// A snapshot has replaced the log of the one node that the application is given.
+    LogEmptied,
     /// A job is held on the one node that the application is given. It lets this event happen, and tells
     /// [`Simulation::has_completed`].
     Compete(Rival),

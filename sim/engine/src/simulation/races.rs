@@ -28,6 +28,10 @@ pub const RIVAL_NS_MAX: u64 = 3 * SECOND;
 /// How far a node gets with its shutdown before the hold ends.
 const SHUTDOWN_NS: u64 = 100 * MILLISECOND;
 
+/// How many of 1,000 runs with races then work on an emptied log, and how long they wait first. The longest wait leads to a checkpoint.
+const EMPTIED_LOG_PER_MILLE: u32 = 500;
+const IDLE_NS: [u64; 3] = [0, SECOND, 6 * SECOND];
+
 /// The jobs that a node has whatever its application is.
 const JOBS_OF_RAFT: [&str; 4] = ["snapshot", "transfer", "load", "log-read"];
 
@@ -52,7 +56,27 @@ impl Simulation {
                 self.race(step, race, steps, &all).await?;
             }
         }
+        self.work_on_emptied_log(steps, &all).await?;
         self.calm(steps, &all).await
+    }
+
+    /// A snapshot leaves a log without entries, until the next write. So a node idles and restarts before that.
+    async fn work_on_emptied_log(&self, steps: Steps, all: &BTreeSet<u8>) -> Result<(), Failure> {
+        let mut random = Random::stream(self.context.seed, "an emptied log");
+        let node = *random.pick(&self.cluster.nodes());
+        if !random.chance(EMPTIED_LOG_PER_MILLE) || !self.install_snapshot(node).await? {
+            return Ok(());
+        }
+        self.note(&format!("a snapshot has emptied the log of n{node}"));
+        self.watch_until(self.context.time.now_ns() + random.pick(&IDLE_NS)).await?;
+        for _ in 0..random.below(3) {
+            self.cluster.crash(node, false, Unsynced::Lost);
+            self.cluster.start(node);
+            self.wait(&format!("n{node} starts with an emptied log"), HEAL_NS_MAX, || self.runs(node))
+                .await?;
+        }
+        steps(Stage::LogEmptied, self, &[node].into()).await?;
+        self.convergence(all).await
     }
 
     async fn race(
@@ -119,10 +143,11 @@ impl Simulation {
         let node = hold.node;
         self.note(&format!("race: n{node} is held at the step {step}"));
         self.races.lock().held = Some((step, hold));
+        steps(Stage::Held(step), self, &[node].into()).await?;
         for &rival in rivals {
             self.note(&format!("race: the event {} begins", rival.name()));
             let is_complete = match rival {
-                Rival::Snapshot => self.write_snapshot(node).await,
+                Rival::Snapshot => self.write_newer_snapshot(node).await?,
                 Rival::Install => self.install_snapshot(node).await?,
                 Rival::Leader => self.change_leader(node).await,
                 Rival::Members => self.demote_another(node).await,
@@ -167,6 +192,15 @@ impl Simulation {
         let Some(view) = self.cluster.view(node) else { return false };
         let written = self.answer(RIVAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
         matches!(written, Some(Ok(Ok(()))))
+    }
+
+    /// A request for a snapshot is content with an existing one. So the node first applies another entry, if it can.
+    async fn write_newer_snapshot(&self, node: u8) -> Result<bool, Failure> {
+        let applied = || self.cluster.view(node).map(|view| view.applied().index);
+        let before = applied();
+        self.answer(SECOND, self.workload.write_through(self.cluster.leader().unwrap_or(node))).await;
+        let is_newer = self.within(SECOND / 2, || applied() > before).await?;
+        Ok(self.write_snapshot(node).await && is_newer)
     }
 
     /// Lets a node miss a write, which the leader must then read from its disk.

@@ -11,6 +11,7 @@
 //! - A promotion without the source loses only what its plan names, and uses no revision again.
 
 mod clients;
+mod keyless_lease;
 mod ledger;
 mod sites;
 
@@ -333,7 +334,12 @@ impl Operator {
             if phases.contains(&&*report.phase) {
                 Ok(report)
             } else {
-                Err(format!("{action:?}: {answer:?}; {report:?}"))
+                Err(format!(
+                    "{action:?} leaves the phase {} at revision {}: {:?}",
+                    report.phase,
+                    report.revision,
+                    answer.map(|it| it.lines)
+                ))
             }
         })
         .await
@@ -437,9 +443,11 @@ impl Operator {
         let mut was_disturbed = false;
         for _ in 0..ROUNDS {
             self.follow(NEW, OLD).await?;
+            let lease = self.regrant_lease(OLD).await;
             let [there, back] = [(); 2].map(|()| self.random().chance(500));
             self.switch(NEW, Action::Cut, &["mirroring", "took_over"], there).await?;
             self.expect_users(NEW).await?;
+            self.expect_regranted(NEW, lease).await?;
             self.expect_fronts_listed().await?;
             let has_foreign_write = self.serve_clients().await?;
             if has_foreign_write {
@@ -502,9 +510,11 @@ impl Operator {
         let (mut copy, mut source) = (NEW, OLD);
         for _ in 0..ROUNDS {
             self.follow(copy.clone(), source.clone()).await?;
+            let lease = self.regrant_lease(source.clone()).await;
             let has_faults = self.random().chance(500);
             self.switch(copy.clone(), Action::Promote, &["took_over"], has_faults).await?;
             self.expect_users(copy.clone()).await?;
+            self.expect_regranted(copy.clone(), lease).await?;
             (copy, source) = (source, copy);
             self.wait_for_phase(copy.clone(), &["following"]).await?;
         }

@@ -77,15 +77,15 @@ async fn back_up_at_last(errand: &mut Errand, process: &Process) -> Option<Resto
     }
 }
 
-/// A backup in raftkv's own protocol, whose client is patient.
-pub(super) async fn native(mut errand: Errand) -> Option<()> {
-    Box::pin(back_up_as(&mut errand, false, 0, 10 * READ_NS_MAX)).await.map(drop)
+/// A backup whose client waits while a race holds it.
+pub(super) async fn patient(mut errand: Errand, is_etcd: bool) -> Option<()> {
+    Box::pin(back_up_as(&mut errand, is_etcd, 0, 10 * READ_NS_MAX)).await.map(drop)
 }
 
 /// Reads a backup with a pause after each part, restores it, and claims that it is right.
 async fn back_up_as(errand: &mut Errand, is_etcd: bool, pause_ns: u64, patience_ns: u64) -> Option<Restored> {
     let (oldest, process) = (errand.committed(), errand.process());
-    errand.timeout_ns = READ_NS_MAX;
+    errand.timeout_ns = READ_NS_MAX.max(patience_ns);
     let file = tokio::select! {
         biased;
         file = async { if is_etcd { read_etcd(errand, pause_ns).await } else { read_native(errand, pause_ns).await } } => file?,
@@ -137,7 +137,7 @@ async fn read_etcd(errand: &Errand, pause_ns: u64) -> Option<Vec<u8>> {
         });
         Ok(Response::new(file))
     };
-    let read = grpc::within(errand.context(), READ_NS_MAX, Box::pin(reading)).await;
+    let read = grpc::within(errand.context(), errand.timeout_ns, Box::pin(reading)).await;
     // The member's disk may fail, or it may have no leader and writes that it has not applied.
     read.inspect_err(|status| {
         errand.failed(
@@ -213,7 +213,7 @@ fn compare(model: &Replay, state: &State, mut found: Vec<KeyValue>) -> Result<()
 }
 
 /// The users and roles, as a backup must keep them.
-fn users(auth: &Auth) -> String {
+pub fn describe_users(auth: &Auth) -> String {
     let users = auth
         .users()
         .iter()
@@ -234,7 +234,7 @@ pub(super) async fn restore_and_start(errand: &mut Errand) -> Option<()> {
         errand.require(RULE, ttl_ms == Some(LONG_TTL.unsigned_abs() * 1_000), || {
             format!("lease {lease} has {ttl_ms:?} ms in a backup")
         });
-        let (found, expected) = (users(&state.auth), users(&before));
+        let (found, expected) = (describe_users(&state.auth), describe_users(&before));
         errand.require(RULE, found == expected, || {
             format!("a backup has the users {found} instead of {expected}")
         });

@@ -78,6 +78,8 @@ pub(super) struct Errand {
     pub(super) random: Random,
     /// When it gives up a call.
     pub(super) timeout_ns: u64,
+    /// Whether it shows no certificate, even in a run with users.
+    pub(super) is_anonymous: bool,
 }
 
 impl Drop for Errand {
@@ -92,7 +94,15 @@ impl Errand {
         let context = &shared.setup.context;
         let random = Random::stream(context.seed, &format!("errand {number}"));
         let timeout_ns = context.scenario.workload.timeout_ns.max(SECOND);
-        let mut errand = Self { shared: Arc::clone(shared), number, client, node: 1, random, timeout_ns };
+        let mut errand = Self {
+            shared: Arc::clone(shared),
+            number,
+            client,
+            node: 1,
+            random,
+            timeout_ns,
+            is_anonymous: false,
+        };
         errand.choose_node();
         errand
     }
@@ -139,7 +149,8 @@ impl Errand {
     }
 
     pub(super) fn channel(&self) -> Channel {
-        Channel::new(self.context(), self.client, self.node)
+        let connect = if self.is_anonymous { Channel::anonymous } else { Channel::new };
+        connect(self.context(), self.client, self.node)
     }
 
     pub(super) fn note(&self, text: &str) {

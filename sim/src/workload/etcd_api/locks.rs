@@ -110,6 +110,12 @@ async fn release(errand: &Errand, (key, since): (Bytes, Revision)) -> Option<()>
     Some(())
 }
 
+pub(super) async fn patient_lock(errand: Errand) -> Option<()> {
+    let lease = leases::grant(&errand, 2).await?;
+    let held = acquire(&errand, errand.channel(), &"e/lock".into(), lease).await.ok()?;
+    release(&errand, held).await
+}
+
 pub(super) async fn lock(mut errand: Errand) -> Option<()> {
     let name = Bytes::from(if errand.random.chance(850) { "e/lock" } else { "e/lock2" });
     let lease = if errand.random.chance(50) { 0 } else { leases::grant(&errand, 2).await? };

@@ -99,7 +99,7 @@ fn hashes_like_etcd(errand: &Errand) -> Option<bool> {
 }
 
 /// Asks some members for the hash of one revision.
-async fn hashes(errand: &mut Errand) -> Option<()> {
+pub(super) async fn hashes(errand: &mut Errand) -> Option<()> {
     let mut wanted = errand.committed().saturating_sub(errand.random.below(4)).cast_signed();
     if errand.random.chance(200) {
         errand.call("Hash", client(errand).hash(pb::HashRequest {})).await?;

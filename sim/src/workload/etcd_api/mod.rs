@@ -22,8 +22,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::kv::server::AutoCompaction;
+use madsim::task::JoinHandle;
 use raft::clock::BoxFuture;
 
+pub use self::backups::describe_users;
 use self::errand::{Errand, MILLISECOND, SECOND, Shared};
 pub use self::kv::KvChannel;
 pub use self::maintenance::node_of;
@@ -60,6 +62,10 @@ pub enum Kind {
     WholeRange,
     WholeRangeStream,
     NativeBackup,
+    EtcdBackup,
+    Hashes,
+    /// Waits for a lock, however long that takes.
+    PatientLock,
 }
 
 /// The clients of one run. Clones share their state.
@@ -127,16 +133,16 @@ impl EtcdClients {
     }
 
     /// Starts an errand that waits for its answers even while a race holds its request.
-    pub fn start_patient_errand(&self, kind: Kind, number: u32, node: u8) {
+    /// It has no user. Its result is `None` if it has failed.
+    pub fn start_patient_errand(&self, kind: Kind, number: u32, node: u8) -> Option<JoinHandle<Option<()>>> {
         let mut errand = Errand::new(&self.shared, number, 1);
         errand.node = node;
         errand.timeout_ns = 30 * SECOND;
-        if self.shared.errands() <= ERRANDS_MAX / 2 {
-            Self::spawn(kind, errand);
-        }
+        errand.is_anonymous = true;
+        (self.shared.errands() <= ERRANDS_MAX).then(|| Self::spawn(kind, errand))
     }
 
-    fn spawn(kind: Kind, mut errand: Errand) {
+    fn spawn(kind: Kind, mut errand: Errand) -> JoinHandle<Option<()>> {
         errand.note(&format!("begins an errand: {kind:?}"));
         let run: BoxFuture<'static, Option<()>> = match kind {
             Kind::Watch => Box::pin(watches::run(errand)),
@@ -153,11 +159,14 @@ impl EtcdClients {
                 let prefix = *errand.random.pick(&["k", "k", "", "", "leased", "m/"]);
                 Box::pin(kv::range_stream(errand, prefix))
             }
-            Kind::NativeBackup => Box::pin(backups::native(errand)),
+            Kind::NativeBackup => Box::pin(backups::patient(errand, false)),
+            Kind::EtcdBackup => Box::pin(backups::patient(errand, true)),
+            Kind::Hashes => Box::pin(async move { maintenance::hashes(&mut errand).await }),
+            Kind::PatientLock => Box::pin(locks::patient_lock(errand)),
             Kind::WholeRange => Box::pin(kv::whole_range(errand)),
             Kind::WholeRangeStream => Box::pin(kv::range_stream(errand, "")),
         };
-        tokio::spawn(run);
+        tokio::spawn(run)
     }
 
     /// The steps after the faults. `members` are healed. Afterwards no lease is renewed.

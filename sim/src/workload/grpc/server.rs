@@ -29,11 +29,12 @@ use crate::workload::profile::Profile;
 pub fn sizes(context: &RunContext, node: u8) -> Sizes {
     let (mut random, mut sizes) =
         (Random::stream(context.seed, &format!("sizes of n{node}")), Sizes::default());
-    sizes.fragment_bytes = *random.pick(&[50, 300, 3_000]);
-    sizes.inline_events_max = *random.pick(&[0, 2, 1_024]);
-    sizes.inline_bytes_max = *random.pick(&[1 << 10, 256 << 10]);
-    sizes.backup_part_bytes = *random.pick(&[4 << 10, 16 << 10, 256 << 10]);
-    sizes.range_page_bytes = *random.pick(&[1, 200, 1 << 20]);
+    let mut pick = |sizes: &[usize]| if context.scenario.extreme { sizes[0] } else { *random.pick(sizes) };
+    sizes.fragment_bytes = pick(&[50, 300, 3_000]);
+    sizes.inline_events_max = pick(&[0, 2, 1_024]);
+    sizes.inline_bytes_max = pick(&[1 << 10, 256 << 10]);
+    sizes.backup_part_bytes = pick(&[4 << 10, 16 << 10, 256 << 10]);
+    sizes.range_page_bytes = pick(&[1, 200, 1 << 20]);
     sizes
 }
 

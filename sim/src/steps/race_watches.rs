@@ -1,0 +1,96 @@
+//! Watches that last through a [race](super::races). They must report every change, and end as compacted only if that is true.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use kv::command::KeyRange;
+use kv::state_machine::KvReader;
+use kv::watch::{WatchError, WatchRequest};
+use tokio::sync::oneshot;
+
+use super::StoreSteps;
+use crate::explain::Site;
+use crate::report::Failure;
+use crate::simulation::HEAL_NS_MAX;
+use crate::workload::model::EVENTS;
+use crate::workload::view::KvView;
+
+pub(super) struct RaceWatch {
+    node: u8,
+    /// It has reported all changes up to this revision.
+    through: Arc<AtomicU64>,
+    /// Dropping this ends the watch. It is closed if the watch has ended by itself, or with its process.
+    stop: oneshot::Sender<()>,
+}
+
+impl StoreSteps<'_> {
+    /// Watches all keys on `node`, from the start of its history until the race ends.
+    pub(super) fn watch_history(&self, node: u8) {
+        self.watch(node, KeyRange::Prefix("".into()), |reader| reader.compacted() + 1);
+    }
+
+    /// The same from its newest revision. This range has all keys too, but the watch shares no events with the others.
+    pub(super) fn watch_newest(&self, node: u8) {
+        self.watch(node, KeyRange::From("0".into()), |reader| reader.revision().max(reader.compacted() + 1));
+    }
+
+    fn watch(&self, node: u8, range: KeyRange, first_revision: fn(&KvReader) -> u64) {
+        let Some(view) = self.cluster.view(node) else { return };
+        let KvView { reader, watches, .. } = KvView::of(&*view);
+        // The first revision has no changes.
+        let from = first_revision(reader).max(2);
+        let request = WatchRequest { from: Some(from), ..WatchRequest::new(range) };
+        let mut watcher = watches.watch(&request);
+        let through = Arc::new(AtomicU64::new(from - 1));
+        let (stop, mut stopped) = oneshot::channel();
+        self.state.races.lock().watches.push(RaceWatch { node, through: Arc::clone(&through), stop });
+
+        let invariants = self.context.invariants.clone();
+        let model = self.model.clone();
+        self.cluster.spawn_on(node, async move {
+            loop {
+                let next = through.load(Ordering::Relaxed) + 1;
+                let site = Site::on(node).revision(next);
+                let answer = tokio::select! {
+                    biased;
+                    _ = &mut stopped => return,
+                    answer = watcher.next() => answer,
+                };
+                let batch = match answer {
+                    Ok(batch) => batch,
+                    Err(WatchError::Compacted { .. }) if model.now().compacted() <= next => {
+                        let text = format!(
+                            "a watch ends as compacted, although the history still has revision {next}"
+                        );
+                        return invariants.fail(Failure::new(EVENTS, text).at(site));
+                    }
+                    Err(_) => return,
+                };
+                let events: Vec<_> = batch.events().cloned().collect();
+                if let Err(difference) = model.now().check_events(&request, next..=batch.through, &events, 0)
+                {
+                    invariants.fail(difference.failure(EVENTS, site));
+                }
+                through.store(batch.through, Ordering::Relaxed);
+            }
+        });
+    }
+
+    /// Each watch must reach the newest revision, without another write that wakes it up.
+    pub(super) async fn end_watches(&self) -> Result<(), Failure> {
+        let watches = std::mem::take(&mut self.state.races.lock().watches);
+        let newest = self.model.now().revision();
+        for RaceWatch { node, through, stop } in watches {
+            let through = || through.load(Ordering::Relaxed);
+            if !self.within(HEAL_NS_MAX, || stop.is_closed() || through() >= newest).await? {
+                let text = format!(
+                    "a watch stays at revision {}, and the newest is {newest}; {}",
+                    through(),
+                    self.describe()
+                );
+                return Err(Failure::new(EVENTS, text).at(Site::on(node).revision(through() + 1)));
+            }
+        }
+        Ok(())
+    }
+}
