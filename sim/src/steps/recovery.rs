@@ -322,7 +322,10 @@ fn mended(plan: &Plan, survivors: &[Remains]) -> Option<Vec<Entry>> {
         let identity = raft::identity::load(&*disk, dir).ok()??;
         let owner =
             WalIdentity { cluster: plan.cluster, member: identity.member, incarnation: identity.incarnation };
-        salvage.add(&disk, &dir.join("logs"), owner, None, &[plan.safe.entry]).ok()?;
+        // A log records the last entry that it has lost. That confirms the entries before it, even behind a damaged header.
+        let lost = log(machine, machine.stored).and_then(|log| log.damage).map(|damage| damage.last);
+        let confirming: Vec<LogId> = lost.into_iter().chain([plan.safe.entry]).collect();
+        salvage.add(&disk, &dir.join("logs"), owner, None, &confirming).ok()?;
     }
     let LogId { index, term } = plan.last.entry;
     let log = salvage.mend().into_iter().flatten().find(|log| log.term_at(index) == Some(term))?;
