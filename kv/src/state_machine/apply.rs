@@ -293,12 +293,12 @@ impl KvStateMachine {
         if !changes.is_empty() {
             self.meta.revision += 1;
         }
-        for row in changes {
+        changes.drain(|row| {
             if let Some(frame) = frames.of(&row.value) {
                 versions.active.push_frame(row.stamp.position(), frame);
             }
             self.insert(versions, row);
-        }
+        });
         match lease {
             Some(LeaseChange::Grant { lease, ttl_ms }) => {
                 tracing::trace!(target: STORAGE, lease = lease.get(), ttl_ms, "granted a lease");

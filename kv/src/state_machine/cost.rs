@@ -7,7 +7,8 @@ use super::reader::KvReader;
 use super::view::Pinned;
 use crate::auth::Rights;
 use crate::command::{Caller, KeyRange, KeyValue, Operation, Put, Range, Txn, TxnOperation, Update};
-use crate::store::versions::{Bounds, Staged};
+use crate::store::staged::Staged;
+use crate::store::versions::Bounds;
 
 /// The number of keys that an estimate looks at. An answer that needs more counts as [`UNKNOWN_BYTES`].
 const KEYS_MAX: usize = 2_048;

@@ -12,7 +12,7 @@ use crate::command::{
     Caller, CompareTarget, KeyRange, Operation, OrderBy, Revision, Txn, TxnOperation, Update,
 };
 use crate::store::StoreError;
-use crate::store::versions::Staged;
+use crate::store::staged::Staged;
 use crate::version::ClusterVersion;
 
 /// Keys at a revision, or at the newest one.

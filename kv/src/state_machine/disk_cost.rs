@@ -6,8 +6,9 @@ use super::reader::KvReader;
 use super::sessions::SMALL_RESPONSE_BYTES;
 use super::space::{response_disk_bytes, tombstone_bytes};
 use crate::command::{Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation, Update};
+use crate::store::staged::Staged;
 use crate::store::store_bytes;
-use crate::store::versions::{Bounds, Staged};
+use crate::store::versions::Bounds;
 
 /// A small value that is written again goes into sled's files and into the next snapshot. For a large one, the rest is a margin.
 const REWRITE_COPIES: u64 = 3;

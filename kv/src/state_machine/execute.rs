@@ -28,8 +28,9 @@ use crate::command::{
 use crate::limits;
 use crate::store::StoreError;
 use crate::store::row::{Position, Row, Stamp};
+use crate::store::staged::Staged;
 use crate::store::values::Outlook;
-use crate::store::versions::{Staged, Versions};
+use crate::store::versions::{Bounds, Versions};
 use crate::version::ClusterVersion;
 
 /// The revision in a response that has zeros in place of a damaged value. Such a response has the size of the true one, so its
@@ -42,7 +43,7 @@ pub(crate) struct Outcome {
     /// Whether the response has all ranges that were read.
     pub(crate) is_complete: bool,
     /// The new versions, in order, all at the next revision. Empty if nothing changed.
-    pub(crate) changes: Vec<Row>,
+    pub(crate) changes: Staged,
     /// The oldest revision that stays readable, if the operation compacts history.
     pub(crate) compact: Option<Revision>,
     /// The lease that the operation grants or revokes.
@@ -60,12 +61,12 @@ pub(crate) enum LeaseChange {
 }
 
 impl Outcome {
-    const fn of(response: Response, changes: Vec<Row>) -> Self {
+    const fn of(response: Response, changes: Staged) -> Self {
         Self { response, is_complete: true, changes, compact: None, lease: None, auth: None, alarm: None }
     }
 
-    const fn refused(refusal: Refusal) -> Self {
-        Self::of(Response::Refused(refusal), Vec::new())
+    fn refused(refusal: Refusal) -> Self {
+        Self::of(Response::Refused(refusal), Staged::default())
     }
 }
 
@@ -140,7 +141,7 @@ pub(crate) fn execute(
             let revision = if is_blanked { BLANKED } else { run.revision_now() };
             let response = Response::Done { revision, result };
             let is_complete = run.ranges_bytes <= ranges_bytes_max;
-            Ok(Outcome { is_complete, compact, lease, alarm, ..Outcome::of(response, run.staged.rows) })
+            Ok(Outcome { is_complete, compact, lease, alarm, ..Outcome::of(response, run.staged) })
         }
         Err(ReadError::Refused(refusal)) => Ok(Outcome::refused(refusal)),
         Err(ReadError::Store(error)) => Err(error),
@@ -153,7 +154,7 @@ fn change_auth(auth: &Arc<Auth>, revision: Revision, change: AuthChange) -> Outc
         return Outcome::refused(error.into());
     }
     let result = OperationResult::AuthChanged { revision: auth.revision() };
-    Outcome { auth: Some(auth), ..Outcome::of(Response::Done { revision, result }, Vec::new()) }
+    Outcome { auth: Some(auth), ..Outcome::of(Response::Done { revision, result }, Staged::default()) }
 }
 
 /// Executes an operation of `caller` that changes nothing. Returns `None` if the ranges in the result would have more than
@@ -195,7 +196,10 @@ fn put_alone(versions: &Versions, shared: &Shared, revision: Revision, put: Put)
     let before = versions.index.get(&key, revision).filter(|stamp| !stamp.is_deletion());
     let revision = revision + 1;
     let row = next_version(before.as_ref(), Position { revision, order: 0 }, key, value, lease);
-    Outcome::of(Response::Done { revision, result: OperationResult::Put { prev_kv: None } }, vec![row])
+    Outcome::of(
+        Response::Done { revision, result: OperationResult::Put { prev_kv: None } },
+        Staged::only(row),
+    )
 }
 
 /// The version that a put creates. `before` is the key's current version, if the key exists.
@@ -259,7 +263,7 @@ impl<'a> Run<'a> {
 
     /// The store's revision if the operation ended now.
     fn revision_now(&self) -> Revision {
-        self.revision + u64::from(!self.staged.rows.is_empty())
+        self.revision + u64::from(!self.staged.is_empty())
     }
 
     /// The state that the next step sees.
@@ -320,28 +324,31 @@ impl<'a> Run<'a> {
         self.put(&put)
     }
 
-    fn delete(&mut self, key: &Bytes) {
-        let stamp = Stamp::deletion(self.staged.position(key, self.revision + 1));
-        self.staged.push(Row { key: key.clone(), stamp, value: Bytes::new() });
-    }
-
     /// Removes the keys of a lease. Returns their number.
     fn revoke(&mut self, lease: LeaseId) -> Result<u64, ReadError> {
-        let keys: Option<Vec<Bytes>> =
-            self.shared.leases().get(lease).map(|(_, keys)| keys.cloned().collect());
-        let keys = keys.ok_or(Refusal::LeaseNotFound { lease })?;
-        keys.iter().for_each(|key| self.delete(key));
-        Ok(self.staged.rows.len() as u64)
+        let leases = self.shared.leases();
+        let (_, keys) = leases.get(lease).ok_or(Refusal::LeaseNotFound { lease })?;
+        // A clone would allocate a reference count that lives as long as the lease has the key.
+        let keys = keys.map(|key| Bytes::copy_from_slice(key));
+        let deletion = self.staged.deletion(keys, self.revision + 1);
+        let count = deletion.count();
+        self.staged.delete(deletion, None);
+        Ok(count)
     }
 
     fn delete_range(&mut self, delete: &DeleteRange) -> Result<(u64, Vec<KeyValue>), ReadError> {
-        let found: Vec<(Bytes, Stamp)> = self.state().keys(&delete.range, None).collect();
-        let count = found.len() as u64;
-        let stamps: Vec<Stamp> = found.iter().filter(|_| delete.prev_kv).map(|(_, stamp)| *stamp).collect();
-        let values = self.values_for_result(&self.state(), &stamps)?;
-        let prev_kvs =
-            found.iter().zip(values).map(|((key, stamp), value)| pair(key.clone(), stamp, value)).collect();
-        found.iter().for_each(|(key, _)| self.delete(key));
+        let state = self.state();
+        let mut prev_kvs = Vec::new();
+        if delete.prev_kv {
+            let (keys, stamps): (Vec<Bytes>, Vec<Stamp>) = state.keys(&delete.range, None).unzip();
+            let values = self.values_for_result(&state, &stamps)?;
+            let pairs = keys.into_iter().zip(&stamps).zip(values);
+            prev_kvs = pairs.map(|((key, stamp), value)| pair(key, stamp, value)).collect();
+        }
+        let keys = state.keys(&delete.range, None).map(|(key, _)| key);
+        let deletion = self.staged.deletion(keys, self.revision + 1);
+        let count = deletion.count();
+        self.staged.delete(deletion, Some(Bounds::from(&delete.range)));
         Ok((count, prev_kvs))
     }
 

@@ -13,7 +13,8 @@ use crate::backup::REVISION_BUMP;
 use crate::command::{KeyRange, KeyValue, LeaseId, Revision};
 use crate::follow::{Batch, Change, Changes, Event, Replay, Step};
 use crate::store::row::{Position, Row, Stamp};
-use crate::store::versions::{Staged, Versions};
+use crate::store::staged::Staged;
+use crate::store::versions::Versions;
 
 /// The time to live of a lease that had ended in the source when its keys were copied. Their deletion follows.
 const ENDED: u64 = 0;

@@ -10,7 +10,7 @@ use super::view::Pinned;
 use crate::command::{Caller, KeyValue, Range, RangeResult, Refusal, Revision};
 use crate::store::StoreError;
 use crate::store::row::LARGE_VALUE_BYTES;
-use crate::store::versions::Staged;
+use crate::store::staged::Staged;
 
 /// The blocks of fewer values stay in the engine's cache.
 const SCATTERED_BYTES_MIN: usize = 8 << 20;

@@ -9,7 +9,8 @@ use crate::command::{
 };
 use crate::store::StoreError;
 use crate::store::row::Stamp;
-use crate::store::versions::{Bounds, Staged, Versions};
+use crate::store::staged::Staged;
+use crate::store::versions::{Bounds, Versions};
 
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
@@ -90,7 +91,8 @@ pub(crate) struct State<'a> {
 impl State<'_> {
     /// The current version of a key, if the key exists.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Stamp> {
-        let stored = || self.versions.index.get(key, self.revision);
+        let stored =
+            || if self.staged.is_cleared(key) { None } else { self.versions.index.get(key, self.revision) };
         let staged =
             self.staged.get(key).filter(|stamp| !(stamp.is_deletion() && raft::mutant!("txn-undeleted")));
         staged.copied().or_else(stored).filter(|stamp| !stamp.is_deletion())
@@ -115,7 +117,7 @@ impl State<'_> {
         if stamp.revision <= self.revision {
             return self.versions.value(stamp);
         }
-        Ok(self.staged.rows.get(stamp.order as usize).map(|row| row.value.clone()).unwrap_or_default())
+        Ok(self.staged.value(stamp).unwrap_or_default())
     }
 
     /// Reads the values of several versions.
@@ -123,8 +125,7 @@ impl State<'_> {
         let is_stored = |stamp: &Stamp| stamp.revision <= self.revision;
         let stored: Vec<Stamp> = stamps.iter().copied().filter(is_stored).collect();
         let mut stored = self.versions.values(&stored)?.into_iter();
-        let staged = |stamp: &Stamp| Some(self.staged.rows.get(stamp.order as usize)?.value.clone());
-        let value = |stamp| if is_stored(stamp) { stored.next() } else { staged(stamp) };
+        let value = |stamp| if is_stored(stamp) { stored.next() } else { self.staged.value(stamp) };
         Ok(stamps.iter().map(value).map(Option::unwrap_or_default).collect())
     }
 
@@ -154,7 +155,7 @@ impl State<'_> {
             }
         } else if found.uncounted.is_none() {
             let after = found.last.take().or_else(|| page.after.clone());
-            let may_count = page.after.is_none() && self.staged.rows.is_empty();
+            let may_count = page.after.is_none() && self.staged.is_empty();
             for (number, pair) in (1..).zip(self.keys(&range.range, after.as_ref())) {
                 if may_count && (found.is_full || range.count_only) {
                     found.uncounted = Some(Bounds { start: pair.0, ..Bounds::from(&range.range) });

@@ -17,7 +17,7 @@ use crate::auth::Auth;
 use crate::command::{AuthError, Caller, Operation, OperationResult, Range, RangeResult, Refusal, Revision};
 use crate::follow::FollowState;
 use crate::limits::PAGE_BYTES_MAX;
-use crate::store::versions::Staged;
+use crate::store::staged::Staged;
 use crate::store::{Store, StoreError};
 use crate::timeline::Timeline;
 use crate::version::ClusterVersion;

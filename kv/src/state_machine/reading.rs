@@ -4,7 +4,8 @@ use super::range::{Found, Page, ReadError, State};
 use super::reader::KvReader;
 use super::view::Pinned;
 use crate::command::{Caller, KeyRange, Range, RangeResult};
-use crate::store::versions::{Staged, Values};
+use crate::store::staged::Staged;
+use crate::store::versions::Values;
 
 /// The number of keys that a step looks at.
 pub(super) const KEYS: usize = 16 << 10;

@@ -43,7 +43,9 @@ pub(crate) mod rows;
 pub(crate) mod saved_index;
 #[path = "sled.rs"]
 pub mod sled_engine;
+pub(crate) mod staged;
 pub(crate) mod summary;
+mod tombstones;
 pub(crate) mod values;
 pub(crate) mod varint;
 pub(crate) mod versions;

@@ -12,6 +12,7 @@ use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 use bytes::{Bytes, BytesMut};
 
 use super::row::{Position, Row};
+use super::tombstones::TombstoneRun;
 
 /// The maximum length of a list. Adding a row never moves more rows than this, so it never takes long.
 const ROWS_PER_LIST: usize = 1024;
@@ -22,11 +23,50 @@ const PACKED_BYTES_MAX: usize = 4 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     /// All rows in order, in lists of [`ROWS_PER_LIST`]. Only the last one can be shorter, and none is empty.
-    lists: RwLock<Vec<Vec<Row>>>,
+    lists: RwLock<Vec<List>>,
     /// The unused rest of the last chunk.
     chunk: Mutex<BytesMut>,
     /// The zstd frames of the values that came compressed, in order.
     frames: Mutex<Vec<(Position, Bytes)>>,
+}
+
+#[derive(Debug)]
+enum List {
+    Rows(Vec<Row>),
+    /// Replaces a full list that is part of a large delete.
+    Tombstones(TombstoneRun),
+}
+
+impl List {
+    /// The rows that may have a value.
+    fn plain_rows(&self) -> &[Row] {
+        match self {
+            Self::Rows(rows) => rows,
+            Self::Tombstones(_) => &[],
+        }
+    }
+
+    /// Whether it has no row after `position`.
+    fn ends_by(&self, position: Position) -> bool {
+        match self {
+            Self::Rows(rows) => rows.last().is_some_and(|row| row.stamp.position() <= position),
+            Self::Tombstones(run) => run.count_through(position) == run.len(),
+        }
+    }
+
+    /// The number of rows at or before `position`.
+    fn count_through(&self, position: Position) -> usize {
+        match self {
+            Self::Rows(rows) => rows.partition_point(|row| row.stamp.position() <= position),
+            Self::Tombstones(run) => run.count_through(position),
+        }
+    }
+}
+
+/// The number of rows at or before `position`.
+fn count_through(lists: &[List], position: Position) -> usize {
+    let whole = lists.partition_point(|list| list.ends_by(position)).min(lists.len().saturating_sub(1));
+    whole * raft::drawn!(ROWS_PER_LIST) + lists.get(whole).map_or(0, |list| list.count_through(position))
 }
 
 fn pack(bytes: &Bytes, chunk: &mut BytesMut) -> Bytes {
@@ -45,7 +85,7 @@ fn unpack(bytes: &Bytes) -> Bytes {
 }
 
 impl Recent {
-    fn read(&self) -> RwLockReadGuard<'_, Vec<Vec<Row>>> {
+    fn read(&self) -> RwLockReadGuard<'_, Vec<List>> {
         self.lists.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -55,9 +95,15 @@ impl Recent {
         let row = Row { key: pack(&row.key, chunk), stamp: row.stamp, value: pack(&row.value, chunk) };
         let mut lists = self.lists.write().unwrap_or_else(PoisonError::into_inner);
         match lists.last_mut() {
-            Some(last) if last.len() < raft::drawn!(ROWS_PER_LIST) => last.push(row),
-            _ => lists.push(vec![row]),
+            Some(List::Rows(rows)) if rows.len() < raft::drawn!(ROWS_PER_LIST) => return rows.push(row),
+            Some(full) => {
+                if let Some(run) = TombstoneRun::of(full.plain_rows()) {
+                    *full = List::Tombstones(run);
+                }
+            }
+            None => {}
         }
+        lists.push(List::Rows(vec![row]));
     }
 
     /// Keeps the frame of the next row's value for the checkpoint.
@@ -72,35 +118,28 @@ impl Recent {
         frames.get(at).map(|(_, frame)| frame.clone())
     }
 
-    /// The value of the row at `position`, if there is one.
+    /// The value of the put at `position`, if there is one.
     pub(crate) fn value(&self, position: Position) -> Option<Bytes> {
         let lists = self.read();
+        let row = |number: usize| {
+            let list = lists.get(number / raft::drawn!(ROWS_PER_LIST))?;
+            list.plain_rows().get(number % raft::drawn!(ROWS_PER_LIST))
+        };
+        let value =
+            |number| row(number).filter(|row| row.stamp.position() == position).map(|row| unpack(&row.value));
         // Most revisions have exactly one row, so look first where the row then is.
-        let first = lists.first()?.first()?.stamp.revision;
-        let at_least = usize::try_from(position.revision.checked_sub(first)?).ok()?;
-        let row = lists
-            .get(at_least / raft::drawn!(ROWS_PER_LIST))
-            .and_then(|rows| rows.get(at_least % raft::drawn!(ROWS_PER_LIST)));
-        if let Some(row) = row.filter(|row| row.stamp.position() == position) {
-            return Some(unpack(&row.value));
+        if let Some(first) = row(0)
+            && let Some(value) = value(position.revision.checked_sub(first.stamp.revision)? as usize)
+        {
+            return Some(value);
         }
-        let until =
-            lists.partition_point(|rows| rows.first().is_some_and(|row| row.stamp.position() <= position));
-        let rows = lists.get(until.checked_sub(1)?)?;
-        let at = rows.binary_search_by_key(&position, |row| row.stamp.position()).ok()?;
-        rows.get(at).map(|row| unpack(&row.value))
+        value(count_through(&lists, position).checked_sub(1)?)
     }
 
     /// The number of rows after `from` and up to `to`.
     pub(crate) fn count(&self, from: Position, to: Position) -> usize {
         let lists = self.read();
-        let until = |position: Position| {
-            let is_before = |row: &Row| row.stamp.position() <= position;
-            let whole = lists.partition_point(|rows| rows.last().is_some_and(is_before));
-            let in_next = lists.get(whole).map_or(0, |rows| rows.partition_point(is_before));
-            lists.iter().take(whole).map(Vec::len).sum::<usize>() + in_next
-        };
-        until(to) - until(from)
+        count_through(&lists, to) - count_through(&lists, from)
     }
 
     /// The next rows after `position`, at most `max` of them. `max` must not be 0.
@@ -117,16 +156,17 @@ impl Recent {
     pub(crate) fn visit_after(
         &self,
         position: Position,
-        visit: impl FnMut(&Row) -> ControlFlow<()>,
+        mut visit: impl FnMut(&Row) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         let lists = self.read();
-        let is_before = |row: &Row| row.stamp.position() <= position;
-        let skipped = lists.partition_point(|rows| rows.last().is_some_and(is_before));
-        let mut lists = lists.iter().skip(skipped);
-        let first = lists
-            .next()
-            .map_or(&[][..], |rows| rows.get(rows.partition_point(is_before)..).unwrap_or_default());
-        first.iter().chain(lists.flatten()).try_for_each(visit)
+        for list in lists.iter().skip(lists.partition_point(|list| list.ends_by(position))) {
+            let skipped = list.count_through(position);
+            match list {
+                List::Rows(rows) => rows.iter().skip(skipped).try_for_each(&mut visit)?,
+                List::Tombstones(run) => run.rows(skipped).try_for_each(|row| visit(&row))?,
+            }
+        }
+        ControlFlow::Continue(())
     }
 }
 
@@ -137,6 +177,25 @@ mod tests {
 
     use super::*;
     use crate::store::row::Stamp;
+
+    #[test]
+    fn the_tombstones_of_a_large_delete_are_compressed_and_come_back() {
+        let row = |revision, order, value: &'static str| Row {
+            key: format!("key{order}").into(),
+            stamp: Stamp::deletion(Position { revision, order }),
+            value: value.into(),
+        };
+        let rows = Vec::from_iter((0..2_500).map(|order| row(5, order, "")).chain([row(6, 0, "last")]));
+        let recent = Recent::default();
+        rows.iter().for_each(|row| recent.push(row));
+        assert!(matches!(recent.read()[..], [List::Tombstones(_), List::Tombstones(_), List::Rows(_)]));
+        for at in [0, 1, 1_022, 1_023, 1_024, 2_047, 2_500] {
+            let position = rows[at].stamp.position();
+            assert_eq!(recent.after(position, usize::MAX), rows[at + 1..]);
+            assert_eq!(recent.count(Position::end_of(4), position), at + 1);
+        }
+        assert_eq!(recent.value(Position { revision: 6, order: 0 }).unwrap(), "last");
+    }
 
     #[test]
     fn rows_are_found_by_position() {

@@ -4,7 +4,7 @@
 //! and writes the frozen rows to blocks. The index covers them all. Positions of a checkpoint that is being written may
 //! already be in the blocks, but readers find them in the frozen table first.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use super::cache::ValueCache;
 use super::index::Index;
 use super::recent::Recent;
 use super::row::{Position, Row, RowRef, Stamp};
+use super::staged::Staged;
 use crate::command::{KeyRange, Revision};
 
 /// The number of keys that the first step of a scan reads. It doubles with each step, up to [`STEP_KEYS_MAX`].
@@ -31,6 +32,12 @@ const TABLE_ROWS: usize = 64;
 pub(crate) struct Bounds {
     pub(crate) start: Bytes,
     pub(crate) end: Option<Bytes>,
+}
+
+impl Bounds {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.start <= key && self.end.as_ref().is_none_or(|end| key < end.as_ref())
+    }
 }
 
 impl From<&KeyRange> for Bounds {
@@ -150,13 +157,6 @@ impl Versions {
     /// Begins a scan of the newest version up to `ceiling` of each key. `staged` are changes that hide the versions of
     /// the same keys.
     pub(crate) fn scan<'a>(&'a self, bounds: &Bounds, ceiling: Revision, staged: &'a Staged) -> Scan<'a> {
-        let is_empty = bounds.end.as_ref().is_some_and(|end| *end <= bounds.start);
-        let end = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let changes = if is_empty {
-            BTreeMap::range(&staged.by_key, Bytes::new()..Bytes::new())
-        } else {
-            staged.by_key.range((Bound::Included(bounds.start.clone()), end))
-        };
         Scan {
             index: &self.index,
             from: Some(Bound::Included(bounds.start.clone())),
@@ -164,7 +164,8 @@ impl Versions {
             ceiling,
             step: raft::drawn!(STEP_KEYS_MIN),
             found: VecDeque::new(),
-            staged: changes.peekable(),
+            staged,
+            changes: staged.within(bounds).peekable(),
         }
     }
 
@@ -273,35 +274,6 @@ impl Values {
     }
 }
 
-/// The changes of an operation that is being carried out, in order. All have the same revision, and each key has at
-/// most one.
-#[derive(Default)]
-pub(crate) struct Staged {
-    pub(crate) rows: Vec<Row>,
-    by_key: BTreeMap<Bytes, Stamp>,
-}
-
-impl Staged {
-    /// Adds a change at the [`position`](Self::position) of its key. It replaces an earlier change of the key.
-    pub(crate) fn push(&mut self, row: Row) {
-        self.by_key.insert(row.key.clone(), row.stamp);
-        match self.rows.get_mut(row.stamp.order as usize) {
-            Some(earlier) => *earlier = row,
-            None => self.rows.push(row),
-        }
-    }
-
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&Stamp> {
-        self.by_key.get(key)
-    }
-
-    /// The position of the next change of this key.
-    pub(crate) fn position(&self, key: &[u8], revision: Revision) -> Position {
-        let next = || u32::try_from(self.rows.len()).unwrap_or(u32::MAX);
-        Position { revision, order: self.get(key).map_or_else(next, |earlier| earlier.order) }
-    }
-}
-
 /// A scan in key order, which reads the index in bounded steps.
 pub(crate) struct Scan<'a> {
     index: &'a Index,
@@ -311,7 +283,8 @@ pub(crate) struct Scan<'a> {
     ceiling: Revision,
     step: usize,
     found: VecDeque<(Bytes, Stamp)>,
-    staged: std::iter::Peekable<std::collections::btree_map::Range<'a, Bytes, Stamp>>,
+    staged: &'a Staged,
+    changes: std::iter::Peekable<std::collections::btree_map::Range<'a, Bytes, Stamp>>,
 }
 
 impl Iterator for Scan<'_> {
@@ -324,20 +297,22 @@ impl Iterator for Scan<'_> {
             let found = &mut self.found;
             let (from, end) = (from.as_ref().map(Bytes::as_ref), self.end.as_deref());
             let last = self.index.scan(from, end, self.ceiling, self.step, |key, stamp| {
-                found.push_back((Bytes::copy_from_slice(key), stamp));
+                if !self.staged.is_cleared(key) {
+                    found.push_back((Bytes::copy_from_slice(key), stamp));
+                }
             });
             self.from = last.map(Bound::Excluded);
             self.step = (self.step * 2).min(raft::drawn!(STEP_KEYS_MAX));
         }
         let found = self.found.front().map(|(key, _)| key);
-        match (self.staged.peek().map(|(key, _)| *key), found) {
+        match (self.changes.peek().map(|(key, _)| *key), found) {
             (Some(staged), Some(found)) if staged > found => self.found.pop_front(),
             (None, _) => self.found.pop_front(),
             (Some(staged), found) => {
                 if Some(staged) == found {
                     self.found.pop_front();
                 }
-                self.staged.next().map(|(key, stamp)| (key.clone(), *stamp))
+                self.changes.next().map(|(key, stamp)| (key.clone(), *stamp))
             }
         }
     }

@@ -35,6 +35,7 @@ use crate::command::Revision;
 use page::{Entry, Page, PageBuilder};
 
 pub(crate) use builder::IndexBuilder;
+pub(super) use page::common_prefix;
 pub(crate) use saved::{SaveCursor, SavedPages};
 
 /// The maximum number of versions of a key on its page.

@@ -159,7 +159,7 @@ impl<'a> Keys<'a> {
 }
 
 /// The number of first bytes that two keys have in common.
-pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
