@@ -28,6 +28,7 @@ use std::ops::ControlFlow;
 
 pub(crate) mod block;
 pub(crate) mod blocks;
+mod bounds;
 mod cache;
 pub(crate) mod current_copy;
 pub(crate) mod directory;

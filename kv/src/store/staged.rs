@@ -5,9 +5,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::bounds::Bounds;
 use super::row::{Position, Row, Stamp};
 use super::tombstones::TombstoneRun;
-use super::versions::Bounds;
 use crate::command::Revision;
 
 /// The first keys of a delete are staged as rows, which later steps find fastest. The rest go into [runs](TombstoneRun).

@@ -12,12 +12,13 @@ use bytes::Bytes;
 
 use super::StoreError;
 use super::blocks::{Blocks, ValueReader};
+pub(crate) use super::bounds::Bounds;
 use super::cache::ValueCache;
 use super::index::Index;
 use super::recent::Recent;
 use super::row::{Position, Row, RowRef, Stamp};
 use super::staged::Staged;
-use crate::command::{KeyRange, Revision};
+use crate::command::Revision;
 
 /// The number of keys that the first step of a scan reads. It doubles with each step, up to [`STEP_KEYS_MAX`].
 const STEP_KEYS_MIN: usize = 16;
@@ -26,44 +27,6 @@ const STEP_KEYS_MAX: usize = 512;
 const VALUE_BYTES: usize = 256;
 /// The number of rows that are taken from a table at a time.
 const TABLE_ROWS: usize = 64;
-
-/// An interval of keys, from `start` up to but not including `end`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bounds {
-    pub(crate) start: Bytes,
-    pub(crate) end: Option<Bytes>,
-}
-
-impl Bounds {
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
-        self.start <= key && self.end.as_ref().is_none_or(|end| key < end.as_ref())
-    }
-}
-
-impl From<&KeyRange> for Bounds {
-    fn from(range: &KeyRange) -> Self {
-        match range {
-            KeyRange::Key(key) => {
-                let mut end = key.to_vec();
-                end.push(0);
-                Self { start: key.clone(), end: Some(end.into()) }
-            }
-            KeyRange::Prefix(prefix) => {
-                // The end is the prefix with its last byte incremented. Trailing FF bytes cannot be incremented and are
-                // dropped.
-                let mut end = prefix.to_vec();
-                while end.pop_if(|byte| *byte == 0xFF).is_some() {}
-                let end = end.pop().map(|byte| {
-                    end.push(byte + 1);
-                    Bytes::from(end)
-                });
-                Self { start: prefix.clone(), end }
-            }
-            KeyRange::HalfOpen { start, end } => Self { start: start.clone(), end: Some(end.clone()) },
-            KeyRange::From(start) => Self { start: start.clone(), end: None },
-        }
-    }
-}
 
 /// References to the index and all rows. Cheap to clone.
 #[derive(Clone)]
