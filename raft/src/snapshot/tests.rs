@@ -189,7 +189,7 @@ fn damage_after_skipped_frames_is_detected() {
     let snapshots = open(root.path()).unwrap();
     let file = write(&snapshots, 10, &state(3 * CHUNK_BYTES_MAX));
     let mut bad = std::fs::read(file.path()).unwrap();
-    let at = bad.len() - FOOTER_BYTES - 5;
+    let at = bad.len() - format::FOOTER_BYTES - 5;
     bad[at] ^= 1;
     std::fs::write(file.path(), bad).unwrap();
     let mut chunks = snapshots.chunks(&file).unwrap();
