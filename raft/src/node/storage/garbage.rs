@@ -8,6 +8,8 @@
 const SURVEY_TICKS: u32 = 100;
 /// Less than this part of the log between two snapshots is never worth a snapshot.
 const LOG_PART_MIN: u64 = 16;
+/// While space is low, a log of this part of the low limit is worth a snapshot.
+const LOW_PART_MIN: u64 = 16;
 
 /// When the next survey is due.
 #[derive(Default)]
@@ -61,6 +63,10 @@ pub(super) struct Replaceable {
     pub(super) snapshot_bytes: u64,
     /// The log after it.
     pub(super) log_bytes: u64,
+    /// How much larger than the newest file the new one would be, without linked files.
+    pub(super) growth_bytes: u64,
+    /// The low limit of free space.
+    pub(super) low_bytes: u64,
     /// The usual length of the log between two snapshots. With 0, the number of its entries bounds the log.
     pub(super) log_bytes_min: u64,
 }
@@ -72,7 +78,11 @@ impl Replaceable {
         let in_snapshot = self.snapshot_bytes.saturating_sub(state.bytes());
         let with_log = self.snapshot_bytes.saturating_add(log_bytes).saturating_sub(state.bytes());
         let least = self.log_bytes_min / LOG_PART_MIN;
-        (is_space_low && with_log > least)
+        // Large values are in the log and in their files, which a snapshot only links. So it frees their log even if none is dead.
+        // A member needs that if it stays low on space while a quorum takes writes.
+        let frees_log =
+            self.log_bytes.saturating_sub(self.growth_bytes) > self.low_bytes / LOW_PART_MIN && !crate::mutant!("low-member-keeps-log");
+        (is_space_low && (with_log > least || frees_log))
             || in_snapshot > least.max(state.own_bytes)
             || with_log > self.log_bytes_min.max(state.own_bytes)
     }
@@ -87,7 +97,8 @@ mod tests {
         // Snapshot, log, rows, files; whether it is due with ample and with low space.
         for (snapshot_bytes, log_bytes, own_bytes, linked_bytes, expected) in [
             (1_000, 0, 50, 950, [false, false]),
-            (1_000, 5_000, 50, 5_950, [false, false]),
+            (1_000, 5_000, 50, 5_950, [false, true]),
+            (1_000, 5_000, 5_050, 950, [false, false]),
             (1_000, 0, 5, 990, [false, false]),
             (1_000, 0, 50, 920, [false, true]),
             (1_000, 0, 50, 800, [true, true]),
@@ -95,7 +106,8 @@ mod tests {
             (0, 200, 5, 0, [true, true]),
             (1_000, 1_000, 50, 950, [true, true]),
         ] {
-            let old = Replaceable { snapshot_bytes, log_bytes, log_bytes_min: 160 };
+            let growth_bytes = u64::saturating_sub(own_bytes, 50);
+            let old = Replaceable { snapshot_bytes, log_bytes, growth_bytes, low_bytes: 160, log_bytes_min: 160 };
             let state = StateSize { own_bytes, linked_bytes };
             let due = [false, true].map(|is_low| old.is_worth(state, is_low));
             assert_eq!(due, expected, "{snapshot_bytes} and {log_bytes} for {state:?}");
