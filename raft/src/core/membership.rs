@@ -21,6 +21,8 @@
 //!   round, the learner must reach the entry that was the end of the log when the round started. Rounds become shorter
 //!   as the learner gets closer. When a round takes less than an election timeout, adding the voter cannot stop the
 //!   cluster for longer than an election would.
+//! - It lets a learner without disk space wait, if writes would stop with its vote. After a recovery, the one voter has space, while
+//!   the old files of the others may fill their disks.
 //!
 //! Shown in `testdata/membership/`.
 
@@ -28,10 +30,10 @@ use super::Raft;
 use super::change::Change;
 use super::confchange;
 use super::outcome::Reason;
-use super::progress::{Inflights, Progress};
+use super::progress::{Inflights, Progress, ProgressState};
 use super::role::{CatchUp, Leader, Leaving, Role};
 use super::shared::Shared;
-use super::types::{Entry, Index, LogId, NodeId, Payload};
+use super::types::{Entry, Index, LogId, NodeId, Payload, Space};
 
 impl Raft {
     pub(super) fn on_propose_change(&mut self, changes: &[Change]) -> Result<LogId, Reason> {
@@ -156,13 +158,25 @@ impl Raft {
             let progress = leader.progress.get(id);
             let matched = progress.map_or(Index::ZERO, |progress| progress.matched);
             catch_up.tick(matched, last, round_ticks_max);
+            if let Some(progress) = progress {
+                catch_up.tick_space(progress, timeout_ticks);
+            }
         }
+        let Role::Leader(leader) = &self.role else { return };
         let is_there = |id: &NodeId| leader.progress.get(id).is_some_and(|p| p.silent_ticks < timeout_ticks);
         let ready = leader
             .catching_up
             .iter()
             .filter(|(id, catch_up)| (catch_up.is_close || crate::mutant!("promoted-early")) && is_there(id));
-        let changes: Vec<Change> = ready.map(|(id, _)| Change::Promote(*id)).collect();
+        let (with_space, in_doubt): (Vec<_>, Vec<_>) =
+            ready.partition(|(_, catch_up)| catch_up.space_doubt_ticks == 0);
+        let mut promoted = with_space;
+        if self.can_add_full_voters(leader, promoted.len(), in_doubt.len())
+            || crate::mutant!("full-learner-promoted")
+        {
+            promoted.extend(in_doubt);
+        }
+        let changes: Vec<Change> = promoted.into_iter().map(|(id, _)| Change::Promote(*id)).collect();
         if !changes.is_empty() {
             // Refused during another change or a leadership transfer. The next tick tries again.
             crate::sometimes!("membership/learner-caught-up");
@@ -173,7 +187,18 @@ impl Raft {
 
 impl CatchUp {
     fn new(goal: Index) -> Self {
-        Self { goal, ticks: 0, is_close: false }
+        Self { goal, ticks: 0, is_close: false, space_doubt_ticks: 0 }
+    }
+
+    /// A learner knows how much space its state leaves only when it has loaded it, and has measured its disk again. It gets an
+    /// election timeout to report that.
+    fn tick_space(&mut self, progress: &Progress, timeout_ticks: u32) {
+        let lacks_state = progress.state_behind || progress.state == ProgressState::Snapshot;
+        self.space_doubt_ticks = if lacks_state || progress.space != Space::Ample {
+            timeout_ticks
+        } else {
+            self.space_doubt_ticks.saturating_sub(1)
+        };
     }
 
     /// Counts a tick of the round. The learner's log matches up to `matched`, and the leader's log ends at `last`.
@@ -181,7 +206,7 @@ impl CatchUp {
         self.ticks = self.ticks.saturating_add(1);
         let is_quick = self.ticks < timeout_ticks;
         if matched >= self.goal {
-            *self = Self { goal: last, ticks: 0, is_close: is_quick };
+            *self = Self { goal: last, ticks: 0, is_close: is_quick, ..*self };
         } else {
             self.is_close &= is_quick;
         }

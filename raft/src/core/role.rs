@@ -212,6 +212,8 @@ pub(super) struct CatchUp {
     pub(super) ticks: u32,
     /// The last round took less than an election timeout, and so has the current one until now.
     pub(super) is_close: bool,
+    /// The ticks until the learner counts as having disk space.
+    pub(super) space_doubt_ticks: u32,
 }
 
 /// A leadership transfer in progress (§3.10).

@@ -70,6 +70,16 @@ impl Raft {
             || !quorum::agrees(configuration, answers)
     }
 
+    /// Whether `full` new voters without space, beside `ample` new ones with space, stop no writes that work now.
+    pub(super) fn can_add_full_voters(&self, leader: &Leader, ample: usize, full: usize) -> bool {
+        let voters = &self.shared.configurations.current().voters;
+        let has_space =
+            |id: &&NodeId| self.answers_lately(leader, **id) && self.space_of(leader, **id) == Space::Ample;
+        let with_space = voters.iter().filter(has_space).count() + ample;
+        let is_majority_of = |count| with_space >= quorum::majority(count);
+        is_majority_of(voters.len() + ample + full) || !is_majority_of(voters.len() + ample)
+    }
+
     fn space_of(&self, leader: &Leader, id: NodeId) -> Space {
         if id == self.shared.id() {
             return self.shared.space;
