@@ -115,7 +115,7 @@ pub(crate) struct RecoverArgs {
     /// Go on without what is damaged on every survivor, or may be missing at the end of a log
     #[arg(long)]
     pub(crate) accept_loss: bool,
-    /// Where to put the temporary copy of a store, without its large values [default: beside the store]
+    /// Where to put the temporary copy of a store, without its large values [default: beside the store, or TMPDIR if space is short]
     #[arg(long, value_name = "DIR")]
     pub(crate) temp_dir: Option<PathBuf>,
 }
@@ -130,7 +130,7 @@ pub(crate) struct ConflictArgs {
     /// Show at most this many keys; 0 shows all
     #[arg(long, default_value_t = 50, value_name = "KEYS")]
     pub(crate) limit: usize,
-    /// Where to put the temporary copy of a store, without its large values [default: beside the store]
+    /// Where to put the temporary copy of a store, without its large values [default: beside the store, or TMPDIR if space is short]
     #[arg(long, value_name = "DIR")]
     pub(crate) temp_dir: Option<PathBuf>,
 }

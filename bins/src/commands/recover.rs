@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -70,9 +70,34 @@ pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
 
 /// A new directory in `parent`, which is removed when the result is dropped.
 pub(crate) fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
-    let dir = TempDir::with_prefix_in("raftkv-", parent).map_err(at(parent))?;
+    let private = std::fs::Permissions::from_mode(0o700);
+    let dir = tempfile::Builder::new()
+        .prefix("raftkv-")
+        .permissions(private)
+        .tempdir_in(parent)
+        .map_err(at(parent))?;
     TEMPORARY_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(dir.path().to_owned());
     Ok(dir)
+}
+
+/// The data directory for a recovery, and the directory of its temporary store if that is elsewhere. With small values, a disk that
+/// is half full has no room for that store, so it goes to the system's temporary directory.
+pub(crate) fn dir_to_recover(
+    path: &Path,
+    temp_dir: Option<&Path>,
+) -> Result<(DataDir, Option<TempDir>), Failure> {
+    let mut dir = data_dir(path);
+    let system = std::env::temp_dir();
+    let temporary = match temp_dir {
+        Some(parent) => Some(temporary_dir(parent)?),
+        // It may be read-only, and the data directory may still do.
+        None if kv::internal::temporary_store_fits_only_in(&dir, &system) => temporary_dir(&system).ok(),
+        None => None,
+    };
+    if let Some(temporary) = &temporary {
+        dir = dir.with_temporary_dir(temporary.path().to_owned());
+    }
+    Ok((dir, temporary))
 }
 
 pub(crate) fn failed(error: RecoveryError) -> Failure {
@@ -85,8 +110,8 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
     let (mut dirs, mut temporary) = (Vec::new(), Vec::new());
     for path in &args.dirs {
         expect_dir(path)?;
-        let own = args.temp_dir.as_deref().map(temporary_dir).transpose()?;
-        dirs.push(own.iter().fold(data_dir(path), |dir, own| dir.with_temporary_dir(own.path().to_owned())));
+        let (dir, own) = dir_to_recover(path, args.temp_dir.as_deref())?;
+        dirs.push(dir);
         temporary.extend(own);
     }
     let mut progress = throttled(|step| eprintln!("{step}"));

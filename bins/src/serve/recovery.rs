@@ -9,7 +9,7 @@ use raft::node::Environment;
 use raft::transport::PeerOptions;
 
 use crate::cli::{RestoredMembers, ServeArgs, is_restored};
-use crate::commands::recover::{data_dir, describe};
+use crate::commands::recover::{data_dir, describe, dir_to_recover};
 use crate::config::NodeConfig;
 use crate::failure::Failure;
 
@@ -23,8 +23,13 @@ pub(super) async fn prepare(
 ) -> Result<NodeConfig, Failure> {
     let (dir, is_forced) = (config.data_dir.clone(), args.etcd.force_new_cluster == Some(true));
     let identity = identity::load(&RealDisk, &dir).map_err(|error| Failure::NotDone(error.to_string()))?;
+    let named = args.start.recover().filter(|request| Some(&request.name) == config.name.as_ref());
+    let request =
+        is_forced.then_some(RecoveryRequest::Forced).or(named.map(|it| RecoveryRequest::Of(it.value)));
+    let (recovered_dir, _temporary) =
+        if request.is_some() { dir_to_recover(&dir, None)? } else { (data_dir(&dir), None) };
     let recovery = StartRecovery {
-        dir: data_dir(&dir),
+        dir: recovered_dir,
         listen: config.peer_listen.clone(),
         addresses: config.other_addresses(),
         peer: PeerOptions::default(),
@@ -58,9 +63,6 @@ pub(super) async fn prepare(
         }
         None => {}
     }
-    let named = args.start.recover().filter(|request| Some(&request.name) == config.name.as_ref());
-    let request =
-        is_forced.then_some(RecoveryRequest::Forced).or(named.map(|it| RecoveryRequest::Of(it.value)));
     let show = |plan: &_| {
         describe(plan).iter().for_each(|(topic, text)| tracing::warn!("recovering: {topic}: {text}"))
     };

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use kv::client::Writer;
+use kv::command::{Put, Txn, TxnOperation};
 use raft::disk::{Disk, RealDisk};
 
 use super::{MIB, in_a_namespace, mount};
@@ -65,6 +66,39 @@ fn a_member_that_fills_60_percent_of_its_disk_is_restored_and_recovered_there() 
         node.process = None;
         assert!(RealDisk.free_bytes(Path::new(&dir)).unwrap() <= DISK_BYTES * 4 / 10);
     }
+}
+
+#[test]
+fn a_member_whose_small_values_fill_60_percent_of_its_disk_recovers_at_a_start() {
+    if !in_a_namespace("restore::a_member_whose_small_values_fill_60_percent_of_its_disk_recovers_at_a_start")
+    {
+        return;
+    }
+    let mut node = on_disk_of(DISK_BYTES, "data");
+    node.start(&[]);
+    let mut keys = 0;
+    run(async {
+        let client = client(std::slice::from_ref(&node.client), 1);
+        while keys < 48_000 {
+            let put = |n| TxnOperation::Put(Put::new(format!("k{n}"), random_value(n, 400)));
+            let txn = Txn {
+                compares: Vec::new(),
+                success: (keys..keys + 100).map(put).collect(),
+                failure: Vec::new(),
+            };
+            eventually("the keys are written", || async { client.txn(txn.clone()).await.is_ok() }).await;
+            keys += 100;
+        }
+    });
+    node.process = None;
+    let free_bytes = RealDisk.free_bytes(Path::new(&node.path("data"))).unwrap();
+    let other = vec![1; free_bytes.saturating_sub(DISK_BYTES * 4 / 10) as usize];
+    std::fs::write(node.path("data/other"), other).unwrap();
+
+    node.start(&["--force-new-cluster"]);
+    let found = run(client(std::slice::from_ref(&node.client), 1).get(format!("k{}", keys - 1)));
+    assert_eq!(found.unwrap().unwrap().value, random_value(keys - 1, 400));
+    assert!(node.log().contains("the only one of a new cluster"), "{}", node.log());
 }
 
 #[test]

@@ -14,7 +14,7 @@ mod check;
 
 mod new_state;
 mod rebuild;
-mod scratch;
+pub(crate) mod scratch;
 mod store_dir;
 pub(crate) mod values;
 

@@ -96,6 +96,16 @@ fn engine_bytes(dir: &DataDir, current: Current) -> u64 {
     RealDisk.open(&path, OpenMode::Read).and_then(|it| it.len()).unwrap_or(0)
 }
 
+/// Whether a recovery should put its temporary store into `other`: the data directory may have no room for both that store and the
+/// new state, and `other` has room for the store.
+pub fn fits_only_in(dir: &DataDir, other: &Path) -> bool {
+    let Ok(current) = current(dir) else { return false };
+    let bytes = engine_bytes(dir, current);
+    let free_bytes = |path| RealDisk.free_bytes(path).unwrap_or(0);
+    // The third part is a margin for the entries that the store does not have yet.
+    free_bytes(&dir.path) < 3 * bytes && free_bytes(other) >= bytes + bytes / 2
+}
+
 /// A temporary engine. Dropping it removes its files.
 struct TemporaryEngine {
     dir: DataDir,

@@ -14,7 +14,7 @@ use raft::disk::{DirLock, RealDisk, SharedDisk};
 use raft::{identity, snapshot};
 use tempfile::TempDir;
 
-use crate::commands::recover::{data_dir, expect_dir, failed, temporary_dir, throttled};
+use crate::commands::recover::{dir_to_recover, expect_dir, failed, throttled};
 use crate::failure::Failure;
 
 /// How many keys are read at a time. Each may have a value of 1.5 MiB.
@@ -70,9 +70,7 @@ pub(super) struct Side {
 impl Side {
     pub(super) fn of_directory(path: &Path, temp_dir: Option<&Path>) -> Result<Self, Failure> {
         expect_dir(path)?;
-        let temporary = temp_dir.map(temporary_dir).transpose()?;
-        let dir =
-            temporary.iter().fold(data_dir(path), |dir, own| dir.with_temporary_dir(own.path().to_owned()));
+        let (dir, temporary) = dir_to_recover(path, temp_dir)?;
         let recovery = match Recovery::prepare(&[dir], &mut throttled(|step| eprintln!("{step}"))) {
             Err(RecoveryError::Recovered { .. }) => return Self::of_recovered(path),
             recovery => recovery.map_err(failed)?,

@@ -22,7 +22,7 @@ use raft::node::Environment;
 use raft::recovery::Contest;
 use raft::transport::PeerOptions;
 
-use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery};
+use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery, RecoveryError};
 
 const MARKER_TEXT: &str = "The last start was asked to recover, so the next one ignores that.\n";
 
@@ -196,7 +196,7 @@ impl StartRecovery {
         let presence = self.presence(&inquirer, identity, Bytes::new()).await?;
         let (mut progress, seed) = (self.progress(), self.seed);
         let prepare = move |dir: &DataDir| {
-            Recovery::prepare(std::slice::from_ref(dir), &mut progress).map_err(|error| error.to_string())
+            Recovery::prepare(std::slice::from_ref(dir), &mut progress).map_err(|error| with_advice(&error))
         };
         let recovery = self.on_disk(worker, prepare).await?;
         let (plan, dir) = (recovery.plan(), self.dir.place().1.display());
@@ -234,7 +234,7 @@ impl StartRecovery {
         } else {
             show(plan);
             let apply =
-                move |_: &DataDir| recovery.apply(seed, &mut progress).map_err(|error| error.to_string());
+                move |_: &DataDir| recovery.apply(seed, &mut progress).map_err(|error| with_advice(&error));
             let cluster = ClusterId(self.on_disk(worker, apply).await?);
             tracing::warn!(%cluster, "this member is now the only one of a new cluster; remove --force-new-cluster or --recover");
         }
@@ -268,6 +268,15 @@ impl StartRecovery {
 /// Asks the members that are not among the survivors whether anything speaks against this plan.
 pub async fn objection(plan: &Plan, clock: &dyn Clock, inquirer: &Inquirer) -> Option<Objection> {
     contest(plan).at_once().run(clock, inquirer).await.map(|(objection, _)| objection)
+}
+
+fn with_advice(error: &RecoveryError) -> String {
+    let advice = if error.is_lack_of_space() {
+        "; make space, or run `raftkv recover` with a --temp-dir on another disk"
+    } else {
+        ""
+    };
+    format!("{error}{advice}")
 }
 
 fn contest(plan: &Plan) -> Contest {
