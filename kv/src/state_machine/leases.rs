@@ -71,7 +71,7 @@ impl Lease {
 /// When a lease ends. Only the leader looks at it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Deadline {
-    /// In cluster time.
+    /// Its last millisecond, in cluster time. The time of a renewal is rounded down, so the lease must outlast this one.
     At(u64),
     /// The leader has proposed to revoke the lease.
     #[default]
@@ -335,7 +335,7 @@ impl Leases {
         self.renewed_ms = self.renewed_ms.max(now_ms);
         let now_ms = self.renewed_ms;
         let Some(lease) = self.open.get(&id) else { return Renewed::NoLease };
-        if lease.deadline_ms().is_none_or(|at| at <= now_ms) {
+        if lease.deadline_ms().is_none_or(|at| at < now_ms) {
             return Renewed::TooLate;
         }
         let (ttl_ms, has_checkpoint) =
@@ -366,7 +366,7 @@ impl Leases {
         while expired.len() < max
             && !self.is_paused
             && let Some((at, id)) = self.by_deadline.first().copied()
-            && at <= now_ms
+            && at < now_ms
         {
             self.by_deadline.remove(&(at, id));
             if let Some(lease) = self.open.get_mut(&id) {
@@ -383,9 +383,10 @@ impl Leases {
         if let Some(lease) = self.open.get_mut(&id)
             && lease.deadline == Deadline::Over
         {
-            lease.deadline = Deadline::At(now_ms);
+            let past_ms = now_ms.saturating_sub(1);
+            lease.deadline = Deadline::At(past_ms);
             lease.is_overdue = true;
-            self.by_deadline.insert((now_ms, id));
+            self.by_deadline.insert((past_ms, id));
         }
     }
 

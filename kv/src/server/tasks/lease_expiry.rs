@@ -55,7 +55,7 @@ impl Service {
                 node.reader.leases().not_revoked(lease, now_ms);
             }
         }
-        let next_ms = node.reader.leases().next_deadline()?;
+        let next_ms = node.reader.leases().next_deadline()?.saturating_add(1);
         Some(Duration::from_millis(next_ms.saturating_sub(now_ms)).max(pause))
     }
 
