@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv::client::Writer;
 use kv::command::KeyRange;
+use raft::disk::Disk;
 
 use super::HarshSteps;
 use super::client::key_name;
 use super::deletes::{STATE_IS_DISCARDED, Variant};
 use crate::app::Workload;
-use crate::cluster::{Unsynced, data_dir, low_space_bytes};
+use crate::cluster::{Unsynced, data_dir, low_space_bytes, take_missing_bytes};
 use crate::constants::draw;
 use crate::plan::Part;
 use crate::random::Random;
@@ -27,8 +28,6 @@ const REBUILT_BYTES: u32 = 400 << 10;
 
 /// What clients can write until the disks are full.
 const FILLED_BYTES: u64 = 100 << 10;
-
-const CHECKPOINT_WAITS: &str = "store/checkpoint-postponed";
 
 /// The keys from here on belong to these steps.
 pub(super) const FIRST_OWN_KEY: u16 = 1_000;
@@ -60,7 +59,8 @@ impl HarshSteps<'_> {
         if is_squeezed {
             self.squeeze(members);
         }
-        self.context.ambushes.record(CHECKPOINT_WAITS);
+        // Earlier requests are out of date.
+        take_missing_bytes();
         match self.space_comes_back(members).await {
             Err(failure) if is_squeezed && failure.rule == RULE && self.help_waiting_checkpoints() => {
                 self.space_comes_back(members).await?;
@@ -126,13 +126,15 @@ impl HarshSteps<'_> {
         members.iter().for_each(|node| self.cluster.machine(*node).fill_disk(Some(free_bytes)));
     }
 
-    /// The other data may have taken the space for the checkpoint of the last writes. The member then asks for more, and gets as
-    /// much as the critical reserve. Returns whether one has asked.
+    /// The other data may have taken the space for the checkpoint of the last writes. The member then asks for more, and gets
+    /// exactly that. Returns whether one has asked.
     fn help_waiting_checkpoints(&self) -> bool {
-        let waiting = self.context.ambushes.nodes_at(CHECKPOINT_WAITS);
-        for node in &waiting {
-            self.note(&format!("n{node} gets space for its checkpoint"));
-            self.cluster.machine(*node).fill_disk(Some(low_space_bytes(&self.context.scenario) / 2));
+        let waiting = take_missing_bytes();
+        for (&node, missing_bytes) in &waiting {
+            self.note(&format!("n{node} gets the {missing_bytes} bytes that its checkpoint lacks"));
+            let machine = self.cluster.machine(node);
+            let free_bytes = machine.disk().free_bytes(&data_dir(node)).unwrap_or(0);
+            machine.fill_disk(Some(free_bytes + missing_bytes));
         }
         !waiting.is_empty()
     }

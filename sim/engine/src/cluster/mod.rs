@@ -30,7 +30,7 @@ pub use observer::{SnapshotTransfer, Watch};
 pub(crate) use options::recycled_max;
 pub use options::{data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
-pub use probes::{LoggedError, other_process, take_errors};
+pub use probes::{LoggedError, other_process, take_errors, take_missing_bytes};
 use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};
 use raft::node::StopReason;
 use reads::Reads;

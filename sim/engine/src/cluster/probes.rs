@@ -28,8 +28,10 @@ const TARGET: &str = "kv::storage";
 thread_local! {
     /// The run and the node of each simulated process.
     static PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8)>> = RefCell::default();
-    /// The same for the processes of an operator's clusters, with their names.
-    static OTHER_PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, String)>> = RefCell::default();
+    /// The same for the processes of an operator's clusters, with their hosts and names.
+    static OTHER_PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8, String)>> = RefCell::default();
+    /// The disk space that each node has last asked for.
+    static MISSING_BYTES: RefCell<BTreeMap<u8, u64>> = RefCell::default();
     /// The errors that the nodes have logged, until they are taken.
     static ERRORS: RefCell<Vec<LoggedError>> = RefCell::default();
 }
@@ -46,11 +48,16 @@ pub fn take_errors() -> Vec<LoggedError> {
     ERRORS.take()
 }
 
+/// The `missing_bytes` with which nodes of a harsh run have said that a checkpoint waits, since the last call.
+pub fn take_missing_bytes() -> BTreeMap<u8, u64> {
+    MISSING_BYTES.take()
+}
+
 /// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
 pub(crate) fn install(keeps_errors: bool, print: Print) {
     let storage = StorageLog.with_filter(filter_fn(|metadata| metadata.target() == TARGET));
     let errors =
-        ErrorLog.with_filter(filter_fn(move |metadata| keeps_errors && *metadata.level() == Level::ERROR));
+        ErrorLog.with_filter(filter_fn(move |metadata| keeps_errors && *metadata.level() <= Level::WARN));
     let is_printed = move |metadata: &Metadata<'_>| print == Print::WithLogs && explains(metadata);
     let subscriber = tracing_subscriber::registry()
         .with(storage)
@@ -180,7 +187,13 @@ impl<S: tracing::Subscriber> Layer<S> for ErrorLog {
             event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
                 _ = fields.insert(field.name(), format!("{value:?}"))
             });
-            ERRORS.with_borrow_mut(|errors| errors.push(LoggedError { node, fields }));
+            if *event.metadata().level() == Level::ERROR {
+                ERRORS.with_borrow_mut(|errors| errors.push(LoggedError { node, fields }));
+            } else if let Some(Ok(bytes)) = fields.get("missing_bytes").map(|bytes| bytes.parse())
+                && fields["message"].contains("checkpoint waits")
+            {
+                MISSING_BYTES.with_borrow_mut(|missing| missing.insert(node, bytes));
+            }
         });
     }
 }
