@@ -171,22 +171,23 @@ impl Follower {
                 self.notes().stalled_watches = 0;
                 continue;
             }
-            let mut wants_snapshot = self.wants_snapshot.subscribe();
-            tokio::select! {
-                biased;
-                _ = wants_snapshot.wait_for(|wants| *wants).map(drop) => {}
-                ended = Box::pin(self.watch(&session, own)) => ended?,
-            }
+            Box::pin(self.watch(&session, own)).await?;
         }
     }
 
-    /// Returns when a compaction has overtaken the watch, a response is too large, or the source is behind the watch.
+    /// Returns when a compaction has overtaken the watch, a response is too large, the source is behind the watch, or a snapshot is wanted.
+    ///
+    /// It never returns during a proposal. The next snapshot would begin before that entry, and be refused as a second copy.
     async fn watch(&self, session: &Session, after: Revision) -> Result<(), Problem> {
         let first = after + if raft::mutant!("revision-skipped") { 2 } else { 1 };
         let (_call, mut responses) = open_watch(session, first).await?;
         let (mut copier, mut expected) =
             (Copier::new(self, Some(session), Batch { after, ..Batch::default() }), 0);
+        let mut wants_snapshot = self.wants_snapshot.subscribe();
         loop {
+            if *wants_snapshot.borrow() {
+                return Ok(());
+            }
             // What has arrived meanwhile goes into one entry.
             let response = match responses.message().now_or_never() {
                 Some(response) => response,
@@ -195,7 +196,11 @@ impl Follower {
                     self.note_success(JOB);
                     let is_overdue = copier.batch.after < expected;
                     let timeout = if is_overdue { self.timeout_for_overdue_events() } else { SILENCE };
-                    session.wait(timeout, responses.message()).await
+                    tokio::select! {
+                        biased;
+                        () = wants_snapshot.wait_for(|wants| *wants).map(drop) => return Ok(()),
+                        response = session.wait(timeout, responses.message()) => response,
+                    }
                 }
             };
             let response = match response {
