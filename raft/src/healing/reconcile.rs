@@ -119,6 +119,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
         let steps: Vec<String> =
             changes.iter().map(|change| describe(change, configuration, self.healer.naming)).collect();
         let steps = steps.join(", ");
+        crate::steps::task_step("healing/changes-planned").await;
         match self.leader.change(changes, membership.index).await {
             Ok(()) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),

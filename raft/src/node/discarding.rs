@@ -31,6 +31,7 @@ impl<R: Send + 'static> RaftHandle<R> {
                 self.context.intact_states.unverified.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(through) = unverified {
                 let request = intact_states::request_to_verify(through);
+                crate::steps::task_step("discard/verification-is-due").await;
                 join_all(
                     others
                         .into_iter()

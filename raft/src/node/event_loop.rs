@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use crate::clock::{BoxFuture, Monotonic, SharedClock};
 use crate::core::{
     Growth, Index, LogId, LogReader, MachineState, Message, MessageBody, Raft, ReadyNumber, Reason, RoleName,
-    SnapshotOutcome,
+    SnapshotOutcome, Space,
 };
 use crate::snapshot::SnapshotFile;
 use crate::state_machine::StateMachine;
@@ -641,7 +641,12 @@ impl<S: StateMachine> EventLoop<S> {
     /// If an entry waits for a repair, tries it again, or replaces it by another member's snapshot.
     fn tick_blocked(&mut self) {
         let due = self.storage.tick_blocked();
-        if due.is_overdue && self.is_alone() {
+        if due.is_overdue && self.raft.space() == Space::Critical {
+            tracing::error!(
+                missing_bytes = self.storage.missing_bytes(),
+                "an entry still cannot be applied; free disk space first"
+            );
+        } else if due.is_overdue && self.is_alone() {
             tracing::error!(
                 "an entry still needs damaged data, and there is no other member. If this does not end within a minute, stop \
                  the node and recover from its data directory, which lists what is lost and keeps the rest"

@@ -102,8 +102,8 @@ impl IncomingHandshakes {
     pub(crate) fn warn(&self, topic: Topic, line: impl FnOnce() -> String) {
         match self.log.allow(topic, self.clock.now()) {
             None => {}
-            Some(0) => tracing::warn!("{}", line()),
-            Some(suppressed) => tracing::warn!(suppressed, "{}", line()),
+            Some(0) => tracing::warn!(target: "raft::transport", "{}", line()),
+            Some(suppressed) => tracing::warn!(target: "raft::transport", suppressed, "{}", line()),
         }
     }
 

@@ -202,9 +202,13 @@ impl Workload for KvWorkload {
             LastStep::NotBegun | LastStep::Ended => None,
             LastStep::Read => Some(("reads get no answer", "a client cannot read all keys".to_owned())),
             LastStep::Etcd => self.etcd.as_ref()?.waits_for(),
-            LastStep::OutliveLeases => {
-                Some(("leases do not end", "a client waits until all leases have ended".to_owned()))
-            }
+            LastStep::OutliveLeases => Some((
+                "leases do not end",
+                format!(
+                    "a client waits until all leases have ended, such as {}",
+                    self.model.now().some_leases()
+                ),
+            )),
             LastStep::Watch { revision } => {
                 Some(("a watch reports nothing", self.watches.behind(revision).join("\n  ")))
             }

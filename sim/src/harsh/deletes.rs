@@ -180,6 +180,7 @@ impl HarshSteps<'_> {
     async fn interrupt_discard(&self) -> Result<(), Failure> {
         let mut random = Random::stream(self.context.seed, "an interrupted discard");
         if !random.chance(INTERRUPTED_PER_MILLE) {
+            self.race_of_discard().await;
             return Ok(());
         }
         let Some(node) = self.power_loss_after(STATE_IS_DISCARDED, random.below(DISCARD_CALLS)).await else {

@@ -119,6 +119,7 @@ impl<'a> Copier<'a> {
             let found = super::leases::times_to_live(session, named).await?;
             batch.leases = found.into_iter().filter_map(|(lease, ttl_ms)| Some((lease, ttl_ms?))).collect();
         }
+        raft::internal::task_step("follow/batch-ready").await;
         match self.follower.api.follow().propose(&Step::Copy(batch)).await {
             Ok(true) => Ok(()),
             Ok(false) => {

@@ -125,6 +125,7 @@ impl Follower {
     async fn download_and_load(&self, session: &Session, view: &FollowView) -> Result<(), Problem> {
         // First, so that a change during the download is noticed.
         let (users, _) = session.users().await?;
+        raft::internal::task_step("follow/users-read").await;
         let (disk, path) = (Arc::clone(&self.setup.disk), self.snapshot_path());
         let progress = |bytes: u64, total: u64| {
             self.notes().activity =
@@ -134,6 +135,7 @@ impl Follower {
         self.notes().activity = Some("is reading the source's snapshot".to_owned());
         let open = move || Import::open(&disk, &path).and_then(|import| Ok((import.survey()?, import)));
         let (survey, import) = self.on_worker(open).await??;
+        raft::internal::task_step("follow/snapshot-read").await;
         let (state, own) = (survey.state, view.revision);
         if state.revision < own.max(view.state.gap_end) {
             return Err("the source has sent an outdated snapshot".into());

@@ -193,13 +193,16 @@ impl Follower {
     ) -> SwitchResponse {
         let began = self.clock.now();
         let switched = async {
+            raft::internal::task_step("switch/checked").await;
             self.decide(turn, begin).await?;
+            raft::internal::task_step("switch/writes-stopped").await;
             let timed_out = || {
                 let step = self.notes().step;
                 Err(format!("{step} has taken more than {} s", PAUSE_MAX.as_secs()).into())
             };
             let event =
                 clock::timeout(&*self.clock, PAUSE_MAX, finish).await.unwrap_or_else(|_| timed_out())?;
+            raft::internal::task_step("switch/caught-up").await;
             self.decide(turn + 1, event).await
         };
         let result = Box::pin(switched).await;

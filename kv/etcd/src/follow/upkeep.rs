@@ -129,6 +129,7 @@ impl Follower {
         let view = self.view();
         match session.compacted(view.compacted).await? {
             Some(revision) if view.compacted < view.revision => {
+                raft::internal::task_step("follow/compaction-found").await;
                 self.decide(turn, Event::Compact(revision)).await
             }
             _ => Ok(()),
@@ -173,6 +174,7 @@ impl Follower {
         let began = self.clock.now();
         let (theirs, revision, compacted) = session.hash(0).await?;
         self.notes().hashing = self.since(began);
+        raft::internal::task_step("follow/source-hashed").await;
         let is_there =
             |view: &kv::server::FollowView| view.revision >= revision && view.compacted.max(1) >= compacted;
         let caught_up =

@@ -86,10 +86,11 @@ pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8) {
 }
 
 /// Creates a process that is no node of the run's cluster. No fault waits for its steps, but its log messages explain failures.
-pub fn other_process(context: &RunContext, name: String) -> NodeHandle {
+pub fn other_process(context: &RunContext, host: usize, name: String) -> NodeHandle {
     raft::ON_COVERAGE_POINT.set(Some(on_coverage_point));
     let process = Handle::current().create_node().name(&name).build();
-    OTHER_PROCESSES.with_borrow_mut(|processes| processes.insert(process.id(), (context.clone(), name)));
+    OTHER_PROCESSES
+        .with_borrow_mut(|processes| processes.insert(process.id(), (context.clone(), host as u8, name)));
     process
 }
 
@@ -103,7 +104,7 @@ fn print_logged(topic: &str, text: impl Fn() -> String) {
     in_process(|context, node| context.trace.log(context.time.now_ns(), Source::Node(node), topic, &text));
     OTHER_PROCESSES.with_borrow(|processes| {
         if !processes.is_empty()
-            && let Some((context, name)) = processes.get(&madsim::plugin::node())
+            && let Some((context, _, name)) = processes.get(&madsim::plugin::node())
         {
             context
                 .trace
@@ -123,6 +124,11 @@ pub(crate) fn current_node() -> Option<u8> {
     let mut current = None;
     in_process(|_, node| current = Some(node));
     current
+}
+
+/// The host of the process that runs now, if that is an [`other_process`].
+pub(crate) fn current_other_host() -> Option<u8> {
+    OTHER_PROCESSES.with_borrow(|processes| Some(processes.get(&madsim::plugin::node())?.1))
 }
 
 /// Calls `visit` with the run and the node of the current process, if it is a node's.

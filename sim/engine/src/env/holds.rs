@@ -39,6 +39,7 @@ thread_local! {
 
 /// A job or a task that stands still. Dropping this lets it go on.
 pub struct Hold {
+    /// In a cluster of the operator, this is the number of the host.
     pub node: u8,
     release: oneshot::Sender<()>,
 }
@@ -66,7 +67,7 @@ pub(super) fn is_step_awaited() -> bool {
 fn catch(step: &str) -> Option<Release> {
     AWAITED.with_borrow_mut(|slot| {
         let awaited = slot.as_mut().filter(|awaited| awaited.step == step)?;
-        let node = probes::current_node()?;
+        let node = probes::current_node().or_else(probes::current_other_host)?;
         if awaited.skips > 0 {
             awaited.skips -= 1;
             return None;

@@ -7,8 +7,9 @@ use raft::lifecycle::Founding;
 
 use super::ledger::{Keys, NOTHING_DISCARDED, ONE_CLUSTER};
 use super::{Operator, PATIENCE_NS, Service, pods};
+use crate::plan::race::Rival;
 use crate::report::Failure;
-use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND, WATCH_NS};
+use crate::simulation::{HEAL_NS_MAX, MILLISECOND, RIVAL_NS_MAX, SECOND, SideRace, WATCH_NS};
 
 /// A part of the message of a member that asks for a decision.
 const CONFLICT: &str = "stops with its data in place";
@@ -115,12 +116,33 @@ impl<S: Service> Operator<'_, S> {
         for pod in self.shuffled() {
             self.wipe(&[pod]);
             self.pods.start(pod);
+            self.race_of_healing().await;
             self.wait("ready means that the next member may fail", || {
                 self.pods.configure(pod, |it| it.is_ready)
             })
             .await?;
         }
         Ok(())
+    }
+
+    /// Holds the leader with the membership change that it has planned for an empty pod.
+    async fn race_of_healing(&self) {
+        let Some(mut race) = SideRace::begin(self.context, "healing") else { return };
+        let Some(hold) = race.hold_within(RIVAL_NS_MAX).await else { return };
+        let pod = usize::from(hold.node);
+        for &rival in &race.rivals {
+            let Some(raft) = self.pods.raft(pod) else { return };
+            if rival == Rival::Restart {
+                self.pods.stop(pod);
+                self.pods.start(pod);
+                race.event_ended(rival, true);
+            } else {
+                self.pods.disturb();
+                race.event_ended(rival, raft.transfer_leadership(None).await.is_ok());
+                // The next leader plans the same change.
+                self.context.time.sleep(SECOND).await;
+            }
+        }
     }
 
     /// If the recovered member has every write and starts first, the others must join it by themselves.

@@ -433,7 +433,7 @@ impl<S: Service> Pods<S> {
             if state.pods[pod].is_forced { " with --force-new-cluster" } else { "" }
         ));
         self.network.boot(pod);
-        let process = probes::other_process(&self.context, name(pod));
+        let process = probes::other_process(&self.context, pod, name(pod));
         let (pods, seed, disk) = (self.clone(), state.random.next_u64(), state.pods[pod].volume.disk.clone());
         process.spawn(async move {
             let exit = Box::pin(S::serve(&pods, pod, seed, &disk)).await.err();

@@ -214,6 +214,9 @@ impl Plan {
             if race::steps().all(|known| known != step) {
                 return Err(format!("a race waits for the step {step:?}, which the source does not have"));
             }
+            if race::side_rivals(step).is_some() {
+                return Err(format!("a plan cannot name the step {step}; the seed draws its races"));
+            }
             if rivals.iter().rev().skip(1).any(|rival| rival.ends_process()) {
                 return Err(format!("in the race at {step}, another event follows a restart or a shutdown"));
             }

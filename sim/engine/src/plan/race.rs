@@ -27,6 +27,16 @@ pub fn job_of(step: &str) -> &str {
     step.split_once('/').map_or(step, |(job, _)| job)
 }
 
+/// The events that a [`SideRace`](crate::simulation::SideRace) draws for a step. `None` for the steps that plans name.
+pub fn side_rivals(step: &str) -> Option<&'static [Rival]> {
+    match job_of(step) {
+        // The first two happen at the source.
+        "follow" => Some(&[Rival::Compaction, Rival::Users, Rival::Leader, Rival::Restart]),
+        "switch" | "healing" | "discard" => Some(&[Rival::Leader, Rival::Restart]),
+        _ => None,
+    }
+}
+
 /// One hold, and what happens meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Race {
@@ -132,7 +142,7 @@ pub(super) fn races(seed: u64, scenario: &Scenario) -> Vec<Race> {
     if !is_ordinary || !is_calm || !has_safe_clocks || !is_cheap {
         return Vec::new();
     }
-    let mut all: Vec<&str> = steps().collect();
+    let mut all: Vec<&str> = steps().filter(|step| side_rivals(step).is_none()).collect();
     random.shuffle(&mut all);
     all.into_iter().take(RACES).map(|step| draw(step, &mut random)).collect()
 }

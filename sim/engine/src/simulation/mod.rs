@@ -59,6 +59,7 @@ mod moves;
 mod races;
 mod removal;
 mod settled;
+mod side_races;
 mod slow;
 mod stuck;
 mod upgrade;
@@ -66,6 +67,7 @@ mod why;
 
 pub use full_disks::LOG_IS_FULL;
 pub use races::RIVAL_NS_MAX;
+pub use side_races::SideRace;
 
 pub const MILLISECOND: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000 * MILLISECOND;
@@ -462,7 +464,9 @@ impl Simulation {
         let node = |id| {
             let (term, role) = self.cluster.watch().role(id);
             let applied = self.cluster.view(id).map(|view| view.applied().to_string());
-            format!("n{id} {role:?} term {term} applied {}", applied.as_deref().unwrap_or("(not running)"))
+            // A restarted node reports its term only when that changes.
+            let term = if term.0 == 0 { String::new() } else { format!(" term {term}") };
+            format!("n{id} {role:?}{term} applied {}", applied.as_deref().unwrap_or("(not running)"))
         };
         self.cluster.nodes().into_iter().map(node).collect::<Vec<_>>().join(", ")
     }
@@ -601,7 +605,7 @@ impl Simulation {
                 figures.collect()
             },
             coverage: coverage::of_this_process(),
-            pairs: self.races.lock().pairs.iter().map(|pair| (pair.clone(), 1)).collect(),
+            pairs: self.races.lock().pairs.union(&rules.side_pairs).map(|pair| (pair.clone(), 1)).collect(),
         }
     }
 }

@@ -25,6 +25,8 @@ const ATTEMPT_PAUSE_NS: u64 = 60 * MILLISECOND;
 const WRITES_MAX: u32 = 8;
 /// If an event takes longer, it is left out, and its pair does not count as reached.
 pub const RIVAL_NS_MAX: u64 = 3 * SECOND;
+/// For how long a refused membership change is repeated.
+const ESTABLISHED_NS_MAX: u64 = 200 * MILLISECOND;
 /// How far a node gets with its shutdown before the hold ends.
 const SHUTDOWN_NS: u64 = 100 * MILLISECOND;
 
@@ -160,6 +162,8 @@ impl Simulation {
             };
             if is_complete {
                 self.has_completed(rival);
+            } else {
+                self.note(&format!("race: the event {} did not complete, and is left out", rival.name()));
             }
             self.check_safety()?;
         }
@@ -252,7 +256,7 @@ impl Simulation {
     }
 
     /// Takes the leadership from `node`, or else gives it to that node. If that cannot lead now, another one gets it.
-    async fn change_leader(&self, node: u8) -> bool {
+    pub(super) async fn change_leader(&self, node: u8) -> bool {
         let before = self.cluster.leader();
         let mut successors = self.cluster.nodes();
         successors.retain(|other| Some(*other) != before);
@@ -270,7 +274,15 @@ impl Simulation {
         let leader = self.cluster.leader();
         let other = self.cluster.nodes().into_iter().find(|other| *other != node && Some(*other) != leader);
         let Some(other) = other else { return false };
-        self.change(vec![Change::Demote(NodeId(other.into()))]).await
+        // A new leader refuses changes until it has committed an entry of its term.
+        let end_ns = self.context.time.now_ns() + ESTABLISHED_NS_MAX;
+        while !self.change(vec![Change::Demote(NodeId(other.into()))]).await {
+            if self.context.time.now_ns() >= end_ns {
+                return false;
+            }
+            self.context.time.sleep(WATCH_NS).await;
+        }
+        true
     }
 
     /// Makes all nodes voters again, as the faults of the plan expect them.

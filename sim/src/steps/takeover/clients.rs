@@ -31,8 +31,6 @@ pub(super) struct Client {
     pub(super) sites: Sites,
     pub(super) ledger: Arc<Mutex<Ledger>>,
     pub(super) is_over: Arc<AtomicBool>,
-    /// Whether all clients write a tenth as often.
-    pub(super) is_throttled: Arc<AtomicBool>,
     pub(super) random: Random,
 }
 
@@ -81,8 +79,7 @@ impl Client {
     async fn pause_between_writes(&mut self, max_ns: u64) {
         let scenario = &self.sites.context.scenario;
         let write_ns = scenario.network.latency.typical_ns() + scenario.job_delays.wal.typical_ns();
-        let slowness = if self.is_throttled.load(Ordering::Relaxed) { 10 } else { 1 };
-        self.pause(slowness * (max_ns + 80 * write_ns)).await;
+self.pause(max_ns + 80 * write_ns).await;
     }
 
     fn channel(&mut self) -> Channel {

@@ -13,6 +13,7 @@
 mod clients;
 mod keyless_lease;
 mod ledger;
+mod races;
 mod sites;
 
 use std::ops::Range;
@@ -72,7 +73,6 @@ pub(super) async fn run(
         sites: sites.clone(),
         ledger: Arc::default(),
         is_over: Arc::default(),
-        is_throttled: Arc::default(),
         random,
     };
     let (mut operator, host) =
@@ -123,14 +123,6 @@ impl Operator {
                     return Err(Failure::new(rule, why));
                 }
                 Err(_) => self.pass(200 * MILLISECOND).await?,
-            }
-            // With many tiny batches, a copy can be slower than the clients, and would never catch up.
-            let is_late = self.sites.context.time.now_ns() + HEAL_NS_MAX / 2 >= end_ns;
-            if is_late
-                && crate::constants::are_many_unusual()
-                && !self.client.is_throttled.swap(true, Ordering::Relaxed)
-            {
-                self.note("the clients slow down");
             }
         }
     }
@@ -318,11 +310,13 @@ impl Operator {
         if has_faults && self.sites.layout.has_fronts && self.random().chance(150) {
             self.cut_off_during(action).await?;
         } else if has_faults {
-            let faults = tokio::spawn(disturb(
-                self.sites.clone(),
-                site.clone(),
-                Random::new(self.random().next_u64()),
-            ));
+            let sites = self.sites.clone();
+            let switched = site.clone();
+            let random = Random::new(self.random().next_u64());
+            let faults = tokio::spawn(async move {
+                races::race_of_switch(&sites, switched.clone()).await;
+                disturb(sites, switched, random).await;
+            });
             while !faults.is_finished() {
                 let _ = self.command(site.clone(), action, false).await;
                 self.pass(300 * MILLISECOND).await?;
@@ -335,10 +329,10 @@ impl Operator {
                 Ok(report)
             } else {
                 Err(format!(
-                    "{action:?} leaves the phase {} at revision {}: {:?}",
+                    "{action:?} leaves the phase {} at revision {}: {}",
                     report.phase,
                     report.revision,
-                    answer.map(|it| it.lines)
+                    answer.map_or_else(|why| why, |it| it.lines.join("; "))
                 ))
             }
         })
@@ -410,25 +404,24 @@ impl Operator {
                     disturb(self.sites.clone(), copy, Random::new(self.random().next_u64())).await;
                 }
             }
-            2 => {
-                let (mut auth, name) =
-                    (AuthClient::new(self.member_of(source)), format!("user{}", self.random().next_u64()));
-                let added = self
-                    .client
-                    .call(auth.user_add(pb::AuthUserAddRequest {
-                        name: name.clone(),
-                        password: "-".into(),
-                        ..Default::default()
-                    }))
-                    .await;
-                if added.is_ok() {
-                    self.users.push(name);
-                }
-            }
+            2 => _ = self.add_user(source).await,
             3 => self.expect_refusal(copy, Action::Back, "there was no cut").await?,
-            _ => {}
+            _ => Box::pin(self.race_of_following(copy, source)).await,
         }
         Ok(())
+    }
+
+    /// Returns whether that is known to have worked.
+    async fn add_user(&mut self, site: Range<usize>) -> bool {
+        let mut auth = AuthClient::new(self.member_of(site));
+        let name = format!("user{}", self.random().next_u64());
+        let request =
+            pb::AuthUserAddRequest { name: name.clone(), password: "-".into(), ..Default::default() };
+        let is_added = self.client.call(auth.user_add(request)).await.is_ok();
+        if is_added {
+            self.users.push(name);
+        }
+        is_added
     }
 
     /// Returns whether the old cluster is still kept equal.

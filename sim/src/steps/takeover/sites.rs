@@ -90,6 +90,16 @@ pub(super) struct Sites {
     state: Arc<Mutex<(Random, Vec<Machine>)>>,
 }
 
+/// The delay of a job stands for a step of the usual size. With tiny batches, a cleanup has hundreds of steps, and would stall its
+/// store for seconds. That is a fault, after which a switch need not succeed.
+fn with_delays_for_its_batches(context: &RunContext) -> RunContext {
+    let mut scenario = (*context.scenario).clone();
+    if crate::constants::are_many_unusual() && scenario.job_delays.checkpoint.typical_ns() > MILLISECOND {
+        scenario.job_delays.checkpoint = Delay::Uniform { low_ns: MILLISECOND / 10, high_ns: MILLISECOND };
+    }
+    RunContext { scenario: Arc::new(scenario), ..context.clone() }
+}
+
 impl Sites {
     pub(super) fn new(context: &RunContext, layout: Layout, mut random: Random) -> Self {
         let trace = Trace::new(Print::Nothing);
@@ -107,7 +117,7 @@ impl Sites {
         };
         let machines = ALL.map(machine).collect();
         Self {
-            context: context.clone(),
+            context: with_delays_for_its_batches(context),
             layout,
             network,
             trace,
@@ -141,8 +151,7 @@ impl Sites {
         }
         self.context.note(&format!("{} starts", name(host)));
         self.network.boot(host);
-        let (process, sites) =
-            (crate::cluster::other_process(&self.context, name(host).to_string()), self.clone());
+        let (process, sites) = (crate::cluster::other_process(&self.context, host, name(host)), self.clone());
         let (volume, seed) = (machines[host].volume.clone(), random.next_u64());
         process.spawn(async move {
             let why = Box::pin(sites.serve(host, seed, &volume)).await;

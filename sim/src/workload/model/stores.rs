@@ -171,6 +171,12 @@ impl Replay {
         }
     }
 
+    /// A few of the leases that exist, for a report.
+    pub fn some_leases(&self) -> String {
+        let Point { state, unnamed_leases, .. } = &self.points[self.end()];
+        format!("{:x?}, and {unnamed_leases} without keys", Vec::from_iter(state.leases.iter().take(4)))
+    }
+
     /// The failure, with the last operations up to an entry.
     fn differs(&self, node: u8, index: usize, difference: Difference) -> Failure {
         let executed = (0..=index).rev().filter_map(|at| Some((at, self.points[at].executed.as_deref()?)));

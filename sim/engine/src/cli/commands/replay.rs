@@ -48,11 +48,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         _ => Print::Timeline,
     };
     let is_analysed = *why || html.is_some();
-    let printed = match (*why, is_analysed) {
-        (true, _) => Print::WithLogs,
-        (false, true) => Print::Everything,
-        (false, false) => show,
-    };
+    let printed = if is_analysed { Print::WithLogs } else { show };
     let mut command = child::command(run, printed);
     if let Some(path) = history {
         command.arg("--history").arg(path);

@@ -26,7 +26,7 @@ pub fn write(run: &Run, timeout: Duration, directory: &Path) -> Result<PathBuf, 
     // Without its planted bug, the plan would pass.
     plan.mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok().filter(|id| !id.is_empty()));
     plan.save(&directory.join(format!("{name}.plan.json")))?;
-    let end = child::run(child::command(run, Print::Everything), timeout, Print::Nothing);
+    let end = child::run(child::command(run, Print::WithLogs), timeout, Print::Nothing);
     let page = directory.join(format!("{name}.html"));
     write_page(&page, run, &end.timeline())?;
     Ok(page)

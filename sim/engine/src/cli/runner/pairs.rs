@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum as _;
 
-use crate::plan::race::{Rival, pair_name, steps};
+use crate::plan::race::{Rival, pair_name, side_rivals, steps};
 use crate::report::Counts;
 
 /// The share of the possible pairs that was reached. With `all`, also the other pairs, and why each is impossible.
@@ -16,7 +16,8 @@ pub(super) fn summary(reached: &Counts, all: bool) -> String {
             let why_impossible = rival.why_impossible(step);
             possible += usize::from(why_impossible.is_none());
             if !reached.contains_key(&pair_name(step, rival)) {
-                missed.entry((why_impossible.unwrap_or(NOT_REACHED), step)).or_default().push(rival.name());
+                let why = why_impossible.unwrap_or_else(|| why_missed(step, rival));
+                missed.entry((why, step)).or_default().push(rival.name());
             }
         }
     }
@@ -29,7 +30,13 @@ pub(super) fn summary(reached: &Counts, all: bool) -> String {
     text
 }
 
-const NOT_REACHED: &str = "possible, but not reached";
+fn why_missed(step: &str, rival: Rival) -> &'static str {
+    match side_rivals(step) {
+        None => "possible, but not reached",
+        Some(drawn) if drawn.contains(&rival) => "possible; its job runs mostly with --operator or --harsh",
+        Some(_) => "possible, but not drawn for this job",
+    }
+}
 
 #[cfg(test)]
 mod tests {
