@@ -71,7 +71,7 @@ impl Lease {
 /// When a lease ends. Only the leader looks at it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Deadline {
-    /// Its last millisecond, in cluster time. The time of a renewal is rounded down, so the lease must outlast this one.
+    /// The last millisecond in which the lease lives, in cluster time. It ends only afterwards, because the time of its renewal was rounded down.
     At(u64),
     /// The leader has proposed to revoke the lease.
     #[default]

@@ -24,10 +24,10 @@ fn a_lease_ends_unless_it_is_renewed_in_time() {
     assert_eq!(leases.take_expired(1_099, 9), []);
     assert!(matches!(leases.keep_alive(A, 1_099), Renewed::Yes));
     assert_eq!((leases.left_ms(A, 1_100), leases.next_deadline()), (99, Some(1_199)));
-    assert_eq!(leases.take_expired(1_198, 9), []);
-    assert!(matches!(leases.keep_alive(A, 1_199), Renewed::TooLate), "it may be about to be revoked");
-    assert_eq!(leases.take_expired(1_200, 1), [A]);
-    assert_eq!(leases.take_expired(1_200, 9), [B]);
+    assert_eq!(leases.take_expired(1_199, 9), [], "the renewal may have come at the end of its millisecond");
+    assert!(matches!(leases.keep_alive(A, 1_200), Renewed::TooLate), "it may be about to be revoked");
+    assert_eq!(leases.take_expired(1_201, 1), [A]);
+    assert_eq!(leases.take_expired(1_201, 9), [B]);
     assert_eq!(leases.next_deadline(), None);
     assert!(matches!(leases.keep_alive(A, 1_200), Renewed::TooLate));
     leases.revoke(A);
@@ -64,10 +64,10 @@ fn a_new_leader_gives_a_lease_without_a_checkpoint_its_full_time_again() {
     assert!(leases.is_led_in(Term(3)));
     assert_eq!((leases.left_ms(A, 5_000), leases.left_ms(B, 5_000)), (100, 200));
     leases.lead(Term(3), 5_090);
-    assert_eq!(leases.take_expired(5_100, 9), [A], "it begins to lead only once in a term");
+    assert_eq!(leases.take_expired(5_101, 9), [A], "it begins to lead only once in a term");
     leases.lead(Term(5), 5_150);
-    assert_eq!(leases.take_expired(5_249, 9), []);
-    assert_eq!(leases.take_expired(5_350, 9), [A, B]);
+    assert_eq!(leases.take_expired(5_250, 9), []);
+    assert_eq!(leases.take_expired(5_351, 9), [A, B]);
 }
 
 #[test]
