@@ -170,13 +170,13 @@ impl Raft {
             .filter(|(id, catch_up)| (catch_up.is_close || crate::mutant!("promoted-early")) && is_there(id));
         let (with_space, in_doubt): (Vec<_>, Vec<_>) =
             ready.partition(|(_, catch_up)| catch_up.space_doubt_ticks == 0);
-        let mut promoted = with_space;
-        if self.can_add_full_voters(leader, promoted.len(), in_doubt.len())
-            || crate::mutant!("full-learner-promoted")
-        {
-            promoted.extend(in_doubt);
-        }
-        let changes: Vec<Change> = promoted.into_iter().map(|(id, _)| Change::Promote(*id)).collect();
+        let is_harmless = |full: &usize| {
+            self.can_add_full_voters(leader, with_space.len(), *full)
+                || crate::mutant!("full-learner-promoted")
+        };
+        let full = (1..=in_doubt.len()).rfind(is_harmless).unwrap_or(0);
+        let promoted = with_space.iter().chain(in_doubt.iter().take(full));
+        let changes: Vec<Change> = promoted.map(|(id, _)| Change::Promote(**id)).collect();
         if !changes.is_empty() {
             // Refused during another change or a leadership transfer. The next tick tries again.
             crate::sometimes!("membership/learner-caught-up");

@@ -126,10 +126,11 @@ impl Raft {
     }
 
     /// Whether `leader` would hand over to this follower for its priority, and must be told not to. It knows about disk space already,
-    /// and may need a member with a full disk as its last successor.
+    /// and may need a member with a full disk as its last successor. A learner never declines, because that would delay its promotion.
     pub(super) fn declines_handover_from(&self, leader: NodeId) -> bool {
         let priorities = &self.shared.priorities;
         priorities.declines_handover
+            && self.shared.is_voter()
             && priorities.of(self.shared.id()) > priorities.of(leader)
             && self.shared.space == Space::Ample
             && !crate::mutant!("priority-ignores-health")
@@ -266,7 +267,7 @@ impl Raft {
 /// Whether a follower could take over at once, and would be a sound leader.
 ///
 /// These are the facts of a member's health that a leader's core sees: disk space, a state that is behind, and a stalled disk or a
-/// lagging log, which both delay its acknowledgements. The member reports any other obstacle as `state_behind` too.
+/// lagging log, which both delay its acknowledgements. A voter that outranks the leader reports any other obstacle as `state_behind` too.
 fn is_fit(progress: &Progress, timeout_ticks: u32) -> bool {
     let keeps_up =
         progress.state == ProgressState::Replicate && progress.latency.waiting_ticks() <= timeout_ticks / 2;
@@ -275,4 +276,25 @@ fn is_fit(progress: &Progress, timeout_ticks: u32) -> bool {
         && (keeps_up || crate::mutant!("priority-to-laggard"))
         && !progress.state_behind
         && progress.space == Space::Ample
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Boot, Config, Configuration};
+
+    #[test]
+    fn only_a_voter_declines_a_handover() {
+        let declines = |id| {
+            let members = Configuration {
+                learners: [NodeId(3)].into(),
+                ..Configuration::of_voters([1, 2].map(NodeId))
+            };
+            let mut raft = Raft::new(Config::new(NodeId(id)), Boot::new(members)).unwrap();
+            raft.set_priorities([(NodeId(id), 3)].into());
+            raft.shared.priorities.declines_handover = true;
+            raft.declines_handover_from(NodeId(1))
+        };
+        assert_eq!([2, 3].map(declines), [true, false]);
+    }
 }

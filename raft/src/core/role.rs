@@ -212,7 +212,7 @@ pub(super) struct CatchUp {
     pub(super) ticks: u32,
     /// The last round took less than an election timeout, and so has the current one until now.
     pub(super) is_close: bool,
-    /// The ticks until the learner counts as having disk space.
+    /// The ticks until the learner counts as having disk space. That is in doubt while it is low, and while it lacks its state.
     pub(super) space_doubt_ticks: u32,
 }
 

@@ -77,7 +77,8 @@ impl Raft {
             |id: &&NodeId| self.answers_lately(leader, **id) && self.space_of(leader, **id) == Space::Ample;
         let with_space = voters.iter().filter(has_space).count() + ample;
         let is_majority_of = |count| with_space >= quorum::majority(count);
-        is_majority_of(voters.len() + ample + full) || !is_majority_of(voters.len() + ample)
+        let writes_stop_anyway = !is_majority_of(voters.len() + ample);
+        writes_stop_anyway || is_majority_of(voters.len() + ample + full)
     }
 
     fn space_of(&self, leader: &Leader, id: NodeId) -> Space {
