@@ -8,8 +8,6 @@
 const SURVEY_TICKS: u32 = 100;
 /// Less than this part of the log between two snapshots is never worth a snapshot.
 const LOG_PART_MIN: u64 = 16;
-/// While space is low, a log of this part of the low limit is worth a snapshot.
-const LOW_PART_MIN: u64 = 16;
 
 /// When the next survey is due.
 #[derive(Default)]
@@ -79,9 +77,11 @@ impl Replaceable {
         let with_log = self.snapshot_bytes.saturating_add(log_bytes).saturating_sub(state.bytes());
         let least = self.log_bytes_min / LOG_PART_MIN;
         // Large values are in the log and in their files, which a snapshot only links. So it frees their log even if none is dead.
-        // A member needs that if it stays low on space while a quorum takes writes.
-        let frees_log =
-            self.log_bytes.saturating_sub(self.growth_bytes) > self.low_bytes / LOW_PART_MIN && !crate::mutant!("low-member-keeps-log");
+        // A member needs that if it stays low on space while a quorum takes writes. It waits longer if the snapshot is large, but
+        // uses only a quarter of the low limit meanwhile.
+        let log_bytes_least = (state.own_bytes / 4).clamp(self.low_bytes / 16, self.low_bytes / 4);
+        let frees_log = self.log_bytes.saturating_sub(self.growth_bytes) > log_bytes_least
+            && !crate::mutant!("low-member-keeps-log");
         (is_space_low && (with_log > least || frees_log))
             || in_snapshot > least.max(state.own_bytes)
             || with_log > self.log_bytes_min.max(state.own_bytes)
@@ -107,7 +107,8 @@ mod tests {
             (1_000, 1_000, 50, 950, [true, true]),
         ] {
             let growth_bytes = u64::saturating_sub(own_bytes, 50);
-            let old = Replaceable { snapshot_bytes, log_bytes, growth_bytes, low_bytes: 160, log_bytes_min: 160 };
+            let old =
+                Replaceable { snapshot_bytes, log_bytes, growth_bytes, low_bytes: 160, log_bytes_min: 160 };
             let state = StateSize { own_bytes, linked_bytes };
             let due = [false, true].map(|is_low| old.is_worth(state, is_low));
             assert_eq!(due, expected, "{snapshot_bytes} and {log_bytes} for {state:?}");

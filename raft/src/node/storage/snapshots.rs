@@ -283,7 +283,7 @@ impl Snapshots {
             snapshot_bytes: self.dir.newest_sizes().state_bytes,
             log_bytes: self.unsaved_bytes,
             growth_bytes: self.growth_bytes(),
-low_bytes: space.low_bytes(),
+            low_bytes: space.low_bytes(),
             log_bytes_min: self.log_bytes_min,
         };
         let frees_file = survey.may_have_stale_link && !self.has_renewed_links;
