@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::event_loop::EventLoop;
 use super::handle::{RaftHandle, Request};
-use super::intact_states::{self, QUESTION};
+use super::intact_states::{self, Inquiry, QUESTION};
 use super::storage::discard::{Due, IntactState, VERIFIED_TICKS};
 use crate::clock::timeout;
 use crate::core::{Index, NodeId};
@@ -24,12 +23,10 @@ impl<R: Send + 'static> RaftHandle<R> {
     /// Asks the other members for their states whenever the event loop wants that, and passes on the intact ones.
     pub(super) async fn collect_intact_states(&self) -> Infallible {
         loop {
-            self.context.intact_states.are_wanted.notified().await;
+            let inquiry = self.context.intact_states.next_inquiry().await;
             let mut others = self.membership.borrow().configuration.members();
             others.remove(&self.id);
-            let unverified =
-                self.context.intact_states.unverified.lock().unwrap_or_else(PoisonError::into_inner).take();
-            if let Some(through) = unverified {
+            if let Inquiry::Verification { through } = inquiry {
                 let request = intact_states::request_to_verify(through);
                 crate::steps::task_step("discard/verification-is-due").await;
                 join_all(
@@ -57,7 +54,8 @@ impl<R: Send + 'static> RaftHandle<R> {
         loop {
             let mut wanted = Some(states.next_verification().await);
             while let Some(through) = wanted {
-                states.is_verified.store(self.has_intact_snapshot(through).await, Ordering::Relaxed);
+                let verified = self.verify_own_snapshot(through).await.unwrap_or(Index::ZERO);
+                states.verified.store(verified.0, Ordering::Relaxed);
                 wanted = timeout(
                     &*self.context.clock,
                     tick.saturating_mul(VERIFIED_TICKS),
@@ -66,13 +64,13 @@ impl<R: Send + 'static> RaftHandle<R> {
                 .await
                 .ok();
             }
-            states.is_verified.store(false, Ordering::Relaxed);
+            states.verified.store(0, Ordering::Relaxed);
         }
     }
 
-    /// A new snapshot links value files without reading them. So it is read here in any case.
-    async fn has_intact_snapshot(&self, through: Index) -> bool {
-        let Ok(file) = self.snapshot_from(through).await else { return false };
+    /// Returns the last entry of the snapshot, if it is intact. A new snapshot links value files without reading them. So it is read here in any case.
+    async fn verify_own_snapshot(&self, through: Index) -> Option<Index> {
+        let file = self.snapshot_from(through).await.ok()?;
         let (waiter, read) = oneshot::channel();
         let (read_whole, mut was_read_whole) = oneshot::channel();
         // If the node is too busy, the waiter is dropped.
@@ -81,7 +79,9 @@ impl<R: Send + 'static> RaftHandle<R> {
             waiter,
             read_whole,
         });
-        matches!(read.await, Ok(Ok(_))) && was_read_whole.try_recv().is_ok() && !file.is_damaged()
+        let is_intact =
+            matches!(read.await, Ok(Ok(_))) && was_read_whole.try_recv().is_ok() && !file.is_damaged();
+        is_intact.then_some(file.meta.last.index)
     }
 }
 
@@ -96,7 +96,7 @@ impl<S: StateMachine> EventLoop<S> {
 
         match self.storage.tick_discard(self.peers.take_snapshot_progress()) {
             Due::Nothing => {}
-            Due::AskVoters => self.intact_states.are_wanted.notify_one(),
+            Due::AskVoters => self.intact_states.inquire(Inquiry::States),
             Due::Discard(confirmation) => {
                 if let Some(through) = self.raft.discard_state(confirmation.through) {
                     self.storage.discard(through, confirmation);
@@ -112,9 +112,10 @@ impl<S: StateMachine> EventLoop<S> {
         // Those members have committed other entries than this one.
         states.retain(|id, _| !self.conflicts.history.strangers().contains_key(id));
         let commit = self.raft.status().commit;
-        if self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), &states) {
-            *self.intact_states.unverified.lock().unwrap_or_else(PoisonError::into_inner) = Some(commit);
-            self.intact_states.are_wanted.notify_one();
+        if let Some(through) =
+            self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), &states)
+        {
+            self.intact_states.inquire(Inquiry::Verification { through });
         }
     }
 }

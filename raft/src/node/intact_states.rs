@@ -1,6 +1,6 @@
 //! The messages by which the voters confirm their states to a member that may [discard](super::storage::discard) its own.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::{Buf, Bytes};
@@ -19,19 +19,39 @@ const VERIFY: &[u8] = b"raftkv/survey/verify\x01";
 #[derive(Default)]
 pub(crate) struct IntactStates {
     own: Mutex<Option<IntactState>>,
-    /// Notified when the voters should be asked.
-    pub(super) are_wanted: Notify,
-    /// If this is set then, they are asked to verify their snapshots up to this entry instead.
-    pub(super) unverified: Mutex<Option<Index>>,
-    /// Notified when another member asks this one for that.
-    verification_is_wanted: Notify,
+    /// What the voters should be asked next.
+    inquiry: Mutex<Inquiry>,
+    inquiry_is_wanted: Notify,
+    /// The entry up to which another member has asked this one to verify a snapshot.
     wanted_index: AtomicU64,
-    pub(super) is_verified: AtomicBool,
+    verification_is_wanted: Notify,
+    /// See [`IntactState::verified`].
+    pub(super) verified: AtomicU64,
+}
+
+/// What a member that lacks space asks of the voters.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Inquiry {
+    #[default]
+    States,
+    Verification {
+        through: Index,
+    },
 }
 
 impl IntactStates {
     pub(super) fn set_own(&self, state: Option<IntactState>) {
         *self.own.lock().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    pub(super) fn inquire(&self, inquiry: Inquiry) {
+        *self.inquiry.lock().unwrap_or_else(PoisonError::into_inner) = inquiry;
+        self.inquiry_is_wanted.notify_one();
+    }
+
+    pub(super) async fn next_inquiry(&self) -> Inquiry {
+        self.inquiry_is_wanted.notified().await;
+        *self.inquiry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until another member asks this one to verify a snapshot. Returns the entry that it must have.
@@ -54,8 +74,8 @@ impl IntactStates {
         if request != QUESTION {
             return None;
         }
-        let is_verified = self.is_verified.load(Ordering::Relaxed);
-        Some(own().map(|own| encode(IntactState { is_verified, ..own })).unwrap_or_default())
+        let verified = Index(self.verified.load(Ordering::Relaxed));
+        Some(own().map(|own| encode(IntactState { verified, ..own })).unwrap_or_default())
     }
 }
 
@@ -64,7 +84,7 @@ pub(super) fn request_to_verify(through: Index) -> Vec<u8> {
 }
 
 fn encode(state: IntactState) -> Bytes {
-    [state.applied.0, state.copy_bytes, state.cleanup_bytes, state.is_verified.into()]
+    [state.applied.0, state.copy_bytes, state.cleanup_bytes, state.verified.0]
         .map(u64::to_le_bytes)
         .concat()
         .into()
@@ -75,6 +95,6 @@ pub(super) fn decode(mut answer: &[u8]) -> Option<IntactState> {
         applied: Index(answer.try_get_u64_le().ok()?),
         copy_bytes: answer.try_get_u64_le().ok()?,
         cleanup_bytes: answer.try_get_u64_le().ok()?,
-        is_verified: answer.try_get_u64_le().ok()? == 1,
+        verified: Index(answer.try_get_u64_le().ok()?),
     })
 }

@@ -45,8 +45,8 @@ pub(crate) struct IntactState {
     pub(crate) copy_bytes: u64,
     /// The cleanup reserve that comes with it.
     pub(crate) cleanup_bytes: u64,
-    /// Whether it has lately read its whole snapshot, and found no damage.
-    pub(crate) is_verified: bool,
+    /// The last entry of a snapshot that it has lately read whole, and found intact. Otherwise zero.
+    pub(crate) verified: Index,
 }
 
 /// The member that lacks space.
@@ -110,6 +110,9 @@ pub(super) struct DiscardTimer {
     ticks: u32,
     /// With the tick at which it expires.
     confirmation: Option<(Confirmation, u32)>,
+    /// The entry that the voters' verified snapshots must have: the commit index when the member first asked for that. It does not
+    /// follow later commits, or a long verification would never count.
+    pub(super) must_be_verified: Option<Index>,
 }
 
 impl DiscardTimer {
@@ -183,7 +186,7 @@ mod tests {
     use super::*;
 
     const SMALL: IntactState =
-        IntactState { applied: Index(20), copy_bytes: 100, cleanup_bytes: 50, is_verified: true };
+        IntactState { applied: Index(20), copy_bytes: 100, cleanup_bytes: 50, verified: Index(20) };
 
     const MEMBER: FullMember = FullMember {
         id: NodeId(1),
@@ -233,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_confirmation_that_meets_a_snapshot_is_asked_for_again() {
-        let mut timer = DiscardTimer { ticks: PATIENCE_TICKS + 3, confirmation: None };
+        let mut timer = DiscardTimer { ticks: PATIENCE_TICKS + 3, ..DiscardTimer::default() };
         timer.confirm(Confirmation { through: Index(7), copy_bytes: 1 });
         timer.pause();
         assert_eq!(timer.tick(false), Due::AskVoters);

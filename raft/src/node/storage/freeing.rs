@@ -177,7 +177,7 @@ impl<S: StateMachine> Storage<S> {
             applied: self.applied.index,
             copy_bytes: state.bytes() + store_bytes(state.own_bytes),
             cleanup_bytes: self.space.cleanup_bytes(),
-            is_verified: false,
+            verified: Index::ZERO,
         })
     }
 
@@ -199,17 +199,17 @@ impl<S: StateMachine> Storage<S> {
         self.discard_timer.tick(self.checkpoints.is_writing() || !self.checkpoints.is_idle())
     }
 
-    /// These members hold their states intact. This one is `id`, and has committed up to `commit`. Returns whether they should verify
-    /// their snapshots. That is costly, so it waits until nothing else is missing.
+    /// These members hold their states intact. This one is `id`, and has committed up to `commit`. Returns an entry if they should verify
+    /// snapshots that have it. That is costly, so it waits until nothing else is missing.
     pub(crate) fn voters_answered(
         &mut self,
         id: NodeId,
         commit: Index,
         voters: &Configuration,
         states: &BTreeMap<NodeId, IntactState>,
-    ) -> bool {
-        let Some(discardable_bytes) = self.machine.discardable_bytes() else { return false };
-        let Some(free_bytes) = self.unpromised_bytes else { return false };
+    ) -> Option<Index> {
+        let discardable_bytes = self.machine.discardable_bytes()?;
+        let free_bytes = self.unpromised_bytes?;
         // The snapshot's links are mostly the store's own files.
         let (snapshot_bytes, linked_bytes) = self.snapshots.newest_parts();
         let log_bytes = self.wal.bytes.saturating_sub(self.limits.shortest_log_bytes);
@@ -219,15 +219,17 @@ impl<S: StateMachine> Storage<S> {
         let is_store_gone = self.next_state.is_some() && discardable_bytes == 0;
         let needs_snapshot = self.is_snapshot_refused() && !is_store_gone;
         let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
+        let through = self.discard_timer.must_be_verified.take().unwrap_or(commit.max(Index(1)));
         let mut verified = states.clone();
-        verified.retain(|_, state| state.is_verified || crate::mutant!("discard-unverified"));
+        verified.retain(|_, state| state.verified >= through || crate::mutant!("discard-unverified"));
         match member.confirmation(voters, &verified) {
             Some(confirmation) => self.discard_timer.confirm(confirmation),
             None if member.confirmation(voters, states).is_some() => {
                 tracing::info!(
                     "this member's old data fills its disk; it waits until the voters have verified their snapshots"
                 );
-                return true;
+                self.discard_timer.must_be_verified = Some(through);
+                return Some(through);
             }
             None if self.discard_timer.has_asked_once() => tracing::warn!(
                 own_bytes,
@@ -237,7 +239,7 @@ impl<S: StateMachine> Storage<S> {
             ),
             None => {}
         }
-        false
+        None
     }
 
     /// Removes the store, the snapshots, and the log up to `through`.
