@@ -6,7 +6,7 @@ use std::sync::Arc;
 pub use kv_client::internal::{change_check, cluster_health, health};
 
 use crate::auth::Auth;
-pub use crate::recovery::scratch::fits_only_in as temporary_store_fits_only_in;
+pub use crate::recovery::scratch::temporary_store_bytes;
 pub use crate::server::service::health::{
     health_reports, is_stranded, own_health, set_follower_health, until_stranded,
 };

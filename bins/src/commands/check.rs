@@ -7,7 +7,8 @@ use kv::recovery::{self, Finding};
 use serde_json::{Value, json};
 
 use crate::cli::CheckArgs;
-use crate::commands::recover::{data_dir, exit_at_panic, expect_dir, failed, temporary_dir, throttled};
+use crate::commands::recover::{data_dir, expect_dir, failed, throttled};
+use crate::commands::temporary::{exit_at_panic, temporary_dir};
 use crate::commands::yes_if;
 use crate::failure::{Failure, NEGATIVE};
 use crate::output::json::damaged_version;

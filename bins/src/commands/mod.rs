@@ -19,6 +19,7 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 mod survey;
 pub(crate) mod switch;
+mod temporary;
 pub(crate) mod top;
 pub(crate) mod undo;
 pub(crate) mod upgrade;

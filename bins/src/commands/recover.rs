@@ -2,10 +2,10 @@
 
 use std::fmt;
 use std::io::Read;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv::recovery::{DataDir, Plan, Point, Recovery, RecoveryError, SurvivorReport};
@@ -13,8 +13,7 @@ use kv::state_machine::KvOptions;
 use kv::store::{SledOptions, StoreKind};
 use raft::clock::{Clock, RealClock};
 use raft::core::NodeId;
-use raft::disk::RealDisk;
-use raft::disk::remove::{self, Replacement};
+use raft::disk::{Disk, RealDisk};
 use raft::formation::Inquirer;
 use raft::identity::ClusterId;
 use raft::lifecycle::Objection;
@@ -23,7 +22,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::RecoverArgs;
-use crate::commands::snapshot::part::at;
+use crate::commands::temporary::{exit_at_panic, temporary_dir};
 use crate::failure::{Failure, NOT_DONE};
 use crate::net::{NodeNet, PeerNet};
 use crate::output::json::{damaged_version, json_id};
@@ -31,8 +30,6 @@ use crate::output::table::aligned;
 use crate::output::{print, print_json};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-
-static TEMPORARY_DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// The directory as `raftkv serve` lays it out.
 pub(crate) fn data_dir(path: &Path) -> DataDir {
@@ -42,14 +39,6 @@ pub(crate) fn data_dir(path: &Path) -> DataDir {
         eprintln!("raftkv: {message}");
         exit_at_panic(NOT_DONE)
     })
-}
-
-/// Ends the process without running destructors.
-pub(crate) fn exit_at_panic(code: u8) -> ! {
-    for dir in TEMPORARY_DIRS.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-        let _ = remove::tree(&RealDisk, dir, Replacement::Source);
-    }
-    std::process::exit(code.into())
 }
 
 /// Passes on a step of long work now and then.
@@ -68,18 +57,6 @@ pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
     found.map(drop).map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))
 }
 
-/// A new directory in `parent`, which is removed when the result is dropped.
-pub(crate) fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
-    let private = std::fs::Permissions::from_mode(0o700);
-    let dir = tempfile::Builder::new()
-        .prefix("raftkv-")
-        .permissions(private)
-        .tempdir_in(parent)
-        .map_err(at(parent))?;
-    TEMPORARY_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(dir.path().to_owned());
-    Ok(dir)
-}
-
 /// The data directory for a recovery, and the directory of its temporary store if that is elsewhere. With small values, a disk that
 /// is half full has no room for that store, so it goes to the system's temporary directory.
 pub(crate) fn dir_to_recover(
@@ -87,17 +64,28 @@ pub(crate) fn dir_to_recover(
     temp_dir: Option<&Path>,
 ) -> Result<(DataDir, Option<TempDir>), Failure> {
     let mut dir = data_dir(path);
-    let system = std::env::temp_dir();
     let temporary = match temp_dir {
         Some(parent) => Some(temporary_dir(parent)?),
-        // It may be read-only, and the data directory may still do.
-        None if kv::internal::temporary_store_fits_only_in(&dir, &system) => temporary_dir(&system).ok(),
-        None => None,
+        None => room_elsewhere(path, kv::internal::temporary_store_bytes(&dir)),
     };
     if let Some(temporary) = &temporary {
         dir = dir.with_temporary_dir(temporary.path().to_owned());
     }
     Ok((dir, temporary))
+}
+
+/// A directory in `TMPDIR` for a temporary store of this size, if that is needed and helps.
+fn room_elsewhere(data_dir: &Path, store_bytes: u64) -> Option<TempDir> {
+    // The new state is about as large as the store. The margin is for the entries that are only in the log.
+    let needed_bytes = store_bytes + store_bytes / 4;
+    let parent = std::env::temp_dir();
+    let is_same_disk = data_dir.metadata().ok()?.dev() == parent.metadata().ok()?.dev();
+    if is_same_disk || RealDisk.free_bytes(data_dir).ok()? >= 2 * needed_bytes {
+        return None;
+    }
+    // If it is read-only or too small, the data directory may still do.
+    let dir = temporary_dir(&parent).ok()?;
+    (RealDisk.free_bytes(&parent).ok()? >= needed_bytes).then_some(dir)
 }
 
 pub(crate) fn failed(error: RecoveryError) -> Failure {

@@ -96,14 +96,13 @@ fn engine_bytes(dir: &DataDir, current: Current) -> u64 {
     RealDisk.open(&path, OpenMode::Read).and_then(|it| it.len()).unwrap_or(0)
 }
 
-/// Whether a recovery should put its temporary store into `other`: the data directory may have no room for both that store and the
-/// new state, and `other` has room for the store.
-pub fn fits_only_in(dir: &DataDir, other: &Path) -> bool {
-    let Ok(current) = current(dir) else { return false };
-    let bytes = engine_bytes(dir, current);
-    let free_bytes = |path| RealDisk.free_bytes(path).unwrap_or(0);
-    // The third part is a margin for the entries that the store does not have yet.
-    free_bytes(&dir.path) < 3 * bytes && free_bytes(other) >= bytes + bytes / 2
+/// Roughly the size of the temporary store that a recovery makes from the store or the snapshot of `dir`.
+#[must_use]
+pub fn temporary_store_bytes(dir: &DataDir) -> u64 {
+    let snapshots = raft::snapshot::files(&dir.disk, &dir.path.join("snapshots")).unwrap_or_default();
+    let file_bytes = |path: &PathBuf| dir.disk.open(path, OpenMode::Read).and_then(|file| file.len()).ok();
+    let of_snapshot = snapshots.last().and_then(file_bytes).map_or(0, store_bytes);
+    current(dir).map_or(0, |current| engine_bytes(dir, current)).max(of_snapshot)
 }
 
 /// A temporary engine. Dropping it removes its files.

@@ -111,7 +111,7 @@ impl Staged {
         self.len = deletion.staged_len;
     }
 
-    /// The change of a key, unless that is part of a [cleared](Self::is_cleared) range.
+    /// The change of a key, unless that is a tombstone in a run. [`is_cleared`](Self::is_cleared) covers those.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Stamp> {
         self.by_key.get(key)
     }
