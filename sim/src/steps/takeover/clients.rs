@@ -79,7 +79,7 @@ impl Client {
     async fn pause_between_writes(&mut self, max_ns: u64) {
         let scenario = &self.sites.context.scenario;
         let write_ns = scenario.network.latency.typical_ns() + scenario.job_delays.wal.typical_ns();
-self.pause(max_ns + 80 * write_ns).await;
+        self.pause(max_ns + 80 * write_ns).await;
     }
 
     fn channel(&mut self) -> Channel {

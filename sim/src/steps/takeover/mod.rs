@@ -69,12 +69,7 @@ pub(super) async fn run(
     context.note(&format!("the operator's step: {act:?}, with {layout:?}"));
     context.count("steps_of_the_operator");
     let sites = Sites::new(context, layout, Random::new(random.next_u64()));
-    let client = Client {
-        sites: sites.clone(),
-        ledger: Arc::default(),
-        is_over: Arc::default(),
-        random,
-    };
+    let client = Client { sites: sites.clone(), ledger: Arc::default(), is_over: Arc::default(), random };
     let (mut operator, host) =
         (Operator { sites, client, users: Vec::new() }, Handle::current().create_node().name("c").build());
     let result = Box::pin(operator.run(&host)).await;

@@ -20,9 +20,10 @@ use crate::context::RunContext;
 use crate::env::disk::SimDisk;
 use crate::env::network::Network;
 use crate::explain::trace::{Print, Trace};
-use crate::random::Random;
+use crate::random::{Delay, Random};
 use crate::report::Failure;
 use crate::scenario::NetworkScenario;
+use crate::simulation::MILLISECOND;
 use crate::workload::grpc::{self, Channel};
 use sim_engine::operator::small_node::{self, DATA_DIR};
 
