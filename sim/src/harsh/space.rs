@@ -59,8 +59,6 @@ impl HarshSteps<'_> {
         if is_squeezed {
             self.squeeze(members);
         }
-        // Earlier requests are out of date.
-        take_missing_bytes();
         match self.space_comes_back(members).await {
             Err(failure) if is_squeezed && failure.rule == RULE && self.help_waiting_checkpoints() => {
                 self.space_comes_back(members).await?;

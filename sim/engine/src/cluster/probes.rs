@@ -48,7 +48,7 @@ pub fn take_errors() -> Vec<LoggedError> {
     ERRORS.take()
 }
 
-/// The `missing_bytes` with which nodes of a harsh run have said that a checkpoint waits, since the last call.
+/// The `missing_bytes` with which nodes of a harsh run have asked for space, if their checkpoints still wait.
 pub fn take_missing_bytes() -> BTreeMap<u8, u64> {
     MISSING_BYTES.take()
 }
@@ -153,6 +153,9 @@ impl<S: tracing::Subscriber> Layer<S> for StorageLog {
                     "message" => {
                         let message = format!("{value:?}");
                         context.ambushes.reached(node, &message);
+                        if ["wrote a checkpoint", "opened the store"].contains(&&*message) {
+                            MISSING_BYTES.with_borrow_mut(|missing| missing.remove(&node));
+                        }
                         text.write_str(&message)
                     }
                     // In hexadecimal, as everywhere else.
