@@ -201,6 +201,9 @@ impl Snapshots {
     /// waits for that.
     pub(crate) fn needed_by_members(&mut self, status: &Status, silent_ticks_max: u32) -> Index {
         self.forget_failed_transfers();
+        if crate::mutant!("snapshot-outrun") {
+            return status.applied;
+        }
         if status.role != RoleName::Leader {
             return self.needed_elsewhere;
         }
