@@ -21,16 +21,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{decode_body, encode_frame, first_frame};
 use crate::core::{Entry, Index, LogId, NodeId, Payload};
-use crate::disk::remove::{self, Replacement};
+use crate::datadir;
 use crate::disk::{Disk, OpenMode};
 
 /// The name of the file in a data directory.
-pub const HISTORY_FILE: &str = "history";
+pub const HISTORY_FILE: &str = datadir::HISTORY;
 
 /// It has the same bytes. Release 0.3.0 ignores it, so it may lack the newest marks, and counts only if the file itself is unusable.
-pub(crate) const HISTORY_COPY_FILE: &str = "history.copy";
-
-const STAGED_FILE: &str = "history.tmp";
+pub(crate) const HISTORY_COPY_FILE: &str = datadir::HISTORY_COPY;
 
 /// The file is one [frame](crate::codec) with this number, the member's incarnation, and the marks.
 const FORMAT: u32 = 1;
@@ -224,17 +222,10 @@ impl History {
 
     /// Replaces the file and its copy. A crash may keep the old ones.
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
-        let (staged, mut bytes, marks) = (dir.join(STAGED_FILE), BytesMut::new(), self.lock().outline());
+        let marks = self.lock().outline();
+        let mut bytes = BytesMut::new();
         encode_frame(&(FORMAT, incarnation, marks), FILE_BYTES_MAX, &mut bytes).map_err(io::Error::other)?;
-        remove::file(disk, &staged, Replacement::NoData)?;
-        for name in [HISTORY_FILE, HISTORY_COPY_FILE] {
-            let file = disk.open(&staged, OpenMode::CreateNew)?;
-            file.write_at(&bytes, 0)?;
-            file.sync_data()?;
-            disk.rename(&staged, &dir.join(name))?;
-            disk.sync_dir(dir)?;
-        }
-        Ok(())
+        datadir::replace(disk, dir, datadir::HISTORY_STAGED, &[HISTORY_FILE, HISTORY_COPY_FILE], &bytes)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::core::{Configuration, Member, NodeId, SplitMix64};
-use crate::disk::remove::{self, Replacement};
+use crate::datadir;
 use crate::disk::{Disk, OpenMode, is_damage, read_despite_damage};
 use crate::healing::old_folders::has_set_aside_files;
 use crate::history::{HISTORY_COPY_FILE, HISTORY_FILE};
@@ -38,16 +38,10 @@ use crate::snapshot::Origin;
 use crate::wal::{self, WalIdentity};
 
 /// The file's name in the data directory.
-pub const IDENTITY_FILE: &str = "identity";
+pub const IDENTITY_FILE: &str = datadir::IDENTITY;
 
 /// The name of its copy.
-pub const COPY_FILE: &str = "identity.copy";
-
-/// The temporary name of a new file.
-const STAGED_FILE: &str = "identity.staged";
-
-/// The other contents of a data directory. If there are any, there must be an identity file too.
-const DATA_DIRECTORIES: [&str; 3] = ["logs", "snapshots", "store"];
+pub const COPY_FILE: &str = datadir::IDENTITY_COPY;
 
 const MAGIC: &[u8; 8] = b"raftkvid";
 const FORMAT: u32 = 1;
@@ -175,7 +169,7 @@ pub enum IdentityError {
 
 fn without_identity(name: &str) -> String {
     let advice = "or use an empty directory for a new node";
-    if DATA_DIRECTORIES.contains(&name) {
+    if datadir::DATA_FOLDERS.contains(&name) {
         format!("contains {name}/ but no identity file: restore {IDENTITY_FILE} from a backup, {advice}")
     } else {
         format!(
@@ -242,7 +236,7 @@ fn is_current(disk: &dyn Disk, dir: &Path, copy: &Identity, is_damaged: bool) ->
     };
     // An identity never changes once its log exists.
     let owner = WalIdentity { cluster: record.cluster, member: copy.member, incarnation: copy.incarnation };
-    let path = dir.join("logs");
+    let path = dir.join(datadir::LOGS);
     wal::belongs_to(disk, &path, owner)
         .map_err(|error| IdentityError::Io { path, source: io::Error::other(error) })
 }
@@ -311,17 +305,8 @@ pub fn store(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), Ide
 }
 
 fn write(disk: &dyn Disk, dir: &Path, name: &str, identity: &Identity) -> Result<(), IdentityError> {
-    let path = dir.join(name);
-    let staged = dir.join(STAGED_FILE);
-    let write = || {
-        remove::file(disk, &staged, Replacement::Source)?;
-        let file = disk.open(&staged, OpenMode::CreateNew)?;
-        file.write_at(&encode(identity), 0)?;
-        file.sync_data()?;
-        disk.rename(&staged, &path)?;
-        disk.sync_dir(dir)
-    };
-    write().map_err(|source| IdentityError::Io { path: path.clone(), source })
+    datadir::replace(disk, dir, datadir::IDENTITY_STAGED, &[name], &encode(identity))
+        .map_err(|source| IdentityError::Io { path: dir.join(name), source })
 }
 
 impl Identity {
@@ -437,7 +422,7 @@ fn first_witness(disk: &dyn Disk, dir: &Path) -> Result<Option<&'static str>, Id
 
 /// The first directory in `dir` that has data.
 fn first_data(disk: &dyn Disk, dir: &Path) -> Result<Option<&'static str>, IdentityError> {
-    for directory in DATA_DIRECTORIES {
+    for directory in datadir::DATA_FOLDERS {
         let path = dir.join(directory);
         let io = |source| IdentityError::Io { path: path.clone(), source };
         if disk.exists(&path).map_err(io)? && !disk.list(&path).map_err(io)?.is_empty() {
@@ -607,7 +592,7 @@ mod tests {
 
     #[test]
     fn a_directory_with_data_but_no_identity_is_refused() {
-        for directory in DATA_DIRECTORIES {
+        for directory in datadir::DATA_FOLDERS {
             let disk = CrashDisk::default();
             disk.plant(&dir().join(directory).join("something"), b"data");
             let error = open(&disk, dir(), NodeId(2), 1).unwrap_err();

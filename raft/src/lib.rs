@@ -110,6 +110,9 @@ pub mod clock;
 #[doc(hidden)]
 pub mod codec;
 #[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod datadir;
+#[cfg(feature = "node")]
 pub mod disk;
 #[cfg(feature = "node")]
 #[deprecated(since = "0.2.0", note = "renamed to `node`")]

@@ -9,6 +9,7 @@
 use std::path::Path;
 
 use crate::core::{Configuration, LogId, NodeId, Payload};
+use crate::datadir;
 use crate::disk::{Disk, SharedDisk};
 use crate::history;
 use crate::identity::{self, ClusterRecord, Identity};
@@ -116,7 +117,7 @@ pub fn inspect_member_log(disk: &SharedDisk, dir: &Path, store: LogId) -> Result
         Ok(Some(identity)) => last_applied(&**disk, dir, &identity, store),
         _ => store,
     };
-    inspect_witnessed(disk, &dir.join("logs"), applied)
+    inspect_witnessed(disk, &dir.join(datadir::LOGS), applied)
 }
 
 /// Compares the log of a stopped member with its witnesses. `store` and `snapshot` are their last entries.

@@ -9,6 +9,7 @@ use etcd::database::migrate::{self, From, Member, Migrated};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use kv::backup::BackupError;
 use raft::blocking::{Blocking, RealBlocking};
+use raft::datadir;
 use raft::disk::{RealDisk, SharedDisk};
 use serde_json::json;
 
@@ -27,7 +28,7 @@ pub(crate) async fn migrate(args: &MigrateArgs, as_json: bool) -> Result<ExitCod
     let scratch = scratch(&args.data_dir)?;
     let run = |from: From<'_>| {
         let mut progress = |step: &str| eprintln!("{step}");
-        migrate::migrate(&disk, from, (&args.data_dir, &scratch.path().join("store")), &mut progress)
+        migrate::migrate(&disk, from, (&args.data_dir, &scratch.path().join(datadir::STORE)), &mut progress)
             .map_err(failed)
     };
     let (found, mut warnings) = if members.is_empty() {

@@ -13,6 +13,7 @@ use kv::state_machine::KvOptions;
 use kv::store::{SledOptions, StoreKind};
 use raft::clock::{Clock, RealClock};
 use raft::core::NodeId;
+use raft::datadir;
 use raft::disk::{Disk, RealDisk};
 use raft::formation::Inquirer;
 use raft::identity::ClusterId;
@@ -33,7 +34,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The directory as `raftkv serve` lays it out.
 pub(crate) fn data_dir(path: &Path) -> DataDir {
-    let store = path.join("store");
+    let store = path.join(datadir::STORE);
     let kv = KvOptions::new(&store, StoreKind::Sled(SledOptions::new(&store)));
     DataDir::new(Arc::new(RealDisk), path.to_owned(), kv).with_panic_handler(|message| {
         eprintln!("raftkv: {message}");

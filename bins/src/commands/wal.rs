@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use raft::core::{Configuration, Entry, HardState, Index, LogId, NodeId, Payload};
+use raft::datadir;
 use raft::disk::{RealDisk, SharedDisk};
 use raft::wal::{self, Inspection, SegmentInspection, WalError};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use crate::output::{print, print_json};
 pub(crate) fn wal(args: WalArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let WalCommand::Inspect(InspectArgs { dir, entries, offline: _ }) = args.command;
     let disk: SharedDisk = Arc::new(RealDisk);
-    let (logs, has_identity) = (dir.join("logs"), dir.join("identity").exists());
+    let (logs, has_identity) = (dir.join(datadir::LOGS), dir.join(datadir::IDENTITY).exists());
     let dir = if logs.is_dir() { logs } else { dir };
     if !dir.is_dir() {
         return Err(Failure::NotDone(format!("there is no directory {}", dir.display())));

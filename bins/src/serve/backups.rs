@@ -20,6 +20,7 @@ use kv::command::{Response, Revision};
 use kv::server::{BackupState, Node};
 use raft::blocking::{Blocking, RealBlocking, Worker, run_on};
 use raft::clock::{self, Clock, Monotonic, RealClock};
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, RealDisk, SharedDisk};
 use raft::identity::ClusterId;
@@ -106,7 +107,7 @@ fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure
         let advice = "choose a directory on another disk";
         match below.iter().next().map(|folder| folder.to_str().unwrap_or_default()) {
             None => return Err(unusable(&format!("it is the data directory; {advice}"))),
-            Some(folder @ ("logs" | "store" | "restore")) => {
+            Some(folder) if datadir::EMPTIED_BY_RECOVERY.contains(&folder) => {
                 let why =
                     format!("a recovery or a restore empties `{folder}` in the data directory; {advice}");
                 if !is_member {
@@ -114,7 +115,7 @@ fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure
                 }
                 tracing::warn!("the backups in {} are in danger: {why}", dir.display());
             }
-            Some("snapshots") => tracing::warn!(
+            Some(datadir::SNAPSHOTS) => tracing::warn!(
                 "the backups in {} are among the member's own files, and go with them when it is replaced; {advice}",
                 dir.display()
             ),

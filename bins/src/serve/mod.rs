@@ -25,6 +25,7 @@ use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
 use raft::address;
 use raft::core::{self, NodeId};
+use raft::datadir;
 use raft::disk::RealDisk;
 use raft::disk::written::CountingDisk;
 use raft::identity::ClusterId;
@@ -110,7 +111,7 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
         _ => 64,
     };
     raft.wal = WalOptions { segment_bytes: disk.segment_bytes, recycled_max };
-    let store = config.data_dir.join("store");
+    let store = config.data_dir.join(datadir::STORE);
     let StoreChoice::Sled = config.store;
     let sled = SledOptions { cache_bytes: config.memory.cache_bytes, ..SledOptions::new(&store) };
     let kv = KvOptions {

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{DirLock, LOCK_FILE, SharedDisk};
 use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
@@ -49,7 +50,8 @@ pub fn restore_despite_loss(
     if let Some((summary, state, old)) = open_format_1(disk, path)? {
         verify_backup(disk, path)?;
         // The versions are sorted when the first one is needed. The directory is locked by then.
-        let sorted = std::iter::once_with(|| old.versions(disk, restore_dir(data_dir).join("values.tmp")));
+        let sorted =
+            std::iter::once_with(|| old.versions(disk, restore_dir(data_dir).join(datadir::RESTORED_VALUES)));
         let versions = sorted.flat_map(|sorted| {
             let (versions, error) =
                 sorted.map_or_else(|error| (None, Some(Err(error))), |it| (Some(it), None));

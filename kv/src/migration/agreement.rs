@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use raft::clock::{self, SharedClock};
 use raft::core::{Configuration, Entry, Growth, NodeId, Payload, RoleName, SnapshotMeta};
+use raft::datadir;
 use raft::disk::SharedDisk;
 use raft::node::{Environment, NodeOptions, RaftHandle, SpaceOptions, StartError, StopReason};
 use raft::state_machine::{Applied, CheckpointJob, SnapshotJob, StateMachine, StateMachineError};
@@ -150,7 +151,7 @@ pub(super) async fn run(
         ..options
     };
     let (done, mut outcome) = mpsc::unbounded_channel();
-    let (disk, scratch) = (environment.disk.clone(), options.data_dir.join("values"));
+    let (disk, scratch) = (environment.disk.clone(), options.data_dir.join(datadir::MIGRATION_VALUES));
     let progress = Progress::new(&environment.clock);
     let open = move || {
         let state =

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use raft::clock::SharedClock;
 use raft::core::{Index, Payload, SnapshotMeta};
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 use raft::identity::{self, ClusterRecord, IDENTITY_FILE, Identity};
@@ -30,23 +31,14 @@ use crate::command::Command;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 
-pub(super) const UPGRADE: &str = "upgrade-format-1";
-const NEW_LOGS: &str = "upgrade-format-1.logs";
-const NEW_SNAPSHOTS: &str = "upgrade-format-1.snapshots";
-const READY: &str = "upgrade-format-1.ready";
-const OLD_LOGS: &str = "upgrade-format-1.old";
-const DONE: &str = "upgrade-format-1.done";
-const KEPT_SNAPSHOTS: &str = "snapshots-format-1";
-const SOURCE: &str = "SOURCE";
-const LOGS: &str = "logs";
-const SNAPSHOTS: &str = "snapshots";
+pub(super) const UPGRADE: &str = datadir::MIGRATION;
 
 /// How much of a log is searched for a command that shows its format. More than a request of the default size.
 const SAMPLE_BYTES: usize = 2 << 20;
 
 /// Whether a migration has begun, or the snapshot or the log has format 1. Removes what a finished one has left.
 pub(super) fn is_due(disk: &SharedDisk, dir: &Path) -> io::Result<bool> {
-    if disk.exists(&dir.join(UPGRADE))? || disk.exists(&dir.join(READY))? {
+    if disk.exists(&dir.join(UPGRADE))? || disk.exists(&dir.join(datadir::MIGRATION_READY))? {
         return Ok(true);
     }
     clean_up(disk, dir)?;
@@ -57,7 +49,8 @@ pub(super) fn is_due(disk: &SharedDisk, dir: &Path) -> io::Result<bool> {
             is_old => return is_old,
         }
     }
-    let entries = wal::first_entries(disk, &dir.join(LOGS), SAMPLE_BYTES).map_err(io::Error::other)?;
+    let entries =
+        wal::first_entries(disk, &dir.join(datadir::LOGS), SAMPLE_BYTES).map_err(io::Error::other)?;
     Ok(entries.iter().any(|entry| match &entry.payload {
         Payload::Command(bytes) => Command::decode(bytes).is_err() && format1::is_command(bytes),
         _ => false,
@@ -66,24 +59,26 @@ pub(super) fn is_due(disk: &SharedDisk, dir: &Path) -> io::Result<bool> {
 
 /// Whether a data directory has a log, also while the switch replaces it.
 pub(crate) fn has_log(disk: &SharedDisk, dir: &Path) -> io::Result<bool> {
-    Ok(disk.exists(&dir.join(LOGS))? || disk.exists(&dir.join(READY))?)
+    Ok(disk.exists(&dir.join(datadir::LOGS))? || disk.exists(&dir.join(datadir::MIGRATION_READY))?)
 }
 
 /// Removes what the switch has left.
 fn clean_up(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
-    if !disk.exists(&dir.join(DONE))? && !disk.exists(&dir.join(OLD_LOGS))? {
+    if !disk.exists(&dir.join(datadir::MIGRATION_DONE))?
+        && !disk.exists(&dir.join(datadir::MIGRATION_OLD_LOGS))?
+    {
         return Ok(());
     }
     // The process may have been killed before the last rename was durable.
     disk.sync_dir(dir)?;
-    [OLD_LOGS, DONE]
+    [datadir::MIGRATION_OLD_LOGS, datadir::MIGRATION_DONE]
         .iter()
         .try_for_each(|name| remove::tree(disk.as_ref(), &dir.join(name), Replacement::Log))
 }
 
 /// The snapshot files of a data directory, newest first.
 fn newest_snapshots(disk: &SharedDisk, dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let dir = dir.join(SNAPSHOTS);
+    let dir = dir.join(datadir::SNAPSHOTS);
     let names = if disk.exists(&dir)? { disk.list(&dir)? } else { Vec::new() };
     Ok(names.iter().rev().filter(|name| is_snapshot(name)).map(|name| dir.join(name)).collect())
 }
@@ -130,7 +125,7 @@ impl Files {
         let Identity { member, incarnation, .. } = self.identity;
         let identity = WalIdentity { cluster: self.record.cluster, member, incarnation };
         let stored = snapshot.map_or(Index::ZERO, |meta| meta.last.index);
-        StoredLog::open(self.disk.clone(), &dir.join(LOGS), identity, stored)
+        StoredLog::open(self.disk.clone(), &dir.join(datadir::LOGS), identity, stored)
     }
 
     /// Copies the identity, the snapshot and the log after it, unless that was done. Returns whether the new files are
@@ -139,8 +134,11 @@ impl Files {
         let upgrade = self.dir.join(UPGRADE);
         // The last process may have been killed before its renames were durable.
         self.disk.sync_dir(&self.dir).map_err(self.at())?;
-        let is_ready = self.exists(&self.dir.join(READY))?;
-        if is_ready && !(self.exists(&self.dir.join(LOGS))? && self.exists(&self.dir.join(NEW_LOGS))?) {
+        let is_ready = self.exists(&self.dir.join(datadir::MIGRATION_READY))?;
+        if is_ready
+            && !(self.exists(&self.dir.join(datadir::LOGS))?
+                && self.exists(&self.dir.join(datadir::MIGRATION_LOGS))?)
+        {
             return Ok(true);
         }
         let snapshot = self.sound_snapshot()?;
@@ -148,23 +146,25 @@ impl Files {
         let log = self.log(&self.dir, meta)?;
         let source = format!("{} {}\n", log.hard_state().term.0, log.last().index.0);
         if is_ready || self.exists(&upgrade.join(IDENTITY_FILE))? {
-            return self.check_source(if is_ready { READY } else { UPGRADE }, &source).map(|()| is_ready);
+            return self
+                .check_source(if is_ready { datadir::MIGRATION_READY } else { UPGRADE }, &source)
+                .map(|()| is_ready);
         }
         self.check_complete(&log, meta)?;
         let begin = || {
             remove::tree(self.disk.as_ref(), &upgrade, Replacement::Source)?;
             self.disk.create_dir_all(&upgrade)?;
             self.disk.sync_dir(&self.dir)?;
-            let file = self.disk.open(&upgrade.join(SOURCE), OpenMode::CreateNew)?;
+            let file = self.disk.open(&upgrade.join(datadir::MIGRATION_SOURCE), OpenMode::CreateNew)?;
             file.write_at(source.as_bytes(), 0)?;
             file.sync_data()?;
             self.disk.sync_dir(&upgrade)
         };
         begin().map_err(self.at())?;
         if let Some((path, _)) = &snapshot {
-            self.copy_snapshot(path, &upgrade.join(SNAPSHOTS))?;
+            self.copy_snapshot(path, &upgrade.join(datadir::SNAPSHOTS))?;
         }
-        self.copy_log(&log, &upgrade.join(LOGS), wal, meta)?;
+        self.copy_log(&log, &upgrade.join(datadir::LOGS), wal, meta)?;
         identity::store(self.disk.as_ref(), &upgrade, &self.identity)?;
         Ok(false)
     }
@@ -213,7 +213,10 @@ impl Files {
     /// log lacks the votes in the copy, so only the operator can decide for all members.
     fn check_source(&self, upgrade: &str, source: &str) -> Result<(), StartError> {
         let mut recorded = vec![0; source.len() + 1];
-        let file = self.disk.open(&self.dir.join(upgrade).join(SOURCE), OpenMode::Read).map_err(self.at())?;
+        let file = self
+            .disk
+            .open(&self.dir.join(upgrade).join(datadir::MIGRATION_SOURCE), OpenMode::Read)
+            .map_err(self.at())?;
         let read = file.read_at(&mut recorded, 0).map_err(self.at())?;
         if recorded.get(..read) == Some(source.as_bytes()) {
             return Ok(());
@@ -256,7 +259,8 @@ impl Files {
     /// Writes the new files: a snapshot of format 2, and the log after it with the node's term and vote.
     pub(super) fn write_new(&self, cut: Option<Cut>, wal: WalOptions) -> Result<(), StartError> {
         let upgrade = self.dir.join(UPGRADE);
-        let (logs, snapshots) = (self.dir.join(NEW_LOGS), self.dir.join(NEW_SNAPSHOTS));
+        let (logs, snapshots) =
+            (self.dir.join(datadir::MIGRATION_LOGS), self.dir.join(datadir::MIGRATION_SNAPSHOTS));
         [&logs, &snapshots]
             .iter()
             .try_for_each(|dir| remove::tree(self.disk.as_ref(), dir, Replacement::Source))
@@ -276,7 +280,7 @@ impl Files {
             }
         };
         self.copy_log(&self.log(&upgrade, Some(&meta))?, &logs, wal, Some(&meta))?;
-        self.rename(UPGRADE, READY)
+        self.rename(UPGRADE, datadir::MIGRATION_READY)
     }
 
     fn write_snapshot(&self, Cut { state, applied }: Cut, to: &Path) -> Result<SnapshotMeta, StartError> {
@@ -294,30 +298,30 @@ impl Files {
 
     /// Replaces the old files with the new ones. The log goes first and comes last, because no release starts without one.
     pub(super) fn switch(&self, kv: &KvOptions) -> Result<(), StartError> {
-        if self.exists(&self.dir.join(NEW_LOGS))? {
-            if self.exists(&self.dir.join(LOGS))? {
-                self.rename(LOGS, OLD_LOGS)?;
+        if self.exists(&self.dir.join(datadir::MIGRATION_LOGS))? {
+            if self.exists(&self.dir.join(datadir::LOGS))? {
+                self.rename(datadir::LOGS, datadir::MIGRATION_OLD_LOGS)?;
             }
             self.remove_store(kv).map_err(|error| failure(&self.dir, error))?;
-            if self.exists(&self.dir.join(NEW_SNAPSHOTS))? {
+            if self.exists(&self.dir.join(datadir::MIGRATION_SNAPSHOTS))? {
                 self.remove_snapshots().map_err(self.at())?;
-                self.rename(NEW_SNAPSHOTS, SNAPSHOTS)?;
+                self.rename(datadir::MIGRATION_SNAPSHOTS, datadir::SNAPSHOTS)?;
             }
-            self.rename(NEW_LOGS, LOGS)?;
+            self.rename(datadir::MIGRATION_LOGS, datadir::LOGS)?;
         }
-        self.rename(READY, DONE)?;
+        self.rename(datadir::MIGRATION_READY, datadir::MIGRATION_DONE)?;
         clean_up(&self.disk, &self.dir).map_err(self.at())
     }
 
     /// Removes the directory with the old snapshots. If it holds other files too, it gets another name.
     fn remove_snapshots(&self) -> io::Result<()> {
-        let (disk, dir) = (self.disk.as_ref(), self.dir.join(SNAPSHOTS));
+        let (disk, dir) = (self.disk.as_ref(), self.dir.join(datadir::SNAPSHOTS));
         if !disk.exists(&dir)?
             || disk.list(&dir)?.iter().all(|name| is_snapshot(name) || name.ends_with(".tmp"))
         {
             return remove::tree(disk, &dir, Replacement::Snapshot);
         }
-        let kept = self.dir.join(KEPT_SNAPSHOTS);
+        let kept = self.dir.join(datadir::MIGRATION_KEPT);
         tracing::warn!(dir = %kept.display(), "the old snapshots are kept, because there are other files among them");
         disk.rename(&dir, &kept)?;
         disk.sync_dir(&self.dir)

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raft::core::LogId;
+use raft::datadir;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
 use raft::internal::{damaged_outlines, find_outdated_log, inspect_member_log};
 use raft::recovery::Damage;
@@ -42,7 +43,7 @@ pub fn check(
     progress: Progress<'_>,
     on_panic: impl FnOnce(Vec<Finding>) + 'static,
 ) -> Result<Vec<Finding>, RecoveryError> {
-    let (mut check, logs) = (Check { dir, findings: Vec::new() }, dir.path.join("logs"));
+    let (mut check, logs) = (Check { dir, findings: Vec::new() }, dir.path.join(datadir::LOGS));
     let is_restored = check.exists(&restore_dir(&dir.path))?;
     if !check.exists(&dir.path.join(IDENTITY_FILE))? && !check.exists(&logs)? && !is_restored {
         return match identity::refuse_orphans(&*dir.disk, &dir.path) {
@@ -74,7 +75,7 @@ pub fn check(
         check.unless_damaged(&logs, verified)?;
         check.foreign_snapshots()?;
     }
-    for folder in [dir.path.join("snapshots"), restore_dir(&dir.path)] {
+    for folder in [dir.path.join(datadir::SNAPSHOTS), restore_dir(&dir.path)] {
         for path in snapshot::files(&dir.disk, &folder)? {
             let verified = check.snapshot(&path, progress);
             check.unless_damaged(&path, verified)?;
@@ -158,7 +159,7 @@ impl Check<'_> {
         if let Some(fault) = &seen.fault {
             self.found(&fault.path, format!("it is damaged at offset {} ({})", fault.offset, fault.reason));
         }
-        let snapshot = self.last_in_snapshots(&path.join("snapshots"))?;
+        let snapshot = self.last_in_snapshots(&path.join(datadir::SNAPSHOTS))?;
         // This is no witness of the log: an interrupted recovery may have taken its entries from other members.
         let staged = self.last_in_snapshots(&restore_dir(path))?;
         if seen.prev.index > store.index.max(snapshot.index).max(staged.index) {
@@ -189,7 +190,7 @@ impl Check<'_> {
         let Some(record) = identity::load(&**disk, path).ok().flatten().and_then(|it| it.cluster) else {
             return Ok(());
         };
-        for file in snapshot::files(disk, &path.join("snapshots"))? {
+        for file in snapshot::files(disk, &path.join(datadir::SNAPSHOTS))? {
             if open_despite_damaged_links(disk, &file).is_ok_and(|(label, _)| label.cluster != record.cluster)
             {
                 self.found(&file, "it belongs to another cluster than the identity");

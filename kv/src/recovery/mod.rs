@@ -23,6 +23,7 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
 use raft::core::{Configuration, Index, LogId, NodeId};
+use raft::datadir;
 use raft::disk::{DirLock, SharedDisk};
 use raft::identity::{ClusterId, IdentityError};
 use raft::recovery::{self, Damage, Prepared};
@@ -38,7 +39,7 @@ pub use check::{Finding, check};
 pub(crate) use store_dir::StoreDir;
 
 /// Records in a data directory that the last start was asked to recover.
-pub(crate) const REQUEST_FILE: &str = "FORCED";
+pub(crate) const REQUEST_FILE: &str = datadir::FORCED;
 
 /// Is told what a long step is doing, about once per MiB.
 pub type Progress<'a> = &'a mut dyn FnMut(fmt::Arguments<'_>);

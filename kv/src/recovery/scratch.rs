@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode, RealDisk, read_despite_damage};
 
@@ -17,20 +18,17 @@ use crate::store::versions::Versions;
 use crate::store::{MemoryDisk, SledOptions, StoreError, StoreKind, values};
 use crate::version::ClusterVersion;
 
-const NAME: &str = "recovery.tmp";
-/// Says at which state of the store sled has panicked, and why.
-const FAILED: &str = "recovery.failed";
 const COPY_BYTES: usize = 1 << 20;
 
 /// Where the temporary store of `dir` is. It remains only if a recovery is killed.
 pub(super) fn path(dir: &DataDir) -> PathBuf {
-    dir.kv.dir.join(NAME)
+    dir.kv.dir.join(datadir::RECOVERY_STORE)
 }
 
 /// The same for its engine, if that has files. sled does its own I/O.
 fn engine_path(dir: &DataDir) -> Option<PathBuf> {
     let StoreKind::Sled(options) = &dir.kv.store else { return None };
-    Some(dir.temporary.as_ref().unwrap_or(&options.root).join(NAME))
+    Some(dir.temporary.as_ref().unwrap_or(&options.root).join(datadir::RECOVERY_STORE))
 }
 
 fn remove_engine(dir: &DataDir) -> io::Result<()> {
@@ -52,7 +50,8 @@ fn current(dir: &DataDir) -> Result<Current, StoreError> {
 /// store of `dir`. Fails if there is such a note.
 pub(super) fn note_panic(dir: &DataDir) -> Result<OnSledPanic, RecoveryError> {
     let Current { number, durable, .. } = current(dir)?;
-    let (path, state) = (dir.kv.dir.join(FAILED), format!("store.{number} at entry {durable}: "));
+    let (path, state) =
+        (dir.kv.dir.join(datadir::RECOVERY_FAILED), format!("store.{number} at entry {durable}: "));
     if dir.disk.exists(&path).map_err(dir.failed())? {
         let mut note = vec![0; 1 << 10];
         let read = dir.disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut note, 0));
@@ -86,20 +85,20 @@ pub(super) fn note_panic(dir: &DataDir) -> Result<OnSledPanic, RecoveryError> {
 }
 
 fn remove_note(dir: &DataDir) -> io::Result<()> {
-    remove::file(&*dir.disk, &dir.kv.dir.join(FAILED), Replacement::NoData)
+    remove::file(&*dir.disk, &dir.kv.dir.join(datadir::RECOVERY_FAILED), Replacement::NoData)
 }
 
 /// The size of the files of a store, without its values.
 fn engine_bytes(dir: &DataDir, current: Current) -> u64 {
     let StoreKind::Sled(options) = &dir.kv.store else { return 0 };
-    let path = options.root.join(format!("store.{}/db", current.number));
+    let path = options.root.join(format!("{}{}/db", datadir::ENGINE_PREFIX, current.number));
     RealDisk.open(&path, OpenMode::Read).and_then(|it| it.len()).unwrap_or(0)
 }
 
 /// Roughly the size of the temporary store that a recovery makes from the store or the snapshot of `dir`.
 #[must_use]
 pub fn temporary_store_bytes(dir: &DataDir) -> u64 {
-    let snapshots = raft::snapshot::files(&dir.disk, &dir.path.join("snapshots")).unwrap_or_default();
+    let snapshots = raft::snapshot::files(&dir.disk, &dir.path.join(datadir::SNAPSHOTS)).unwrap_or_default();
     let file_bytes = |path: &PathBuf| dir.disk.open(path, OpenMode::Read).and_then(|file| file.len()).ok();
     let of_snapshot = snapshots.last().and_then(file_bytes).map_or(0, store_bytes);
     current(dir).map_or(0, |current| engine_bytes(dir, current)).max(of_snapshot)
@@ -134,7 +133,7 @@ impl TemporaryEngine {
                 return Ok(Self { dir: dir.clone(), kind: StoreKind::Memory(memory.durable_copy()) });
             }
         };
-        let name = format!("store.{}", current.number);
+        let name = format!("{}{}", datadir::ENGINE_PREFIX, current.number);
         let from = options.root.join(&name);
         let engine = Self::new(dir, engine_bytes(dir, current))?;
         if let Some(to) = engine_path(dir).filter(|_| from.is_dir()) {
@@ -186,7 +185,7 @@ impl Scratch {
         let (disk, to) = (&*dir.disk, path(dir));
         disk.create_dir_all(&to).map_err(dir.failed())?;
         let copies = current_copy::names(disk, &dir.kv.dir).map_err(dir.failed())?;
-        for name in copies.iter().map(String::as_str).chain(["CURRENT", "CONDEMNED"]) {
+        for name in copies.iter().map(String::as_str).chain([datadir::CURRENT, datadir::CONDEMNED]) {
             if disk.exists(&dir.kv.dir.join(name)).map_err(dir.failed())? {
                 copy(disk, &dir.kv.dir.join(name), &to.join(name), progress).map_err(dir.failed())?;
             }

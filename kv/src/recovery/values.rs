@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
 
+use raft::datadir;
 use raft::disk::SharedDisk;
 use raft::recovery::{Damage, Source, Survivor};
 use raft::snapshot::{self, OwnPart, SnapshotError, links_dir};
@@ -52,7 +53,7 @@ pub(super) fn repair<D: raft::recovery::Recoverable<Error = RecoveryError> + AsR
         }
         let DataDir { path, kv, .. } = survivor.dir.as_ref();
         progress(format_args!("looking for {} damaged values in {}", wanted.len(), path.display()));
-        let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join("snapshots"))];
+        let folders = [kv.dir.join(values::FOLDER), links_dir(&path.join(datadir::SNAPSHOTS))];
         salvage::from_files(&mut wanted, &*survivor.dir.as_ref().disk, &files, &folders);
         salvage::from_tables(&mut wanted, &survivor.dir.as_ref().disk, &kv.dir, &folders[1]);
         salvage::from_remains(&mut wanted, &survivor.dir.as_ref().disk, &kv.dir);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use raft::datadir;
 use raft::disk::SharedDisk;
 use raft::identity::Identity;
 use raft::internal::VoterTarget;
@@ -124,7 +125,7 @@ impl Node {
         let (slot, disk) = (Arc::clone(&opened), Arc::clone(&environment.disk));
         let migrated = kv.clone();
         let data_dir = options.data_dir.clone();
-        server.service.local.snapshots.get_or_init(|| data_dir.join("snapshots"));
+        server.service.local.snapshots.get_or_init(|| data_dir.join(datadir::SNAPSHOTS));
         let scrub_bytes_per_second = options.scrub_bytes_per_second;
         let open = move || {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
@@ -324,7 +325,7 @@ fn check_data_dir(
     supported: ClusterVersion,
 ) -> Result<bool, StartError> {
     let dir = &options.data_dir;
-    for snapshots in [dir.join("snapshots"), restore_dir(dir)] {
+    for snapshots in [dir.join(datadir::SNAPSHOTS), restore_dir(dir)] {
         check_formats(disk, &kv.dir, &snapshots, supported)
             .map_err(|error| StartError::StateMachine(error.into()))?;
     }

@@ -6,15 +6,14 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode};
-
-const SUFFIX: &str = ".current";
 
 /// The names of the copies in `dir`. There is one at most, unless a crash has interrupted a rename.
 pub(crate) fn names(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<String>> {
     let all = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
-    Ok(all.into_iter().filter(|name| name.ends_with(SUFFIX)).collect())
+    Ok(all.into_iter().filter(|name| name.ends_with(datadir::CURRENT_COPY_SUFFIX)).collect())
 }
 
 /// The bytes of the copy, if there is exactly one.
@@ -22,12 +21,13 @@ pub(super) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Vec<u8>>> {
     let names = names(disk, dir)?;
     let [name] = &names[..] else { return Ok(None) };
     let byte = |at: usize| u8::from_str_radix(name.get(at..at + 2)?, 16).ok();
-    Ok((0..name.len() - SUFFIX.len()).step_by(2).map(byte).collect())
+    Ok((0..name.len() - datadir::CURRENT_COPY_SUFFIX.len()).step_by(2).map(byte).collect())
 }
 
 /// Replaces the copy. Returns whether it was another one. The caller must sync the directory.
 pub(super) fn write(disk: &dyn Disk, dir: &Path, bytes: &[u8]) -> io::Result<bool> {
-    let name = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + SUFFIX;
+    let name =
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + datadir::CURRENT_COPY_SUFFIX;
     let mut old = names(disk, dir)?;
     if old == [name.as_str()] {
         return Ok(false);

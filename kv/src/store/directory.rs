@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft::core::{Index, LogId, Term};
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk, read_despite_damage};
 
@@ -31,14 +32,9 @@ use super::values::ValueDir;
 use super::{StoreError, current_copy};
 use crate::version::{ClusterVersion, written_later};
 
-const NAME: &str = "CURRENT";
-const STAGED: &str = "CURRENT.new";
-/// While this file exists, the current store must not be used, because its state differs from that of a quorum, or
-/// because sled cannot open it. The file holds the reason, for the operator.
-const CONDEMNED: &str = "CONDEMNED";
 /// The files that say that a store cannot be used, and what they mean.
 pub(crate) const MARKS: [(&str, &str); 2] = [
-    (CONDEMNED, "the store was found to be wrong or damaged"),
+    (datadir::CONDEMNED, "the store was found to be wrong or damaged"),
     (super::lost::NAME, "a store was lost, and is not rebuilt yet"),
 ];
 const MAGIC: &[u8; 4] = b"rkvC";
@@ -100,7 +96,7 @@ impl StoreDir {
         disk.sync_dir(&dir).map_err(context)?;
         let found = read(&disk, &dir, supported)?;
         kind.prepare()?;
-        let condemned = disk.exists(&dir.join(CONDEMNED)).map_err(context)?;
+        let condemned = disk.exists(&dir.join(datadir::CONDEMNED)).map_err(context)?;
         let nothing = Current { number: 0, durable: LogId::ZERO, version: ClusterVersion::OLDEST };
         let values = ValueDir::open(disk.clone(), &dir, step_bytes)?;
         let (created, lost) = Default::default();
@@ -141,7 +137,9 @@ impl StoreDir {
         }
         let copied = current_copy::write(&*self.disk, &self.dir, &encode(current));
         let synced = copied.and_then(|is_new| if is_new { self.disk.sync_dir(&self.dir) } else { Ok(()) });
-        synced.map_err(|error| StoreError::io(format!("copy {}", self.dir.join(NAME).display()), error))
+        synced.map_err(|error| {
+            StoreError::io(format!("copy {}", self.dir.join(datadir::CURRENT).display()), error)
+        })
     }
 
     fn lost(&self) -> Option<Lost> {
@@ -245,7 +243,7 @@ impl StoreDir {
 
     /// Removes the mark that [`condemn`](Self::condemn) left, after an empty store has replaced the wrong one.
     pub(crate) fn clear_condemned(&self) -> Result<(), StoreError> {
-        let path = self.dir.join(CONDEMNED);
+        let path = self.dir.join(datadir::CONDEMNED);
         let context = |error| StoreError::io(format!("remove {}", path.display()), error);
         if self.disk.exists(&path).map_err(context)? {
             remove::file(&*self.disk, &path, Replacement::NoData).map_err(context)?;
@@ -299,20 +297,14 @@ impl StoreDir {
     }
 
     fn record(&self, current: Current) -> Result<(), StoreError> {
-        let staged = self.dir.join(STAGED);
+        let staged = self.dir.join(datadir::CURRENT_STAGED);
         let context = |error| StoreError::io(format!("write {}", staged.display()), error);
-        let stage = || {
-            remove::file(&*self.disk, &staged, Replacement::Source)?;
-            let file = self.disk.open(&staged, OpenMode::CreateNew)?;
-            file.write_at(&encode(current), 0)?;
-            file.sync_data()
-        };
         let replace = || {
-            self.disk.rename(&staged, &self.dir.join(NAME))?;
+            self.disk.rename(&staged, &self.dir.join(datadir::CURRENT))?;
             current_copy::write(&*self.disk, &self.dir, &encode(current))?;
             self.disk.sync_dir(&self.dir)
         };
-        let staging = stage();
+        let staging = datadir::stage(&*self.disk, &staged, &encode(current));
         // From the rename on, a failure leaves it unknown which store is the current one. A full disk comes earlier.
         let may_replace = staging.is_ok() || raft::mutant!("full-disk-freezes-values");
         let replaced = staging.and_then(|()| replace());
@@ -346,7 +338,7 @@ pub(crate) fn read(
     if matches!(found, Some(Ok(_))) || raft::mutant!("current-uncopied") {
         return Ok(found);
     }
-    let operation = || format!("read the copy of {}", dir.join(NAME).display());
+    let operation = || format!("read the copy of {}", dir.join(datadir::CURRENT).display());
     let copy = current_copy::read(&**disk, dir).map_err(|error| StoreError::io(operation(), error))?;
     match copy.map(|bytes| parse(&bytes, supported)) {
         Some(Ok(current)) => Ok(Some(Ok(current))),
@@ -362,7 +354,7 @@ pub(crate) fn damage(
     supported: ClusterVersion,
 ) -> Result<Option<String>, StoreError> {
     Ok(read_file(disk, dir, supported)?
-        .map_or_else(|| Some(format!("{} is missing", dir.join(NAME).display())), Result::err))
+        .map_or_else(|| Some(format!("{} is missing", dir.join(datadir::CURRENT).display())), Result::err))
 }
 
 fn newer_format(operation: String, format: u32) -> StoreError {
@@ -374,7 +366,7 @@ fn read_file(
     dir: &Path,
     supported: ClusterVersion,
 ) -> Result<Option<Result<Current, String>>, StoreError> {
-    let path = dir.join(NAME);
+    let path = dir.join(datadir::CURRENT);
     let operation = || format!("read {}", path.display());
     let context = |error| StoreError::io(operation(), error);
     if !disk.exists(&path).map_err(context)? {
@@ -391,7 +383,7 @@ fn read_file(
 }
 
 fn condemn(disk: &SharedDisk, dir: &Path, why: &str) -> Result<(), StoreError> {
-    let path = dir.join(CONDEMNED);
+    let path = dir.join(datadir::CONDEMNED);
     let context = |error| StoreError::io(format!("write {}", path.display()), error);
     if disk.exists(&path).map_err(context)? {
         return disk.sync_dir(dir).map_err(context);

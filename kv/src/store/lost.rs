@@ -13,11 +13,11 @@ use std::io;
 use std::path::Path;
 
 use raft::core::Index;
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode, read_despite_damage};
 
-pub(super) const NAME: &str = "LOST";
-const STAGED: &str = "LOST.new";
+pub(super) const NAME: &str = datadir::LOST;
 const LENGTH: usize = 3 * 8 + 4;
 
 /// What is kept, and for how long.
@@ -45,14 +45,7 @@ impl Lost {
 
     /// Replaces the file, atomically and durably.
     pub(super) fn write(self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-        let staged = dir.join(STAGED);
-        remove::file(disk, &staged, Replacement::Source)?;
-        let file = disk.open(&staged, OpenMode::CreateNew)?;
-        file.write_at(&self.encode(), 0)?;
-        file.sync_data()?;
-        drop(file);
-        disk.rename(&staged, &dir.join(NAME))?;
-        disk.sync_dir(dir)
+        datadir::replace(disk, dir, datadir::LOST_STAGED, &[NAME], &self.encode())
     }
 
     /// Removes the file. Needs no sync: if it reappears after a crash, it is removed again.

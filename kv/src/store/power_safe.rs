@@ -203,7 +203,7 @@ pub(crate) fn assert_active(dir: &Path) -> io::Result<()> {
     if PROVEN.load(Ordering::Acquire) {
         return Ok(());
     }
-    let (from, to) = (dir.join("rename-probe.a"), dir.join("rename-probe.b"));
+    let [from, to] = ["a", "b"].map(|end| dir.join([raft::datadir::RENAME_PROBE_PREFIX, end].concat()));
     std::fs::write(&from, b"")?;
     let before = RENAMES.load(Ordering::Relaxed);
     std::fs::rename(&from, &to)?;

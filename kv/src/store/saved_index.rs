@@ -22,6 +22,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{File, OpenMode, SharedDisk, read_despite_damage};
 
@@ -31,8 +32,6 @@ use super::index::{Index, SaveCursor, SavedPages};
 use super::{Store, StoreError, rows};
 use crate::command::Revision;
 
-const NAME: &str = "INDEX";
-const STAGED: &str = "INDEX.new";
 const FORMAT: u8 = 2;
 
 /// Identifies the content of a file.
@@ -66,13 +65,13 @@ impl IndexFile {
     }
 
     fn failed(&self, what: &str, error: io::Error) -> StoreError {
-        StoreError::io(format!("{what} {}", self.dir.join(NAME).display()), error)
+        StoreError::io(format!("{what} {}", self.dir.join(datadir::INDEX).display()), error)
     }
 
     /// Reads the file, if `engine` has its seal. Otherwise removes it.
     pub(crate) fn load(&self, engine: &Engine) -> Result<Option<SavedIndex>, StoreError> {
-        self.remove_named(STAGED)?;
-        let path = self.dir.join(NAME);
+        self.remove_named(datadir::INDEX_STAGED)?;
+        let path = self.dir.join(datadir::INDEX);
         if !self.disk.exists(&path).map_err(|error| self.failed("read", error))? {
             return Ok(None);
         }
@@ -103,12 +102,12 @@ impl IndexFile {
 
     /// Needs no sync: a file that reappears is as true as it was, or lacks its seal.
     fn remove(&self) -> Result<(), StoreError> {
-        self.remove_named(NAME)
+        self.remove_named(datadir::INDEX)
     }
 
     /// Removes the file, and an incomplete one. Its writer must be dropped.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
-        self.remove_named(STAGED).and_then(|()| self.remove())
+        self.remove_named(datadir::INDEX_STAGED).and_then(|()| self.remove())
     }
 
     fn remove_named(&self, name: &str) -> Result<(), StoreError> {
@@ -122,7 +121,7 @@ impl IndexFile {
 
     /// Begins a new file with the blocks up to revision `through`, which must be that of a durable checkpoint.
     pub(crate) fn begin(&self, blocks: &Blocks, through: Revision) -> Result<IndexWriter, StoreError> {
-        let staged = self.disk.open(&self.dir.join(STAGED), OpenMode::CreateNew);
+        let staged = self.disk.open(&self.dir.join(datadir::INDEX_STAGED), OpenMode::CreateNew);
         let staged = staged.map_err(|error| self.failed("write", error))?;
         let (file, cursor) = (self.clone(), SaveCursor::new(through));
         let mut writer = IndexWriter { file, staged, seal: Seal::default(), cursor };
@@ -208,7 +207,9 @@ impl IndexWriter {
         engine.flush()?;
         // A rename would free all of it at once, which delays the syncs of the log.
         self.file.remove()?;
-        let renamed = disk.rename(&dir.join(STAGED), &dir.join(NAME)).and_then(|()| disk.sync_dir(dir));
+        let renamed = disk
+            .rename(&dir.join(datadir::INDEX_STAGED), &dir.join(datadir::INDEX))
+            .and_then(|()| disk.sync_dir(dir));
         renamed.map_err(|error| self.file.failed("write", error))?;
         // A read on another thread may have failed before the file had its name.
         if engine.has_failed() { self.file.remove() } else { Ok(()) }

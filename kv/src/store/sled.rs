@@ -40,6 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, RealDisk};
 use raft::internal::quota_as_full;
@@ -93,7 +94,7 @@ impl SledOptions {
     }
 
     fn dir(&self, number: u64) -> PathBuf {
-        self.root.join(format!("store.{number}"))
+        self.root.join(format!("{}{number}", datadir::ENGINE_PREFIX))
     }
 
     /// Creates the root directory if it does not exist, and checks that this process makes sled safe.
@@ -112,7 +113,7 @@ impl SledOptions {
         let mut numbers = Vec::new();
         for entry in std::fs::read_dir(&self.root).map_err(|e| StoreError::io(context(), e))? {
             let name = entry.map_err(|e| StoreError::io(context(), e))?.file_name();
-            let number = name.to_str().and_then(|name| name.strip_prefix("store."));
+            let number = name.to_str().and_then(|name| name.strip_prefix(datadir::ENGINE_PREFIX));
             numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
         }
         numbers.sort_unstable();

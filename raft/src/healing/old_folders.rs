@@ -3,13 +3,14 @@
 use std::io;
 use std::path::Path;
 
+use crate::datadir;
 use crate::disk::Disk;
 
 /// The folder's name, before the member's id. It replaces an earlier folder, so a volume keeps one old copy per cluster.
-pub(super) const PREFIX: &str = "removed-";
+pub(super) const PREFIX: &str = datadir::QUARANTINE_PREFIX;
 
 /// Its name while files are moved.
-pub(super) const BEGUN: &str = "removed.new";
+pub(super) const BEGUN: &str = datadir::QUARANTINE_BEGUN;
 
 /// Whether a name in a data directory is that of such a folder.
 #[must_use]

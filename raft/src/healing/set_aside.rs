@@ -8,26 +8,11 @@ use std::path::{Path, PathBuf};
 
 use super::old_folders::{BEGUN, PREFIX, is_set_aside};
 use crate::core::NodeId;
+use crate::datadir;
 use crate::disk::Disk;
 use crate::disk::remove::{self, Replacement};
-use crate::history::HISTORY_COPY_FILE;
-use crate::identity::{self, COPY_FILE, IDENTITY_FILE};
-use crate::lifecycle::{HISTORY_FILE, HOLD_FILE};
+use crate::identity;
 use crate::node::StartError;
-
-/// What belongs to one identity. Anything else, such as certificates, stays.
-/// A power cut can bring back the backup in `restore`, with which a new member would try to form a cluster.
-const FILES: [&str; 9] = [
-    "logs",
-    "snapshots",
-    "store",
-    "restore",
-    HISTORY_FILE,
-    HISTORY_COPY_FILE,
-    HOLD_FILE,
-    COPY_FILE,
-    IDENTITY_FILE,
-];
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -48,8 +33,9 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let incarnation =
         |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
     let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
-    for name in FILES.into_iter().filter(|_| !is_new || crate::mutant!("new-member-set-aside")) {
-        if name == "restore" && crate::mutant!("backup-left-behind") {
+    for name in datadir::QUARANTINED.into_iter().filter(|_| !is_new || crate::mutant!("new-member-set-aside"))
+    {
+        if name == datadir::RESTORE && crate::mutant!("backup-left-behind") {
             continue;
         }
         let from = dir.join(name);
@@ -93,7 +79,7 @@ fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> 
         let folder = dir.join(&name);
         if is_set_aside(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
             // The identity goes last, so that this continues after a crash.
-            for name in FILES {
+            for name in datadir::QUARANTINED {
                 remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
                 disk.sync_dir(&folder)?;
             }
@@ -130,7 +116,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_move_is_finished_and_other_files_and_clusters_stay() {
-        for moved in 0..=FILES.len() {
+        for moved in 0..=datadir::QUARANTINED.len() {
             let temporary = tempfile::tempdir().unwrap();
             let dir = temporary.path();
             for (folder, cluster, member) in [("", 1, 7), ("removed-3", 1, 3), ("removed-7", 2, 7)] {
@@ -143,10 +129,10 @@ mod tests {
             {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
-            fs::write(dir.join(HOLD_FILE), "").unwrap();
-            fs::write(dir.join(HISTORY_FILE), "").unwrap();
-            fs::write(dir.join(HISTORY_COPY_FILE), "").unwrap();
-            for name in &FILES[..moved] {
+            fs::write(dir.join(datadir::CONFLICT), "").unwrap();
+            fs::write(dir.join(datadir::HISTORY), "").unwrap();
+            fs::write(dir.join(datadir::HISTORY_COPY), "").unwrap();
+            for name in &datadir::QUARANTINED[..moved] {
                 fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
             }
             finish(&RealDisk, dir).unwrap();
@@ -165,9 +151,9 @@ mod tests {
                     "store"
                 ]
             );
-            fs::write(dir.join(IDENTITY_FILE), "new").unwrap();
+            fs::write(dir.join(datadir::IDENTITY), "new").unwrap();
             finish(&RealDisk, dir).unwrap();
-            assert!(dir.join(IDENTITY_FILE).exists(), "a later start moves nothing");
+            assert!(dir.join(datadir::IDENTITY).exists(), "a later start moves nothing");
         }
     }
 }

@@ -11,13 +11,12 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use crate::datadir;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode};
 
 /// The name of the file in a data directory.
-pub const HOLD_FILE: &str = "CONFLICT";
-
-const STAGED_FILE: &str = "CONFLICT.tmp";
+pub const HOLD_FILE: &str = datadir::CONFLICT;
 
 /// How much of the file is read.
 const BYTES_MAX: u64 = 64 << 10;
@@ -63,14 +62,8 @@ impl Hold {
     /// # Errors
     /// The disk failed.
     pub fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
-        let staged = dir.join(STAGED_FILE);
         let text = format!("conflict 1 {incarnation:016x}\n{}\n{}\n", self.addresses.join(" "), self.reason);
-        remove::file(disk, &staged, Replacement::Source)?;
-        let file = disk.open(&staged, OpenMode::CreateNew)?;
-        file.write_at(text.as_bytes(), 0)?;
-        file.sync_data()?;
-        disk.rename(&staged, &dir.join(HOLD_FILE))?;
-        disk.sync_dir(dir)
+        datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[HOLD_FILE], text.as_bytes())
     }
 
     /// Removes the file, durably.

@@ -12,10 +12,10 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use crate::core::LogId;
+use crate::datadir;
 use crate::disk::{Disk, File, OpenMode, read_despite_damage};
 use crate::identity;
 
-const NAME: &str = "applied";
 const MAGIC: &[u8] = b"raftkvA\x01";
 
 pub(crate) struct PositionFile {
@@ -26,7 +26,8 @@ pub(crate) struct PositionFile {
 impl PositionFile {
     /// Opens or creates the file in a data directory. Also returns its entry, if it has a valid one.
     pub(super) fn open(disk: &dyn Disk, dir: &Path) -> io::Result<(Self, Option<LogId>)> {
-        let mode = if disk.exists(&dir.join(NAME))? { OpenMode::Write } else { OpenMode::CreateNew };
+        let mode =
+            if disk.exists(&dir.join(datadir::APPLIED))? { OpenMode::Write } else { OpenMode::CreateNew };
         Self::open_as(disk, dir, mode)
     }
 
@@ -37,7 +38,7 @@ impl PositionFile {
 
     fn open_as(disk: &dyn Disk, dir: &Path, mode: OpenMode) -> io::Result<(Self, Option<LogId>)> {
         let incarnation = identity::load(disk, dir).map_err(io::Error::other)?.map_or(0, |it| it.incarnation);
-        let file = disk.open(&dir.join(NAME), mode)?;
+        let file = disk.open(&dir.join(datadir::APPLIED), mode)?;
         let mut bytes = [0; 28];
         read_despite_damage(&*file, &mut bytes, 0)?;
         let (words, _) = bytes.as_chunks();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::log::Log;
 use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
 use crate::core::{Index, LogId, Term};
+use crate::datadir;
 use crate::disk::DirLock;
 use crate::identity::{self, ClusterRecord, Identity, IdentityError};
 use crate::outdated_log::{LogEnd, OutdatedLog, Witness, Witnesses, is_only_voter, last_applied};
@@ -141,7 +142,9 @@ impl<D: Recoverable> Survivor<D> {
             Some(Err(damage)) => survivor.damage.push(damage),
             None => {}
         }
-        for path in snapshot::files(dir.disk(), &dir.path().join("snapshots")).map_err(RecoveryError::from)? {
+        for path in
+            snapshot::files(dir.disk(), &dir.path().join(datadir::SNAPSHOTS)).map_err(RecoveryError::from)?
+        {
             let base = survivor.unless_damaged(survivor.snapshot(path))?;
             survivor.bases.extend(base.filter(|base| base.last != LogId::ZERO));
         }
@@ -193,7 +196,7 @@ impl<D: Recoverable> Survivor<D> {
     }
 
     fn logs_dir(&self) -> PathBuf {
-        self.dir.path().join("logs")
+        self.dir.path().join(datadir::LOGS)
     }
 
     fn owner(&self) -> WalIdentity {

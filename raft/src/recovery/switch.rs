@@ -7,6 +7,7 @@ use super::rebuild::Rebuilt;
 use super::survivor::{Survivor, is_unstarted};
 use super::{Recoverable, RecoveryError, failed, lock};
 use crate::core::Member;
+use crate::datadir;
 use crate::disk::Disk;
 use crate::disk::remove::{self, Replacement};
 use crate::identity::{self, ClusterRecord, Identity};
@@ -71,7 +72,7 @@ pub fn finish(dir: &impl Recoverable) -> Result<bool, RecoveryError> {
 
 /// The new state may have been damaged since it was written. The old files then have the only copy.
 fn expect_new_state(dir: &impl Recoverable) -> Result<(), RecoveryError> {
-    if !dir.disk().exists(&dir.path().join("logs")).map_err(failed(dir))?
+    if !dir.disk().exists(&dir.path().join(datadir::LOGS)).map_err(failed(dir))?
         || crate::mutant!("new-state-unverified")
     {
         return Ok(());
@@ -85,7 +86,8 @@ fn expect_new_state(dir: &impl Recoverable) -> Result<(), RecoveryError> {
 
 /// The log goes last. As long as it is there, no node starts, so none can take the old store for its own.
 fn remove_old_files(dir: &impl Recoverable) -> Result<(), RecoveryError> {
-    let (disk, snapshots, logs) = (&**dir.disk(), dir.path().join("snapshots"), dir.path().join("logs"));
+    let (disk, snapshots, logs) =
+        (&**dir.disk(), dir.path().join(datadir::SNAPSHOTS), dir.path().join(datadir::LOGS));
     dir.remove_store().map_err(failed(dir))?;
     // An operator may keep backups among them.
     for path in snapshot::files(dir.disk(), &snapshots)? {

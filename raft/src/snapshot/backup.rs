@@ -11,6 +11,7 @@ use super::linked::DamagedLinks;
 use super::reader::{ChunkReader, SnapshotReader};
 use super::{DamageFlag, SnapshotError, linked};
 use crate::core::{LogId, SnapshotMeta};
+use crate::datadir;
 use crate::disk::SharedDisk;
 
 /// The content of a snapshot file's header.
@@ -155,7 +156,7 @@ impl std::fmt::Display for Origin {
 /// The directory for a state that is to be restored, until the node has started with it.
 #[must_use]
 pub fn restore_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("restore")
+    data_dir.join(datadir::RESTORE)
 }
 
 /// The cluster in the header of a file that is to be restored.

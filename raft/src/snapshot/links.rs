@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::error::{Context, UNREADABLE};
 use super::{SYNC_EVERY, SnapshotError};
+use crate::datadir;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{self, OpenMode, SharedDisk, read_despite_damage};
 
@@ -25,7 +26,7 @@ pub(super) type Link = Arc<u64>;
 /// The folder with the links of the snapshots in `dir`.
 #[must_use]
 pub fn links_dir(dir: &Path) -> PathBuf {
-    dir.join("links")
+    dir.join(datadir::LINKS)
 }
 
 pub(super) struct Links {

@@ -47,6 +47,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::core::{Index, LogId, SnapshotMeta};
+use crate::datadir;
 use crate::disk::SharedDisk;
 use crate::disk::remove::{self, Replacement};
 
@@ -74,11 +75,11 @@ use links::{Link, Links};
 /// The maximum length of a frame.
 pub const FRAME_BYTES_MAX: usize = FRAME_HEAD_BYTES + CHUNK_BYTES_MAX;
 
-const SUFFIX: &str = ".snap";
+const SUFFIX: &str = datadir::SNAPSHOT_SUFFIX;
 /// The name before it is a number, `-`, and the number of the last link that existed before the file.
-const STAGED_SUFFIX: &str = ".tmp";
+const STAGED_SUFFIX: &str = datadir::SNAPSHOT_STAGED_SUFFIX;
 /// A snapshot of a wrong state. It is never read.
-const WRONG_SUFFIX: &str = ".wrong";
+const WRONG_SUFFIX: &str = datadir::SNAPSHOT_WRONG_SUFFIX;
 
 /// A file is synced as it grows. A single large sync at the end would delay all other writes to the disk.
 const SYNC_EVERY: u64 = 2 << 20;

@@ -7,14 +7,14 @@
 use std::path::{Path, PathBuf};
 
 use crate::core::Index;
+use crate::datadir;
 use crate::disk::SharedDisk;
 use crate::disk::remove::{self, Replacement};
 
 use super::WalError;
 use super::error::Context;
 
-const SUFFIX: &str = ".cut";
-const STAGED: &str = "cut.tmp";
+const SUFFIX: &str = datadir::CUT_SUFFIX;
 
 /// A segment that was cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl CutSegments {
         for (path, cut) in segments {
             if !self.has(cut.sequence) {
                 // Without hard links it is copied, which a crash can interrupt.
-                let staged = self.dir.join(STAGED);
+                let staged = self.dir.join(datadir::CUT_STAGED);
                 remove::file(&*self.disk, &staged, Replacement::Source).during("remove", &staged)?;
                 self.disk.link(path, &staged).during("link", path)?;
                 self.disk.rename(&staged, &self.dir.join(cut.name())).during("rename", &staged)?;

@@ -8,8 +8,9 @@
 //! stored all entries. A log without the file is not damaged.
 
 use crate::core::Index;
+use crate::datadir;
 
-const SUFFIX: &str = ".extent";
+const SUFFIX: &str = datadir::EXTENT_SUFFIX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {

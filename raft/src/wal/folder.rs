@@ -19,6 +19,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::core::{Configuration, Index, LogId};
+use crate::datadir;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, File, OpenMode, SharedDisk, read_despite_damage};
 use crate::mutant;
@@ -30,10 +31,9 @@ use super::format::{Attached, HEADER_BYTES, Header, HeaderFault, InForce, LogSta
 use super::trailer::Trailer;
 use super::{WalError, WalIdentity, WalOptions};
 
-const SEGMENT_SUFFIX: &str = ".wal";
-const SPARE_SUFFIX: &str = ".spare";
-const NEXT_NAME: &str = "next.tmp";
-pub(super) const CLOSED_NAME: &str = "CLOSED";
+const SEGMENT_SUFFIX: &str = datadir::SEGMENT_SUFFIX;
+const SPARE_SUFFIX: &str = datadir::SPARE_SUFFIX;
+pub(super) const CLOSED_NAME: &str = datadir::LOG_CLOSED;
 /// `next.tmp` grows by this fraction of a segment at a time, within these limits. Each step delays a write to the log by
 /// an fsync that changes metadata, so steps must be rare, but also short.
 const STRIDES: u64 = 16;
@@ -258,7 +258,7 @@ impl Folder {
             } else if let Some(number) = number_in(&name, SPARE_SUFFIX) {
                 folder.next_spare = folder.next_spare.max(number + 1);
                 folder.adopt_spare(path)?;
-            } else if name == NEXT_NAME {
+            } else if name == datadir::SEGMENT_STAGED {
                 let file = folder.disk.open(&path, OpenMode::Write).during("open", &path)?;
                 let bytes = file.len().during("get the length of", &path)?;
                 folder.next = Some(Next { file, bytes });
@@ -393,7 +393,7 @@ impl Folder {
             let file = self.disk.open(&spare.path, OpenMode::Write).during("open", &spare.path)?;
             return Ok((spare.path, file));
         }
-        let path = self.dir.join(NEXT_NAME);
+        let path = self.dir.join(datadir::SEGMENT_STAGED);
         let file = match self.next.take() {
             Some(next) => next.file,
             None => self.disk.open(&path, OpenMode::CreateNew).during("create", &path)?,
@@ -450,7 +450,7 @@ impl Folder {
 
     fn grow_next(&mut self, bytes: u64, fits_in_full: bool) -> Result<(), WalError> {
         let expected_bytes = if fits_in_full { self.options.segment_bytes } else { bytes };
-        let path = self.dir.join(NEXT_NAME);
+        let path = self.dir.join(datadir::SEGMENT_STAGED);
         self.allocate_next(bytes, expected_bytes)?.file.sync_data().during("sync", &path)
     }
 
@@ -466,7 +466,7 @@ impl Folder {
 
     /// `expected_bytes` is how long a new file will become.
     fn allocate_next(&mut self, bytes: u64, expected_bytes: u64) -> Result<&Next, WalError> {
-        let path = self.dir.join(NEXT_NAME);
+        let path = self.dir.join(datadir::SEGMENT_STAGED);
         let next = match &mut self.next {
             Some(next) => next,
             none @ None => {

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 
 use super::record::{ENTRIES_MAX, Entry, FORMAT};
 use crate::core::NodeId;
+use crate::datadir;
 use crate::disk::{File, OpenMode, SharedDisk, read_despite_damage};
 
 /// The file's name in the data directory.
-pub(super) const NAME: &str = "journal";
+pub(super) const NAME: &str = datadir::JOURNAL;
 
 /// One sector, so that a torn write hits no other entry.
 const SLOT_BYTES: usize = 512;

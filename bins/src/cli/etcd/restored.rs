@@ -6,6 +6,7 @@
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use raft::datadir;
 use raft::snapshot::{self, restore_dir};
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +46,7 @@ impl RestoredMembers {
     }
 
     fn path(data_dir: &Path) -> PathBuf {
-        restore_dir(data_dir).join("members")
+        restore_dir(data_dir).join(datadir::RESTORED_MEMBERS)
     }
 
     /// Writes the file, durably.

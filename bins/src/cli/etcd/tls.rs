@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use raft::datadir;
 
 use super::wrong;
 use crate::config::units;
@@ -103,7 +104,7 @@ impl TlsArgs {
         let made =
             |wanted: Option<bool>, given: Option<TlsFiles>, whom: &str| match (&given, &others.data_dir) {
                 (None, Some(data_dir)) if wanted == Some(true) => {
-                    let path = |name: &str| Some(data_dir.join("fixtures").join(whom).join(name));
+                    let path = |name: &str| Some(data_dir.join(datadir::FIXTURES).join(whom).join(name));
                     let self_signed_years = Some(self.self_signed_cert_validity.unwrap_or(1).clamp(1, 100));
                     Ok(Some(TlsFiles {
                         cert: path("cert.pem"),

@@ -38,6 +38,7 @@ fn violations(root: &Path) -> Result<Vec<String>> {
         source::selects_are_biased,
         source::dependencies_follow_layers,
         source::removals_name_a_replacement,
+        source::file_names_come_from_the_table,
         source::leftovers,
         source::only_listed_files_call_cargo,
     ];

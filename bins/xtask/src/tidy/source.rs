@@ -176,6 +176,32 @@ pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String>
     violations
 }
 
+/// `raft::datadir` has the names of a data directory, so that no list of its files misses one.
+pub(super) fn file_names_come_from_the_table(name: &str, text: &str) -> Vec<String> {
+    const FOLDERS: [&str; 4] = ["logs", "snapshots", "store", "restore"];
+    // sled chooses the names inside its own folder.
+    const EXEMPT: [&str; 2] = ["raft/src/disk/", "kv/src/store/sled.rs"];
+    let is_below = |places: &[&str]| places.iter().any(|place| name.starts_with(place));
+    let has_no_other_paths = is_below(&["raft/src/", "kv/src/"]);
+    let is_product = has_no_other_paths || is_below(&["kv/etcd/src/", "bins/src/"]);
+    if !is_product || is_below(&EXEMPT) || is_test_code(name) {
+        return Vec::new();
+    }
+    // `join` also puts separators between strings.
+    let is_file = |literal: &&str| {
+        FOLDERS.contains(literal) || (has_no_other_paths && literal.starts_with(char::is_alphabetic))
+    };
+    let mut violations = Vec::new();
+    for (number, line) in without_tests(text).lines().enumerate() {
+        let code = line.split("//").next().unwrap_or_default();
+        let mut literals = code.split(".join(\"").skip(1).filter_map(|rest| rest.split('"').next());
+        if let Some(file) = literals.find(is_file) {
+            violations.push(format!("{name}:{}: take the name `{file}` from raft::datadir", number + 1));
+        }
+    }
+    violations
+}
+
 pub(super) fn leftovers(name: &str, text: &str) -> Vec<String> {
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     let mut violations = Vec::new();

@@ -87,6 +87,13 @@ fn removals_outside_their_module() {
 }
 
 #[test]
+fn file_names_outside_their_table() {
+    let found = |name, text| source::file_names_come_from_the_table(name, text).len();
+    assert_eq!(found("kv/src/a.rs", "dir.join(\"NEW\");\nnames.join(\", \");\ndir.join(datadir::LOGS);"), 1);
+    assert_eq!(found("bins/src/a.rs", "dir.join(\"man\");\ndir.join(\"logs\");"), 1);
+}
+
+#[test]
 fn build_output() {
     assert_eq!(tracked_build_output("sim/target/sim-failures/7.html\nsim/src/target.rs\ntarget/a").len(), 2);
 }

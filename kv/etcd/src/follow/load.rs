@@ -18,6 +18,7 @@ use kv::command::{KeyRange, Range, Revision};
 use kv::follow::{Batch, Change, Event, Phase};
 use kv::server::FollowView;
 use raft::blocking::{Worker, run_on};
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{File, OpenMode, SharedDisk};
 
@@ -26,9 +27,6 @@ use super::{Follower, Problem, Session, leases};
 use crate::database::{Import, key_hash};
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-
-/// The snapshot's name in the data directory.
-const FILE: &str = "source.db.tmp";
 
 /// raftkv reads its whole state before it sends the first part.
 const FIRST_PART_TIMEOUT: Duration = Duration::from_secs(600);
@@ -88,7 +86,7 @@ impl Session {
 
 impl Follower {
     fn snapshot_path(&self) -> PathBuf {
-        self.setup.data_dir.join(FILE)
+        self.setup.data_dir.join(datadir::SOURCE_SNAPSHOT)
     }
 
     pub(super) async fn remove_snapshot(&self) {

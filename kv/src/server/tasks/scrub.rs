@@ -15,13 +15,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use raft::datadir;
 use raft::disk::OpenMode;
 
 use crate::server::local::{Local, run_on};
 use crate::store::row::Position;
 use crate::store::values::{FileList, ValueDir, ValueFile};
 
-const NAME: &str = "SCRUB";
 const LENGTH: usize = 4 * 8 + 4;
 /// The shortest time from one step to the next.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl Pass {
     }
 
     fn path(dir: &ValueDir) -> PathBuf {
-        dir.path.with_file_name(NAME)
+        dir.path.with_file_name(datadir::SCRUB)
     }
 
     fn load(dir: &ValueDir) -> Option<Self> {

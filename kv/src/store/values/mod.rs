@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
@@ -44,7 +45,7 @@ use super::StoreError;
 use super::row::{CHECKSUM_BYTES, LARGE_VALUE_BYTES, Position, Stamp};
 
 /// The folder of the value files, in the store directory.
-pub(crate) const FOLDER: &str = "values";
+pub(crate) const FOLDER: &str = datadir::VALUES;
 
 /// The name of a value file in that folder.
 pub(crate) fn name(number: u64) -> String {
@@ -52,7 +53,7 @@ pub(crate) fn name(number: u64) -> String {
 }
 
 /// The folder beside it, with what was left of each lost value.
-pub(crate) const REMAINS: &str = "remains";
+pub(crate) const REMAINS: &str = datadir::REMAINS;
 /// A file ends after this many steps of a job.
 const STEPS_PER_FILE: u64 = 8;
 /// With small steps, a value counts as large if this many fill a step.

@@ -13,13 +13,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
 use super::{Fingerprints, Table};
 
-/// The folder of the copies, in the store directory.
-const FOLDER: &str = "tables";
 const FINGERPRINTS_SUFFIX: &str = ".fingerprints";
 
 pub(crate) struct TableCopies {
@@ -29,7 +28,7 @@ pub(crate) struct TableCopies {
 
 impl TableCopies {
     pub(crate) fn new(disk: SharedDisk, store_dir: &Path) -> Self {
-        Self { disk, path: store_dir.join(FOLDER) }
+        Self { disk, path: store_dir.join(datadir::TABLES) }
     }
 
     fn path_of(&self, number: u64) -> PathBuf {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::error::StartError;
 use crate::core::{Configuration, Index};
+use crate::datadir;
 use crate::disk::SharedDisk;
 use crate::disk::remove::{self, Replacement};
 use crate::identity::{self, Identity};
@@ -11,19 +12,13 @@ use crate::node::NodeOptions;
 use crate::snapshot::{self, SnapshotDir, restore_dir};
 use crate::wal::{self, Recovered, StoredLog, WalError, WalIdentity, WalOptions};
 
-const LOGS: &str = "logs";
-/// The upgraded log while it is written.
-const NEW_LOGS: &str = "upgrade-logs.new";
-/// The log that it replaces, once the new one is durable.
-const OLD_LOGS: &str = "upgrade-logs.old";
-
 /// Refuses an identity, a log or a snapshot of an unknown format. Changes nothing, so it comes first in a start.
 /// Returns the identity, if there is one.
 pub(super) fn check(disk: &SharedDisk, options: &NodeOptions) -> Result<Option<Identity>, StartError> {
     let dir = options.data_dir.as_path();
     let identity = identity::load(disk.as_ref(), dir)?;
-    wal::check_format(disk, &dir.join(LOGS))?;
-    snapshot::check_format(disk, &dir.join("snapshots"))?;
+    wal::check_format(disk, &dir.join(datadir::LOGS))?;
+    snapshot::check_format(disk, &dir.join(datadir::SNAPSHOTS))?;
     snapshot::check_format(disk, &restore_dir(dir))?;
     Ok(identity)
 }
@@ -41,7 +36,7 @@ pub(super) fn upgrade_log(
     stored: Index,
 ) -> Result<(), StartError> {
     let at = |source| StartError::DataDir { path: dir.to_owned(), source };
-    let (logs, new) = (dir.join(LOGS), dir.join(NEW_LOGS));
+    let (logs, new) = (dir.join(datadir::LOGS), dir.join(datadir::UPGRADED_LOGS));
     let log = StoredLog::open(disk.clone(), &logs, identity, stored)?;
     if let Some(fault) = log.fault() {
         // Whether the damage may be cut off depends on the members, which such a log may not know.
@@ -50,25 +45,25 @@ pub(super) fn upgrade_log(
     tracing::info!(last = %log.last(), "upgrading the log of raftkv 0.1.0 (fc3e643)");
     remove::tree(disk.as_ref(), &new, Replacement::Source).map_err(at)?;
     log.copy_to(&new, options, None, |index| tracing::debug!(%index, "upgrading the log"))?;
-    disk.rename(&logs, &dir.join(OLD_LOGS)).and_then(|()| disk.sync_dir(dir)).map_err(at)?;
+    disk.rename(&logs, &dir.join(datadir::REPLACED_LOGS)).and_then(|()| disk.sync_dir(dir)).map_err(at)?;
     finish_upgrade(disk, dir)
 }
 
 /// Does the last steps of [`upgrade_log`], which a crash may have interrupted.
 pub(super) fn finish_upgrade(disk: &SharedDisk, dir: &Path) -> Result<(), StartError> {
     let finish = || {
-        if !disk.exists(&dir.join(OLD_LOGS))? {
+        if !disk.exists(&dir.join(datadir::REPLACED_LOGS))? {
             return Ok(());
         }
-        if disk.exists(&dir.join(NEW_LOGS))? {
-            disk.rename(&dir.join(NEW_LOGS), &dir.join(LOGS))?;
+        if disk.exists(&dir.join(datadir::UPGRADED_LOGS))? {
+            disk.rename(&dir.join(datadir::UPGRADED_LOGS), &dir.join(datadir::LOGS))?;
         }
         disk.sync_dir(dir)?;
-        if !disk.exists(&dir.join(LOGS))? {
+        if !disk.exists(&dir.join(datadir::LOGS))? {
             // The new log is gone. The start says so.
             return Ok(());
         }
-        remove::tree(disk.as_ref(), &dir.join(OLD_LOGS), Replacement::Log)
+        remove::tree(disk.as_ref(), &dir.join(datadir::REPLACED_LOGS), Replacement::Log)
     };
     finish().map_err(|source| StartError::DataDir { path: dir.to_owned(), source })
 }

@@ -12,6 +12,7 @@ use crate::clock::Monotonic;
 use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
 };
+use crate::datadir;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
 use crate::history::History;
@@ -126,7 +127,7 @@ pub(super) fn open_storage<S: StateMachine>(
 ) -> Result<Opened<S>, StartError> {
     let Some(record) = &identity.cluster else { panic!("storage is opened after the cluster is formed") };
     let cluster = record.cluster;
-    let logs = options.data_dir.join("logs");
+    let logs = options.data_dir.join(datadir::LOGS);
     let wal_identity = WalIdentity { cluster, member: identity.member, incarnation: identity.incarnation };
     let formed = record.configuration();
     let (machine, dir) = open_state(disk, options, &identity, wal_identity, open)?;
@@ -199,7 +200,7 @@ fn open_state<S: StateMachine>(
     owner: WalIdentity,
     open: impl FnOnce() -> Result<S, StateMachineError>,
 ) -> Result<(S, SnapshotDir), StartError> {
-    let snapshots = options.data_dir.join("snapshots");
+    let snapshots = options.data_dir.join(datadir::SNAPSHOTS);
     let dir = SnapshotDir::open_despite_damage(Arc::clone(disk), &snapshots, owner.cluster)?
         .with_chunk_bytes(options.snapshot_chunk_bytes);
     if !identity.log_created {
@@ -230,7 +231,7 @@ fn open_any_log(
             open_log(stored, true)?
         }
         (Err(WalError::Corrupt { .. }), Some(file)) => {
-            let is_covered = covers_damage(disk, &options.data_dir.join("logs"), identity, &file)?;
+            let is_covered = covers_damage(disk, &options.data_dir.join(datadir::LOGS), identity, &file)?;
             open_log(if is_covered { file.meta.last.index } else { stored }, true)?
         }
         (opened, _) => opened?,
@@ -299,7 +300,7 @@ fn create_log(
     owner: WalIdentity,
     snapshots: &SnapshotDir,
 ) -> Result<(), StartError> {
-    let logs = options.data_dir.join("logs");
+    let logs = options.data_dir.join(datadir::LOGS);
     match identity.cluster.as_ref().and_then(|record| Some((record, origin::of(&identity, record)?))) {
         Some((record, origin)) => {
             origin::adopt(disk, &options.data_dir, record, origin, snapshots)?;

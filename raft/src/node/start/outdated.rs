@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::StartError;
 use crate::core::{Entry, HardState, LogId};
+use crate::datadir;
 use crate::disk::Disk;
 use crate::history;
 use crate::identity::Identity;
@@ -59,7 +60,7 @@ pub(super) fn refuse_older_copy(
     };
     let sample = (history::last_sample(disk, dir, identity.incarnation), Witness::Outline);
     let applied = state.0.max(sample.0);
-    let logs = dir.join("logs");
+    let logs = dir.join(datadir::LOGS);
     let Some(end) = end_of_older_copy(disk, &logs, identity, applied) else { return Ok(applied) };
     let (reached, witness) = if end < state.0 { state } else { sample };
     let refusal = OlderCopy { logs, outdated: OutdatedLog { end, reached, witness } };
@@ -98,7 +99,7 @@ pub(super) fn check_position(
 fn report(dir: &Path, log: LogEnd, outdated: Option<OutdatedLog>) -> Result<(), StartError> {
     let Some(outdated) = outdated else { return Ok(()) };
     if log.is_only_voter {
-        let refusal = Refusal { logs: dir.join("logs"), outdated };
+        let refusal = Refusal { logs: dir.join(datadir::LOGS), outdated };
         return Err(StartError::DataDir { path: dir.to_owned(), source: io::Error::other(refusal) });
     }
     tracing::error!(

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use crate::core::{Configuration, Index, LogId, NodeId, Payload};
+use crate::datadir;
 use crate::disk::SharedDisk;
 use crate::identity::{self, Identity};
 use crate::wal::{Inspection, inspect};
@@ -49,7 +50,7 @@ pub fn is_foreign_store(disk: &SharedDisk, dir: &Path, configuration: &Configura
     if !is_unrelated(configuration, &identity, &[]) {
         return false;
     }
-    let Ok(log) = inspect(disk, &dir.join("logs")) else { return false };
+    let Ok(log) = inspect(disk, &dir.join(datadir::LOGS)) else { return false };
     let can_tell = log.is_clean() && log.prev.index <= stored.index;
     can_tell && is_unrelated(configuration, &identity, &configurations_in(&log))
 }

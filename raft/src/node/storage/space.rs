@@ -28,14 +28,12 @@ use tokio::sync::mpsc;
 
 use crate::blocking::Worker;
 use crate::core::Space;
+use crate::datadir;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode, SharedDisk};
 
 use super::completion::Completion;
 use super::spare_space::{Shortage, SpareSpace};
-
-/// The name of the ballast in the data directory.
-const BALLAST_NAME: &str = "ballast";
 
 /// How much free disk space a node needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +108,7 @@ fn measure(disk: &dyn Disk, dir: &Path, options: &SpaceOptions) -> io::Result<u6
 
 /// The size of the ballast, if it exists.
 fn ballast_bytes(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
-    match disk.open(&dir.join(BALLAST_NAME), OpenMode::Read) {
+    match disk.open(&dir.join(datadir::BALLAST), OpenMode::Read) {
         Ok(file) => file.len().map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -127,7 +125,7 @@ pub(crate) fn release_if_low(disk: &dyn Disk, dir: &Path, options: &SpaceOptions
         dir = %dir.display(), free_bytes = free,
         "disk space is low: removing the ballast, so that the node can start"
     );
-    remove::file(disk, &dir.join(BALLAST_NAME), Replacement::NoData)?;
+    remove::file(disk, &dir.join(datadir::BALLAST), Replacement::NoData)?;
     disk.sync_dir(dir)
 }
 
@@ -143,7 +141,7 @@ fn look(disk: &dyn Disk, dir: &Path, options: &SpaceOptions) -> io::Result<u64> 
 
 /// Creates the ballast. If this fails, nothing is lost, and the next measurement tries again.
 fn put_back(disk: &dyn Disk, dir: &Path, bytes: u64) {
-    let path = dir.join(BALLAST_NAME);
+    let path = dir.join(datadir::BALLAST);
     let write = || {
         let file = match disk.open(&path, OpenMode::Write) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => disk.open(&path, OpenMode::CreateNew)?,

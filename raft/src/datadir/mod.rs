@@ -1,0 +1,50 @@
+//! The data directory of a member: the name of every file, how a small file is replaced, and how any file is removed.
+//!
+//! - [`ENTRIES`] lists each name with its owner and its [`Content`], which says what is lost without it. A new file gets its line in
+//!   `names.rs`. The manual's table is generated from there, and `cargo xtask tidy` refuses names that are spelled out elsewhere.
+//! - [`replace`] changes a small file so that a crash leaves either the old or the new one.
+//! - [`remove`] is the only code that removes files. Its caller says what has their data now.
+
+mod names;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::Path;
+
+pub use crate::disk::remove;
+use crate::disk::{Disk, OpenMode};
+pub use names::*;
+use remove::Replacement;
+
+/// Gives these files in `dir` the same new content, one after the other. Each change is atomic and durable. `staged` is the name
+/// under which the content is written first.
+///
+/// # Errors
+/// The disk failed or is full. A file may then have either content.
+pub fn replace(disk: &dyn Disk, dir: &Path, staged: &str, names: &[&str], content: &[u8]) -> io::Result<()> {
+    let staged = dir.join(staged);
+    // A crash may have left it.
+    remove::file(disk, &staged, Replacement::Source)?;
+    for name in names {
+        write_new(disk, &staged, content)?;
+        disk.rename(&staged, &dir.join(name))?;
+        disk.sync_dir(dir)?;
+    }
+    Ok(())
+}
+
+/// The first half of [`replace`], for a caller that must know whether an error came before the rename.
+///
+/// # Errors
+/// The disk failed or is full.
+pub fn stage(disk: &dyn Disk, staged: &Path, content: &[u8]) -> io::Result<()> {
+    remove::file(disk, staged, Replacement::Source)?;
+    write_new(disk, staged, content)
+}
+
+fn write_new(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
+    let file = disk.open(path, OpenMode::CreateNew)?;
+    file.write_at(content, 0)?;
+    file.sync_data()
+}
