@@ -6,37 +6,36 @@
 //!
 //! # Rules
 //!
-//! 1. **Forming needs a stable list and silence.** An empty member that has seen a cluster, or was called by one, forms no other.
-//!    It also says so, and no other member restores a backup meanwhile.
-//! 2. **Data is set aside only if it is contained**: the member was removed from its own history, or a recovery has all of its writes.
-//! 3. **A recovery asks first**, and answers while it asks. It is refused if a majority is there. Of several, the most up-to-date goes on.
-//! 4. **Of two clusters at the listed addresses, the smaller one stops.** A recovery does not start beside the cluster that it replaces
-//!    if that has a leader.
-//! 5. **A member that stops for a conflict stays stopped** ([`Hold`]). Silence of the other side does not end that.
+//! Each rule is a function, whose comment gives the situation that it prevents.
+//!
+//! | the member has | its rules | in short |
+//! |---|---|---|
+//! | an empty disk, or a backup | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
+//! | data | `with_data` | It quarantines its files only if a cluster has all of its writes. Once halted ([`Hold`]), it stays so. |
+//! | data, beside another cluster | `split_brain` | The smaller cluster stops. |
+//! | an order to recover | `preflight` | It is refused beside a majority. Of several such members, the most up-to-date goes on. |
 //!
 //! [`Situation`] decides which membership changes a leader makes. `tests/lifecycle.rs` explores the rules exhaustively.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod bootstrap;
 mod hold;
 mod members;
+mod preflight;
+mod split_brain;
 mod step;
 mod view;
+mod with_data;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::core::NodeId;
 pub use crate::history::{HISTORY_FILE, Outline};
-use crate::lineage::{fences, supersedes};
-use crate::mutant;
 pub use hold::{HOLD_FILE, Hold};
 pub use members::{Naming, Situation};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub use view::{Claim, Founding, List, Own, Parent, Phase, Sight, Standing, View, Wishes};
-
-/// How many times as long an empty member listens if the list names only itself.
-const LONE_PATIENCE: u32 = 4;
 
 /// The decisions of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -47,6 +46,7 @@ pub struct LifeCycle {
     /// The rounds in a row with that list, and without another member that is about to recover.
     quiet_rounds: u32,
     has_seen_cluster: bool,
+    /// Whether another member was about to recover or to bootstrap alone, in any round. With a backup, one with a leader counts too.
     has_met_claim: bool,
     /// The other members that have answered a recovery in any round. One that gives way is silent until it has started.
     met: BTreeSet<NodeId>,
@@ -74,9 +74,10 @@ impl LifeCycle {
     /// Decides one round.
     pub fn step(&mut self, view: &View) -> Step {
         if self.list == view.list {
-            self.quiet_rounds = self.rounds_before_forming().min(self.quiet_rounds + 1);
+            self.quiet_rounds = self.rounds_before_bootstrap().min(self.quiet_rounds + 1);
         } else {
-            (self.list, self.quiet_rounds) = (view.list.clone(), 0);
+            self.list = view.list.clone();
+            self.quiet_rounds = 0;
         }
         match &view.own {
             Own::Empty | Own::Backup if !view.list.contains_key(&self.wishes.name) => Step::Exit,
@@ -84,7 +85,7 @@ impl LifeCycle {
             Own::Backup => self.with_backup(view),
             Own::Member(standing) => {
                 self.has_seen_cluster = true;
-                self.as_member(standing, view)
+                self.with_data(standing, view)
             }
             Own::Recovering(claim) => self.before_recovery(claim, view),
         }
@@ -99,210 +100,6 @@ impl LifeCycle {
     fn is_quiet(&self) -> bool {
         self.quiet_rounds >= self.wishes.quiet_rounds
     }
-
-    /// A list of one name may be half-written, and only a call shows that. A member calls seldom at a host that was down.
-    fn rounds_before_forming(&self) -> u32 {
-        self.wishes.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
-    }
-
-    /// Of several members that are told to restore, the one at the lowest address does.
-    fn gives_way(&self, view: &View) -> bool {
-        let own = view.list.get(&self.wishes.name);
-        view.sights.iter().any(|it| it.is_recovering && Some(&it.address) < own) && !mutant!("all-restore")
-    }
-
-    /// Members that are all told to begin alone would be as many clusters.
-    fn with_backup(&mut self, view: &View) -> Step {
-        self.has_met_claim |= view.sights.iter().any(|it| it.is_recovering || it.has_leader);
-        let is_alone = match self.wishes.founding {
-            Founding::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
-            founding => founding == Founding::Restore,
-        };
-        // The old volumes may have returned during the restore. Their cluster counts also when it has fallen silent again.
-        let is_called = view.is_called && !mutant!("heal-ignores-calls");
-        self.has_seen_cluster |= is_called || view.sights.iter().any(|it| it.cluster.is_some());
-        let is_needless = self.wishes.founding == Founding::Restore
-            && (self.has_seen_cluster || has_witness(view) || self.gives_way(view));
-        if self.is_quiet() && !is_needless { Step::Form { is_alone } } else { Step::Listen }
-    }
-
-    fn when_empty(&mut self, view: &View) -> Step {
-        let is_called = view.is_called && !mutant!("heal-ignores-calls");
-        self.has_seen_cluster &= !mutant!("heal-forgets-cluster");
-        self.has_seen_cluster |= is_called || view.sights.iter().any(|sight| sight.cluster.is_some());
-        let mut ranked: Vec<((bool, usize), u128)> = clusters(&view.sights)
-            .into_iter()
-            .filter(|(cluster, _)| {
-                self.wishes.allows(*cluster) && !view.sights.iter().any(|it| it.replaces(*cluster))
-            })
-            .map(|(cluster, nodes)| ((nodes.iter().any(|it| it.has_leader), nodes.len()), cluster))
-            .collect();
-        ranked.sort_unstable();
-        let others = view.list.len() - 1;
-        match (&ranked[..], self.wishes.founding) {
-            ([.., (second, _), (first, _)], _) if first == second => Step::Wait(Waiting::SeveralClusters),
-            ([.., (_, cluster)], _) => Step::Join { cluster: *cluster },
-            _ if let Some(wanted) = self.wishes.cluster => {
-                Step::Wait(Waiting::Pinned { wanted, found: view.sights.iter().find_map(|it| it.cluster) })
-            }
-            (_, Founding::Never) if !mutant!("guard-forms") => Step::Wait(Waiting::NeverForms),
-            _ if self.has_seen_cluster => Step::Wait(Waiting::ClusterExists),
-            _ if self.quiet_rounds < self.rounds_before_forming() && !mutant!("heal-believes-list") => {
-                Step::Listen
-            }
-            // A silent node may have the data.
-            (_, Founding::Restore)
-                if view.sights.iter().filter(|it| it.is_empty).count() < others
-                    && !mutant!("restore-hasty") =>
-            {
-                Step::Listen
-            }
-            (_, Founding::Restore) if has_witness(view) || self.gives_way(view) => Step::Listen,
-            (_, Founding::Restore) => Step::Restore,
-            _ => Step::Form { is_alone: false },
-        }
-    }
-
-    fn as_member(&self, own: &Standing, view: &View) -> Step {
-        let is_listed = view.list.contains_key(&self.wishes.name);
-        let is_peer = |sight: &&Sight| sight.cluster == Some(own.cluster);
-        let is_removed = own.phase == (Phase::Left { is_removed: true })
-            || view.sights.iter().filter(is_peer).any(|sight| sight.says_removed)
-            // Silence proves nothing: this member may have the only copy of acknowledged writes.
-            || (view.sights.is_empty() && own.phase != Phase::Starting && mutant!("heal-alone"));
-        let successors: Vec<&Sight> = view.sights.iter().filter(|it| it.replaces(own.cluster)).collect();
-        match own.phase {
-            _ if own.hold.as_ref().is_some_and(Vec::is_empty) => return Step::Stay,
-            _ if !self.wishes.allows(own.cluster) => {
-                return Step::Stop(Conflict::of(Cause::NotWanted, own.cluster, &[]));
-            }
-            Phase::Running { .. } if is_removed || !successors.is_empty() => return Step::Leave,
-            Phase::Running { .. } => return rival(own, view).map_or(Step::Serve, Step::Stop),
-            Phase::Left { .. } if !is_listed => return Step::Exit,
-            Phase::Starting | Phase::Left { .. } => {}
-        }
-        if view.sights.iter().any(|it| it.has_other_history) {
-            return Step::Stop(Conflict::of(Cause::OtherHistory, own.cluster, &[]));
-        }
-        let is_contained = successors.iter().any(|it| it.contains_own || mutant!("heal-discards-writes"));
-        if (is_removed && is_listed) || is_contained {
-            return Step::SetAside;
-        }
-        let kept = |sight: &Sight| sight.parent.filter(|it| it.cluster == own.cluster).map(|it| it.kept);
-        if let Some((first, cluster)) =
-            successors.iter().max_by_key(|it| kept(it)).and_then(|it| Some((it, it.cluster?)))
-        {
-            let cause = kept(first).map_or(Cause::Replaced, |kept| Cause::LaterWrites { kept });
-            return Step::Stop(Conflict::of(cause, cluster, &successors));
-        }
-        let has_yielded = |address: &String| {
-            view.sights.iter().any(|it| it.address == *address && (it.is_empty || is_peer(&it)))
-        };
-        if !own.hold.iter().flatten().all(has_yielded) && !mutant!("conflict-forgotten") {
-            return Step::Stay;
-        }
-        let conflict =
-            working_ancestor(own, view).or_else(|| rival(own, view).filter(|_| own.has_founded_alone));
-        conflict.filter(|_| !mutant!("start-asks-nobody")).map_or(Step::Serve, Step::Stop)
-    }
-
-    fn before_recovery(&mut self, own: &Claim, view: &View) -> Step {
-        let is_other =
-            |sight: &&Sight| sight.cluster == Some(own.cluster) && !own.survivors.contains(&sight.id);
-        let others: Vec<&Sight> = view.sights.iter().filter(is_other).collect();
-        let claims = || others.iter().filter(|it| it.is_recovering && !mutant!("recover-deaf"));
-        self.has_met_claim |= claims().next().is_some();
-        self.met.retain(|_| !mutant!("recover-forgets"));
-        self.met.extend(others.iter().map(|it| it.id));
-        let there = &self.met | &own.survivors;
-        let has_majority = |voters: &BTreeSet<NodeId>| {
-            voters.is_empty() || voters.intersection(&there).count() > voters.len() / 2
-        };
-        // On an old volume, the configuration does not have the ids of today's voters.
-        let may_vote = self.met.difference(&own.learners).count();
-        let is_outnumbered = may_vote > own.voters.iter().map(BTreeSet::len).max().unwrap_or(0) / 2;
-        let led = others.iter().find(|it| it.has_leader);
-        let counts_ids = mutant!("recover-counts-ids");
-        let own_rank = (Some(own.last), Reverse(own.survivors.first().copied()));
-        let objection = if let Some(sight) = view.sights.iter().find(|it| it.replaces(own.cluster)) {
-            Objection::Recovered { member: sight.id, address: sight.address.clone() }
-        } else if !self.met.is_empty()
-            && (own.voters.iter().all(has_majority) || (is_outnumbered && !counts_ids))
-        {
-            // One that still reads its files has not looked yet.
-            if claims().any(|it| it.last.is_none()) {
-                self.quiet_rounds = 0;
-            }
-
-            Objection::Majority { members: there }
-        } else if let Some(sight) = claims().find(|it| (it.last, Reverse(Some(it.id))) > own_rank) {
-            Objection::MoreUpToDate { member: sight.id, address: sight.address.clone() }
-        } else if claims().next().is_some() {
-            // It may have decided before this one listened. Otherwise it gives way.
-            self.quiet_rounds = 0;
-            return Step::Listen;
-        } else if let Some(sight) = led.filter(|_| self.is_quiet() && !counts_ids) {
-            Objection::Led { member: sight.id, address: sight.address.clone() }
-        } else if self.is_quiet() || view.list.is_empty() {
-            return Step::Recover;
-        } else {
-            return Step::Listen;
-        };
-        if self.has_met_claim && !self.is_quiet() {
-            // The others must meet this claim too. Otherwise they would end, and the majority might need them.
-            return Step::Listen;
-        }
-        Step::Refuse { objection, is_shared: self.has_met_claim }
-    }
-}
-
-/// Whether a member that is empty, or has only a backup, has seen a cluster. That may have been restored from the same backup, and have taken writes since.
-fn has_witness(view: &View) -> bool {
-    view.sights.iter().any(|it| it.has_seen_cluster) && !mutant!("restore-ignores-witness")
-}
-
-/// The nodes of each cluster.
-fn clusters(sights: &[Sight]) -> BTreeMap<u128, Vec<&Sight>> {
-    let mut clusters: BTreeMap<u128, Vec<&Sight>> = BTreeMap::new();
-    for sight in sights {
-        sight.cluster.into_iter().for_each(|cluster| clusters.entry(cluster).or_default().push(sight));
-    }
-    clusters
-}
-
-/// The other clusters that have a leader. A node with another name than the listed one is a mistake in the list, and does not count.
-fn working<'a>(own: &Standing, view: &'a View) -> impl Iterator<Item = (u128, Vec<&'a Sight>)> {
-    let mut clusters = clusters(&view.sights);
-    clusters.remove(&own.cluster);
-    clusters.values_mut().for_each(|nodes| nodes.retain(|it| it.has_listed_name));
-    let majority = view.list.len() / 2 + 1;
-    let may_have_leader = move |nodes: &[&Sight]| nodes.len() >= majority && nodes.iter().any(|it| it.is_old);
-    clusters
-        .into_iter()
-        .filter(move |(_, nodes)| nodes.iter().any(|it| it.has_leader) || may_have_leader(nodes))
-}
-
-/// How many listed nodes count for the member's own cluster.
-fn size(own: &Standing, view: &View) -> usize {
-    let answering = 1 + view.sights.iter().filter(|it| it.cluster == Some(own.cluster)).count();
-    // A member still knows its leader for a moment after the majority has fallen silent.
-    answering.max(own.voters / 2 + 1)
-}
-
-/// A cluster that works, has as many listed nodes as the member's own, and is not stopped by it.
-fn rival(own: &Standing, view: &View) -> Option<Conflict> {
-    let size = size(own, view);
-    let (cluster, nodes) = working(own, view)
-        .find(|(cluster, nodes)| nodes.len() >= size && !fences(own.cluster, own.parent, *cluster))?;
-    (!mutant!("two-clusters-serve")).then(|| Conflict::of(Cause::SecondCluster, cluster, &nodes))
-}
-
-/// The cluster that a recovery replaces, if that works, and the recovered one has never run or is no larger.
-fn working_ancestor(own: &Standing, view: &View) -> Option<Conflict> {
-    let (cluster, nodes) = working(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
-    let is_outnumbered =
-        own.has_founded_alone && nodes.len() >= size(own, view) && !mutant!("recovery-returns");
-    (!own.has_run || is_outnumbered).then(|| Conflict::of(Cause::NotLost, cluster, &nodes))
 }
 
 #[cfg(test)]

@@ -1,0 +1,117 @@
+//! What a member without a cluster does: its disk is empty, or has only a restored backup.
+//!
+//! An empty disk looks the same on the first day and after it was replaced. So the member joins if any cluster answers, and bootstraps
+//! one only if nothing suggests that one exists. A wrong bootstrap is a split brain: clients would write to a second, empty cluster.
+
+use super::split_brain::by_cluster;
+use super::{Founding, LifeCycle, Step, View, Waiting};
+use crate::mutant;
+
+/// How many times as long an empty member waits if the list names only itself.
+const LONE_PATIENCE: u32 = 4;
+
+impl LifeCycle {
+    pub(super) fn when_empty(&mut self, view: &View) -> Step {
+        self.has_seen_cluster &= !mutant!("heal-forgets-cluster");
+        self.remember_clusters(view);
+        if let Some(step) = self.join_strongest_cluster(view) {
+            return step;
+        }
+        if let Some(why) = self.why_no_bootstrap(view) {
+            return Step::Wait(why);
+        }
+        if self.quiet_rounds < self.rounds_before_bootstrap() && !mutant!("heal-believes-list") {
+            return Step::Listen;
+        }
+        if self.wishes.founding != Founding::Restore {
+            return Step::Form { is_alone: false };
+        }
+        if are_all_others_empty(view) && !has_peer_seen_cluster(view) && !self.does_another_restore(view) {
+            Step::Restore
+        } else {
+            Step::Listen
+        }
+    }
+
+    pub(super) fn with_backup(&mut self, view: &View) -> Step {
+        self.has_met_claim |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
+        self.remember_clusters(view);
+        if !self.is_quiet() || self.is_backup_superseded(view) {
+            return Step::Listen;
+        }
+        Step::Form { is_alone: self.bootstraps_alone() }
+    }
+
+    /// A cluster that has answered or called once still exists when it falls silent. Its members may only be restarting.
+    fn remember_clusters(&mut self, view: &View) {
+        let is_called = view.is_called && !mutant!("heal-ignores-calls");
+        self.has_seen_cluster |= is_called || view.sights.iter().any(|peer| peer.cluster.is_some());
+    }
+
+    /// A stray volume at a listed address can answer for a cluster of its own. So a cluster with a leader comes first, and then the
+    /// one with more nodes. One that a recovery has replaced does not count. At a tie, the operator must choose.
+    fn join_strongest_cluster(&self, view: &View) -> Option<Step> {
+        let mut ranked = Vec::new();
+        for (cluster, nodes) in by_cluster(&view.sights) {
+            let is_replaced = view.sights.iter().any(|peer| peer.replaces(cluster));
+            if self.wishes.allows(cluster) && !is_replaced {
+                let strength = (nodes.iter().any(|node| node.has_leader), nodes.len());
+                ranked.push((strength, cluster));
+            }
+        }
+        ranked.sort_unstable();
+        let (strength, cluster) = ranked.pop()?;
+        let is_tie = ranked.last().is_some_and(|(second, _)| *second == strength);
+        Some(if is_tie { Step::Wait(Waiting::SeveralClusters) } else { Step::Join { cluster } })
+    }
+
+    /// The operator's settings or an earlier round can show that a cluster exists, although none answers now.
+    fn why_no_bootstrap(&self, view: &View) -> Option<Waiting> {
+        if let Some(wanted) = self.wishes.cluster {
+            return Some(Waiting::Pinned { wanted, found: view.sights.iter().find_map(|peer| peer.cluster) });
+        }
+        if self.wishes.founding == Founding::Never && !mutant!("guard-forms") {
+            return Some(Waiting::NeverForms);
+        }
+        self.has_seen_cluster.then_some(Waiting::ClusterExists)
+    }
+
+    /// The member list may have been read while it was being written. If it names only this member, wait longer: an existing cluster
+    /// would call, but it backs off from a host that was down.
+    pub(super) fn rounds_before_bootstrap(&self) -> u32 {
+        self.wishes.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
+    }
+
+    /// Several members may be told to restore, and would become as many clusters. Only the one at the lowest address does.
+    fn does_another_restore(&self, view: &View) -> bool {
+        let own = view.list.get(&self.wishes.name);
+        view.sights.iter().any(|peer| peer.is_recovering && Some(&peer.address) < own)
+            && !mutant!("all-restore")
+    }
+
+    /// A restore takes long. Meanwhile the old volumes may have returned, with writes that the backup lacks.
+    fn is_backup_superseded(&self, view: &View) -> bool {
+        self.wishes.founding == Founding::Restore
+            && (self.has_seen_cluster || has_peer_seen_cluster(view) || self.does_another_restore(view))
+    }
+
+    /// Members that are all told to begin alone would be as many clusters. Once they have met, they bootstrap together.
+    fn bootstraps_alone(&self) -> bool {
+        match self.wishes.founding {
+            Founding::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
+            Founding::Restore => true,
+            Founding::WithAll | Founding::Never => false,
+        }
+    }
+}
+
+/// A silent node may have data that is newer than the backup.
+fn are_all_others_empty(view: &View) -> bool {
+    let others = view.list.len() - 1;
+    view.sights.iter().filter(|peer| peer.is_empty).count() >= others || mutant!("restore-hasty")
+}
+
+/// The cluster that another empty member has seen may come from the same backup, and have taken writes since.
+fn has_peer_seen_cluster(view: &View) -> bool {
+    view.sights.iter().any(|peer| peer.has_seen_cluster) && !mutant!("restore-ignores-witness")
+}

@@ -1,0 +1,91 @@
+//! The check before a recovery, which makes one member the only voter of a new cluster.
+//!
+//! A recovery beside a living majority would lose that majority's later writes. Two at once would be a split brain. So the member
+//! probes the others for several rounds, and meanwhile answers that it is about to recover. Such a member is a *claimant*.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use super::{Claim, LifeCycle, Objection, Sight, Step, View};
+use crate::core::NodeId;
+use crate::mutant;
+
+impl LifeCycle {
+    pub(super) fn before_recovery(&mut self, own: &Claim, view: &View) -> Step {
+        let is_other_member =
+            |peer: &&Sight| peer.cluster == Some(own.cluster) && !own.survivors.contains(&peer.id);
+        let members: Vec<&Sight> = view.sights.iter().filter(is_other_member).collect();
+        let mut claimants = members.clone();
+        claimants.retain(|peer| peer.is_recovering && !mutant!("recover-deaf"));
+        self.has_met_claim |= !claimants.is_empty();
+        self.met.retain(|_| !mutant!("recover-forgets"));
+        self.met.extend(members.iter().map(|peer| peer.id));
+
+        if let Some(objection) = already_recovered(own, view) {
+            return self.refuse(objection);
+        }
+        if let Some(objection) = self.living_majority(own) {
+            // A claimant that still reads its files has probed nobody yet, and must find this member when it does.
+            if claimants.iter().any(|peer| peer.last.is_none()) {
+                self.quiet_rounds = 0;
+            }
+            return self.refuse(objection);
+        }
+        if let Some(objection) = better_claimant(own, &claimants) {
+            return self.refuse(objection);
+        }
+        if !claimants.is_empty() {
+            // A worse claimant gives way when it sees this one. But it may have decided before this one answered, and be recovering.
+            self.quiet_rounds = 0;
+            return Step::Listen;
+        }
+        if let Some(objection) = self.living_leader(&members) {
+            return self.refuse(objection);
+        }
+        if self.is_quiet() || view.list.is_empty() { Step::Recover } else { Step::Listen }
+    }
+
+    /// The survivors and those that have answered can elect a leader, so no recovery is needed.
+    fn living_majority(&self, own: &Claim) -> Option<Objection> {
+        let living = &self.met | &own.survivors;
+        let has_majority = |voters: &BTreeSet<NodeId>| {
+            voters.is_empty() || voters.intersection(&living).count() > voters.len() / 2
+        };
+        // An old volume does not know the ids of today's voters. So unknown members count too.
+        let may_vote = self.met.difference(&own.learners).count();
+        let voters = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0);
+        let is_outnumbered = may_vote > voters / 2 && !mutant!("recover-counts-ids");
+        let is_needless = !self.met.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
+        is_needless.then_some(Objection::Majority { members: living })
+    }
+
+    /// A member with a leader proves a majority, even one that this member cannot reach. That counts only in the last round, because
+    /// a member still knows its leader for a moment after the majority is lost.
+    fn living_leader(&self, members: &[&Sight]) -> Option<Objection> {
+        let led = members.iter().find(|peer| peer.has_leader)?;
+        let counts = self.is_quiet() && !mutant!("recover-counts-ids");
+        counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
+    }
+
+    /// A claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because
+    /// the majority needs them. So this one keeps answering until the others have had time to meet it.
+    fn refuse(&self, objection: Objection) -> Step {
+        if self.has_met_claim && !self.is_quiet() {
+            return Step::Listen;
+        }
+        Step::Refuse { objection, is_shared: self.has_met_claim }
+    }
+}
+
+/// A second recovery of the same cluster would lack the writes since the first.
+fn already_recovered(own: &Claim, view: &View) -> Option<Objection> {
+    let successor = view.sights.iter().find(|peer| peer.replaces(own.cluster))?;
+    Some(Objection::Recovered { member: successor.id, address: successor.address.clone() })
+}
+
+/// Of several claimants, the one with the most up-to-date log loses the fewest writes. The lower id breaks a tie.
+fn better_claimant(own: &Claim, claimants: &[&Sight]) -> Option<Objection> {
+    let own_rank = (Some(own.last), Reverse(own.survivors.first().copied()));
+    let better = claimants.iter().find(|peer| (peer.last, Reverse(Some(peer.id))) > own_rank)?;
+    Some(Objection::MoreUpToDate { member: better.id, address: better.address.clone() })
+}

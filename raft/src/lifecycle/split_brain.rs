@@ -1,0 +1,67 @@
+//! Notices two clusters at the listed addresses, which would both take writes. The smaller one stops, and at a tie both may.
+
+use std::collections::BTreeMap;
+
+use super::{Cause, Conflict, Sight, Standing, View};
+use crate::lineage::{fences, supersedes};
+use crate::mutant;
+
+/// A member that has bootstrapped alone may still be the only voter, and acknowledges writes as soon as it runs. So it checks
+/// before it starts. Other members check while they run.
+pub(super) fn before_start(own: &Standing, view: &View) -> Option<Conflict> {
+    let needless = needless_recovery(own, view);
+    if needless.is_none() && own.has_founded_alone { second_cluster(own, view) } else { needless }
+}
+
+/// Another cluster works, and is at least as large. One that the member's cluster has replaced does not count: it stops by itself.
+pub(super) fn second_cluster(own: &Standing, view: &View) -> Option<Conflict> {
+    let size = own_size(own, view);
+    let (cluster, nodes) = other_working_clusters(own, view)
+        .find(|(cluster, nodes)| nodes.len() >= size && !fences(own.cluster, own.parent, *cluster))?;
+    (!mutant!("two-clusters-serve")).then(|| Conflict::of(Cause::SecondCluster, cluster, &nodes))
+}
+
+/// The operator has recovered a cluster that still has its majority. The recovered member would stop that cluster as soon as it
+/// runs. So it does not start if it has never run, or if its own cluster is no larger.
+fn needless_recovery(own: &Standing, view: &View) -> Option<Conflict> {
+    let (cluster, nodes) =
+        other_working_clusters(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
+    let is_outnumbered =
+        own.has_founded_alone && nodes.len() >= own_size(own, view) && !mutant!("recovery-returns");
+    (!own.has_run || is_outnumbered).then(|| Conflict::of(Cause::NotLost, cluster, &nodes))
+}
+
+/// The nodes of each cluster.
+pub(super) fn by_cluster(peers: &[Sight]) -> BTreeMap<u128, Vec<&Sight>> {
+    let mut clusters: BTreeMap<u128, Vec<&Sight>> = BTreeMap::new();
+    for peer in peers {
+        if let Some(cluster) = peer.cluster {
+            clusters.entry(cluster).or_default().push(peer);
+        }
+    }
+    clusters
+}
+
+/// The other clusters that have a leader. A node with another name than the listed one is a mistake in the list, and does not count.
+fn other_working_clusters<'a>(
+    own: &Standing,
+    view: &'a View,
+) -> impl Iterator<Item = (u128, Vec<&'a Sight>)> {
+    let mut clusters = by_cluster(&view.sights);
+    clusters.remove(&own.cluster);
+    let majority = view.list.len() / 2 + 1;
+    clusters.retain(|_, nodes| {
+        nodes.retain(|node| node.has_listed_name);
+        // Release 0.2.0 does not say whether it has a leader.
+        let may_have_leader = nodes.len() >= majority && nodes.iter().any(|node| node.is_old);
+        may_have_leader || nodes.iter().any(|node| node.has_leader)
+    });
+    clusters.into_iter()
+}
+
+/// How many nodes count for the member's own cluster. That is at least a majority of its voters, or one stray node could stop a
+/// large cluster whose other members are restarting.
+fn own_size(own: &Standing, view: &View) -> usize {
+    let answering = 1 + view.sights.iter().filter(|peer| peer.cluster == Some(own.cluster)).count();
+    answering.max(own.voters / 2 + 1)
+}
