@@ -63,11 +63,12 @@ pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
 pub(crate) fn dir_to_recover(
     path: &Path,
     temp_dir: Option<&Path>,
+    warn: fn(&str),
 ) -> Result<(DataDir, Option<TempDir>), Failure> {
     let mut dir = data_dir(path);
     let temporary = match temp_dir {
         Some(parent) => Some(temporary_dir(parent)?),
-        None => room_elsewhere(path, kv::internal::temporary_store_bytes(&dir)),
+        None => room_elsewhere(path, kv::internal::temporary_store_bytes(&dir), warn),
     };
     if let Some(temporary) = &temporary {
         dir = dir.with_temporary_dir(temporary.path().to_owned());
@@ -76,17 +77,26 @@ pub(crate) fn dir_to_recover(
 }
 
 /// A directory in `TMPDIR` for a temporary store of this size, if that is needed and helps.
-fn room_elsewhere(data_dir: &Path, store_bytes: u64) -> Option<TempDir> {
+fn room_elsewhere(data_dir: &Path, store_bytes: u64, warn: fn(&str)) -> Option<TempDir> {
     // The new state is about as large as the store. The margin is for the entries that are only in the log.
     let needed_bytes = store_bytes + store_bytes / 4;
-    let parent = std::env::temp_dir();
-    let is_same_disk = data_dir.metadata().ok()?.dev() == parent.metadata().ok()?.dev();
-    if is_same_disk || RealDisk.free_bytes(data_dir).ok()? >= 2 * needed_bytes {
+    if RealDisk.free_bytes(data_dir).ok()? >= 2 * needed_bytes {
         return None;
     }
-    // If it is read-only or too small, the data directory may still do.
-    let dir = temporary_dir(&parent).ok()?;
-    (RealDisk.free_bytes(&parent).ok()? >= needed_bytes).then_some(dir)
+    let parent = std::env::temp_dir();
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+    let has_room = device(&parent) != device(data_dir)
+        && RealDisk.free_bytes(&parent).is_ok_and(|free| free >= needed_bytes);
+    if has_room && let Ok(dir) = temporary_dir(&parent) {
+        return Some(dir);
+    }
+    warn(&format!(
+        "disk space is short, but the temporary store stays in {}: TMPDIR ({}) is no writable directory with {} MiB free on another disk",
+        data_dir.display(),
+        parent.display(),
+        needed_bytes.div_ceil(1 << 20)
+    ));
+    None
 }
 
 pub(crate) fn failed(error: RecoveryError) -> Failure {
@@ -99,7 +109,7 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
     let (mut dirs, mut temporary) = (Vec::new(), Vec::new());
     for path in &args.dirs {
         expect_dir(path)?;
-        let (dir, own) = dir_to_recover(path, args.temp_dir.as_deref())?;
+        let (dir, own) = dir_to_recover(path, args.temp_dir.as_deref(), |line| eprintln!("{line}"))?;
         dirs.push(dir);
         temporary.extend(own);
     }

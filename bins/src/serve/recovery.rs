@@ -26,8 +26,11 @@ pub(super) async fn prepare(
     let named = args.start.recover().filter(|request| Some(&request.name) == config.name.as_ref());
     let request =
         is_forced.then_some(RecoveryRequest::Forced).or(named.map(|it| RecoveryRequest::Of(it.value)));
-    let (recovered_dir, _temporary) =
-        if request.is_some() { dir_to_recover(&dir, None)? } else { (data_dir(&dir), None) };
+    let (recovered_dir, _temporary) = if request.is_some() {
+        dir_to_recover(&dir, None, |line| tracing::warn!("{line}"))?
+    } else {
+        (data_dir(&dir), None)
+    };
     let recovery = StartRecovery {
         dir: recovered_dir,
         listen: config.peer_listen.clone(),

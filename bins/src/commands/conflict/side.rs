@@ -70,7 +70,7 @@ pub(super) struct Side {
 impl Side {
     pub(super) fn of_directory(path: &Path, temp_dir: Option<&Path>) -> Result<Self, Failure> {
         expect_dir(path)?;
-        let (dir, temporary) = dir_to_recover(path, temp_dir)?;
+        let (dir, temporary) = dir_to_recover(path, temp_dir, |line| eprintln!("{line}"))?;
         let recovery = match Recovery::prepare(&[dir], &mut throttled(|step| eprintln!("{step}"))) {
             Err(RecoveryError::Recovered { .. }) => return Self::of_recovered(path),
             recovery => recovery.map_err(failed)?,

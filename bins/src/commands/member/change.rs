@@ -10,6 +10,7 @@ use kv::client::{Client, ClientError};
 use kv::dry_run::Danger;
 use kv::internal::change_check::danger_with_reports;
 use kv::internal::cluster_health::Prediction;
+use kv::internal::health::Obstacle;
 use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
@@ -155,12 +156,21 @@ impl Changing {
     ) -> Result<Option<View>, Failure> {
         let deadline = RealClock.now() + wait;
         let progress = progress(id);
+        let mut has_warned = false;
         let result = loop {
             match View::of(&self.client).await {
                 Ok(view) if done(&view) => break Some(view),
                 Ok(view) => {
                     progress.set_length(view.leader.last);
                     progress.set_position(view.matched(id).unwrap_or(0));
+                    if !has_warned
+                        && view.health().members.get(&id).is_some_and(|it| it.has(Obstacle::ShortOfSpace))
+                    {
+                        has_warned = true;
+                        progress.suspend(|| {
+                            eprintln!("node {} is short of disk space; its log says how much it needs", id.0)
+                        });
+                    }
                 }
                 // The leader may be changing.
                 Err(error) => progress.set_message(error.to_string()),
